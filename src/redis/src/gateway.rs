@@ -8,7 +8,6 @@
 //! - Neither a turn nor a tick visits an idle connection.
 
 mod barrier;
-mod batch;
 mod blocked;
 mod broadcasts;
 mod chain;
@@ -66,11 +65,10 @@ use generation_proto::{Limits, Reply};
 use slab::Slab;
 
 use self::barrier::Barrier;
-use self::batch::Batches;
 pub use self::blocked::Wake;
 use self::connection::Connection;
 use self::delivery::Deliveries;
-pub use self::host::{Authority, CROWDED, Feed, Host, NO_POLICY_YET, Sender};
+pub use self::host::{Authority, CROWDED, Feed, Host, NO_POLICY_YET};
 use self::legacy::Rounds;
 pub use self::messages::notices::Preparation;
 pub use self::messages::outbox::{Broadcast, Scope};
@@ -82,13 +80,13 @@ pub use self::pressure::Memory;
 pub use self::requests::{Wait, WaitedKey};
 pub use self::shared::Counters;
 use self::shared::Shared;
-pub use crate::scheduler::ConnectionId;
-use crate::scheduler::{Ending, Owner};
 use generation_proto::submission::Submission;
 
 use crate::board::gauges::{RateMeter, Sample, UsedBytes};
 use crate::config::{Config, Node};
 use crate::procedure::Runner;
+use crate::procedure::program::Asks;
+use crate::scheduler::{Call, Carrier, ConnectionId, Ending, Invocation, Owner, ReplyTo, outcomes};
 use crate::script::{Clock, ScriptOwner};
 use crate::topology::{Port, Topology};
 use crate::value::put_bulk;
@@ -139,7 +137,6 @@ pub struct Gateway {
     shared: Shared,
     deliveries: Deliveries,
     rounds: Rounds,
-    batches: Batches,
     rate_meter: RateMeter,
     /// Connections that can start commands, and those whose output or state may have changed.
     runnable: VecDeque<ConnectionId>,
@@ -168,7 +165,6 @@ impl Gateway {
             rate_meter: RateMeter::new(moment.now),
             rounds: Rounds::new(Runner::new(Rc::clone(&clock), node.script_seed)),
             shared: Shared::new(config, node, clock, moment.now, moment.unix_ms),
-            batches: Batches::default(),
             runnable: VecDeque::new(),
             changed: Vec::new(),
             ticked: BTreeSet::new(),
@@ -188,10 +184,7 @@ impl Gateway {
     pub fn begin(&mut self, moment: Moment) {
         self.commands = 0;
         (self.shared.context.limits, self.shared.context.unix_ms) = (moment.limits, moment.unix_ms);
-        self.shared
-            .requests
-            .calls_mut()
-            .set_session_window(moment.session_window);
+        self.shared.scheduler.set_session_window(moment.session_window);
         self.shared.context.format = moment.format;
         self.shared.context.has_partial_reads = self.shared.supports(Feature::LongValues);
         (self.shared.context.routing, self.shared.requests.frames().routing) = (moment.routing, moment.routing);
@@ -266,7 +259,7 @@ impl Gateway {
     pub fn set_ranges(&mut self, ranges: &[generation_proto::map::SlotRange]) {
         if ranges.len() != usize::from(self.shared.node.shards) {
             self.shared.node.shards = ranges.len() as u16;
-            self.shared.requests.calls_mut().set_ranges(ranges);
+            self.shared.scheduler.set_ranges(ranges);
         }
     }
 
@@ -355,13 +348,23 @@ impl Gateway {
         if self.has_due() || self.next_deadline().is_some_and(|deadline| deadline <= self.shared.now) {
             self.start_due(host);
         }
-        if self.shared.requests.calls().has_candidates() {
-            self.send_batches(host);
+        if self.shared.scheduler.has_submitted() {
+            self.send_invocations(host);
         }
     }
 
+    fn send_invocations(&mut self, host: &dyn Host) {
+        let asks = Asks {
+            wants_events: self.shared.messages.is_labelling(),
+            ..Asks::default()
+        };
+        self.shared
+            .scheduler
+            .flush(asks, |carrier, database| host.sender(carrier, database));
+    }
+
     fn start_due(&mut self, host: &mut dyn Host) {
-        self.shared.requests.calls_mut().retry_due(self.shared.now);
+        self.shared.scheduler.retry_due();
         if self.deliveries.has_work() || self.shared.messages.has_due_events() {
             self.advance_deliveries();
         }
@@ -386,10 +389,22 @@ impl Gateway {
         }
     }
 
-    /// The requests to execute, each on its connection's channel. The caller removes those that it submits, in any order.
+    /// The number of requests that [`Gateway::poll_requests`] would return.
     #[inline]
-    pub fn requests(&mut self) -> &mut Vec<(ConnectionId, Submission)> {
-        self.shared.requests.calls_mut().requests()
+    pub const fn queued_requests(&self) -> usize {
+        self.shared.scheduler.queued_requests()
+    }
+
+    /// Takes the requests to execute, each on its carrier's channel, in any order.
+    #[inline]
+    pub fn poll_requests(&mut self) -> Vec<(Carrier, Submission)> {
+        self.shared.scheduler.poll_requests()
+    }
+
+    /// Takes back the polled requests that the node had no room for, and the memory of their list.
+    #[inline]
+    pub fn requeue(&mut self, requests: Vec<(Carrier, Submission)>) {
+        self.shared.scheduler.requeue(requests);
     }
 
     /// The clients that have begun or ceased to wait, in that order, for the leaders of their keys. The caller removes them.
@@ -419,16 +434,10 @@ impl Gateway {
     /// Gives a reply to the owner of its call, unless the call is repeated.
     fn end_call(&mut self, reply: &Reply<'_>) {
         let now = self.shared.now;
-        let is_abandoned = |id: ConnectionId| self.connections[id].is_abandoned(reply, now);
-        let Some((call, ending)) = self
-            .shared
-            .requests
-            .calls_mut()
-            .replied(reply, self.shared.now, is_abandoned)
-        else {
+        let is_abandoned = |Carrier::Redis(id), _| self.connections[id].is_abandoned(reply, now);
+        let Some((call, ending)) = self.shared.scheduler.handle_reply(reply, is_abandoned) else {
             return;
         };
-        let id = call.connection;
         if (self.shared.messages.is_labelling() || !self.shared.messages.tracking().is_empty())
             && ending == Ending::Executed
         {
@@ -436,8 +445,16 @@ impl Gateway {
                 .messages
                 .observe(&call, reply, &self.shared.context, self.shared.now);
         }
-        self.connections[id].pending -=
-            usize::from(!self.shared.requests.calls_mut().acknowledge(&call, self.shared.now));
+        let is_followed = self.shared.scheduler.acknowledge(&call);
+        if call.has_invocations() {
+            self.complete_invocations(&call, reply, &ending);
+        }
+        let Carrier::Redis(id) = call.carrier;
+        self.connections[id].pending += usize::from(is_followed);
+        if call.is_batch {
+            return;
+        }
+        self.connections[id].pending -= 1;
         if let Owner::Round(slot) = call.owner {
             for id in self
                 .rounds
@@ -445,12 +462,35 @@ impl Gateway {
             {
                 self.touch(id);
             }
-        } else if let Owner::Batch(key) = call.owner {
-            self.batch_ended(key, reply, &ending);
         } else {
             self.connections[id].call_ended(call, reply, ending, &mut self.shared);
         }
         self.touch(id);
+    }
+
+    /// Gives the invocations of a call that has ended their results.
+    #[inline(never)]
+    fn complete_invocations(&mut self, call: &Call, reply: &Reply<'_>, ending: &Ending) {
+        let mut outcomes = outcomes(reply);
+        loop {
+            let has_gone = |reply_to| match reply_to {
+                ReplyTo::Pipeline { connection, .. } => self.connections[connection].is_ended(),
+            };
+            let completion = self
+                .shared
+                .scheduler
+                .poll_completion((call, ending), &mut outcomes, has_gone);
+            let Some((Invocation { unit, reply_to, .. }, outcome)) = completion else {
+                return;
+            };
+            match reply_to {
+                ReplyTo::Pipeline { connection, seq } if call.is_batch => {
+                    self.connections[connection].member_ended((seq, unit), outcome, reply, &mut self.shared);
+                    self.touch(connection);
+                }
+                ReplyTo::Pipeline { connection, seq } => self.connections[connection].restore_unit(seq, unit),
+            }
+        }
     }
 
     /// Takes the answers that have come to what a connection has [shared](Host::share).
@@ -557,7 +597,7 @@ impl Gateway {
     /// Whether [`Gateway::advance`] has something to do at once.
     #[inline]
     pub fn has_work(&self) -> bool {
-        self.has_due() || self.shared.requests.calls().has_candidates()
+        self.has_due() || self.shared.scheduler.has_submitted()
     }
 
     #[inline]
@@ -577,7 +617,7 @@ impl Gateway {
         let earlier = |a: Option<Instant>, b: Option<Instant>| a.zip(b).map(|(a, b)| a.min(b)).or(a).or(b);
         let timer = earlier(timer, self.shared.pressure.next_deadline(self.shared.now));
         earlier(
-            earlier(self.shared.requests.calls().next_retry(), self.rounds.next_deadline()),
+            earlier(self.shared.scheduler.next_retry(), self.rounds.next_deadline()),
             timer,
         )
     }
@@ -628,15 +668,15 @@ impl Gateway {
             subscribers: self.shared.messages.registry().subscribers().len() as u64,
             channels: self.shared.messages.registry().audiences(Topic::Channel).len() as u64,
             patterns: self.shared.messages.registry().audiences(Topic::Pattern).len() as u64,
-            retries: self.shared.requests.calls().retries(),
+            retries: self.shared.scheduler.retries(),
             ..self.shared.counters
         }
     }
 
     /// Whether this turn starts more commands.
     #[inline]
-    fn has_room(&mut self) -> bool {
-        self.commands < COMMANDS_PER_TURN && self.shared.requests.calls_mut().requests().len() < COMMANDS_PER_TURN
+    fn has_room(&self) -> bool {
+        self.commands < COMMANDS_PER_TURN && self.shared.scheduler.queued_requests() < COMMANDS_PER_TURN
     }
 
     /// Applies a suspension of session reads. It is called after the input was read, so that no command overtakes the message that it

@@ -2,7 +2,7 @@
 //! requests that come out, and hands back their replies.
 //!
 //! ```text
-//! bytes ─▶ parser ─▶ command ─▶ plan ─┬─▶ pipeline ─▶ chain ─┬─▶ calls ─▶ native requests, procedures
+//! bytes ─▶ parser ─▶ command ─▶ plan ─┬─▶ pipeline ─▶ chain ─┬─▶ scheduler ─▶ native requests, procedures
 //!                                     └─▶ tasks ─────────────┘
 //! at a shard's leader:  procedure ─▶ script ─▶ plan ─▶ the node's draft
 //! ```
@@ -35,15 +35,16 @@ pub use collections::hyperloglog::is_same_hyperloglog;
 pub use command::WriteLayout;
 pub use config::{Config, Node};
 pub use gateway::{
-    Authority, Broadcast, CROWDED, ConnectionId, Counters, Feed, Gateway, Host, Memory, Moment, NO_POLICY_YET,
-    Preparation, Scope, State,
+    Authority, Broadcast, CROWDED, Counters, Feed, Gateway, Host, Memory, Moment, NO_POLICY_YET, Preparation, Scope,
+    State,
 };
-pub use gateway::{MovedClient, Refusal, Sender, Standing, Terms, Wait, WaitedKey, Wake};
+pub use gateway::{MovedClient, Refusal, Standing, Terms, Wait, WaitedKey, Wake};
 pub use generation_commands::{libraries, procedure};
 pub use generation_proto::submission::{Chunks, Plain, Submission};
 pub use notifications::{ChangeNote, KeyspaceEvents};
 pub use parser::{Args, ParseLimits, Parser, ProtocolError};
 /// The released name of [`procedure`].
 pub use procedure as job;
+pub use scheduler::{Carrier, ConnectionId, Sender};
 pub use script::{Clock, ScriptCache, Sharing};
 pub use topology::{Endpoint, Endpoints, Port, Topology};

@@ -1,10 +1,27 @@
-//! A *call* is a native request with its retries. It ends once: executed, refused, or lost.
+//! Gets the commands of one core to their shards, so that each write is executed at most once.
 //!
-//! On a replicated node every write carries a session, so it can be sent again when it is in doubt. From then on only an answer that it
-//! was executed settles it. A refusal says nothing about the earlier attempt.
+//! Redis connections and native clients need the same things for that: short writes should share a procedure, a request must be retried
+//! through a change of leader, and an overloaded shard must not be flooded. The [`Scheduler`] does them for all. It knows a client only by
+//! an id. Parsing, the order of a connection's commands and its output belong to the gateway.
+//!
+//! ```text
+//! submit ─▶ flush ─▶ batch ─┐
+//! submit_procedure ─────────┼─▶ call ─▶ pacing, sessions ─▶ poll_requests ─▶ the node
+//! start ────────────────────┘     ▲                                              │
+//!                                 └── retry ── handle_reply ◀────────────────────┘
+//!                                                   └─▶ the call's owner, or poll_completion for each invocation
+//! ```
+//!
+//! # Invariants
+//! - On a replicated node, a write that the scheduler numbers is sent again when it is in doubt. From then on only a reply that it was
+//!   executed settles it, because a refusal says nothing about the earlier attempt.
+//! - A batch that is in doubt is repeated unchanged or not at all, so each member runs at most once.
+//! - No member of a batch waits for another's sake. Those that the batch has not run are sent again by themselves.
 
+mod batch;
 mod call;
 mod encoding;
+mod invocation;
 mod pacing;
 mod results;
 mod sessions;
@@ -14,22 +31,25 @@ use std::collections::BinaryHeap;
 use std::time::{Duration, Instant};
 
 use generation_proto::map::SlotRange;
-use generation_proto::procedure::Procedure;
 use generation_proto::retry::Attempt;
 use generation_proto::submission::{Chunks, Submission};
 use generation_proto::{Map, Opcode, Operation, Reply, RequestOptions, ShardSession, Status, overload};
 use slab::Slab;
 
-pub use self::call::ConnectionId;
-pub(crate) use self::call::{Call, Candidate, Ending, Owner, Target};
-pub(crate) use self::encoding::frame;
+pub(crate) use self::batch::MAX_MEMBER_BYTES;
+pub(crate) use self::call::{Call, Ending, Owner, Target};
+pub use self::call::{Carrier, ConnectionId};
 use self::encoding::mark_retry;
+pub(crate) use self::encoding::{Encoded, add_request, frame};
+pub use self::invocation::Sender;
+pub(crate) use self::invocation::{ClientTerms, Invocation, Numbering, ReplyTo};
 use self::pacing::{Paced, Pacing};
 pub(crate) use self::results::{UnitOutcome, lack_of_room, outcomes};
 use self::sessions::{Sessions, Write};
 use crate::config::Node;
-use crate::procedure::program::{Asks, ProgramWriter};
-use crate::value::{Error, Protocol};
+use crate::procedure::numbered::as_numbered;
+use crate::procedure::program::{Asks, ProgramWriter, as_retry};
+use crate::value::Error;
 
 /// The first and the longest pause between attempts.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
@@ -38,11 +58,22 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 /// The wait from which a refused write gives up its number in the session.
 const LONG_WAIT: Duration = Duration::from_secs(1);
 
+/// Batches, numbers, paces and retries the requests of one core.
 #[derive(Debug)]
-pub(crate) struct Calls {
-    slab: Slab<Call>,
-    requests: Vec<(ConnectionId, Submission)>,
-    candidates: Vec<Candidate>,
+pub(crate) struct Scheduler {
+    /// The start of this turn.
+    now: Instant,
+    /// The deadline of the calls that start in this turn.
+    deadline: Instant,
+    /// The invocations that wait for the next [`flush`](Self::flush).
+    submitted: Vec<Invocation>,
+    /// The invocations of each call that carries some, in the order of their units.
+    in_flight: Slab<std::vec::IntoIter<Invocation>>,
+    /// The calls, by the id that their requests and replies carry.
+    calls: Slab<Call>,
+    /// The attempts that the node has yet to take.
+    requests: Vec<(Carrier, Submission)>,
+    /// The calls that pause before their next attempt, with the time of that.
     waiting: BinaryHeap<Reverse<(Instant, usize)>>,
     /// `None` on a standalone node, where no write is ever in doubt.
     sessions: Option<Sessions>,
@@ -52,12 +83,15 @@ pub(crate) struct Calls {
     retries: u64,
 }
 
-impl Calls {
-    pub(crate) fn new(node: &Node) -> Self {
+impl Scheduler {
+    pub(crate) fn new(node: &Node, now: Instant) -> Self {
         Self {
-            slab: Slab::new(),
+            now,
+            deadline: now,
+            submitted: Vec::new(),
+            in_flight: Slab::new(),
+            calls: Slab::new(),
             requests: Vec::new(),
-            candidates: Vec::new(),
             waiting: BinaryHeap::new(),
             sessions: node.is_replicated.then(|| Sessions::new(node.shards, node.seed)),
             pacing: Pacing::default(),
@@ -73,17 +107,14 @@ impl Calls {
         }
     }
 
-    pub(crate) fn requests(&mut self) -> &mut Vec<(ConnectionId, Submission)> {
-        &mut self.requests
+    /// Starts a turn.
+    pub(crate) const fn begin(&mut self, now: Instant, deadline: Instant) {
+        (self.now, self.deadline) = (now, deadline);
     }
 
-    /// The entries whose calls start when the turn has read all its commands.
-    pub(crate) const fn candidates(&mut self) -> &mut Vec<Candidate> {
-        &mut self.candidates
-    }
-
-    pub(crate) const fn has_candidates(&self) -> bool {
-        !self.candidates.is_empty()
+    /// The deadline of the calls that start in this turn.
+    pub(crate) const fn deadline(&self) -> Instant {
+        self.deadline
     }
 
     #[inline]
@@ -106,28 +137,112 @@ impl Calls {
         self.retries
     }
 
-    /// Starts a call. It is attempted at least once, whatever its deadline.
+    /// Queues a write until the next [`flush`](Self::flush), by which time others may have come to share its procedure.
     #[inline]
-    pub(crate) fn start(
+    pub(crate) fn submit(&mut self, invocation: Invocation) {
+        self.submitted.push(invocation);
+    }
+
+    /// Whether [`flush`](Self::flush) has something to send.
+    pub(crate) const fn has_submitted(&self) -> bool {
+        !self.submitted.is_empty()
+    }
+
+    /// Starts the calls of all submitted invocations. `sender_of` describes a client in a database, if it may share a request with others.
+    pub(crate) fn flush(&mut self, asks: Asks<'_>, sender_of: impl Fn(Carrier, u8) -> Option<Sender>) {
+        let (mut submitted, mut batches) = (std::mem::take(&mut self.submitted), Vec::new());
+        let are_several = submitted.len() > 1;
+        for invocation in submitted.drain(..) {
+            if are_several
+                && invocation.may_batch
+                && let Some(sender) = sender_of(invocation.reply_to.of_call().0, invocation.place.database)
+            {
+                let shard = self.shard_of(invocation.place.slot);
+                batch::join(&mut batches, invocation, shard, sender, self.now);
+            } else {
+                self.send(vec![invocation], None, asks);
+            }
+        }
+        self.submitted = submitted;
+        for batch in batches {
+            let shared = (batch.members.len() > 1).then_some((batch.program, batch.key.timeout_ms));
+            self.send(batch.members, shared, asks);
+        }
+    }
+
+    /// Starts one call for some invocations. If they are several, `batch` has their units as members, and the timeout of their batch.
+    fn send(&mut self, invocations: Vec<Invocation>, batch: Option<(ProgramWriter, Option<u32>)>, asks: Asks<'_>) {
+        let (first, is_batch) = (&invocations[0], batch.is_some());
+        let mut options = first.numbering.client_options(self.now);
+        let (mut units, timeout_ms) = batch.unwrap_or_default();
+        if !is_batch {
+            units.add(&first.unit, false);
+        } else if let Some(options) = &mut options {
+            options.deadline_ms = timeout_ms;
+        }
+        let procedure = Encoded::new(&units, Some(first.place.slot), first.protocol, asks);
+        let key = self.submit_procedure(first.reply_to.of_call(), procedure, options, first.deadline);
+        let call = &mut self.calls[key];
+        (call.invocations, call.is_batch) = (Some(self.in_flight.insert(invocations.into_iter()) as u32), is_batch);
+    }
+
+    /// Starts the call of a procedure, such as a chain, a block or a script, and returns its id. The scheduler numbers it, unless it has
+    /// the [options of a native client](Numbering::client_options).
+    pub(crate) fn submit_procedure(
         &mut self,
-        (connection, owner): (ConnectionId, Owner),
+        recipient: (Carrier, Owner),
+        procedure: Encoded,
+        options: Option<RequestOptions>,
+        deadline: Instant,
+    ) -> usize {
+        let (slot, chunks) = (procedure.slot, &mut self.chunks);
+        let (slot, request) = match options {
+            None => (slot, procedure.into_request(RequestOptions::default(), chunks)),
+            Some(options) => (None, procedure.into_client_request(options, chunks)),
+        };
+        self.start_call(recipient, slot.map_or(Target::Node, Target::Slot), request, deadline)
+    }
+
+    /// Asks a slot's shard for the result of a native client's number, with an empty procedure under that number. The procedure names all
+    /// databases, so that it waits for any long unit that has locked its slot.
+    ///
+    /// It uses up a number that has no result, so that the original write can no longer run. If `only_checks` is set, it leaves such a
+    /// number unused, and is refused if the number has been used.
+    pub(crate) fn recover(&mut self, id: ConnectionId, slot: u16, numbering: &Numbering, only_checks: bool) {
+        let mut procedure = Encoded::empty(Some(slot), u16::MAX);
+        procedure.mark(if only_checks { as_numbered } else { as_retry });
+        let request = procedure.into_request(numbering.client_options(self.now).unwrap_or_default(), &mut self.chunks);
+        self.start(id, Owner::Nobody, Target::Node, request);
+    }
+
+    /// Starts the call of a connection's request, with the deadline of this turn.
+    #[inline]
+    pub(crate) fn start(&mut self, id: ConnectionId, owner: Owner, target: Target, request: Submission) {
+        self.start_call((Carrier::Redis(id), owner), target, request, self.deadline);
+    }
+
+    /// Starts the call of any request, and returns its id. It is attempted at least once, whatever its deadline.
+    #[inline]
+    pub(crate) fn start_call(
+        &mut self,
+        (carrier, owner): (Carrier, Owner),
         target: Target,
         request: Submission,
-        (now, deadline): (Instant, Instant),
-    ) {
+        deadline: Instant,
+    ) -> usize {
         let shard = (self.sessions.is_some() && request.is_write()).then(|| match target {
             Target::Shard(shard) => Some(shard),
             Target::Slot(slot) => Some(self.shard_of(slot)),
             Target::Node => None,
         });
-        let (shard, vacant) = (shard.flatten(), self.slab.vacant_entry());
+        let (shard, vacant) = (shard.flatten(), self.calls.vacant_entry());
         let key = vacant.key();
         if shard.is_none() {
             self.requests
-                .push((connection, request.attempt(key as u32, None, &mut self.chunks)));
+                .push((carrier, request.attempt(key as u32, None, &mut self.chunks)));
         }
         vacant.insert(Call {
-            connection,
+            carrier,
             owner,
             request,
             deadline,
@@ -140,43 +255,67 @@ impl Calls {
             ticket: None,
             attempts: 0,
             is_in_doubt: false,
+            invocations: None,
+            is_batch: false,
         });
         if shard.is_some() {
-            self.attempt(key, now);
+            self.attempt(key, self.now);
         }
+        key
+    }
+
+    /// The number of requests that the node has yet to take.
+    #[inline]
+    pub(crate) const fn queued_requests(&self) -> usize {
+        self.requests.len()
+    }
+
+    /// Takes the requests to execute, each on its carrier's channel.
+    #[inline]
+    pub(crate) fn poll_requests(&mut self) -> Vec<(Carrier, Submission)> {
+        std::mem::take(&mut self.requests)
+    }
+
+    /// Takes back the polled requests that the node had no room for, and the memory of their list.
+    #[inline]
+    pub(crate) fn requeue(&mut self, mut requests: Vec<(Carrier, Submission)>) {
+        if !self.requests.is_empty() {
+            requests.append(&mut self.requests);
+        }
+        self.requests = requests;
     }
 
     /// Ends the call of a read that was executed.
     #[inline]
     pub(crate) fn end_read(&mut self, reply: &Reply<'_>) -> Call {
-        self.slab.remove(reply.id as usize)
+        self.calls.remove(reply.id as usize)
     }
 
-    /// Handles a reply. Returns its call if that has ended. The calls of an abandoned connection are not retried.
+    /// Handles a reply. Returns its call if that has ended. A call is not retried if it `is_abandoned` by its owner.
     #[inline]
-    pub(crate) fn replied(
+    pub(crate) fn handle_reply(
         &mut self,
         reply: &Reply<'_>,
-        now: Instant,
-        is_abandoned: impl FnOnce(ConnectionId) -> bool,
+        is_abandoned: impl FnOnce(Carrier, Owner) -> bool,
     ) -> Option<(Call, Ending)> {
-        let key = reply.id as usize;
+        let (key, now) = (reply.id as usize, self.now);
         let is_executed =
             Attempt::of_status(reply.meta.status) == Attempt::Executed || reply.meta.status == Status::WrongType.code();
         if (!is_executed || !self.pacing.is_idle())
-            && let Some(shard) = self.slab[key].shard
+            && let Some(shard) = self.calls[key].shard
         {
             self.pacing.ended(shard, key, overload::is_refusal(reply), now);
             self.send_paced(now);
         }
-        let ending = if is_executed && reply.opcode == self.slab[key].request.opcode() {
+        let ending = if is_executed && reply.opcode == self.calls[key].request.opcode() {
             Ending::Executed
         } else {
-            let call = &self.slab[key];
-            let may_retry = matches!(call.owner, Owner::Round(_) | Owner::Batch(_)) || !is_abandoned(call.connection);
+            let call = &self.calls[key];
+            let may_retry =
+                call.is_batch || matches!(call.owner, Owner::Round(_)) || !is_abandoned(call.carrier, call.owner);
             self.unsettled(key, reply, now, may_retry)?
         };
-        let call = self.slab.remove(key);
+        let call = self.calls.remove(key);
         if let (Some(sessions), Some((shard, ticket))) = (&mut self.sessions, call.shard.zip(call.ticket)) {
             sessions.release(shard, ticket, now);
             // The results of a procedure that has written nothing are short, or not kept.
@@ -187,12 +326,40 @@ impl Calls {
         Some((call, ending))
     }
 
-    /// Follows a procedure that has ended with an empty one, if its session has fallen idle with long replies. The shard would keep those
-    /// until the session's next write, and refuse others for lack of room. Returns whether it has started such a call, on the same
-    /// connection.
+    /// Returns the next invocation that has ended with a call, and what became of it. `outcomes` are those of the call's reply. The caller
+    /// polls until there is none.
+    ///
+    /// A member that its batch has not run is submitted again instead, unless its recipient `has_gone`.
     #[inline]
-    pub(crate) fn acknowledge(&mut self, ended: &Call, now: Instant) -> bool {
-        ended.request.opcode() == Opcode::Job.code() && self.start_empty_procedure(ended, now).is_some()
+    pub(crate) fn poll_completion<'r>(
+        &mut self,
+        (call, ending): (&Call, &Ending),
+        outcomes: &mut impl Iterator<Item = UnitOutcome<'r>>,
+        has_gone: impl Fn(ReplyTo) -> bool,
+    ) -> Option<(Invocation, UnitOutcome<'r>)> {
+        let key = call.invocations? as usize;
+        for (mut invocation, outcome) in self.in_flight[key].by_ref().zip(outcomes) {
+            let outcome = match ending {
+                Ending::Executed => outcome,
+                Ending::InDoubt => UnitOutcome::Forgotten,
+                Ending::Refused(_) | Ending::TimedOut(_) | Ending::Stopping => UnitOutcome::NotRun,
+            };
+            if !(call.is_batch && matches!(outcome, UnitOutcome::NotRun)) || has_gone(invocation.reply_to) {
+                return Some((invocation, outcome));
+            }
+            invocation.may_batch = false;
+            self.submitted.push(invocation);
+        }
+        self.in_flight.remove(key);
+        None
+    }
+
+    /// Follows a procedure that has ended with an empty one, if its session has fallen idle with long replies. The shard would keep those
+    /// until the session's next write, and refuse others for lack of room. Returns whether it has started such a call, with the same
+    /// carrier.
+    #[inline]
+    pub(crate) fn acknowledge(&mut self, ended: &Call) -> bool {
+        ended.request.opcode() == Opcode::Job.code() && self.start_empty_procedure(ended, self.now).is_some()
     }
 
     fn start_empty_procedure(&mut self, ended: &Call, now: Instant) -> Option<()> {
@@ -208,19 +375,15 @@ impl Calls {
             Ok(Operation::Job(procedure)) => procedure.slot,
             _ => unreachable!("invariant: it was encoded here"),
         };
-        let procedure = Procedure {
-            slot,
-            databases: 0,
-            program: &ProgramWriter::default().finish(Protocol::Resp2, Asks::default()),
-            caller: &[],
-        };
-        let key = self.slab.insert(Call {
+        let key = self.calls.insert(Call {
             owner: Owner::Nobody,
-            request: frame(&mut self.chunks, Operation::Job(procedure), RequestOptions::default()).into(),
+            request: Encoded::empty(slot, 0).into_request(RequestOptions::default(), &mut self.chunks),
             deadline: now + LONG_WAIT,
             ticket: Some(ticket),
             attempts: 0,
             is_in_doubt: false,
+            invocations: None,
+            is_batch: false,
             ..*ended
         });
         self.attempt(key, now);
@@ -229,12 +392,14 @@ impl Calls {
 
     /// Who waits for a reply.
     #[inline]
-    pub(crate) fn owner_of(&self, reply: &Reply<'_>) -> (ConnectionId, Owner) {
-        let call = &self.slab[reply.id as usize];
-        (call.connection, call.owner)
+    pub(crate) fn owner_of(&self, reply: &Reply<'_>) -> (Carrier, Owner) {
+        let call = &self.calls[reply.id as usize];
+        (call.carrier, call.owner)
     }
 
-    pub(crate) fn retry_due(&mut self, now: Instant) {
+    /// Attempts the calls whose pause has ended.
+    pub(crate) fn retry_due(&mut self) {
+        let now = self.now;
         while let Some(&Reverse((_, key))) = self.waiting.peek().filter(|Reverse((at, _))| *at <= now) {
             self.waiting.pop();
             self.attempt(key, now);
@@ -258,11 +423,11 @@ impl Calls {
 
     #[inline]
     fn attempt(&mut self, key: usize, now: Instant) {
-        let (call, id, chunks) = (&mut self.slab[key], key as u32, &mut self.chunks);
+        let (call, id, chunks) = (&mut self.calls[key], key as u32, &mut self.chunks);
         let (Some(sessions), Some(shard)) = (&mut self.sessions, call.shard) else {
             return self
                 .requests
-                .push((call.connection, call.request.attempt(id, None, chunks)));
+                .push((call.carrier, call.request.attempt(id, None, chunks)));
         };
         if !self.pacing.is_idle() {
             let (len_bytes, deadline) = (call.request.payload().len(), call.deadline);
@@ -296,7 +461,7 @@ impl Calls {
             _ if known.is_none() && call.is_in_doubt => Operation::Ping { payload: &[] },
             Some((session, true)) => {
                 let request = call.request.attempt(id, Some(&session), chunks);
-                return self.requests.push((call.connection, request));
+                return self.requests.push((call.carrier, request));
             }
             // Opening is idempotent, so each write that needs the session asks for it.
             Some((session, false)) => Operation::OpenSession(ShardSession { id: session.id, shard }),
@@ -307,13 +472,13 @@ impl Calls {
         };
         let mut frame = frame(chunks, instead, RequestOptions::default());
         frame.request_id = id.into();
-        self.requests.push((call.connection, frame.into()));
+        self.requests.push((call.carrier, frame.into()));
     }
 
     /// Handles a reply that is not the call's result. Returns the ending, unless the call goes on.
     #[cold]
     fn unsettled(&mut self, key: usize, reply: &Reply<'_>, now: Instant, may_retry: bool) -> Option<Ending> {
-        let call = &mut self.slab[key];
+        let call = &mut self.calls[key];
         let status = reply.meta.status().unwrap_or(Status::Internal);
         let session = self.sessions.as_mut().zip(call.shard.zip(call.ticket));
         let message = reply.options.message.unwrap_or(status.name());
@@ -358,7 +523,7 @@ impl Calls {
             }
         };
         // The reason for refusing a batch may concern only one member, so each goes on by itself.
-        let may_retry = may_retry && (call.is_in_doubt || !matches!(call.owner, Owner::Batch(_)));
+        let may_retry = may_retry && (call.is_in_doubt || !call.is_batch);
         if is_transient && may_retry && now < call.deadline {
             let backoff = (FIRST_PAUSE * (1 << call.attempts.min(10))).min(LONGEST_PAUSE);
             let asked = Duration::from_millis(reply.options.retry_after_ms.unwrap_or(0).into());

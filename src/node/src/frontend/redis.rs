@@ -36,7 +36,7 @@ use generation_env::types::view::View;
 use generation_env::{CoreId, Env};
 use generation_proto::shares::Holder;
 use generation_redis::{
-    Authority, CROWDED, Config, ConnectionId, Feed, Gateway, Host, Memory, Node, Port, Sender, Sharing, State,
+    Authority, CROWDED, Carrier, Config, ConnectionId, Feed, Gateway, Host, Memory, Node, Port, Sender, Sharing, State,
 };
 use rustls::{ServerConfig, ServerConnection};
 
@@ -267,7 +267,7 @@ impl RedisFrontend {
                 .retain(|&channel| matches!(service.intake(channel), Intake::Retrying));
         }
         self.paused = 0;
-        if !gateway.requests().is_empty() {
+        if gateway.queued_requests() > 0 {
             self.submit(gateway, service, now);
         }
     }
@@ -326,7 +326,7 @@ impl RedisFrontend {
             || !self.handshakes.is_empty()
             || !gateway.waits().is_empty()
             || !self.stalled.is_empty()
-            || gateway.requests().len() > self.paused
+            || gateway.queued_requests() > self.paused
     }
 
     #[inline]
@@ -585,16 +585,14 @@ impl RedisFrontend {
         }
     }
 
-    /// Submits the gateway's requests, which come in runs of one connection.
+    /// Submits the gateway's requests, which come in runs of one carrier.
     fn submit(&mut self, gateway: &mut Gateway, service: &mut Service, now: Instant) {
-        let requests = gateway.requests();
+        let mut requests = gateway.poll_requests();
         let (mut paused, mut retrying) = (Vec::new(), Vec::new());
         let mut rest = requests.drain(..);
-        while let [(connection, _), others @ ..] = rest.as_slice() {
-            let len = 1 + others.iter().take_while(|(next, _)| next == connection).count();
-            let (_, channel) = self.peers.connections[*connection]
-                .client
-                .expect("invariant: it has authenticated");
+        while let [(carrier, _), others @ ..] = rest.as_slice() {
+            let len = 1 + others.iter().take_while(|(next, _)| next == carrier).count();
+            let (_, channel) = self.peers.client_of(*carrier).expect("invariant: it has authenticated");
             let run = rest.by_ref().take(len);
             if !service.has_room() {
                 retrying.extend(run);
@@ -611,6 +609,7 @@ impl RedisFrontend {
         if !paused.is_empty() || !retrying.is_empty() {
             requests.extend(paused.into_iter().chain(retrying));
         }
+        gateway.requeue(requests);
     }
 
     fn update_sockets(&mut self, gateway: &mut Gateway, service: &mut Service) {
@@ -759,9 +758,8 @@ impl Host for NodeHost<'_> {
         self.service.may_read(self.peers.client(connection), database, key)
     }
 
-    fn sender(&self, connection: ConnectionId, database: u8) -> Option<Sender> {
-        self.service
-            .sender(self.peers.connections[connection].client?.0, database)
+    fn sender(&self, carrier: Carrier, database: u8) -> Option<Sender> {
+        self.service.sender(self.peers.client_of(carrier)?.0, database)
     }
 
     fn authority(&self) -> Authority {

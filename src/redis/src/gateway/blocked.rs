@@ -273,7 +273,7 @@ impl Blocked {
                         if let Err(error) = self.follow_placement(shared) {
                             break error.into();
                         }
-                        let shard_of = |slot| shared.requests.calls().shard_of(slot);
+                        let shard_of = |slot| shared.scheduler.shard_of(slot);
                         self.phase = self.plan.search(|slot| wake == Wake::Ready { shard: shard_of(slot) });
                     }
                     None if self.is_late(shared) => break Value::NilArray,

@@ -6,18 +6,14 @@
 
 use bytes::BytesMut;
 use generation_mutants::{Mutant, active};
+use generation_proto::Consistency;
 use generation_proto::format::Feature;
-use generation_proto::procedure::Procedure;
-use generation_proto::submission::{Submission, Verb};
-use generation_proto::txn::Program;
-use generation_proto::{Consistency, Frame, Operation, RequestOptions};
 
 use super::pipeline::{Class, Entry, NO_SLOT, Pipeline, State};
 use super::render::Render;
 use super::shared::Shared;
 use crate::procedure::program::{Asks, ProgramWriter};
-use crate::procedure::query;
-use crate::scheduler::ConnectionId;
+use crate::scheduler::{ConnectionId, Encoded, add_request};
 
 /// Units of a chain, and the bytes after which it takes no more.
 pub(super) const MAX_UNITS: usize = 1_024;
@@ -31,8 +27,8 @@ pub(super) const MAX_RECOUNTS: u8 = 5;
 pub(super) fn build(
     pipeline: &mut Pipeline,
     (id, first): (ConnectionId, u64),
-    shared: &mut Shared,
-) -> Option<(Frame, usize)> {
+    shared: &Shared,
+) -> Option<(Encoded, usize)> {
     let head = pipeline.get(first)?;
     if head.class == Class::Read && !leads_to_write(pipeline, head, shared) {
         return None;
@@ -57,7 +53,21 @@ pub(super) fn build(
                     entry.resends < MAX_RECOUNTS && unit.scripts.iter().any(|script| !script.ignores_counts());
             }
             State::Held(request) if entry.size() <= MAX_BYTES => {
-                if add_request(&mut program, (entry, request), shared, &mut buffer).is_none() {
+                let shape = match &entry.render {
+                    Render::Command(shape) => Some(shape),
+                    // Its connection needs more of the reply than a chain passes on.
+                    Render::Watch(_) => break,
+                    _ => None,
+                };
+                if add_request(
+                    &mut program,
+                    (request, entry.database),
+                    shape,
+                    &shared.context,
+                    &mut buffer,
+                )
+                .is_none()
+                {
                     break;
                 }
             }
@@ -81,26 +91,14 @@ pub(super) fn build(
             &[]
         },
     };
-    let bytes = program.finish(pipeline.protocol, asks);
+    let procedure = Encoded::new(&program, (slot != NO_SLOT).then_some(slot), pipeline.protocol, asks);
     seq = first;
     for _ in 0..count {
         let entry = pipeline.get_mut(seq)?;
         entry.state = std::mem::replace(&mut entry.state, State::Started).chained();
         seq = entry.next;
     }
-    let procedure = Procedure {
-        slot: (slot != NO_SLOT).then_some(slot),
-        databases: program.databases,
-        program: &bytes,
-        caller: &[],
-    };
-    Some((
-        shared
-            .requests
-            .frames()
-            .request(Operation::Job(procedure), RequestOptions::default()),
-        count,
-    ))
+    Some((procedure, count))
 }
 
 /// Whether the reads of a connection join its chains.
@@ -118,49 +116,4 @@ fn leads_to_write(pipeline: &Pipeline, head: &Entry, shared: &Shared) -> bool {
     pipeline.blocker(head).is_none()
         && shared.context.routing.consistency(head.database) == Consistency::Linearizable
         && entries.take_while(waits).any(|entry| entry.class == Class::Write)
-}
-
-/// Adds the unit that does what an entry's request does, if there is one.
-#[inline]
-fn add_request(
-    program: &mut ProgramWriter,
-    (entry, request): (&Entry, &Submission),
-    shared: &Shared,
-    buffer: &mut BytesMut,
-) -> Option<()> {
-    let (database, limits) = (entry.database, &shared.context.limits);
-    match (request, &entry.render) {
-        (Submission::Plain(plain), Render::Command(shape))
-            if shared.supports(Feature::MixedChains) && !matches!(plain.verb(), (Verb::Inspect { .. }, _)) =>
-        {
-            program.add_plain(database, plain, *shape);
-        }
-        // Leaders below format 8 take it as a transaction, and all leaders take an inspection so.
-        (Submission::Plain(plain), _) => {
-            let steps = Program {
-                continue_on_error: true,
-                then: &[plain.step()],
-                ..Program::default()
-            };
-            let body = steps.build(limits, buffer).ok()?.body();
-            match entry.class {
-                Class::Read => program.add_read_only_transaction(database, body),
-                Class::Write => program.add_transaction(database, body),
-            }
-        }
-        // Its connection needs more of the reply than a chain passes on.
-        (_, Render::Watch(..)) => return None,
-        (Submission::Frame(_), _) => match request.decode(limits).ok()?.operation {
-            // One that returns several values may have to be split, which later writes must not overtake.
-            Operation::Txn(txn) if txn.then().filter(|step| step.returns_value).count() < 2 => {
-                program.add_transaction(database, txn.body());
-            }
-            Operation::TxnRead(txn) if txn.compares().next().is_none() => {
-                program.add_read_only_transaction(database, txn.body());
-            }
-            Operation::Query(read) => program.add_query(database, query::item_of(read.program)),
-            _ => return None,
-        },
-    }
-    Some(())
 }

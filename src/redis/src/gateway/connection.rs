@@ -1,6 +1,5 @@
 //! One connection: its input and flow control, and the start and the end of its pipeline's entries.
 
-mod batches;
 mod chains;
 mod describe;
 mod held;
@@ -44,7 +43,7 @@ use super::shared::{LegacyProcedure, Shared};
 use super::tasks::Advance;
 use crate::parser::{ParseLimits, Parser, Remainder};
 use crate::procedure::query::is_long;
-use crate::scheduler::{Call, ConnectionId, Ending, Owner, Target};
+use crate::scheduler::{Call, Carrier, ConnectionId, Ending, Owner, Target};
 use crate::value::{Error, Value};
 
 /// What a client of a Sentinel's port that asks for no password may send in one command.
@@ -545,7 +544,7 @@ impl Connection {
         }
         match call.owner {
             Owner::Entry(seq) => self.entry_ended(seq, call.request, reply, ending, shared),
-            Owner::Chain(first, count) => {
+            Owner::Units(first, count) => {
                 if let Barrier::Transfer(transfer) = &mut self.client.barrier {
                     transfer.note_version(reply.meta.version);
                 }
@@ -563,7 +562,7 @@ impl Connection {
             }
             Owner::Libraries => self.catalog_request_ended(reply, ending, shared),
             Owner::Nobody => {}
-            Owner::Round(_) | Owner::Batch(_) => unreachable!("invariant: the gateway ends those itself"),
+            Owner::Round(_) => unreachable!("invariant: the gateway ends those itself"),
         }
     }
 
@@ -647,7 +646,7 @@ impl Connection {
     #[inline]
     fn start(&mut self, seq: u64, shared: &mut Shared) {
         if let Some(State::Held(_) | State::HeldProcedure(_)) = self.pipeline.get(seq).map(|entry| &entry.state) {
-            self.start_until(seq, shared.requests.deadline(), shared);
+            self.start_until(seq, shared.scheduler.deadline(), shared);
         }
     }
 
@@ -663,7 +662,7 @@ impl Connection {
             })
         {
             if entry.may_batch && self.fits_batch(entry, shared) {
-                return self.await_batch(seq, shared);
+                return self.submit(seq, deadline, shared);
             }
             let (slot, next) = (entry.slot, entry.next);
             let deadline = if entry.is_late { shared.now } else { deadline };
@@ -671,28 +670,26 @@ impl Connection {
                 Class::Read => next != 0 && self.pipeline.may_write_after(seq),
                 Class::Write => next != 0 || matches!(entry.state, State::HeldProcedure(_)),
             };
-            let id = self.client.id;
+            let (id, carrier) = (self.client.id, Carrier::Redis(self.client.id));
             self.pending += 1;
-            if may_chain && let Some((frame, count)) = chain::build(&mut self.pipeline, (id, seq), shared) {
-                let (target, frame) = match self
+            if may_chain && let Some((procedure, count)) = chain::build(&mut self.pipeline, (id, seq), shared) {
+                let native = self
                     .client
                     .native
                     .as_ref()
-                    .filter(|native| native.written_slot().is_some())
-                {
-                    // It takes no session of the gateway.
-                    Some(native) => (Target::Node, native.adopt(&frame, shared.requests.frames(), shared.now)),
-                    None => (target_of(slot), frame),
-                };
-                return shared
-                    .requests
-                    .start_until(id, Owner::Chain(seq, count), target, frame.into(), deadline);
+                    .filter(|native| native.written_slot().is_some());
+                let options = native.and_then(|native| native.terms.numbering().client_options(shared.now));
+                shared
+                    .scheduler
+                    .submit_procedure((carrier, Owner::Units(seq, count)), procedure, options, deadline);
+                return;
             }
             match self.pipeline.begin(seq) {
                 Some(State::Held(request)) => {
+                    let recipient = (carrier, Owner::Entry(seq));
                     shared
-                        .requests
-                        .start_until(id, Owner::Entry(seq), Target::Slot(slot), request, deadline);
+                        .scheduler
+                        .start_call(recipient, Target::Slot(slot), request, deadline);
                 }
                 Some(State::HeldProcedure(unit)) => shared.legacy_procedures.push(LegacyProcedure {
                     unit,
@@ -819,7 +816,7 @@ impl Connection {
                 entry.state = State::Split(split);
                 self.pending += 1;
                 shared
-                    .requests
+                    .scheduler
                     .start(self.client.id, Owner::Part(seq), Target::Slot(entry.slot), frame.into());
             }
             Some(Err(error)) => self.fail(
@@ -851,13 +848,10 @@ impl Connection {
             Advance::Calls(calls, deadline) => {
                 for (shard, frame) in calls {
                     self.pending += 1;
-                    shared.requests.start_until(
-                        self.client.id,
-                        Owner::Task(shard),
-                        Target::Shard(shard),
-                        frame.into(),
-                        deadline,
-                    );
+                    let recipient = (Carrier::Redis(self.client.id), Owner::Task(shard));
+                    shared
+                        .scheduler
+                        .start_call(recipient, Target::Shard(shard), frame.into(), deadline);
                 }
             }
             Advance::Confirm(flags) => {
@@ -866,7 +860,7 @@ impl Connection {
                 shared.messages.outbox_mut().confirm_flags(
                     (self.client.id, self.pipeline.reserve(0)),
                     flags,
-                    shared.requests.deadline(),
+                    shared.scheduler.deadline(),
                 );
             }
             Advance::Done(value) => {

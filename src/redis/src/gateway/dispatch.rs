@@ -425,8 +425,8 @@ impl Dispatcher<'_> {
         if !self.is_idle {
             return Ok(Progress::Postponed);
         }
-        let calls = self.shared.requests.calls();
-        if self.shared.supports(Feature::ShardMoves) && calls.shard_of(from_slot) == calls.shard_of(to_slot) {
+        let shard_of = |slot| self.shared.scheduler.shard_of(slot);
+        if self.shared.supports(Feature::ShardMoves) && shard_of(from_slot) == shard_of(to_slot) {
             self.client.awaits_idle = true;
             return self.procedure(Unit::of_move(database, command, args), from_slot);
         }

@@ -7,7 +7,8 @@ use generation_proto::{ReplyMeta, RequestOptions};
 
 use super::barrier::Barrier;
 use super::native::{Standing, Terms};
-use super::{ConnectionId, Gateway, Host};
+use super::{Gateway, Host};
+use crate::scheduler::ConnectionId;
 
 impl Gateway {
     /// Adds a connection for a native client. It does not count as one of the listener's.

@@ -1,6 +1,6 @@
 //! The services that a gateway needs of its node.
 
-use crate::scheduler::ConnectionId;
+use crate::scheduler::{Carrier, ConnectionId, Sender};
 use crate::script::Sharing;
 
 /// The error for a connection that finds no room. [`Host::authenticate`] may give it as its reason.
@@ -88,8 +88,8 @@ pub trait Host {
         false
     }
 
-    /// Describes a connection whose commands on a database may share a request with others.
-    fn sender(&self, _id: ConnectionId, _database: u8) -> Option<Sender> {
+    /// Describes a client whose commands on a database may share a request with others.
+    fn sender(&self, _carrier: Carrier, _database: u8) -> Option<Sender> {
         None
     }
 
@@ -119,19 +119,6 @@ pub enum Authority {
     Files,
     /// This node, which is the only one.
     Node,
-}
-
-/// The properties of a connection that decide which others it may share a request with.
-#[derive(Debug, Clone, Copy)]
-pub struct Sender {
-    /// A number that exactly the open connections of one identity have. Only its equality means anything.
-    pub identity: usize,
-    /// Some keys are denied to it, so its requests must carry its own grants and address.
-    pub is_restricted: bool,
-    /// Its requests count towards the shards' leader affinity.
-    pub is_sticky: bool,
-    /// The number under which a shard credits it with the jobs that it takes.
-    pub connection: u64,
 }
 
 /// Whether the changes of a database in a shard are followed.

@@ -189,7 +189,7 @@ impl Listing {
             Purpose::Slot { slot, .. } => vec![
                 shared
                     .home_shard(self.database)
-                    .unwrap_or_else(|| shared.requests.calls().shard_of(slot)),
+                    .unwrap_or_else(|| shared.scheduler.shard_of(slot)),
             ],
             _ => shared.listed_shards(self.database, self.is_per_master),
         };

@@ -17,18 +17,11 @@
 
 use std::time::{Duration, Instant};
 
-use generation_mutants::{Mutant, active};
 use generation_proto::command::{Outcome, Program};
-use generation_proto::procedure::Procedure;
-use generation_proto::{
-    Frame, Idempotency, Limits, Operation, Reply, ReplyMeta, Request, RequestOptions, Session, Status, overload,
-};
+use generation_proto::{Idempotency, Reply, ReplyMeta, Session, Status, overload};
 
-use super::requests::frames::Frames;
-use crate::procedure::numbered::{NUMBER_USED, as_numbered};
-use crate::procedure::program::{Asks, ProgramWriter, as_retry};
-use crate::scheduler::Ending;
-use crate::value::Protocol;
+use crate::procedure::numbered::NUMBER_USED;
+use crate::scheduler::{ClientTerms, Ending, Numbering};
 
 /// The parameters of an exchange, which its first request carries.
 #[derive(Debug, Clone, Copy)]
@@ -47,6 +40,17 @@ pub struct Terms {
     pub idempotency: Option<Idempotency>,
     /// When the client gives up.
     pub deadline: Instant,
+}
+
+impl Terms {
+    /// The numbering of the exchange's write.
+    pub(super) fn numbering(&self) -> Numbering {
+        Numbering::Client(Box::new(ClientTerms {
+            session: self.session,
+            idempotency: self.idempotency,
+            deadline: self.deadline,
+        }))
+    }
 }
 
 /// A status with which a shard has refused the one request of a command.
@@ -180,50 +184,8 @@ impl Native {
         }
     }
 
-    /// Re-encodes the procedure of the exchange's write with the client's sequence number and deadline.
-    pub(super) fn adopt(&self, frame: &Frame, frames: &mut Frames, now: Instant) -> Frame {
-        let Ok(Request {
-            operation: Operation::Job(procedure),
-            ..
-        }) = Request::decode(frame, &Limits::default())
-        else {
-            unreachable!("invariant: the procedure was encoded here");
-        };
-        let mut options = self.options(now);
-        options.session.take_if(|_| active(Mutant::CommandRunsAgain));
-        let numbered = options.session.and_then(|_| as_numbered(procedure.program));
-        let program = numbered.as_deref().unwrap_or(procedure.program);
-        frames.request(Operation::Job(Procedure { program, ..procedure }), options)
-    }
-
-    /// Builds the empty procedure of a repetition. It names all databases, so that it waits for any long unit that has locked its slot.
-    ///
-    /// If a reply is being withheld, the procedure is marked as a numbered write instead of a retry. It then leaves an unused number
-    /// unused, and is refused if the number has been used.
-    pub(super) fn recovery(&self, frames: &mut Frames, now: Instant) -> Frame {
-        let empty = ProgramWriter::default().finish(Protocol::Resp2, Asks::default());
-        let mark = if self.withheld.is_some() { as_numbered } else { as_retry };
-        let procedure = Procedure {
-            slot: Some(self.terms.slot),
-            databases: u16::MAX,
-            program: &mark(&empty).expect("invariant: it was encoded here"),
-            caller: &[],
-        };
-        frames.request(Operation::Job(procedure), self.options(now))
-    }
-
     /// Whether the refusal of one request means that nothing was executed.
     const fn is_one_request(&self) -> bool {
         matches!(self.effect, Some(Effect::Reads | Effect::WritesSlot(_))) && !self.has(Program::PIPELINE)
-    }
-
-    fn options(&self, now: Instant) -> RequestOptions {
-        let left = self.terms.deadline.saturating_duration_since(now);
-        RequestOptions {
-            session: self.terms.session,
-            idempotency: self.terms.idempotency,
-            deadline_ms: Some(u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1)),
-            ..RequestOptions::default()
-        }
     }
 }

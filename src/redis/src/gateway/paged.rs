@@ -4,7 +4,7 @@ use generation_proto::{Opcode, Reply, Status};
 
 use super::Gateway;
 use crate::rope::LongString;
-use crate::scheduler::Owner;
+use crate::scheduler::{Carrier, Owner};
 use crate::value::put_long_bulk;
 
 impl Gateway {
@@ -22,10 +22,10 @@ impl Gateway {
     #[inline]
     pub(super) fn take_value(&mut self, head: &Reply<'_>, len: usize, put: impl FnOnce(&mut Vec<u8>)) -> bool {
         if (head.opcode, head.meta.status) == (Opcode::Get.code(), Status::Ok.code())
-            && let (id, Owner::Entry(seq)) = self.shared.requests.calls().owner_of(head)
+            && let (Carrier::Redis(id), Owner::Entry(seq)) = self.shared.scheduler.owner_of(head)
             && self.connections[id].admits_value(seq, head, len, &mut self.shared)
         {
-            let call = self.shared.requests.calls_mut().end_read(head);
+            let call = self.shared.scheduler.end_read(head);
             if !self.shared.messages.tracking().is_empty() {
                 self.shared
                     .messages

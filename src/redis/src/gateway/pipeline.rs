@@ -43,7 +43,7 @@ pub(super) enum State {
     Held(Submission),
     HeldProcedure(Box<Unit>),
     Started,
-    /// In a chain or batch, and held again if that does not run it.
+    /// In a chain, and held again if that does not run it.
     Chained(Submission),
     ChainedProcedure(Box<Unit>),
     Split(Box<Split>),
@@ -92,7 +92,7 @@ pub(super) struct Entry {
     pub(super) skips_chains: bool,
     /// The most units of a chain that it leads.
     pub(super) max_chain_len: u16,
-    /// It joins a [batch](super::batch), unless it leads a chain.
+    /// It is submitted as an invocation, which may join a batch, unless it leads a chain.
     pub(super) may_batch: bool,
     /// Its predecessor timed out, so it gets one attempt.
     pub(super) is_late: bool,

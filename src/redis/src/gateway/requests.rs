@@ -1,18 +1,14 @@
-//! The native requests that a core sends for its connections.
+//! What the connections of a core need to make their requests, before the [scheduler](crate::scheduler) sends them.
 
 pub(super) mod frames;
 pub(super) mod functions;
 pub(super) mod overtakers;
 
-use std::time::Instant;
-
 use bytes::Bytes;
-use generation_proto::submission::Submission;
 
 use self::frames::Frames;
 use self::functions::Functions;
 use crate::config::Node;
-use crate::scheduler::{Calls, ConnectionId, Owner, Target};
 
 /// What a blocked client waits for.
 #[derive(Debug)]
@@ -36,14 +32,10 @@ pub struct WaitedKey {
     pub condition: Vec<u8>,
 }
 
-/// Encodes, sends and retries the requests of one core, and queues the waits of its blocked clients.
+/// Encodes the requests of one core, keeps its copy of the function libraries, and queues the waits of its blocked clients.
 pub(super) struct Requests {
-    calls: Calls,
     frames: Frames,
     functions: Functions,
-    /// The start of this turn, and the deadline of the calls that start in it.
-    now: Instant,
-    deadline: Instant,
     /// The waits that have begun or ended since the node last took them.
     waits: Vec<Wait>,
     /// The last name of a parcel, a wait or a move. The first is random.
@@ -51,39 +43,13 @@ pub(super) struct Requests {
 }
 
 impl Requests {
-    pub(super) fn new(node: &Node, now: Instant) -> Self {
+    pub(super) fn new(node: &Node) -> Self {
         Self {
-            calls: Calls::new(node),
             frames: Frames::default(),
             functions: Functions::default(),
-            now,
-            deadline: now,
             waits: Vec::new(),
             last_name: (node.seed >> 64) as u64,
         }
-    }
-
-    /// Starts a turn.
-    pub(super) const fn begin(&mut self, now: Instant, deadline: Instant) {
-        (self.now, self.deadline) = (now, deadline);
-    }
-
-    /// Starts a call with the deadline of this turn.
-    #[inline]
-    pub(super) fn start(&mut self, id: ConnectionId, owner: Owner, target: Target, request: Submission) {
-        self.start_until(id, owner, target, request, self.deadline);
-    }
-
-    #[inline]
-    pub(super) fn start_until(
-        &mut self,
-        id: ConnectionId,
-        owner: Owner,
-        target: Target,
-        request: Submission,
-        deadline: Instant,
-    ) {
-        self.calls.start((id, owner), target, request, (self.now, deadline));
     }
 
     /// A new name for a parcel, a wait or a move.
@@ -92,21 +58,9 @@ impl Requests {
         self.last_name
     }
 
-    pub(super) const fn deadline(&self) -> Instant {
-        self.deadline
-    }
-
     /// The input whose commands are being started, if requests may keep parts of it.
     pub(super) const fn input(&self) -> Option<&Bytes> {
         self.frames.input.as_ref()
-    }
-
-    pub(super) const fn calls(&self) -> &Calls {
-        &self.calls
-    }
-
-    pub(super) const fn calls_mut(&mut self) -> &mut Calls {
-        &mut self.calls
     }
 
     pub(super) const fn frames(&mut self) -> &mut Frames {

@@ -17,7 +17,7 @@ use crate::config::{Config, Node};
 use crate::parser::Args;
 use crate::plan::Context;
 use crate::procedure::program::Unit;
-use crate::scheduler::ConnectionId;
+use crate::scheduler::{ConnectionId, Scheduler};
 use crate::script::{Clock, CoreScripts, Interpreter};
 use crate::value::Protocol;
 
@@ -84,8 +84,9 @@ pub struct Counters {
     pub missed: u64,
 }
 
-/// The settings and the budget of a turn, and the four owners of a core's state. None of those knows this type.
+/// The settings and the budget of a turn, and the five owners of a core's state. None of those knows this type.
 pub(super) struct Shared {
+    pub(super) scheduler: Scheduler,
     pub(super) requests: Requests,
     pub(super) messages: Messages,
     pub(super) discovery: Discovery,
@@ -131,7 +132,8 @@ impl Shared {
                 free_bytes: usize::MAX,
             },
             now,
-            requests: Requests::new(&node, now),
+            scheduler: Scheduler::new(&node, now),
+            requests: Requests::new(&node),
             messages: Messages::new(&config, &node),
             discovery: Discovery::new(node.id, config.endpoints.clone()),
             scripts: CoreScripts::new(config.scripts.clone()),
@@ -152,7 +154,7 @@ impl Shared {
 
     pub(super) fn begin(&mut self, now: Instant) {
         self.now = now;
-        self.requests.begin(now, now + self.config.request_timeout);
+        self.scheduler.begin(now, now + self.config.request_timeout);
         self.renew_budget();
     }
 
@@ -206,7 +208,7 @@ impl Shared {
     #[inline]
     pub(super) fn home_shard(&self, database: u8) -> Option<u16> {
         let slot = self.context.routing.placement.home(database)?;
-        Some(self.requests.calls().shard_of(slot))
+        Some(self.scheduler.shard_of(slot))
     }
 
     /// The masters and replicas of all databases.
@@ -214,7 +216,7 @@ impl Shared {
         Views::new(
             &self.discovery,
             &self.context.routing.placement,
-            self.requests.calls(),
+            &self.scheduler,
             &self.config,
         )
     }

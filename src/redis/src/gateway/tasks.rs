@@ -224,7 +224,7 @@ impl Task {
                 if is_urgent {
                     shared.now
                 } else {
-                    shared.requests.deadline()
+                    shared.scheduler.deadline()
                 },
             );
         }

@@ -234,7 +234,7 @@ impl Core {
                 self.gateway.sent(id, 0);
             }
         }
-        let (requests, mut chunks) = (self.gateway.requests().drain(..), Chunks::default());
+        let (requests, mut chunks) = (self.gateway.poll_requests().into_iter(), Chunks::default());
         requests.map(|(_, request)| request.to_frame(&mut chunks)).collect()
     }
 
@@ -440,7 +440,7 @@ fn puts_of(mut input: &[u8], mut piece_len: impl FnMut() -> usize) -> Vec<(Vec<u
             _ => idle_turns += 1,
         }
         core.gateway.advance(&mut Anyone);
-        for (_, request) in std::mem::take(core.gateway.requests()) {
+        for (_, request) in core.gateway.poll_requests() {
             if let Submission::Plain(plain) = &request {
                 let has_gap = request.payload().len() > plain.key().len() + plain.value().len();
                 puts.push((plain.key().to_vec(), plain.value().to_vec(), has_gap));

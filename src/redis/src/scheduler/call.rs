@@ -1,4 +1,6 @@
-//! A call, its destination, its owner and the ways in which it ends.
+//! The record that the scheduler keeps of a request, so that it can retry the request and knows who gets the reply.
+//!
+//! A *call* is a request to a shard together with its retries. It ends exactly once, with an [`Ending`].
 
 use std::time::Instant;
 
@@ -10,15 +12,20 @@ use crate::value::Error;
 /// Identifies a connection on its core. It is reused after the connection is released.
 pub type ConnectionId = usize;
 
+/// The client on whose channel a request enters the node, and under whose identity it is admitted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Carrier {
+    /// A connection of the gateway.
+    Redis(ConnectionId),
+}
+
 /// Who gets a call's ending.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Owner {
     /// An entry of the connection's pipeline.
     Entry(u64),
-    /// So many entries of one slot, from this one on.
-    Chain(u64, usize),
-    /// The members of the batch with this key, which may be of other connections too.
-    Batch(usize),
+    /// So many entries of one slot, from this one on, each of which is a unit of the call's procedure.
+    Units(u64, usize),
     /// A part of an entry that was split.
     Part(u64),
     /// The connection's task, for this shard.
@@ -29,13 +36,6 @@ pub(crate) enum Owner {
     Round(u16),
     /// Nobody: it only lets a shard forget the replies that its session has kept.
     Nobody,
-}
-
-/// An entry that waits to join a batch.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Candidate {
-    pub(crate) connection: ConnectionId,
-    pub(crate) seq: u64,
 }
 
 /// Where a call goes.
@@ -63,7 +63,7 @@ pub(crate) enum Ending {
 
 #[derive(Debug)]
 pub(crate) struct Call {
-    pub(crate) connection: ConnectionId,
+    pub(crate) carrier: Carrier,
     pub(crate) owner: Owner,
     pub(crate) request: Submission,
     pub(super) deadline: Instant,
@@ -74,4 +74,16 @@ pub(crate) struct Call {
     pub(super) ticket: Option<Ticket>,
     pub(super) attempts: u8,
     pub(super) is_in_doubt: bool,
+    /// The key under which the scheduler keeps the invocations that it carries, if it carries any.
+    pub(super) invocations: Option<u32>,
+    /// Whether it carries several invocations. Its carrier and owner are then those of the first.
+    pub(crate) is_batch: bool,
+}
+
+impl Call {
+    /// Whether its results are to be taken with [`poll_completion`](super::Scheduler::poll_completion).
+    #[inline]
+    pub(crate) const fn has_invocations(&self) -> bool {
+        self.invocations.is_some()
+    }
 }

@@ -1,4 +1,7 @@
-//! Reads the reply to a procedure.
+//! Finds out from the reply to a procedure what became of each of its units.
+//!
+//! A leader may end a procedure after any unit, and may lack the room to return the results. So an executed procedure can have units that
+//! must be sent again, and units whose effect is unknown.
 
 use generation_proto::procedure::ProcedureReply;
 use generation_proto::txn::Outcome;
@@ -9,7 +12,7 @@ use crate::procedure::out_of_memory;
 use crate::procedure::program::UnitResult;
 use crate::value::Error;
 
-/// What became of one entry of a chain.
+/// What became of one unit of a procedure.
 #[derive(Debug)]
 pub(crate) enum UnitOutcome<'r> {
     Result(UnitResult<'r>),
@@ -21,7 +24,7 @@ pub(crate) enum UnitOutcome<'r> {
     Forgotten,
 }
 
-/// The outcomes of an executed chain's entries, in their order. It does not end.
+/// The outcomes of an executed procedure's units, in their order. It does not end.
 pub(crate) fn outcomes<'r>(reply: &Reply<'r>) -> impl Iterator<Item = UnitOutcome<'r>> + use<'r> {
     let procedure = ProcedureReply::decode(reply.body).unwrap_or(ProcedureReply {
         applied: u16::MAX,

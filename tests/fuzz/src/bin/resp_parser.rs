@@ -94,7 +94,7 @@ fn serve(data: &[u8]) {
     for _ in 0..4 * data.len() + 4 {
         gateway.begin(moment);
         gateway.advance(&mut Anyone);
-        for (_, request) in std::mem::take(gateway.requests()) {
+        for (_, request) in gateway.poll_requests() {
             let frame = request.to_frame(&mut Chunks::default());
             assert_eq!(
                 Request::decode(&frame, &limits).unwrap(),

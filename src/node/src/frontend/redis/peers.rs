@@ -15,7 +15,7 @@ use generation_env::CoreId;
 use generation_env::types::mesh::{ConnectionMail, MeshMessage};
 use generation_env::types::origin::ChannelRef;
 use generation_proto::shares::{Holder, Shares};
-use generation_redis::{ConnectionId, Port};
+use generation_redis::{Carrier, ConnectionId, Port};
 
 use super::socket::Socket;
 use crate::service::{ClientId, Service};
@@ -98,6 +98,14 @@ impl Peers {
             .client
             .expect("invariant: it has authenticated");
         client
+    }
+
+    /// The client and the channel that carry a request of the gateway.
+    #[inline]
+    pub(super) fn client_of(&self, carrier: Carrier) -> Option<(ClientId, ChannelRef)> {
+        match carrier {
+            Carrier::Redis(connection) => self.connections[connection].client,
+        }
     }
 
     /// Counts a connection for the identity of `client`, if that has room. Otherwise the connection is to be closed.

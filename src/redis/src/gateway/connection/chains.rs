@@ -1,16 +1,22 @@
-//! The end of a [chain]: answers the entries that it has run, and sends the others again.
+//! Connects the entries of a pipeline with the units of the procedures that carry them.
+//!
+//! A short write goes to the scheduler as an invocation, and the entries that wait for one slot go as a [chain]. A leader may run only a
+//! part of a procedure. So when one ends, the entries that it has run are answered, and the others are sent again.
+
+use std::time::Instant;
 
 use generation_proto::Reply;
+use generation_proto::format::Feature;
 
 use super::{Connection, MAX_RESENDS};
 use crate::gateway::chain;
 use crate::gateway::oversized::unit_of;
 use crate::gateway::pipeline::{Class, Entry, State};
 use crate::gateway::shared::Shared;
-use crate::plan::is_too_large;
+use crate::plan::{Place, is_too_large};
 use crate::procedure::BRIEF_REPLY_BYTES;
-use crate::procedure::program::UnitResult;
-use crate::scheduler::{Ending, UnitOutcome, outcomes};
+use crate::procedure::program::{Unit, UnitResult};
+use crate::scheduler::{Ending, Invocation, MAX_MEMBER_BYTES, Numbering, ReplyTo, UnitOutcome, outcomes};
 use crate::value::Error;
 
 const NOT_RUN: Error =
@@ -42,6 +48,66 @@ impl Rest {
 }
 
 impl Connection {
+    /// Whether an entry that is about to start would be a short procedure of one unit.
+    pub(super) fn fits_batch(&self, entry: &Entry, shared: &Shared) -> bool {
+        entry.next == 0
+            && !entry.is_late
+            && !entry.is_alone
+            && entry.size() <= MAX_MEMBER_BYTES
+            && matches!(&entry.state, State::HeldProcedure(unit) if !unit.is_parcel() && unit.databases.is_power_of_two())
+            // Tracking needs the version of each write, and a reply has only the highest.
+            && !self.client.modes.is_tracking()
+            // The write of a proxy runs under its client's session number and deadline.
+            && self.client.native.is_none()
+            && shared.supports(Feature::CommandBatches)
+    }
+
+    /// Gives the unit of an entry that [fits a batch](Self::fits_batch) to the scheduler. That happens only once for an entry.
+    pub(super) fn submit(&mut self, seq: u64, deadline: Instant, shared: &mut Shared) {
+        let entry = self.pipeline.get_mut(seq).expect("invariant: it fits a batch");
+        let State::HeldProcedure(unit) = std::mem::replace(&mut entry.state, State::Started) else {
+            unreachable!("invariant: it fits a batch");
+        };
+        entry.may_batch = false;
+        self.pending += 1;
+        let connection = self.client.id;
+        shared.scheduler.submit(Invocation {
+            unit,
+            place: Place::new(entry.slot, entry.database),
+            protocol: self.pipeline.protocol,
+            may_batch: true,
+            numbering: Numbering::Gateway,
+            deadline,
+            reply_to: ReplyTo::Pipeline { connection, seq },
+        });
+    }
+
+    /// Answers an entry that a batch has run, or may have. Its messages can only be keyspace events, which the gateway takes.
+    #[inline]
+    pub(in crate::gateway) fn member_ended(
+        &mut self,
+        (seq, unit): (u64, Box<Unit>),
+        outcome: UnitOutcome<'_>,
+        reply: &Reply<'_>,
+        shared: &mut Shared,
+    ) {
+        self.pending -= 1;
+        match outcome {
+            UnitOutcome::Result(UnitResult::Reply(bytes) | UnitResult::Published { reply: bytes, .. }) => {
+                self.finish_unit((seq, State::HeldProcedure(unit)), bytes, reply, shared);
+            }
+            UnitOutcome::Refused(error) => self.finish(seq, &error.into(), shared),
+            _ => self.fail(seq, Ending::InDoubt, shared),
+        }
+    }
+
+    /// Takes back the unit of an invocation that has travelled alone. Its call then ends as that of a chain of one entry.
+    pub(in crate::gateway) fn restore_unit(&mut self, seq: u64, unit: Box<Unit>) {
+        if let Some(entry) = self.pipeline.get_mut(seq) {
+            entry.state = State::ChainedProcedure(unit);
+        }
+    }
+
     pub(super) fn chain_ended(
         &mut self,
         first: u64,

@@ -95,7 +95,7 @@ impl Connection {
     /// Follows the end of a call, before its owner does.
     pub(super) fn native_call_ended(&mut self, owner: Owner, reply: &Reply<'_>, ending: &Ending) {
         let Some(native) = &mut self.client.native else { return };
-        if native.is_recovering || matches!(owner, Owner::Entry(_) | Owner::Chain(..)) {
+        if native.is_recovering || matches!(owner, Owner::Entry(_) | Owner::Units(..)) {
             native.call_ended(reply, ending);
         }
         if !native.is_recovering || native.verdict.is_some() {

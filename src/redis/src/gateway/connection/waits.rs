@@ -122,7 +122,7 @@ impl Connection {
             let target = target_of(entry.slot);
             self.pending += 1;
             shared
-                .requests
+                .scheduler
                 .start(self.client.id, Owner::Part(seq), target, frame.into());
         }
         match part {
@@ -140,7 +140,7 @@ impl Connection {
             let frame = parts::fetch(parcel, parcel.len_bytes, (slot != NO_SLOT).then_some(slot), shared);
             self.pending += 1;
             shared
-                .requests
+                .scheduler
                 .start(self.client.id, Owner::Nobody, target_of(slot), frame.into());
         }
     }

@@ -20,7 +20,7 @@ use generation_proto::placement::Placement;
 use super::Discovery;
 use super::{Listed, Member};
 use crate::config::Config;
-use crate::scheduler::Calls;
+use crate::scheduler::Scheduler;
 use crate::topology::{Endpoint, Port};
 use crate::value::Value;
 
@@ -29,7 +29,7 @@ use crate::value::Value;
 pub(crate) struct Views<'a> {
     pub(super) discovery: &'a Discovery,
     placement: &'a Placement,
-    calls: &'a Calls,
+    scheduler: &'a Scheduler,
     pub(super) config: &'a Config,
 }
 
@@ -37,21 +37,27 @@ impl<'a> Views<'a> {
     pub(crate) const fn new(
         discovery: &'a Discovery,
         placement: &'a Placement,
-        calls: &'a Calls,
+        scheduler: &'a Scheduler,
         config: &'a Config,
     ) -> Self {
         Self {
             discovery,
             placement,
-            calls,
+            scheduler,
             config,
         }
     }
 
     pub(crate) fn of(self, database: u8) -> View<'a> {
-        let Self { discovery, calls, .. } = self;
-        let home = self.placement.home(database).map(|slot| calls.shard_of(slot));
-        View { discovery, calls, home }
+        let Self {
+            discovery, scheduler, ..
+        } = self;
+        let home = self.placement.home(database).map(|slot| scheduler.shard_of(slot));
+        View {
+            discovery,
+            scheduler,
+            home,
+        }
     }
 
     /// The view of the database that a Sentinel's master name stands for.
@@ -70,7 +76,7 @@ impl<'a> Views<'a> {
 #[derive(Clone, Copy)]
 pub(crate) struct View<'a> {
     discovery: &'a Discovery,
-    calls: &'a Calls,
+    scheduler: &'a Scheduler,
     /// The shard of an unsharded database.
     home: Option<u16>,
 }
@@ -116,7 +122,7 @@ impl<'a> View<'a> {
             ranges: Vec::new(),
         };
         let mut groups: Vec<_> = discovery.groups(self.home).into_iter().map(empty).collect();
-        for range in self.calls.ranges() {
+        for range in self.scheduler.ranges() {
             let master = discovery.cluster_master(self.home.unwrap_or(range.shard));
             let Ok(place) = groups.binary_search_by_key(&master, |group| Some(group.nodes[0].0)) else {
                 continue;

@@ -137,7 +137,7 @@ impl Dispatcher<'_> {
         }
         let slot = only_slot(command.keys(args).map(slot_of)).filter(|slot| *slot < SLOTS)?;
         let home = self.shared.home_shard(self.client.database);
-        let shard = home.unwrap_or_else(|| self.shared.requests.calls().shard_of(slot));
+        let shard = home.unwrap_or_else(|| self.shared.scheduler.shard_of(slot));
         let endpoint = self.shared.discovery.redirect(shard)?;
         if !self.is_idle {
             return Some(Progress::Postponed);

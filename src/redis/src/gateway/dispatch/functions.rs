@@ -160,7 +160,7 @@ impl Dispatcher<'_> {
             .frames()
             .request(Operation::Job(procedure), RequestOptions::default());
         shared
-            .requests
+            .scheduler
             .start(self.client.id, Owner::Libraries, Target::Slot(SLOT), frame.into());
         (self.client.barrier, self.client.has_asked) = (Barrier::Libraries(Box::new(purpose)), true);
     }

@@ -8,7 +8,6 @@ use crate::command::{Command, Flags, Kind, Word};
 use crate::gateway::native::{Effect, Native, Standing};
 use crate::gateway::pipeline::NO_SLOT;
 use crate::parser::Args;
-use crate::scheduler::{Owner, Target};
 use crate::value::Error;
 
 const SEVERAL_SLOTS: Error = Error::new(
@@ -125,11 +124,11 @@ impl Dispatcher<'_> {
 
     /// Asks for the result of the exchange's number.
     fn recover(&mut self) {
-        let (Some(native), requests) = (&mut self.client.native, &mut self.shared.requests) else {
-            return;
-        };
-        let frame = native.recovery(requests.frames(), self.shared.now);
-        requests.start(self.client.id, Owner::Nobody, Target::Node, frame.into());
+        let Some(native) = &mut self.client.native else { return };
+        let (terms, only_checks) = (native.terms, native.withheld.is_some());
+        self.shared
+            .scheduler
+            .recover(self.client.id, terms.slot, &terms.numbering(), only_checks);
         (native.is_recovering, self.client.has_asked) = (true, true);
     }
 

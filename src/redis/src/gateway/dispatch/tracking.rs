@@ -187,8 +187,7 @@ impl Dispatcher<'_> {
                 continue;
             }
             let shard = shared
-                .requests
-                .calls()
+                .scheduler
                 .shard_of(shared.context.routing.placement.slot_of(database, key));
             match (self.host.feed(database, shard), mode) {
                 (Feed::Starting, _) => return false,

@@ -18,7 +18,7 @@ use crate::gateway::render::{Failure, transaction};
 use crate::gateway::shared::{LegacyProcedure, Shared};
 use crate::procedure::program::{Asks, Item, Kind, ProgramWriter, Unit, UnitResult};
 use crate::procedure::{Run, Runner};
-use crate::scheduler::{ConnectionId, Ending, Owner, Target};
+use crate::scheduler::{Carrier, ConnectionId, Ending, Owner, Target};
 use crate::value::{Error, Value};
 
 /// The keys of one procedure. Each takes a comparison and a step to commit.
@@ -271,7 +271,7 @@ impl Round<'_> {
         // A commit that is in doubt needs time to find out, however long its procedure has waited.
         self.call(
             frame,
-            self.shared.requests.deadline(),
+            self.shared.scheduler.deadline(),
             Phase::Committing(reply.to_vec()),
         );
     }
@@ -283,9 +283,8 @@ impl Round<'_> {
         };
         let LegacyProcedure { connection, slot, .. } = self.queue.procedures[0];
         self.connections[connection].pending += 1;
-        self.shared.requests.start_until(
-            connection,
-            Owner::Round(slot),
+        self.shared.scheduler.start_call(
+            (Carrier::Redis(connection), Owner::Round(slot)),
             Target::Slot(slot),
             frame.into(),
             deadline,

@@ -15,7 +15,7 @@ use super::tracking::{Cause, Mode, Seen};
 use crate::notifications::{ChangeNote, KeyspaceEvents, Label};
 use crate::plan::Context;
 use crate::procedure::events;
-use crate::scheduler::{Call, ConnectionId, Owner};
+use crate::scheduler::{Call, Carrier, ConnectionId, Owner};
 
 /// How often a connection is told to drop everything while the changes of its prefixes are not followed.
 const BLIND_INTERVAL: Duration = Duration::from_secs(1);
@@ -112,12 +112,12 @@ impl Messages {
     }
 
     /// Notes which changes the reply to a tracking connection has seen, and which keys its scripts have read.
-    fn observe_reads(&mut self, call: &Call, reply: &Reply<'_>) {
+    fn observe_reads(&mut self, id: ConnectionId, call: &Call, reply: &Reply<'_>) {
         let meta = &reply.meta;
         let entries = match call.owner {
             Owner::Entry(seq) | Owner::Part(seq) => seq..=seq,
-            Owner::Chain(first, _) => first..=u64::MAX,
-            Owner::Batch(_) | Owner::Round(_) | Owner::Task(_) | Owner::Libraries | Owner::Nobody => return,
+            Owner::Units(first, _) => first..=u64::MAX,
+            Owner::Round(_) | Owner::Task(_) | Owner::Libraries | Owner::Nobody => return,
         };
         // The reads of a legacy round have no reply of their own, so those of other commands say nothing about them.
         let index = if self.supports(Feature::Procedures) {
@@ -126,15 +126,15 @@ impl Messages {
             0
         };
         let (tracking, seen) = (&mut self.tracking, Seen::of(index, call.request.is_write()));
-        tracking.replied(call.connection, &entries, meta.shard, seen);
+        tracking.replied(id, &entries, meta.shard, seen);
         if reply.opcode == Opcode::Job.code()
-            && tracking.wants_reads(call.connection, *entries.start())
+            && tracking.wants_reads(id, *entries.start())
             && let Ok(ProcedureReply {
                 results: Some(results), ..
             }) = ProcedureReply::decode(reply.body)
         {
             for (database, key) in events::reads_of(results) {
-                tracking.track_reported((call.connection, &entries), (database, meta.shard), key);
+                tracking.track_reported((id, &entries), (database, meta.shard), key);
             }
         }
     }
@@ -142,13 +142,18 @@ impl Messages {
     /// Notes what an executed request has read and written.
     #[cold]
     pub(crate) fn observe(&mut self, call: &Call, reply: &Reply<'_>, cx: &Context, now: Instant) {
-        self.observe_reads(call, reply);
+        // A connection that tracks keys has no part in a batch.
+        let Carrier::Redis(id) = call.carrier;
+        let connection = (!call.is_batch).then_some(id);
+        if let Some(id) = connection {
+            self.observe_reads(id, call, reply);
+        }
         let meta = &reply.meta;
         if !call.request.is_write() || meta.status() != Some(Status::Ok) {
             return;
         }
-        if !matches!(call.owner, Owner::Batch(_)) {
-            self.tracking.written(call.connection, (meta.shard, meta.version));
+        if let Some(id) = connection {
+            self.tracking.written(id, (meta.shard, meta.version));
         }
         let (limits, wanted) = (cx.limits, self.events.labelled);
         let request = self.is_labelling().then(|| call.request.decode(&limits).ok());

@@ -44,8 +44,7 @@ fn serve_without_sending(core: &mut Core) {
                 bytes.clear();
             });
         }
-        let requests: Vec<_> = core.gateway.requests().drain(..).collect();
-        for (_, request) in requests {
+        for (_, request) in core.gateway.poll_requests() {
             let frame = request.to_frame(&mut crate::Chunks::default());
             core.reply(&answer(&frame, Status::Ok, 1, &vec![b'v'; MIB]));
         }

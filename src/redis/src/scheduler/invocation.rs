@@ -1,0 +1,90 @@
+//! One write, described so that it can be sent without knowing what kind of client it came from.
+
+use std::time::Instant;
+
+use generation_proto::{Idempotency, RequestOptions, Session};
+
+use super::call::{Carrier, ConnectionId, Owner};
+use crate::plan::Place;
+use crate::procedure::program::Unit;
+use crate::value::Protocol;
+
+/// A short write to one slot that runs no script.
+#[derive(Debug)]
+pub(crate) struct Invocation {
+    pub(crate) unit: Box<Unit>,
+    pub(crate) place: Place,
+    /// The version of RESP in which the leader encodes its reply.
+    pub(crate) protocol: Protocol,
+    /// Whether it may be a member of a [batch](super::batch).
+    pub(crate) may_batch: bool,
+    pub(crate) numbering: Numbering,
+    /// The time after which the scheduler no longer retries it.
+    pub(crate) deadline: Instant,
+    pub(crate) reply_to: ReplyTo,
+}
+
+/// Who makes sure that a write is executed at most once.
+#[derive(Debug)]
+pub(crate) enum Numbering {
+    /// The scheduler numbers the write in one of its sessions, paces it, and resends it if it is in doubt.
+    Gateway,
+    /// A native client does all that itself, because it may retry on another node. The scheduler never resends the write if it is in doubt.
+    Client(Box<ClientTerms>),
+}
+
+impl Numbering {
+    /// The options of the write's request, if they are its client's.
+    #[inline]
+    pub(crate) fn client_options(&self, now: Instant) -> Option<RequestOptions> {
+        let Self::Client(terms) = self else { return None };
+        let left = terms.deadline.saturating_duration_since(now);
+        Some(RequestOptions {
+            session: terms.session,
+            idempotency: terms.idempotency,
+            deadline_ms: Some(u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1)),
+            ..RequestOptions::default()
+        })
+    }
+}
+
+/// The options that a native client has given its write.
+#[derive(Debug)]
+pub(crate) struct ClientTerms {
+    /// The write's session and sequence number. Without them, a lost reply leaves the client in doubt.
+    pub(crate) session: Option<Session>,
+    /// The idempotency key that the number stands for.
+    pub(crate) idempotency: Option<Idempotency>,
+    /// The time at which the client gives up.
+    pub(crate) deadline: Instant,
+}
+
+/// The recipient of an invocation's result.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum ReplyTo {
+    /// An entry in the pipeline of a Redis connection.
+    Pipeline { connection: ConnectionId, seq: u64 },
+}
+
+impl ReplyTo {
+    /// The carrier and the owner of a call for this recipient.
+    #[inline]
+    pub(super) const fn of_call(self) -> (Carrier, Owner) {
+        match self {
+            Self::Pipeline { connection, seq } => (Carrier::Redis(connection), Owner::Units(seq, 1)),
+        }
+    }
+}
+
+/// The properties of a client that decide which others it may share a request with.
+#[derive(Debug, Clone, Copy)]
+pub struct Sender {
+    /// A number that exactly the connected clients of one identity have. Only its equality means anything.
+    pub identity: usize,
+    /// Some keys are denied to it, so its requests must carry its own grants and address.
+    pub is_restricted: bool,
+    /// Its requests count towards the shards' leader affinity.
+    pub is_sticky: bool,
+    /// The number under which a shard credits it with the jobs that it takes.
+    pub connection: u64,
+}
