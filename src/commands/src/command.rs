@@ -1,6 +1,7 @@
 //! The commands. A command's [row](table) holds all its rules: `COMMAND`, routing, access control, its use in scripts and blocks and its
 //! keyspace events follow from it, and a test holds the manual to it. A new command is a row and a function.
 
+mod classify;
 mod describe;
 mod events;
 mod keys;
@@ -9,6 +10,7 @@ pub mod syntax;
 mod table;
 mod tips;
 
+pub use self::classify::{Class, classify};
 pub use self::describe::describe;
 pub use self::events::Change;
 use generation_proto::format::Feature;

@@ -59,6 +59,10 @@ impl Flags {
     pub const ENDS_BLOCK: Self = Self(1 << 9);
     /// Its function only describes its key, which does not count as a use.
     pub(crate) const INSPECTS: Self = Self(1 << 10);
+    /// It is a server command that changes nothing, and that a client can send without keeping a connection.
+    pub(crate) const STATELESS: Self = Self(1 << 11);
+    /// It runs a script or a function that may not write.
+    pub(crate) const ONLY_READS: Self = Self(1 << 12);
     /// Its arguments may have a password, so `MONITOR` does not show them.
     pub const SECRET: Self = Self(1 << 13);
     /// It came with the feature `ExpiringFields`.
@@ -98,6 +102,8 @@ pub struct Spec {
     pub(super) tips: Tips,
     /// Those of its subcommands that have tips.
     pub(super) subcommands: &'static [Subcommand],
+    /// Set for a server command that changes the server: the subcommands that are nevertheless safe to run again.
+    pub(super) reading_subcommands: Option<&'static [&'static str]>,
     flags: Flags,
 }
 
@@ -133,6 +139,7 @@ impl Spec {
             manual,
             tips: &[],
             subcommands: &[],
+            reading_subcommands: None,
             flags: match kind {
                 Kind::Read | Kind::Write | Kind::Constant => Flags(Flags::IN_SCRIPTS.0 | Flags::IN_BLOCKS.0),
                 Kind::Script => Flags::IN_BLOCKS,
@@ -179,6 +186,12 @@ impl Spec {
     /// How cluster clients route its subcommands.
     pub(super) const fn routes(mut self, subcommands: &'static [Subcommand]) -> Self {
         self.subcommands = subcommands;
+        self
+    }
+
+    /// Says that it changes the server, except with these subcommands.
+    pub(super) const fn changes_except(mut self, subcommands: &'static [&'static str]) -> Self {
+        self.reading_subcommands = Some(subcommands);
         self
     }
 

@@ -179,9 +179,9 @@ commands! {
     /// : Returns a key at random.
     RandomKey "randomkey" 1 Server None Long [KEYSPACE] .routed(tips::MASTERS_SPECIAL);
     /// #replicas #timeout: Returns how many other replicas have the connection's writes.
-    Wait "wait" 3 Server None Short [] .routed(tips::MASTERS_LEAST);
+    Wait "wait" 3 Server None Short [STATELESS] .routed(tips::MASTERS_LEAST);
     /// #local #replicas #timeout: Returns how many replicas have the connection's writes on disk.
-    WaitAof "waitaof" 4 Server None Short [] .routed(tips::MASTERS_LEAST);
+    WaitAof "waitaof" 4 Server None Short [STATELESS] .routed(tips::MASTERS_LEAST);
 }
 "hash" {
     /// $key <field value>...: Sets fields, and counts the new ones.
@@ -488,25 +488,25 @@ commands! {
     /// script #numkeys [$key]... [argument]...: Runs a Lua script.
     Eval "eval" -3 Script Counted Long [];
     /// script #numkeys [$key]... [argument]...: Runs a Lua script that only reads.
-    EvalRo "eval_ro" -3 Script Counted Long [];
+    EvalRo "eval_ro" -3 Script Counted Long [ONLY_READS];
     /// sha1 #numkeys [$key]... [argument]...: Runs a Lua script that has been loaded.
     EvalSha "evalsha" -3 Script Counted Long [];
     /// sha1 #numkeys [$key]... [argument]...: Runs a Lua script that has been loaded, and only reads.
-    EvalShaRo "evalsha_ro" -3 Script Counted Long [];
+    EvalShaRo "evalsha_ro" -3 Script Counted Long [ONLY_READS];
     /// <LOAD script|EXISTS sha1...|FLUSH|KILL>: Manages scripts.
-    Script "script" -2 Server None Long [IN_BLOCKS] .routes(tips::SCRIPT);
+    Script "script" -2 Server None Long [IN_BLOCKS] .routes(tips::SCRIPT) .changes_except(&["load", "exists"]);
     /// function #numkeys [$key]... [argument]...: Runs a function of a library.
     Fcall "fcall" -3 Script Counted Long [];
     /// function #numkeys [$key]... [argument]...: Runs a function that only reads.
-    FcallRo "fcall_ro" -3 Script Counted Long [];
+    FcallRo "fcall_ro" -3 Script Counted Long [ONLY_READS];
     /// <LOAD|DELETE|FLUSH|LIST|DUMP|RESTORE|STATS|KILL> [argument]...: Manages libraries of functions.
-    Function "function" -2 Server None Long [];
+    Function "function" -2 Server None Long [] .changes_except(&["list", "dump"]);
 }
 "transactions" {
     /// : Starts a block.
-    Multi "multi" 1 Server None Short [];
+    Multi "multi" 1 Server None Short [STATELESS];
     /// : Executes the block.
-    Exec "exec" 1 Server None Long [ENDS_BLOCK];
+    Exec "exec" 1 Server None Long [ENDS_BLOCK STATELESS];
     /// : Drops the block.
     Discard "discard" 1 Server None Short [ENDS_BLOCK];
     /// $key...: Lets the next block run only if these keys stay unchanged.
@@ -538,11 +538,11 @@ commands! {
     /// USAGE $key [SAMPLES #count]: Returns the bytes that a key counts against its budget.
     Memory "memory" -2 Read Second Short [INSPECTS] .runs(keys::memory);
     /// [COUNT|LIST|INFO name...|DOCS name...|GETKEYS word...|GETKEYSANDFLAGS word...]: Describes commands.
-    Describe "command" -1 Server None Long [IN_BLOCKS];
+    Describe "command" -1 Server None Long [IN_BLOCKS STATELESS];
     /// <GET parameter...|SET parameter value>: Reads or changes settings.
-    Config "config" -2 Server None Long [SECRET] .routes(tips::CONFIG);
+    Config "config" -2 Server None Long [SECRET] .routes(tips::CONFIG) .changes_except(&["get"]);
     /// [section]...: Returns figures of the node.
-    Info "info" -1 Server None Long [IN_BLOCKS IN_SCRIPTS] .routed(tips::MASTERS_SPECIAL);
+    Info "info" -1 Server None Long [IN_BLOCKS IN_SCRIPTS STATELESS] .routed(tips::MASTERS_SPECIAL);
     /// : Counts the keys of the database.
     DbSize "dbsize" 1 Server None Short [KEYSPACE] .routed(tips::MASTERS_SUM);
     /// [ASYNC|SYNC]: Deletes all keys of the database.
@@ -552,27 +552,27 @@ commands! {
     /// : Returns the role of the node.
     Role "role" 1 Server None Short [];
     /// <GET [#count]|LEN|RESET>: Returns the node's slow requests.
-    Slowlog "slowlog" -2 Server None Long [] .routes(tips::SLOWLOG);
+    Slowlog "slowlog" -2 Server None Long [STATELESS] .routes(tips::SLOWLOG);
     /// <LATEST|HISTORY event|HISTOGRAM|RESET>: Answers as a server without a latency monitor.
-    Latency "latency" -2 Server None Short [] .routes(tips::LATENCY);
+    Latency "latency" -2 Server None Short [STATELESS] .routes(tips::LATENCY);
     /// : Shows the commands that the cluster's Redis clients send.
     Monitor "monitor" 1 Server None Long [];
     /// WHOAMI: Returns the identity of the connection.
-    Acl "acl" -2 Server None Short [IN_BLOCKS SECRET];
+    Acl "acl" -2 Server None Short [IN_BLOCKS SECRET STATELESS];
     /// : Returns the time up to which all writes are on disk.
-    LastSave "lastsave" 1 Server None Short [IN_BLOCKS];
+    LastSave "lastsave" 1 Server None Short [IN_BLOCKS STATELESS];
 }
 "pubsub" {
     /// channel...: Subscribes to channels.
-    Subscribe "subscribe" -2 Server None Short [SUBSCRIBES];
+    Subscribe "subscribe" -2 Server None Short [SUBSCRIBES STATELESS];
     /// pattern...: Subscribes to the channels that match some patterns.
-    Psubscribe "psubscribe" -2 Server None Short [SUBSCRIBES];
+    Psubscribe "psubscribe" -2 Server None Short [SUBSCRIBES STATELESS];
     /// [channel]...: Ends subscriptions to channels.
     Unsubscribe "unsubscribe" -1 Server None Short [SUBSCRIBES];
     /// [pattern]...: Ends subscriptions to patterns.
     Punsubscribe "punsubscribe" -1 Server None Short [SUBSCRIBES];
     /// channel...: Subscribes to shard channels.
-    Ssubscribe "ssubscribe" -2 Server All Short [SUBSCRIBES];
+    Ssubscribe "ssubscribe" -2 Server All Short [SUBSCRIBES STATELESS];
     /// [channel]...: Ends subscriptions to shard channels.
     Sunsubscribe "sunsubscribe" -1 Server All Short [SUBSCRIBES];
     /// channel message: Sends a message to a channel.
@@ -580,7 +580,7 @@ commands! {
     /// channel message: Sends a message to a shard channel.
     Spublish "spublish" 3 Server First Short [PUBLISHES];
     /// subcommand [argument]...: Describes channels and their subscribers.
-    Pubsub "pubsub" -2 Server None Long [];
+    Pubsub "pubsub" -2 Server None Long [STATELESS];
 }
 "cluster" {
     /// subcommand [argument]...: Describes the cluster to a Redis Cluster client.

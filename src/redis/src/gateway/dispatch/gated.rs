@@ -74,9 +74,7 @@ impl Dispatcher<'_> {
 }
 
 fn may_publish(command: Command) -> bool {
-    command.publishes()
-        || (command.spec().kind == Kind::Script
-            && !matches!(command, Command::EvalRo | Command::EvalShaRo | Command::FcallRo))
+    command.publishes() || (command.spec().kind == Kind::Script && command.may_change())
 }
 
 fn may_write(command: Command) -> bool {

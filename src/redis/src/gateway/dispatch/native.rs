@@ -4,7 +4,7 @@ use generation_proto::command::{Outcome, Program};
 
 use super::block::Block;
 use super::{Dispatcher, Progress, only_slot};
-use crate::command::{Command, Flags, Kind, Word};
+use crate::command::{Class, Command, classify};
 use crate::gateway::native::{Effect, Native, Standing};
 use crate::gateway::pipeline::NO_SLOT;
 use crate::parser::Args;
@@ -52,7 +52,8 @@ impl Dispatcher<'_> {
     fn screen(&mut self, command: Command, args: Args<'_>) -> Result<Option<Progress>, Error> {
         let is_in_block = self.client.transaction.block().is_some();
         let (name, is_pipeline) = (command.spec().name, self.native().has(Program::PIPELINE));
-        if !(is_stateless(command) || (is_in_block && command == Command::Select)) {
+        let class = classify(command, args);
+        if class == Class::NeedsConnection && !(is_in_block && command == Command::Select) {
             self.native().lacks_state = true;
             let cure = match command {
                 Command::Watch | Command::Unwatch => "use a script or a transaction with conditions",
@@ -86,7 +87,7 @@ impl Dispatcher<'_> {
         if is_pipeline && (command.subscribes() || blocks()) {
             return Err(format!("ERR '{name}' may wait, so it cannot be in a pipeline: send it by itself").into());
         }
-        let effect = match self.effect(command, args) {
+        let effect = match self.effect(command, class, args) {
             effect if effect == Effect::Reads || !is_pipeline => effect,
             _ => Effect::Other,
         };
@@ -132,59 +133,22 @@ impl Dispatcher<'_> {
         (native.is_recovering, self.client.has_asked) = (true, true);
     }
 
-    fn effect(&self, command: Command, args: Args<'_>) -> Effect {
+    fn effect(&self, command: Command, class: Class, args: Args<'_>) -> Effect {
         let (transaction, placement) = (&self.client.transaction, &self.shared.context.routing.placement);
-        let slot = match (transaction.block(), command.spec().kind) {
-            (Some(block), _) if block.has(may_change) => self.slot_of_block(block, transaction.watches()),
-            _ if !may_change(command) => return Effect::Reads,
-            (_, Kind::Script) => self.common_slot(command.keys(args)),
-            (_, Kind::Write) if command.target(args).is_none() => self.common_slot(command.keys(args)),
-            (_, Kind::Write) => {
+        let slot = match (transaction.block(), class) {
+            (Some(block), _) if block.has(Command::may_change) => self.slot_of_block(block, transaction.watches()),
+            (_, Class::WritesKeys) if command.target(args).is_none() => self.common_slot(command.keys(args)),
+            (_, Class::WritesKeys) => {
                 let uses = command.uses(args, self.client.database);
                 only_slot(uses.map(|(database, key, _)| placement.slot_of(database, key)))
             }
-            _ => match (command, Word::new(args.get(1).unwrap_or_default()).as_str()) {
-                (Command::Script, "load" | "exists")
-                | (Command::Function, "list" | "dump")
-                | (Command::Config, "get") => {
-                    return Effect::Reads;
-                }
-                _ => return Effect::Other,
-            },
+            (_, Class::Reads) => return Effect::Reads,
+            (_, Class::ChangesServer | Class::NeedsConnection) => return Effect::Other,
         };
         match slot {
             Some(NO_SLOT) => Effect::Other,
             Some(slot) => Effect::WritesSlot(slot),
             None => Effect::WritesSlots,
-        }
-    }
-}
-
-/// Whether a command leaves nothing in its connection that outlasts its exchange.
-fn is_stateless(command: Command) -> bool {
-    use Command as C;
-    command.spec().kind != Kind::Server
-        || command.is_keyspace()
-        || may_change(command)
-        || matches!(
-            command,
-            C::Multi | C::Exec | C::Subscribe | C::Psubscribe | C::Ssubscribe | C::Pubsub
-        )
-        || matches!(
-            command,
-            C::Info | C::Describe | C::Slowlog | C::Latency | C::LastSave | C::Acl | C::Wait | C::WaitAof
-        )
-}
-
-fn may_change(command: Command) -> bool {
-    match command.spec().kind {
-        Kind::Read | Kind::Constant => false,
-        Kind::Write => true,
-        Kind::Script => !matches!(command, Command::EvalRo | Command::EvalShaRo | Command::FcallRo),
-        Kind::Server => {
-            command.has(Flags::FLUSHES)
-                || command.publishes()
-                || matches!(command, Command::Script | Command::Function | Command::Config)
         }
     }
 }
