@@ -1,14 +1,15 @@
-//! The two forms in which a request enters a node's request service.
+//! The forms in which a request enters a node's request service.
 //!
 //! A native client's request arrives as an encoded frame. The Redis gateway runs inside the node, and has already parsed its client's
 //! command, so encoding a frame only to decode it again would be wasted work. It submits a simple operation on one key as a [`Plain`]
-//! request instead, which stays decoded all the way to its shard's batch. A plain request is encoded only if another node must execute it.
-//! Every other request is submitted as a native frame.
+//! request instead, which stays decoded all the way to its shard's batch, and a procedure as an [`OwnedProcedure`]. A plain request is
+//! encoded only if another node must execute it, and a procedure if another core must. Every other request is submitted as a native frame.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use crate::frame::HEADER_LEN;
 use crate::placement::{Routing, UNSHARDED, is_marked};
+use crate::procedure::Procedure;
 use crate::request::RequestError;
 use crate::txn::{Action, ExpireIf, Expiry, Program, Step, Test};
 use crate::{Condition, Consistency, Frame, Limits, Opcode, Operation, Request, RequestOptions, Session};
@@ -299,11 +300,66 @@ impl Plain {
     }
 }
 
-/// A request in either form.
+/// A decoded request with a [`Procedure`], to which no caller has been appended.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OwnedProcedure {
+    /// The id that its reply repeats.
+    id: u32,
+    /// The options of the request.
+    pub options: RequestOptions,
+    /// The slot of all its keys, if it has any.
+    pub slot: Option<u16>,
+    /// The databases that it may use, a bit for each.
+    pub databases: u16,
+    /// What to run.
+    pub program: Bytes,
+}
+
+impl OwnedProcedure {
+    /// A procedure without options.
+    pub fn new(slot: Option<u16>, databases: u16, program: Vec<u8>) -> Box<Self> {
+        Box::new(Self {
+            id: 0,
+            options: RequestOptions::default(),
+            slot,
+            databases,
+            program: program.into(),
+        })
+    }
+
+    fn body(&self) -> Procedure<'_> {
+        Procedure {
+            slot: self.slot,
+            databases: self.databases,
+            program: &self.program,
+            caller: &[],
+        }
+    }
+
+    /// The request that its frame would decode to.
+    fn request(&self) -> Request<'_> {
+        Request {
+            id: self.id.into(),
+            options: self.options,
+            operation: Operation::Job(self.body()),
+        }
+    }
+
+    #[inline(never)]
+    fn attempt(&self, id: u32, session: Option<&Session>) -> Box<Self> {
+        let mut copy = Box::new(Self { id, ..self.clone() });
+        copy.options.session = session.copied().or(self.options.session);
+        copy
+    }
+}
+
+/// A request in any form.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Submission {
-    /// It is decoded.
+    /// It is a decoded operation on one key.
     Plain(Plain),
+    /// It is a decoded procedure. The box keeps the other forms small.
+    Procedure(Box<OwnedProcedure>),
     /// It is encoded, and may be malformed.
     Frame(Frame),
 }
@@ -321,6 +377,7 @@ impl Submission {
     pub fn id(&self) -> u64 {
         match self {
             Self::Plain(plain) => plain.id.into(),
+            Self::Procedure(procedure) => procedure.id.into(),
             Self::Frame(frame) => frame.request_id,
         }
     }
@@ -330,6 +387,7 @@ impl Submission {
     pub const fn opcode(&self) -> u8 {
         match self {
             Self::Plain(plain) => plain.opcode().code(),
+            Self::Procedure(_) => Opcode::Job.code(),
             Self::Frame(frame) => frame.opcode,
         }
     }
@@ -339,6 +397,7 @@ impl Submission {
     pub fn is_write(&self) -> bool {
         match self {
             Self::Plain(plain) => !matches!(plain.verb, Verb::Get | Verb::Inspect { .. }),
+            Self::Procedure(_) => true,
             Self::Frame(frame) => Opcode::from_code(frame.opcode).is_some_and(Opcode::is_write),
         }
     }
@@ -348,7 +407,16 @@ impl Submission {
     pub const fn payload(&self) -> &Bytes {
         match self {
             Self::Plain(plain) => &plain.bytes,
+            Self::Procedure(procedure) => &procedure.program,
             Self::Frame(frame) => &frame.payload,
+        }
+    }
+
+    /// The bytes for which it counts against rate limits and in queues. A procedure counts for as many as the payload of its frame.
+    pub fn len_bytes(&self) -> usize {
+        match self {
+            Self::Procedure(procedure) => procedure.options.encoded_len() + procedure.body().len(),
+            Self::Plain(_) | Self::Frame(_) => self.payload().len(),
         }
     }
 
@@ -357,6 +425,7 @@ impl Submission {
     pub fn is_unsharded(&self) -> bool {
         match self {
             Self::Plain(plain) => plain.database & UNSHARDED != 0,
+            Self::Procedure(_) => false,
             Self::Frame(frame) => is_marked(frame),
         }
     }
@@ -366,23 +435,25 @@ impl Submission {
     pub fn decode(&self, limits: &Limits) -> Result<Request<'_>, RequestError> {
         match self {
             Self::Plain(plain) => Ok(plain.request()),
+            Self::Procedure(procedure) => Ok(procedure.request()),
             Self::Frame(frame) => Request::decode(frame, limits),
         }
     }
 
-    /// Its frame, unless it is plain.
+    /// Its frame, unless it is decoded.
     #[inline]
     pub const fn as_frame(&self) -> Option<&Frame> {
         match self {
-            Self::Plain(_) => None,
+            Self::Plain(_) | Self::Procedure(_) => None,
             Self::Frame(frame) => Some(frame),
         }
     }
 
-    /// Its frame, for which a plain request is encoded.
+    /// Its frame, for which a decoded request is encoded.
     pub fn to_frame(&self, chunks: &mut Chunks) -> Frame {
         match self {
             Self::Plain(plain) => plain.frame(chunks),
+            Self::Procedure(procedure) => chunks.frame(&procedure.request(), procedure.program.len()),
             Self::Frame(frame) => frame.clone(),
         }
     }
@@ -400,6 +471,7 @@ impl Submission {
                 unacked: (session.seq - session.first_unacked) as u16,
                 ..plain.clone()
             }),
+            (Self::Procedure(procedure), _) => Self::Procedure(procedure.attempt(id, session)),
             (Self::Frame(frame), None) => Self::Frame(Frame {
                 request_id: id.into(),
                 ..frame.clone()
@@ -470,6 +542,26 @@ mod tests {
                 assert_eq!(plain.is_unsharded(), database >= UNSHARDED);
                 assert_eq!((plain.opcode(), plain.is_write()), (frame.opcode(), frame.is_write()));
             }
+        }
+    }
+
+    #[test]
+    fn a_decoded_procedure_leaves_its_core_as_the_frame_that_it_stands_for() {
+        let session = Session {
+            id: 7 << 100,
+            seq: 2_000,
+            first_unacked: 1_500,
+        };
+        let chunks = &mut Chunks::default();
+        for (slot, session) in [(Some(5), Some(&session)), (None, None)] {
+            let decoded = Submission::Procedure(OwnedProcedure::new(slot, 0b101, b"program".into()));
+            let encoded = Submission::Frame(decoded.to_frame(chunks));
+            let [decoded, encoded] = [decoded, encoded].map(|request| request.attempt(41, session, chunks));
+            assert_eq!(Some(&decoded.to_frame(chunks)), encoded.as_frame());
+            assert_eq!(decoded.decode(&Limits::default()), encoded.decode(&Limits::default()));
+            let facts =
+                |request: &Submission| (request.id(), request.opcode(), request.is_write(), request.len_bytes());
+            assert_eq!(facts(&decoded), facts(&encoded));
         }
     }
 

@@ -30,17 +30,18 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::time::{Duration, Instant};
 
+use generation_mutants::{Mutant, active};
 use generation_proto::map::SlotRange;
 use generation_proto::retry::Attempt;
-use generation_proto::submission::{Chunks, Submission};
+use generation_proto::submission::{Chunks, OwnedProcedure, Submission};
 use generation_proto::{Map, Opcode, Operation, Reply, RequestOptions, ShardSession, Status, overload};
 use slab::Slab;
 
 pub(crate) use self::batch::MAX_MEMBER_BYTES;
 pub(crate) use self::call::{Call, Ending, Owner, Target};
 pub use self::call::{Carrier, ConnectionId};
-use self::encoding::mark_retry;
-pub(crate) use self::encoding::{Encoded, add_request, frame};
+pub(crate) use self::encoding::{add_request, frame, procedure_of};
+use self::encoding::{empty_procedure, mark};
 pub use self::invocation::Sender;
 pub(crate) use self::invocation::{ClientTerms, Invocation, Numbering, ReplyTo};
 use self::pacing::{Paced, Pacing};
@@ -180,7 +181,7 @@ impl Scheduler {
         } else if let Some(options) = &mut options {
             options.deadline_ms = timeout_ms;
         }
-        let procedure = Encoded::new(&units, Some(first.place.slot), first.protocol, asks);
+        let procedure = procedure_of(&units, Some(first.place.slot), first.protocol, asks);
         let key = self.submit_procedure(first.reply_to.of_call(), procedure, options, first.deadline);
         let call = &mut self.calls[key];
         (call.invocations, call.is_batch) = (Some(self.in_flight.insert(invocations.into_iter()) as u32), is_batch);
@@ -191,16 +192,19 @@ impl Scheduler {
     pub(crate) fn submit_procedure(
         &mut self,
         recipient: (Carrier, Owner),
-        procedure: Encoded,
+        mut procedure: Box<OwnedProcedure>,
         options: Option<RequestOptions>,
         deadline: Instant,
     ) -> usize {
-        let (slot, chunks) = (procedure.slot, &mut self.chunks);
-        let (slot, request) = match options {
-            None => (slot, procedure.into_request(RequestOptions::default(), chunks)),
-            Some(options) => (None, procedure.into_client_request(options, chunks)),
-        };
-        self.start_call(recipient, slot.map_or(Target::Node, Target::Slot), request, deadline)
+        let mut target = procedure.slot.map_or(Target::Node, Target::Slot);
+        if let Some(options) = options {
+            (procedure.options, target) = (options, Target::Node);
+            procedure.options.session.take_if(|_| active(Mutant::CommandRunsAgain));
+            if procedure.options.session.is_some() {
+                mark(&mut procedure, as_numbered);
+            }
+        }
+        self.start_call(recipient, target, Submission::Procedure(procedure), deadline)
     }
 
     /// Asks a slot's shard for the result of a native client's number, with an empty procedure under that number. The procedure names all
@@ -209,10 +213,10 @@ impl Scheduler {
     /// It uses up a number that has no result, so that the original write can no longer run. If `only_checks` is set, it leaves such a
     /// number unused, and is refused if the number has been used.
     pub(crate) fn recover(&mut self, id: ConnectionId, slot: u16, numbering: &Numbering, only_checks: bool) {
-        let mut procedure = Encoded::empty(Some(slot), u16::MAX);
-        procedure.mark(if only_checks { as_numbered } else { as_retry });
-        let request = procedure.into_request(numbering.client_options(self.now).unwrap_or_default(), &mut self.chunks);
-        self.start(id, Owner::Nobody, Target::Node, request);
+        let mut procedure = empty_procedure(Some(slot));
+        (procedure.databases, procedure.options) = (u16::MAX, numbering.client_options(self.now).unwrap_or_default());
+        mark(&mut procedure, if only_checks { as_numbered } else { as_retry });
+        self.start(id, Owner::Nobody, Target::Node, Submission::Procedure(procedure));
     }
 
     /// Starts the call of a connection's request, with the deadline of this turn.
@@ -359,25 +363,18 @@ impl Scheduler {
     /// carrier.
     #[inline]
     pub(crate) fn acknowledge(&mut self, ended: &Call) -> bool {
-        ended.request.opcode() == Opcode::Job.code() && self.start_empty_procedure(ended, self.now).is_some()
+        matches!(&ended.request, Submission::Procedure(procedure) if self.start_empty_procedure(ended, procedure.slot).is_some())
     }
 
-    fn start_empty_procedure(&mut self, ended: &Call, now: Instant) -> Option<()> {
+    fn start_empty_procedure(&mut self, ended: &Call, slot: Option<u16>) -> Option<()> {
+        let now = self.now;
         let ticket = self
             .sessions
             .as_mut()?
             .acquire_if_burdened(ended.shard?, ended.ticket?, now)?;
-        let slot = match ended
-            .request
-            .decode(&generation_proto::Limits::default())
-            .map(|request| request.operation)
-        {
-            Ok(Operation::Job(procedure)) => procedure.slot,
-            _ => unreachable!("invariant: it was encoded here"),
-        };
         let key = self.calls.insert(Call {
             owner: Owner::Nobody,
-            request: Encoded::empty(slot, 0).into_request(RequestOptions::default(), &mut self.chunks),
+            request: Submission::Procedure(empty_procedure(slot)),
             deadline: now + LONG_WAIT,
             ticket: Some(ticket),
             attempts: 0,
@@ -430,7 +427,7 @@ impl Scheduler {
                 .push((call.carrier, call.request.attempt(id, None, chunks)));
         };
         if !self.pacing.is_idle() {
-            let (len_bytes, deadline) = (call.request.payload().len(), call.deadline);
+            let (len_bytes, deadline) = (call.request.len_bytes(), call.deadline);
             if !self.pacing.admits(
                 shard,
                 Paced {
@@ -516,8 +513,13 @@ impl Scheduler {
             (_, session) => {
                 let attempt = Attempt::of_status(reply.meta.status);
                 let is_write = reply.opcode == call.request.opcode() && call.request.is_write();
-                if is_write && attempt == Attempt::InDoubt && !std::mem::replace(&mut call.is_in_doubt, true) {
-                    mark_retry(&mut call.request, &mut self.chunks);
+                if is_write
+                    && attempt == Attempt::InDoubt
+                    && !std::mem::replace(&mut call.is_in_doubt, true)
+                    && let Submission::Procedure(procedure) = &mut call.request
+                {
+                    // The mark has it logged even if it writes nothing. Otherwise its earlier attempt could still run, and its reply be lost.
+                    mark(procedure, as_retry);
                 }
                 attempt.may_resend(is_write, session.is_some())
             }

@@ -2,7 +2,7 @@
 //!
 //! A request can arrive on any core, for any shard, and with any operation. The dispatcher takes it through these steps:
 //!
-//! 1. Decode it, unless it is a plain request from the Redis gateway, which arrives decoded.
+//! 1. Decode it, unless it is a plain request or a procedure from the Redis gateway, which arrive decoded.
 //! 2. Ask `admission` whether its client may send it. Requests from other cores were admitted there.
 //! 3. Ask the router for its shard, and for the core that holds the shard.
 //! 4. Hand it to the shard's batch, to another core, to the forwarder for another node, or to a component such as watches or

@@ -78,10 +78,10 @@ impl Incoming {
         }
     }
 
-    /// The frame of an operation that is never plain.
+    /// The frame of an operation that never arrives decoded.
     pub(super) fn frame(&self) -> &Frame {
         let frame = self.request.as_frame();
-        frame.expect("invariant: only an operation on one string is plain")
+        frame.expect("invariant: only procedures and operations on one string arrive decoded")
     }
 
     /// The deadline that the request was given on this node, or else that of its options.

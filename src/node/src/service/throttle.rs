@@ -111,7 +111,7 @@ impl Throttle {
             allowance.spend(cost);
             return Some(request);
         }
-        let len = request.request.payload().len() + REQUEST_BYTES;
+        let len = request.request.len_bytes() + REQUEST_BYTES;
         if wait > MAX_DELAY || !shares::admits(self.max_bytes, self.bytes, account.delayed.get(), len) {
             refuse(&request, account, wait.max(MIN_RETRY), cx);
             return None;
@@ -157,7 +157,7 @@ fn cost(request: &Incoming, limits: &Limits) -> Option<Spent> {
     };
     Some(Spent {
         operations: operations.max(1) as u64,
-        bytes: request.request.payload().len() as u64,
+        bytes: request.request.len_bytes() as u64,
     })
 }
 

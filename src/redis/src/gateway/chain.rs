@@ -8,12 +8,13 @@ use bytes::BytesMut;
 use generation_mutants::{Mutant, active};
 use generation_proto::Consistency;
 use generation_proto::format::Feature;
+use generation_proto::submission::OwnedProcedure;
 
 use super::pipeline::{Class, Entry, NO_SLOT, Pipeline, State};
 use super::render::Render;
 use super::shared::Shared;
 use crate::procedure::program::{Asks, ProgramWriter};
-use crate::scheduler::{ConnectionId, Encoded, add_request};
+use crate::scheduler::{ConnectionId, add_request, procedure_of};
 
 /// Units of a chain, and the bytes after which it takes no more.
 pub(super) const MAX_UNITS: usize = 1_024;
@@ -28,7 +29,7 @@ pub(super) fn build(
     pipeline: &mut Pipeline,
     (id, first): (ConnectionId, u64),
     shared: &Shared,
-) -> Option<(Encoded, usize)> {
+) -> Option<(Box<OwnedProcedure>, usize)> {
     let head = pipeline.get(first)?;
     if head.class == Class::Read && !leads_to_write(pipeline, head, shared) {
         return None;
@@ -91,7 +92,7 @@ pub(super) fn build(
             &[]
         },
     };
-    let procedure = Encoded::new(&program, (slot != NO_SLOT).then_some(slot), pipeline.protocol, asks);
+    let procedure = procedure_of(&program, (slot != NO_SLOT).then_some(slot), pipeline.protocol, asks);
     seq = first;
     for _ in 0..count {
         let entry = pipeline.get_mut(seq)?;

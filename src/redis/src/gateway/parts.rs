@@ -6,12 +6,14 @@
 use std::collections::VecDeque;
 
 use generation_proto::collection::{QueryReply, Resume};
-use generation_proto::procedure::{Procedure, ProcedureReply};
-use generation_proto::{Frame, Operation, Reply, RequestOptions, Status};
+use generation_proto::procedure::ProcedureReply;
+use generation_proto::submission::Submission;
+use generation_proto::{Frame, Reply, Status};
 
 use super::shared::Shared;
 use crate::procedure::parcels::Reference;
 use crate::procedure::program::{Asks, ProgramWriter, Unit, UnitResult};
+use crate::scheduler::procedure_of;
 use crate::value::Protocol;
 
 /// Where the parts come from.
@@ -24,17 +26,10 @@ pub(super) enum Source {
 }
 
 /// The request for the piece of a parcel that starts at `offset`.
-pub(super) fn fetch(parcel: Reference, offset: usize, slot: Option<u16>, shared: &mut Shared) -> Frame {
+pub(super) fn fetch(parcel: Reference, offset: usize, slot: Option<u16>) -> Submission {
     let mut program = ProgramWriter::default();
     program.add_fetch(parcel, offset);
-    let procedure = Procedure {
-        slot,
-        databases: 0,
-        program: &program.finish(Protocol::Resp2, Asks::default()),
-        caller: &[],
-    };
-    let frames = shared.requests.frames();
-    frames.request(Operation::Job(procedure), RequestOptions::default())
+    Submission::Procedure(procedure_of(&program, slot, Protocol::Resp2, Asks::default()))
 }
 
 #[derive(Debug)]
@@ -108,15 +103,14 @@ impl Parts {
             .then(|| (std::mem::take(&mut self.waiting).make_contiguous().concat(), true))
     }
 
-    /// The query for the next part, if one is due.
-    pub(super) fn request(&mut self, slot: Option<u16>, max_bytes: usize, shared: &mut Shared) -> Option<Frame> {
+    /// The request for the next part, if one is due.
+    pub(super) fn request(&mut self, slot: Option<u16>, max_bytes: usize, shared: &mut Shared) -> Option<Submission> {
         let next = self.next.filter(|_| !self.is_asking && self.bytes < max_bytes)?;
         self.is_asking = true;
-        let parcel = match &self.source {
-            Source::Query(query) => return Some(shared.requests.frames().resumed(query, next)),
-            Source::Parcel(parcel, _) => *parcel,
-        };
-        Some(fetch(parcel, next.skip as usize, slot, shared))
+        Some(match &self.source {
+            Source::Query(query) => shared.requests.frames().resumed(query, next).into(),
+            Source::Parcel(parcel, _) => fetch(*parcel, next.skip as usize, slot),
+        })
     }
 
     /// The parcel that its leader still keeps for it, if any.

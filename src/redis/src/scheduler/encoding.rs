@@ -4,63 +4,35 @@
 //! by which a leader recognizes a retry or a client's number.
 
 use bytes::BytesMut;
-use generation_mutants::{Mutant, active};
 use generation_proto::format::Feature;
-use generation_proto::procedure::Procedure;
-use generation_proto::submission::{Chunks, Submission, Verb};
+use generation_proto::submission::{Chunks, OwnedProcedure, Submission, Verb};
 use generation_proto::txn::Program;
-use generation_proto::{Frame, Limits, Operation, Request, RequestOptions};
+use generation_proto::{Frame, Operation, Request, RequestOptions};
 
 use crate::plan::{Context, Shape};
-use crate::procedure::numbered::as_numbered;
-use crate::procedure::program::{Asks, ProgramWriter, as_retry};
+use crate::procedure::program::{Asks, ProgramWriter};
 use crate::procedure::query;
 use crate::value::Protocol;
 
-/// A procedure whose program is complete.
-pub(crate) struct Encoded {
-    pub(super) slot: Option<u16>,
-    databases: u16,
-    program: Vec<u8>,
+/// The procedure that runs some units.
+pub(crate) fn procedure_of(
+    units: &ProgramWriter,
+    slot: Option<u16>,
+    protocol: Protocol,
+    asks: Asks<'_>,
+) -> Box<OwnedProcedure> {
+    OwnedProcedure::new(slot, units.databases, units.finish(protocol, asks))
 }
 
-impl Encoded {
-    pub(crate) fn new(units: &ProgramWriter, slot: Option<u16>, protocol: Protocol, asks: Asks<'_>) -> Self {
-        Self {
-            slot,
-            databases: units.databases,
-            program: units.finish(protocol, asks),
-        }
-    }
+/// A procedure without units, which only concerns its session.
+pub(super) fn empty_procedure(slot: Option<u16>) -> Box<OwnedProcedure> {
+    procedure_of(&ProgramWriter::default(), slot, Protocol::Resp2, Asks::default())
+}
 
-    /// A procedure without units, which only concerns its session.
-    pub(super) fn empty(slot: Option<u16>, databases: u16) -> Self {
-        let empty = Self::new(&ProgramWriter::default(), slot, Protocol::Resp2, Asks::default());
-        Self { databases, ..empty }
-    }
-
-    /// Adds a mark to the program.
-    pub(super) fn mark(&mut self, with_mark: fn(&[u8]) -> Option<Vec<u8>>) {
-        self.program = with_mark(&self.program).expect("invariant: it was encoded here");
-    }
-
-    /// The request for a write with the options of a native client.
-    pub(super) fn into_client_request(mut self, mut options: RequestOptions, chunks: &mut Chunks) -> Submission {
-        options.session.take_if(|_| active(Mutant::CommandRunsAgain));
-        if options.session.is_some() {
-            self.mark(as_numbered);
-        }
-        self.into_request(options, chunks)
-    }
-
-    pub(super) fn into_request(self, options: RequestOptions, chunks: &mut Chunks) -> Submission {
-        let procedure = Procedure {
-            slot: self.slot,
-            databases: self.databases,
-            program: &self.program,
-            caller: &[],
-        };
-        frame(chunks, Operation::Job(procedure), options).into()
+/// Replaces a procedure's program by a copy with a mark, unless it is of a kind that has no marks.
+pub(super) fn mark(procedure: &mut OwnedProcedure, with_mark: fn(&[u8]) -> Option<Vec<u8>>) {
+    if let Some(program) = with_mark(&procedure.program) {
+        procedure.program = program.into();
     }
 }
 
@@ -108,11 +80,10 @@ pub(crate) fn add_request(
     Some(())
 }
 
-/// Encodes a request that is not plain.
+/// Encodes a request that is neither plain nor a procedure.
 pub(crate) fn frame(chunks: &mut Chunks, operation: Operation<'_>, options: RequestOptions) -> Frame {
     let len = match operation {
         Operation::Txn(txn) | Operation::TxnRead(txn) => txn.body().len(),
-        Operation::Job(procedure) => procedure.program.len(),
         Operation::Query(query) => query.program.len() + query.keys().map(|key| key.len() + 2).sum::<usize>(),
         Operation::Keys(scan) | Operation::Scan(scan) => scan.prefix.len(),
         Operation::DeletePrefix(step) => step.prefix.len(),
@@ -120,26 +91,4 @@ pub(crate) fn frame(chunks: &mut Chunks, operation: Operation<'_>, options: Requ
     };
     let id = 0;
     chunks.frame(&Request { id, options, operation }, len)
-}
-
-/// Has a procedure that is in doubt logged even if it writes nothing. Otherwise its earlier attempt could still run, and its reply be lost.
-pub(super) fn mark_retry(request: &mut Submission, chunks: &mut Chunks) {
-    let Ok(decoded) = request.decode(&Limits::default()) else {
-        return;
-    };
-    if let Operation::Job(Procedure {
-        slot,
-        databases,
-        program,
-        ..
-    }) = decoded.operation
-        && let Some(program) = as_retry(program)
-    {
-        *request = Encoded {
-            slot,
-            databases,
-            program,
-        }
-        .into_request(decoded.options, chunks);
-    }
 }

@@ -40,6 +40,7 @@ impl<'t> Dispatcher<'_, 't> {
         let simple = match &incoming.request {
             Submission::Plain(plain) => simple_plain(plain),
             Submission::Frame(frame) => self.simple_frame(frame),
+            Submission::Procedure(_) => None,
         };
         let Some(Simple {
             slot,

@@ -7,10 +7,10 @@ use generation_engine::Claimant;
 use generation_engine::format::Feature;
 use generation_engine::mutants::{Mutant, active};
 use generation_env::types::origin::Origin;
+use generation_proto::Status;
 use generation_proto::collection::{Load, LoadPiece};
 use generation_proto::overload::latest_start;
 use generation_proto::procedure::Procedure;
-use generation_proto::{Frame, Status};
 use generation_redis::libraries;
 use generation_redis::procedure::{
     batch_len, follower, is_followers, is_retry, program_of_load, program_of_load_piece, units_in,
@@ -53,13 +53,20 @@ impl Dispatcher<'_, '_> {
             if self.router.routing().changing & procedure.databases != 0 && procedure.databases != u16::MAX {
                 return self.replies.misplaced(origin);
             }
-            let mut frame = admitted.incoming.frame().clone();
             if let Some(own) = own.as_ref().filter(|_| !is_here) {
-                frame.payload = [&payload[..payload.len() - procedure.caller.len()], own]
+                let mut frame = admitted.incoming.request.to_frame(self.chunks);
+                frame.payload = [&frame.payload[..frame.payload.len() - procedure.caller.len()], own]
                     .concat()
                     .into();
-            }
-            if !self.claim_procedure(admitted, shard, frame, may_forward) {
+                let incoming = &Incoming {
+                    request: frame.into(),
+                    positions: Box::default(),
+                    ..*admitted.incoming
+                };
+                if !self.claim_procedure(&Admitted { incoming, ..*admitted }, shard, may_forward) {
+                    return;
+                }
+            } else if !self.claim_procedure(admitted, shard, may_forward) {
                 return;
             }
         }
@@ -197,14 +204,8 @@ impl Dispatcher<'_, '_> {
         grants.map(Bytes::from)
     }
 
-    /// Whether this core runs the procedure. If not, `frame` has been sent on or refused.
-    fn claim_procedure(&mut self, admitted: &Admitted<'_>, shard: u16, frame: Frame, may_forward: bool) -> bool {
-        let incoming = &Incoming {
-            request: frame.into(),
-            positions: Box::default(),
-            ..*admitted.incoming
-        };
-        let admitted = &Admitted { incoming, ..*admitted };
+    /// Whether this core runs the procedure. If not, it has been sent on or refused.
+    fn claim_procedure(&mut self, admitted: &Admitted<'_>, shard: u16, may_forward: bool) -> bool {
         if may_forward && !self.map.leads(shard) {
             self.forward_to_leader(admitted, shard);
             return false;

@@ -118,12 +118,12 @@ impl Connection {
             let max_bytes = shared.pressure.output_bytes;
             (has_room.then(|| parts.take(max_bytes)).flatten(), max_bytes)
         };
-        if let Some(frame) = parts.request((entry.slot != NO_SLOT).then_some(entry.slot), max_bytes, shared) {
+        if let Some(request) = parts.request((entry.slot != NO_SLOT).then_some(entry.slot), max_bytes, shared) {
             let target = target_of(entry.slot);
             self.pending += 1;
             shared
                 .scheduler
-                .start(self.client.id, Owner::Part(seq), target, frame.into());
+                .start(self.client.id, Owner::Part(seq), target, request);
         }
         match part {
             Some((last, true)) => self.finish(seq, &Value::Encoded(last.into()), shared),
@@ -137,11 +137,11 @@ impl Connection {
     pub(super) fn release_parcels(&mut self, shared: &mut Shared) {
         for (slot, parcel) in std::mem::take(&mut self.pipeline.abandoned) {
             // A leader drops a reply once its end has been fetched.
-            let frame = parts::fetch(parcel, parcel.len_bytes, (slot != NO_SLOT).then_some(slot), shared);
+            let request = parts::fetch(parcel, parcel.len_bytes, (slot != NO_SLOT).then_some(slot));
             self.pending += 1;
             shared
                 .scheduler
-                .start(self.client.id, Owner::Nobody, target_of(slot), frame.into());
+                .start(self.client.id, Owner::Nobody, target_of(slot), request);
         }
     }
 

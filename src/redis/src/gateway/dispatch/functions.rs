@@ -4,8 +4,7 @@
 use std::sync::Arc;
 
 use generation_proto::glob::Glob;
-use generation_proto::procedure::Procedure;
-use generation_proto::{Operation, RequestOptions};
+use generation_proto::submission::{OwnedProcedure, Submission};
 
 use super::{Dispatcher, Progress};
 use crate::command::{Command, Word, counted_keys, integer};
@@ -148,20 +147,10 @@ impl Dispatcher<'_> {
     }
 
     fn send(&mut self, request: &Request, purpose: CatalogRequest) {
-        let procedure = Procedure {
-            slot: Some(SLOT),
-            databases: 0,
-            program: &request.program(),
-            caller: &[],
-        };
-        let shared = &mut *self.shared;
-        let frame = shared
-            .requests
-            .frames()
-            .request(Operation::Job(procedure), RequestOptions::default());
-        shared
+        let request = Submission::Procedure(OwnedProcedure::new(Some(SLOT), 0, request.program()));
+        self.shared
             .scheduler
-            .start(self.client.id, Owner::Libraries, Target::Slot(SLOT), frame.into());
+            .start(self.client.id, Owner::Libraries, Target::Slot(SLOT), request);
         (self.client.barrier, self.client.has_asked) = (Barrier::Libraries(Box::new(purpose)), true);
     }
 }
