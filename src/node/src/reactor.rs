@@ -472,7 +472,7 @@ impl Core {
 
     /// Has the front ends take their output.
     fn write(&mut self, now: Instant) {
-        let early = self.redis.as_mut().filter(|redis| redis.has_proxies());
+        let early = self.redis.as_mut().filter(|redis| redis.has_exchanges());
         let is_written = early.map(|redis| redis.write(&mut self.service)).is_some();
         self.connections.write(context!(self, now));
         if let Some(pipes) = &mut self.pipes {

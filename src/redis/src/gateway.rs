@@ -1,4 +1,7 @@
-//! The Redis connections of one core.
+//! Serves the Redis commands of one core's clients.
+//!
+//! A Redis client has a connection, which parses its commands, keeps their order and buffers its replies. A native client's short command
+//! needs none of that, and runs [directly](direct). Both give their requests to the core's [scheduler](crate::scheduler).
 //!
 //! # Invariants
 //! - A connection's replies leave in the order of its commands, and its commands on one slot take effect in that order. An unsharded
@@ -15,6 +18,7 @@ mod changes;
 mod connection;
 mod coverage;
 mod delivery;
+mod direct;
 mod discovery;
 mod dispatch;
 mod exchanges;
@@ -68,6 +72,7 @@ use self::barrier::Barrier;
 pub use self::blocked::Wake;
 use self::connection::Connection;
 use self::delivery::Deliveries;
+pub use self::direct::Direct;
 pub use self::host::{Authority, CROWDED, Feed, Host, NO_POLICY_YET};
 use self::legacy::Rounds;
 pub use self::messages::notices::Preparation;
@@ -84,6 +89,7 @@ use generation_proto::submission::Submission;
 
 use crate::board::gauges::{RateMeter, Sample, UsedBytes};
 use crate::config::{Config, Node};
+use crate::parser::Parser;
 use crate::procedure::Runner;
 use crate::procedure::program::Asks;
 use crate::scheduler::{Call, Carrier, ConnectionId, Ending, Invocation, Owner, ReplyTo, outcomes};
@@ -135,6 +141,10 @@ pub struct Gateway {
     /// The connections by their ids in replies.
     numbers: BTreeMap<u64, ConnectionId>,
     shared: Shared,
+    /// The direct commands by their ids, those that have ended since the node last polled, and the parser that all share.
+    direct: Slab<Box<Direct>>,
+    ended_direct: Vec<usize>,
+    direct_parser: Parser,
     deliveries: Deliveries,
     rounds: Rounds,
     rate_meter: RateMeter,
@@ -161,6 +171,9 @@ impl Gateway {
         let mut gateway = Self {
             connections: Slab::new(),
             numbers: BTreeMap::new(),
+            direct: Slab::new(),
+            ended_direct: Vec::new(),
+            direct_parser: Parser::default(),
             deliveries: Deliveries::default(),
             rate_meter: RateMeter::new(moment.now),
             rounds: Rounds::new(Runner::new(Rc::clone(&clock), node.script_seed)),
@@ -434,7 +447,12 @@ impl Gateway {
     /// Gives a reply to the owner of its call, unless the call is repeated.
     fn end_call(&mut self, reply: &Reply<'_>) {
         let now = self.shared.now;
-        let is_abandoned = |Carrier::Redis(id), _| self.connections[id].is_abandoned(reply, now);
+        let is_abandoned = |carrier, owner| match carrier {
+            Carrier::Redis(id) => self.connections[id].is_abandoned(reply, now),
+            Carrier::Native(_) => {
+                matches!(owner, Owner::Request(id) if self.direct[id].native.leaves_retry(reply, now))
+            }
+        };
         let Some((call, ending)) = self.shared.scheduler.handle_reply(reply, is_abandoned) else {
             return;
         };
@@ -448,8 +466,10 @@ impl Gateway {
         let is_followed = self.shared.scheduler.acknowledge(&call);
         if call.has_invocations() {
             self.complete_invocations(&call, reply, &ending);
+        } else if let Owner::Request(id) = call.owner {
+            return self.end_direct(id, pipeline::State::Held(call.request), None, (reply, &ending));
         }
-        let Carrier::Redis(id) = call.carrier;
+        let Carrier::Redis(id) = call.carrier else { return };
         self.connections[id].pending += usize::from(is_followed);
         if call.is_batch {
             return;
@@ -473,9 +493,8 @@ impl Gateway {
     fn complete_invocations(&mut self, call: &Call, reply: &Reply<'_>, ending: &Ending) {
         let mut outcomes = outcomes(reply);
         loop {
-            let has_gone = |reply_to| match reply_to {
-                ReplyTo::Pipeline { connection, .. } => self.connections[connection].is_ended(),
-            };
+            let has_gone =
+                |to| matches!(to, ReplyTo::Pipeline { connection, .. } if self.connections[connection].is_ended());
             let completion = self
                 .shared
                 .scheduler
@@ -489,6 +508,9 @@ impl Gateway {
                     self.touch(connection);
                 }
                 ReplyTo::Pipeline { connection, seq } => self.connections[connection].restore_unit(seq, unit),
+                ReplyTo::Request { id, .. } => {
+                    self.end_direct(id, pipeline::State::HeldProcedure(unit), Some(outcome), (reply, ending))
+                }
             }
         }
     }

@@ -38,7 +38,7 @@ pub use gateway::{
     Authority, Broadcast, CROWDED, Counters, Feed, Gateway, Host, Memory, Moment, NO_POLICY_YET, Preparation, Scope,
     State,
 };
-pub use gateway::{MovedClient, Refusal, Standing, Terms, Wait, WaitedKey, Wake};
+pub use gateway::{Direct, MovedClient, Refusal, Standing, Terms, Wait, WaitedKey, Wake};
 pub use generation_commands::{libraries, procedure};
 pub use generation_proto::submission::{Chunks, Plain, Submission};
 pub use notifications::{ChangeNote, KeyspaceEvents};

@@ -3,6 +3,7 @@
 //! commands of [native clients](native), so a node without a Redis listener has it too.
 
 pub(crate) mod broadcast;
+mod delegates;
 mod directory;
 mod envelope;
 pub(crate) mod farewell;
@@ -45,7 +46,7 @@ use self::directory::Directory;
 use self::feeds::Feeds;
 use self::handshakes::Handshakes;
 use self::mover::Mover;
-use self::native::Proxies;
+use self::native::NativeClients;
 use self::peers::{ConnectionPermit, Peers};
 use self::sharing::Exchanges;
 use self::socket::Socket;
@@ -123,7 +124,7 @@ pub(crate) struct RedisFrontend {
     broadcasts: Broadcasts,
     mover: Mover,
     handshakes: Handshakes,
-    proxies: Proxies,
+    natives: NativeClients,
     /// Channels with deferred requests.
     stalled: Vec<ChannelRef>,
     touched: Vec<ChannelRef>,
@@ -178,7 +179,7 @@ impl RedisFrontend {
         Self {
             broadcasts,
             mover,
-            proxies: Proxies::new(),
+            natives: NativeClients::new(),
             handshakes: Handshakes::default(),
             gateway: Rc::new(RefCell::new(Gateway::new(
                 listener.config,
@@ -243,7 +244,7 @@ impl RedisFrontend {
         if service.has_commands() {
             service.set_listener(Rc::clone(&self.gateway) as Rc<dyn Listener>);
             let (peers, cluster) = (&mut self.peers, &mut self.cluster);
-            self.proxies.read(
+            self.natives.read(
                 gateway,
                 &mut NodeHost {
                     service,
@@ -296,7 +297,7 @@ impl RedisFrontend {
             LEAST_CONNECTIONS,
             self.peers.max_permits,
         ));
-        self.proxies.follow_pool(room);
+        self.natives.follow_pool(room);
     }
 
     /// Handles a message of another core's front end.
@@ -312,8 +313,10 @@ impl RedisFrontend {
 
     /// Once no client is left that could publish, and all messages are out: the nodes that have missed some.
     pub(crate) fn after_last_message(&self) -> Option<&BTreeSet<u64>> {
-        let is_done =
-            self.cluster.is_stopping && self.peers.by_client.is_empty() && self.gateway.borrow().has_delivered_all();
+        let is_done = self.cluster.is_stopping
+            && self.peers.by_client.is_empty()
+            && self.natives.is_empty()
+            && self.gateway.borrow().has_delivered_all();
         is_done.then(|| self.broadcasts.behind())
     }
 
@@ -336,8 +339,8 @@ impl RedisFrontend {
 
     /// Whether [`Self::write`] may give the other front ends output.
     #[inline]
-    pub(crate) const fn has_proxies(&self) -> bool {
-        !self.proxies.is_empty()
+    pub(crate) const fn has_exchanges(&self) -> bool {
+        !self.natives.is_empty()
     }
 
     /// Gives the sockets their output.
@@ -351,6 +354,18 @@ impl RedisFrontend {
             for (waiter, wake) in service.exchange_blocked(gateway.waits()) {
                 gateway.wake(waiter, wake);
             }
+        }
+        while let Some(ended) = gateway.poll_direct() {
+            let (peers, cluster) = (&mut self.peers, &mut self.cluster);
+            self.natives.finish(
+                ended,
+                gateway,
+                &mut NodeHost {
+                    service,
+                    peers,
+                    cluster,
+                },
+            );
         }
         self.update_sockets(gateway, service);
         // Most sends complete at once. Taking their events here saves a turn.
@@ -425,7 +440,15 @@ impl RedisFrontend {
                 service.set_follows_leaders(client);
             }
         }
-        self.proxies.tick(gateway, service, now, self.cluster.is_stopping);
+        let (peers, cluster) = (&mut self.peers, &mut self.cluster);
+        self.natives.tick(
+            gateway,
+            &mut NodeHost {
+                service,
+                peers,
+                cluster,
+            },
+        );
         gateway.tick();
         gateway.sample(|| (service.used_bytes(), service.count_libraries()));
         self.mover.tick(&mover_context!(self, gateway, service));
@@ -614,8 +637,8 @@ impl RedisFrontend {
 
     fn update_sockets(&mut self, gateway: &mut Gateway, service: &mut Service) {
         while let Some(connection) = gateway.poll_changed() {
-            if self.proxies.has(connection) {
-                self.proxies
+            if self.natives.is_proxy(connection) {
+                self.natives
                     .update(connection, gateway, service, &mut self.peers, self.cluster.now);
                 continue;
             }

@@ -63,6 +63,13 @@ impl Service {
         Ok((proxy, remote))
     }
 
+    /// Whether a client is connected, and its credentials have not ended.
+    pub(crate) fn has_credentials(&self, client: ClientId) -> bool {
+        self.clients
+            .get(client)
+            .is_some_and(|client| client.principal.ended.is_none())
+    }
+
     /// Whether a channel has so much output that it should get little more.
     pub(crate) fn is_full(&self, channel: ChannelRef) -> bool {
         self.replies.channels().is_full(channel)

@@ -375,12 +375,8 @@ impl Connection {
             && self.can_start(shared)
             && (count == 0 || shared.has_budget())
         {
-            let trusted = ParseLimits {
-                arguments: shared.pressure.arguments,
-                bytes: shared.max_request_bytes(),
-            };
             let limits = if self.client.identity.is_some() {
-                trusted
+                shared.parse_limits()
             } else if self.client.is_admitted(&shared.config) {
                 GUEST
             } else {
@@ -562,7 +558,7 @@ impl Connection {
             }
             Owner::Libraries => self.catalog_request_ended(reply, ending, shared),
             Owner::Nobody => {}
-            Owner::Round(_) => unreachable!("invariant: the gateway ends those itself"),
+            Owner::Request(_) | Owner::Round(_) => unreachable!("invariant: the gateway ends those itself"),
         }
     }
 

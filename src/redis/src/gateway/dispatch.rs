@@ -32,6 +32,7 @@ use generation_proto::txn::{Compare, Test};
 
 use self::client::Fetched;
 pub(super) use self::client::{Client, Settings};
+pub(super) use self::gated::is_held_at_gate;
 use generation_proto::submission::Submission;
 
 use super::barrier::Barrier;
@@ -257,11 +258,7 @@ impl Dispatcher<'_> {
 
     /// The slot of all these keys of the selected database, if they have the same one.
     pub(super) fn common_slot<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> Option<u16> {
-        only_slot(slots(
-            &self.shared.context.routing.placement,
-            self.client.database,
-            keys,
-        ))
+        common_slot(&self.shared.context.routing.placement, self.client.database, keys)
     }
 
     #[inline]
@@ -398,13 +395,8 @@ impl Dispatcher<'_> {
         if let Some(other) = slots.find(|other| *other != slot) {
             return self.transfer(command, args, slot, other);
         }
-        let mut entry = queries::entry(
-            command,
-            args,
-            Place::new(slot, database),
-            self.pipeline.protocol,
-            self.shared,
-        )?;
+        let place = Place::new(slot, database);
+        let mut entry = queries::entry(command, args, place, self.pipeline.protocol, self.shared)?;
         entry.may_batch = command.spec().kind == Kind::Write && command.never_pauses(args);
         self.pipeline.push(entry);
         Ok(Progress::Taken)
@@ -515,6 +507,16 @@ fn slots<'k>(placement: &Placement, database: u8, keys: impl Iterator<Item = &'k
     let home = placement.home(database);
     let keys = keys.take_while(move |_| home.is_none()).filter(|key| !key.is_empty());
     home.into_iter().chain(keys.map(generation_proto::slot::slot_of))
+}
+
+/// The slot of all these keys of a database, if they have the same one.
+#[inline]
+pub(super) fn common_slot<'k>(
+    placement: &Placement,
+    database: u8,
+    keys: impl Iterator<Item = &'k [u8]>,
+) -> Option<u16> {
+    only_slot(slots(placement, database, keys))
 }
 
 /// The one slot that all are; [`NO_SLOT`] if there is none.

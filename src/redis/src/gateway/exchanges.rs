@@ -1,4 +1,4 @@
-//! How a node runs the exchanges of its native clients, on connections [without a socket](super::native).
+//! The interface through which a node runs the [exchanges](super::native) of its native clients on proxies.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -6,7 +6,7 @@ use std::time::Instant;
 use generation_proto::{ReplyMeta, RequestOptions};
 
 use super::barrier::Barrier;
-use super::native::{Standing, Terms};
+use super::native::{Native, Standing, Terms};
 use super::{Gateway, Host};
 use crate::scheduler::ConnectionId;
 
@@ -22,7 +22,7 @@ impl Gateway {
 
     /// Begins an exchange on a connection that is new or [reusable](Self::is_reusable).
     pub fn begin_exchange(&mut self, id: ConnectionId, terms: Terms) {
-        self.connections[id].begin_exchange(terms);
+        self.connections[id].begin_exchange(Native::new(terms));
     }
 
     /// Adds a piece of an exchange's commands.

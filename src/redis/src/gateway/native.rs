@@ -1,13 +1,13 @@
-//! The state of a gateway connection that has no socket, and runs the commands of a native client.
+//! The state of an [exchange](generation_proto::command), in which a native client sends one command, block or pipeline.
 //!
-//! Such a connection serves one [exchange](generation_proto::command) at a time, which is one command, block or pipeline. The main
+//! An exchange runs as a [direct command](super::direct), or on a *proxy*, which is a connection without a socket. In both cases the main
 //! difference from a Redis connection is who retries a write. A native client numbers its writes in its own session, and may retry on
 //! another node, so the gateway must send the write under the client's sequence number instead of one of its own.
 //!
 //! A *repetition* is the client's retry of a write whose outcome it does not know.
 //!
 //! # Invariants
-//! - A write to one slot is one procedure, sent under the client's sequence number or without any. The gateway never resends it when its
+//! - A write to one slot is one unit of a procedure, sent under the client's sequence number or without any. The gateway never resends it when its
 //!   outcome is in doubt.
 //! - A repetition executes no write. It sends an empty procedure under the same number. That returns the logged result if the write was
 //!   executed, and otherwise uses up the number, so that the original can no longer run.
@@ -22,6 +22,7 @@ use generation_proto::{Idempotency, Reply, ReplyMeta, Session, Status, overload}
 
 use crate::procedure::numbered::NUMBER_USED;
 use crate::scheduler::{ClientTerms, Ending, Numbering};
+use crate::value::Protocol;
 
 /// The parameters of an exchange, which its first request carries.
 #[derive(Debug, Clone, Copy)]
@@ -43,6 +44,15 @@ pub struct Terms {
 }
 
 impl Terms {
+    /// The version of RESP in which its replies are encoded.
+    pub(super) const fn protocol(&self) -> Protocol {
+        if self.flags & Program::RESP2 == 0 {
+            Protocol::Resp3
+        } else {
+            Protocol::Resp2
+        }
+    }
+
     /// The numbering of the exchange's write.
     pub(super) fn numbering(&self) -> Numbering {
         Numbering::Client(Box::new(ClientTerms {

@@ -14,7 +14,7 @@ use super::pressure::Pressure;
 use super::requests::Requests;
 use crate::command::Command;
 use crate::config::{Config, Node};
-use crate::parser::Args;
+use crate::parser::{Args, ParseLimits};
 use crate::plan::Context;
 use crate::procedure::program::Unit;
 use crate::scheduler::{ConnectionId, Scheduler};
@@ -179,6 +179,13 @@ impl Shared {
             0
         };
         self.config.max_request_bytes + long
+    }
+
+    /// What a client that has authenticated may send in one command.
+    #[inline]
+    pub(super) const fn parse_limits(&self) -> ParseLimits {
+        let (arguments, bytes) = (self.pressure.arguments, self.max_request_bytes());
+        ParseLimits { arguments, bytes }
     }
 
     /// The unit of one command.

@@ -17,6 +17,8 @@ pub type ConnectionId = usize;
 pub enum Carrier {
     /// A connection of the gateway.
     Redis(ConnectionId),
+    /// A native client, by the index that the node has given it.
+    Native(usize),
 }
 
 /// Who gets a call's ending.
@@ -26,6 +28,8 @@ pub(crate) enum Owner {
     Entry(u64),
     /// So many entries of one slot, from this one on, each of which is a unit of the call's procedure.
     Units(u64, usize),
+    /// The direct command of a native client with this id.
+    Request(usize),
     /// A part of an entry that was split.
     Part(u64),
     /// The connection's task, for this shard.

@@ -64,14 +64,17 @@ pub(crate) struct ClientTerms {
 pub(crate) enum ReplyTo {
     /// An entry in the pipeline of a Redis connection.
     Pipeline { connection: ConnectionId, seq: u64 },
+    /// The direct command with this id, of the native client with this index.
+    Request { client: usize, id: usize },
 }
 
 impl ReplyTo {
     /// The carrier and the owner of a call for this recipient.
     #[inline]
-    pub(super) const fn of_call(self) -> (Carrier, Owner) {
+    pub(crate) const fn of_call(self) -> (Carrier, Owner) {
         match self {
             Self::Pipeline { connection, seq } => (Carrier::Redis(connection), Owner::Units(seq, 1)),
+            Self::Request { client, id } => (Carrier::Native(client), Owner::Request(id)),
         }
     }
 }

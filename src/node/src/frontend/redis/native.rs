@@ -1,20 +1,24 @@
 //! Runs the Redis [commands](generation_proto::command) that native and HTTP clients send, using the core's Redis gateway.
 //!
-//! The gateway can run commands only for one of its connections, and these clients have none. This module therefore gives them *proxies*,
-//! which are gateway connections without a socket that run under the client's credentials.
+//! An *exchange* is the sequence of requests and replies that carries one command, block or pipeline. This module finds the exchange of
+//! each request, and runs it in one of two ways:
 //!
-//! An *exchange* is the sequence of requests and replies that carries one command, block or pipeline. Each exchange has a proxy to itself,
-//! so a blocking command delays no other exchange. Afterwards the proxy is kept for the same client's next exchange, and is closed once it
-//! has been idle for a while.
+//! - A short command on one slot is a *direct command*, which needs no connection in the gateway. Its requests enter the service through
+//!   its client's [delegate](super::delegates).
+//! - Any other exchange has a *proxy* to itself, so that a blocking command delays no other. A proxy is a gateway connection without a
+//!   socket that runs under the client's credentials. Afterwards it is kept for the same client's next exchange, and is closed once it has
+//!   been idle for a while. A direct command moves to a proxy if its reply does not fit in the answer to the request that is being held.
 //!
 //! # Invariants
 //! - Every request is answered once.
+//! - Each direct command and each proxy holds one permit, which counts against the share of its identity.
 //! - Output is sent only in reply to a request. Output that the client has not fetched stays in the gateway, whose limits on unread output
 //!   therefore apply.
 
 mod exchange;
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -24,19 +28,19 @@ use generation_proto::command::{Outcome, PIECE_BYTES, Program, Verb};
 use generation_proto::procedure::Procedure;
 use generation_proto::shares::{Holder, Shares};
 use generation_proto::{Limits, Operation, ReplyMeta, Request, Status, overload};
-use generation_redis::{ConnectionId, Gateway, State, Terms};
+use generation_redis::{ConnectionId, Direct, Gateway, State, Terms};
 
-use self::exchange::{Asker, Exchange};
+use self::exchange::{Asker, Exchange, Runner};
 use super::NodeHost;
 use super::peers::{Peers, place};
 use crate::service::{ClientId, CommandRequest, Service};
 
-/// The most proxies of a core. It may have `LEAST_PROXIES` however short memory is, and one takes about `PROXY_BYTES`.
-const MAX_PROXIES: usize = 65_536;
-const LEAST_PROXIES: usize = 2_048;
-const PROXY_BYTES: usize = 8 << 10;
+/// The most permits of a core. It has `LEAST_PERMITS` however short memory is, and each stands for about `PERMIT_BYTES`.
+const MAX_PERMITS: usize = 65_536;
+const LEAST_PERMITS: usize = 2_048;
+const PERMIT_BYTES: usize = 8 << 10;
 
-/// How long a proxy is kept without an exchange.
+/// How long a proxy or a delegate is kept without an exchange.
 const IDLE: Duration = Duration::from_secs(2);
 
 /// The deadline of a request that has none, in milliseconds.
@@ -47,8 +51,11 @@ type Refusal = (Status, String);
 
 #[derive(Debug)]
 enum Use {
-    Serving(Exchange),
-    Idle { since: Instant },
+    /// It runs the exchange that its client has given this name.
+    Serving(u64),
+    Idle {
+        since: Instant,
+    },
     Closing,
 }
 
@@ -60,23 +67,26 @@ struct Proxy {
     state: Use,
 }
 
-/// The proxies of one core.
+/// An exchange's client, and that client's name for it.
+type Name = (ClientId, u64);
+
+/// The exchanges and the proxies of one core.
 #[derive(Debug)]
-pub(super) struct Proxies {
+pub(super) struct NativeClients {
     by_connection: Vec<Option<Proxy>>,
-    by_exchange: BTreeMap<(ClientId, u64), ConnectionId>,
+    exchanges: BTreeMap<Name, Exchange>,
     /// The idle proxies of each client, with the most recently used last. A list may name connections that are no longer idle.
     idle: BTreeMap<ClientId, Vec<ConnectionId>>,
     permits: Shares,
 }
 
-impl Proxies {
+impl NativeClients {
     pub(super) const fn new() -> Self {
         Self {
             by_connection: Vec::new(),
-            by_exchange: BTreeMap::new(),
+            exchanges: BTreeMap::new(),
             idle: BTreeMap::new(),
-            permits: Shares::new(MAX_PROXIES),
+            permits: Shares::new(MAX_PERMITS),
         }
     }
 
@@ -86,13 +96,13 @@ impl Proxies {
     }
 
     #[inline]
-    pub(super) fn has(&self, connection: ConnectionId) -> bool {
+    pub(super) fn is_proxy(&self, connection: ConnectionId) -> bool {
         matches!(self.by_connection.get(connection), Some(Some(_)))
     }
 
     pub(super) fn follow_pool(&mut self, room: &Room) {
         self.permits
-            .set_limit(room.seats(self.permits.used(), PROXY_BYTES, LEAST_PROXIES, MAX_PROXIES));
+            .set_limit(room.seats(self.permits.used(), PERMIT_BYTES, LEAST_PERMITS, MAX_PERMITS));
     }
 
     /// Takes the requests that the other front ends have submitted.
@@ -131,10 +141,9 @@ impl Proxies {
         let (now, name) = (host.cluster.now, (client, program.exchange));
         let deadline =
             request.arrival + Duration::from_millis(options.deadline_ms.unwrap_or(DEFAULT_DEADLINE_MS).into());
-        let connection = match (self.by_exchange.get(&name).copied(), program.verb) {
+        let exchange = match (self.exchanges.get_mut(&name), program.verb) {
             (None, Verb::Begin) => {
                 check_start(host, deadline)?;
-                let connection = self.acquire(client, gateway, host)?;
                 let terms = Terms {
                     database,
                     slot,
@@ -144,44 +153,92 @@ impl Proxies {
                     idempotency: options.idempotency,
                     deadline,
                 };
-                gateway.begin_exchange(connection, terms);
-                self.by_exchange.insert(name, connection);
-                self.proxy(connection).state = Use::Serving(Exchange::new(program.exchange, now));
-                connection
+                let runner = self.begin(name, (terms, program.bytes), gateway, host)?;
+                self.exchanges.entry(name).or_insert(Exchange::new(runner, now))
             }
-            (Some(connection), Verb::Continue | Verb::Take) => connection,
-            (connection, _) => {
-                if let Some(connection) = connection {
-                    self.close(connection, gateway, host.service);
-                }
+            (Some(exchange), Verb::Continue | Verb::Take) => exchange,
+            _ => {
+                self.end(name, gateway, host.service, now);
                 asker.answer(host.service, ReplyMeta::default(), Outcome::Gone, &[]);
                 return Ok(());
             }
         };
-        let Use::Serving(exchange) = &mut self.proxy(connection).state else {
-            unreachable!("invariant: it is listed by its exchange");
-        };
         if exchange.asker.is_some() || (program.verb == Verb::Take) != (exchange.last == Outcome::Ready) {
-            self.close(connection, gateway, host.service);
-            return Err((
-                Status::InDoubt,
-                "the request does not follow its exchange's last reply".to_owned(),
-            ));
+            self.end(name, gateway, host.service, now);
+            let message = "the request does not follow its exchange's last reply";
+            return Err((Status::InDoubt, message.to_owned()));
         }
         exchange.hold(asker, now);
-        gateway.set_deadline(connection, deadline);
-        match exchange.last {
-            Outcome::Next => gateway.feed(connection, program.bytes, !program.has(Program::UNFINISHED), host),
-            Outcome::Ready => gateway.allow_attempt(connection, &options),
-            _ => {}
+        match exchange.runner {
+            Runner::Direct(id) => gateway.set_direct_deadline(id, deadline),
+            Runner::Proxy(connection) => {
+                gateway.set_deadline(connection, deadline);
+                match exchange.last {
+                    Outcome::Next => gateway.feed(connection, program.bytes, !program.has(Program::UNFINISHED), host),
+                    Outcome::Ready => gateway.allow_attempt(connection, &options),
+                    _ => {}
+                }
+            }
         }
         Ok(())
     }
 
-    /// Returns an idle proxy of the client, or opens a new one.
+    /// Starts an exchange as a direct command if the gateway allows that, and otherwise gives it a proxy.
+    fn begin(
+        &mut self,
+        name: Name,
+        (terms, bytes): (Terms, &[u8]),
+        gateway: &mut Gateway,
+        host: &mut NodeHost<'_>,
+    ) -> Result<Runner, Refusal> {
+        if let Some((index, delegate)) = host.peers.delegates.of(name.0, host.service, host.cluster.now)
+            && self.permits.try_take(&delegate.holder, 1)
+        {
+            if let Some(id) = gateway.begin_direct((index, name.1), terms, bytes) {
+                delegate.running += 1;
+                return Ok(Runner::Direct(id));
+            }
+            self.permits.give_back(&delegate.holder, 1);
+        }
+        let connection = self.acquire(name.0, false, gateway, host)?;
+        gateway.begin_exchange(connection, terms);
+        self.proxy(connection).state = Use::Serving(name.1);
+        Ok(Runner::Proxy(connection))
+    }
+
+    /// Answers a direct command that has ended, or hands it over to a proxy.
+    #[inline(never)]
+    pub(super) fn finish(
+        &mut self,
+        (id, direct): (usize, Box<Direct>),
+        gateway: &mut Gateway,
+        host: &mut NodeHost<'_>,
+    ) {
+        let delegate = &mut host.peers.delegates.by_index[direct.client];
+        delegate.running -= 1;
+        self.permits.give_back(&delegate.holder, 1);
+        let name = (delegate.native, direct.exchange);
+        let mut exchange = match self.exchanges.entry(name) {
+            Entry::Occupied(entry) if entry.get().runner == Runner::Direct(id) => entry.remove(),
+            // Its exchange has ended, and another may have taken the name.
+            _ => return,
+        };
+        if let Some((standing, meta, output)) = exchange.max_bytes(host.service).and_then(|most| direct.answer(most)) {
+            exchange.answer(standing, meta, output, host.service);
+        } else if let Ok(connection) = self.acquire(name.0, true, gateway, host) {
+            gateway.hand_over(*direct, connection);
+            (self.proxy(connection).state, exchange.runner) = (Use::Serving(name.1), Runner::Proxy(connection));
+            self.exchanges.insert(name, exchange);
+        } else {
+            exchange.abandon(host.service);
+        }
+    }
+
+    /// Returns an idle proxy of the client, or opens a new one. An exchange that `has_started` gets a permit even above the limit.
     fn acquire(
         &mut self,
         client: ClientId,
+        has_started: bool,
         gateway: &mut Gateway,
         host: &mut NodeHost<'_>,
     ) -> Result<ConnectionId, Refusal> {
@@ -192,7 +249,9 @@ impl Proxies {
         }
         let name = Arc::clone(&host.service.account(client).name);
         let holder = Holder::Identity(Arc::clone(&name));
-        if !self.permits.try_take(&holder, 1) {
+        if has_started {
+            self.permits.take(&holder, 1);
+        } else if !self.permits.try_take(&holder, 1) {
             return Err((Status::Busy, overload::OVERLOADED.to_owned()));
         }
         let (proxy, remote) = host.service.connect_proxy(client).map_err(|reason| {
@@ -215,20 +274,25 @@ impl Proxies {
         peers: &mut Peers,
         now: Instant,
     ) {
-        let Proxy { client, state, .. } = self.proxy(connection);
-        if let Use::Serving(exchange) = state
-            && exchange.advance(connection, gateway, service, now)
+        let proxy = self.proxy(connection);
+        let name = match proxy.state {
+            Use::Serving(exchange) => Some((proxy.client, exchange)),
+            Use::Idle { .. } | Use::Closing => None,
+        };
+        if let Some(Entry::Occupied(mut exchange)) = name.map(|name| self.exchanges.entry(name))
+            && exchange.get_mut().advance(connection, gateway, service, now)
         {
-            let name = (*client, exchange.id);
+            let ((client, _), _) = exchange.remove_entry();
             if gateway.is_reusable(connection) {
-                *state = Use::Idle { since: now };
-                self.by_exchange.remove(&name);
-                return self.idle.entry(name.0).or_default().push(connection);
+                self.proxy(connection).state = Use::Idle { since: now };
+                return self.idle.entry(client).or_default().push(connection);
             }
-            return self.close(connection, gateway, service);
+            return self.close(connection, gateway);
         }
         if gateway.state(connection) == State::Closed {
-            self.end_exchange(connection, service);
+            if let Some(mut exchange) = name.and_then(|name| self.exchanges.remove(&name)) {
+                exchange.abandon(service);
+            }
             if let Some(proxy) = self.by_connection[connection].take() {
                 self.permits.give_back(&proxy.holder, 1);
             }
@@ -237,26 +301,32 @@ impl Proxies {
         }
     }
 
-    /// Has held requests answered when they are due, and closes the proxies that are idle or abandoned.
-    pub(super) fn tick(&mut self, gateway: &mut Gateway, service: &mut Service, now: Instant, is_stopping: bool) {
-        for connection in 0..self.by_connection.len() {
-            let Some(proxy) = &self.by_connection[connection] else {
-                continue;
-            };
-            let is_over = match &proxy.state {
-                Use::Closing => continue,
-                Use::Idle { since } => is_stopping || *since + IDLE <= now,
-                Use::Serving(exchange) if is_stopping && exchange.is_waiting() => true,
-                Use::Serving(exchange) if exchange.due <= now => {
-                    gateway.revisit(connection);
-                    exchange.asker.is_none()
-                }
-                Use::Serving(_) => false,
-            };
-            if is_over || !service.is_greeted(proxy.client) {
-                self.close(connection, gateway, service);
+    /// Has held requests answered when they are due, ends abandoned exchanges, and closes idle proxies and delegates.
+    pub(super) fn tick(&mut self, gateway: &mut Gateway, host: &mut NodeHost<'_>) {
+        let (service, now, is_stopping) = (&mut *host.service, host.cluster.now, host.cluster.is_stopping);
+        let mut abandoned = Vec::new();
+        for (name, exchange) in &mut self.exchanges {
+            let is_expired =
+                (exchange.due <= now && exchange.asker.is_none()) || (is_stopping && exchange.is_waiting());
+            match exchange.runner {
+                _ if is_expired || !service.is_greeted(name.0) => abandoned.push(*name),
+                _ if now < exchange.due => {}
+                Runner::Direct(_) => exchange.report_running(service, now),
+                Runner::Proxy(connection) => gateway.revisit(connection),
             }
         }
+        for name in abandoned {
+            self.end(name, gateway, service, now);
+        }
+        let has_expired = |since| is_stopping || since + IDLE <= now;
+        for connection in 0..self.by_connection.len() {
+            if let Some(proxy) = &self.by_connection[connection]
+                && matches!(proxy.state, Use::Idle { since } if has_expired(since) || !service.is_greeted(proxy.client))
+            {
+                self.close(connection, gateway);
+            }
+        }
+        host.peers.delegates.close_idle(service, has_expired);
         self.idle.retain(|client, connections| {
             connections.retain(|connection| is_idle_for(&self.by_connection, *connection, *client));
             !connections.is_empty()
@@ -266,20 +336,23 @@ impl Proxies {
         }
     }
 
-    /// Closes a proxy once the command that it has started has ended.
-    fn close(&mut self, connection: ConnectionId, gateway: &mut Gateway, service: &mut Service) {
-        self.end_exchange(connection, service);
-        gateway.ended(connection, true);
-        gateway.halt(connection);
+    /// Ends an exchange, if it exists. A command that it has started is not retried any more.
+    fn end(&mut self, name: Name, gateway: &mut Gateway, service: &mut Service, now: Instant) {
+        let Some(mut exchange) = self.exchanges.remove(&name) else {
+            return;
+        };
+        exchange.abandon(service);
+        match exchange.runner {
+            Runner::Direct(id) => gateway.set_direct_deadline(id, now),
+            Runner::Proxy(connection) => self.close(connection, gateway),
+        }
     }
 
-    fn end_exchange(&mut self, connection: ConnectionId, service: &mut Service) {
-        let proxy = self.proxy(connection);
-        if let (client, Use::Serving(mut exchange)) = (proxy.client, std::mem::replace(&mut proxy.state, Use::Closing))
-        {
-            exchange.abandon(service);
-            self.by_exchange.remove(&(client, exchange.id));
-        }
+    /// Closes a proxy once the command that it has started has ended.
+    fn close(&mut self, connection: ConnectionId, gateway: &mut Gateway) {
+        self.proxy(connection).state = Use::Closing;
+        gateway.ended(connection, true);
+        gateway.halt(connection);
     }
 
     fn proxy(&mut self, connection: ConnectionId) -> &mut Proxy {

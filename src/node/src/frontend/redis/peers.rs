@@ -17,6 +17,7 @@ use generation_env::types::origin::ChannelRef;
 use generation_proto::shares::{Holder, Shares};
 use generation_redis::{Carrier, ConnectionId, Port};
 
+use super::delegates::Delegates;
 use super::socket::Socket;
 use crate::service::{ClientId, Service};
 
@@ -56,6 +57,7 @@ pub(super) struct Peers {
     pub(super) connections: Vec<Peer>,
     pub(super) by_socket: Vec<Option<ConnectionId>>,
     pub(super) by_client: BTreeMap<ClientId, ConnectionId>,
+    pub(super) delegates: Delegates,
 }
 
 impl Peers {
@@ -72,6 +74,7 @@ impl Peers {
             connections: Vec::new(),
             by_socket: Vec::new(),
             by_client: BTreeMap::new(),
+            delegates: Delegates::default(),
         }
     }
 
@@ -105,6 +108,11 @@ impl Peers {
     pub(super) fn client_of(&self, carrier: Carrier) -> Option<(ClientId, ChannelRef)> {
         match carrier {
             Carrier::Redis(connection) => self.connections[connection].client,
+            Carrier::Native(index) => self
+                .delegates
+                .by_index
+                .get(index)
+                .map(|found| (found.client, found.channel)),
         }
     }
 

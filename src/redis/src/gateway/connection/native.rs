@@ -1,4 +1,4 @@
-//! A connection that serves the exchanges of a [native client](crate::gateway::native).
+//! A proxy, which is a connection that serves the exchanges of a [native client](crate::gateway::native).
 
 use generation_mutants::{Mutant, active};
 use generation_proto::Reply;
@@ -8,29 +8,50 @@ use super::{Connection, Phase};
 use crate::command::Kind;
 use crate::gateway::barrier::Barrier;
 use crate::gateway::blocked::is_nil;
-use crate::gateway::native::{Native, Standing, Terms};
+use crate::gateway::native::{Native, Standing};
+use crate::gateway::pipeline::{Entry, State};
+use crate::gateway::requests::overtakers::KeptReply;
 use crate::gateway::shared::Shared;
 use crate::procedure::parcels::Reference;
 use crate::procedure::program::UnitResult;
 use crate::scheduler::{Ending, Owner, UnitOutcome, outcomes};
-use crate::value::{Error, Protocol, Value};
+use crate::value::{Error, Value};
 
 const UNFINISHED: Error =
     Error::new("ERR the request ends within a command or a block: send MULTI, its commands and EXEC together");
 
 impl Connection {
-    pub(in crate::gateway) fn begin_exchange(&mut self, terms: Terms) {
-        let native = Native::new(terms);
-        self.pipeline.protocol = if native.has(Program::RESP2) {
-            Protocol::Resp2
-        } else {
-            Protocol::Resp3
-        };
+    pub(in crate::gateway) fn begin_exchange(&mut self, native: Native) {
+        (self.pipeline.protocol, self.client.database) = (native.terms.protocol(), native.terms.database);
         self.pipeline.output.clear();
-        self.client.database = terms.database;
         match &mut self.client.native {
             Some(last) => **last = native,
             none => *none = Some(Box::new(native)),
+        }
+    }
+
+    /// Continues a [direct command](crate::gateway::direct), which has either its whole output or an entry that is held.
+    ///
+    /// The reply that comes with the entry of a read is its request's. With that of a write, its body is the result of the write's unit.
+    pub(in crate::gateway) fn take_over(
+        &mut self,
+        mut native: Native,
+        (entry, reply, output): (Entry, Option<KeptReply>, Vec<u8>),
+        shared: &mut Shared,
+    ) {
+        (native.is_whole, native.is_started) = (true, true);
+        self.begin_exchange(native);
+        if matches!(entry.state, State::Started) {
+            return self.pipeline.output = output;
+        }
+        let seq = self.pipeline.seqs().end;
+        self.pipeline.push(entry);
+        let Some(reply) = reply.as_ref().map(KeptReply::get) else {
+            return self.start(seq, shared);
+        };
+        match self.pipeline.begin(seq).expect("invariant: it was added just now") {
+            State::Held(request) => self.entry_ended(seq, request, &reply, Ending::Executed, shared),
+            held => self.finish_unit((seq, held), reply.body, &reply, shared),
         }
     }
 

@@ -2,6 +2,7 @@
 
 use super::Dispatcher;
 use crate::command::{Command, Flags, Kind};
+use crate::gateway::shared::Shared;
 use crate::parser::Args;
 use crate::value::Error;
 
@@ -71,6 +72,14 @@ impl Dispatcher<'_> {
             None => test(command),
         }
     }
+}
+
+/// Whether [`Dispatcher::is_held`] would make a read or write of one database wait, outside a block.
+#[inline]
+pub(in crate::gateway) fn is_held_at_gate(command: Command, database: u8, shared: &Shared) -> bool {
+    let gate = shared.messages.gate();
+    let holds_writes = gate.hold.is_on() || (shared.messages.is_labelling() && !gate.silence.may_publish());
+    shared.context.routing.changing >> database & 1 == 1 || (holds_writes && may_write(command))
 }
 
 fn may_publish(command: Command) -> bool {

@@ -117,7 +117,7 @@ impl Messages {
         let entries = match call.owner {
             Owner::Entry(seq) | Owner::Part(seq) => seq..=seq,
             Owner::Units(first, _) => first..=u64::MAX,
-            Owner::Round(_) | Owner::Task(_) | Owner::Libraries | Owner::Nobody => return,
+            Owner::Request(_) | Owner::Round(_) | Owner::Task(_) | Owner::Libraries | Owner::Nobody => return,
         };
         // The reads of a legacy round have no reply of their own, so those of other commands say nothing about them.
         let index = if self.supports(Feature::Procedures) {
@@ -143,8 +143,10 @@ impl Messages {
     #[cold]
     pub(crate) fn observe(&mut self, call: &Call, reply: &Reply<'_>, cx: &Context, now: Instant) {
         // A connection that tracks keys has no part in a batch.
-        let Carrier::Redis(id) = call.carrier;
-        let connection = (!call.is_batch).then_some(id);
+        let connection = match call.carrier {
+            Carrier::Redis(id) if !call.is_batch => Some(id),
+            _ => None,
+        };
         if let Some(id) = connection {
             self.observe_reads(id, call, reply);
         }

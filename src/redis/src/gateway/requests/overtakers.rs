@@ -24,6 +24,12 @@ pub(crate) struct Overtaker {
 pub(crate) struct KeptReply(BytesMut);
 
 impl KeptReply {
+    pub(crate) fn new(reply: &Reply<'_>) -> Self {
+        let mut encoded = BytesMut::new();
+        reply.encode(&mut encoded);
+        Self(encoded)
+    }
+
     pub(crate) fn get(&self) -> Reply<'_> {
         Reply::decode_first(&mut &self.0[..]).expect("invariant: it was encoded here")
     }
@@ -51,10 +57,8 @@ impl Overtakers {
 
     #[cold]
     pub(crate) fn keep(&mut self, seq: u64, request: Submission, reply: &Reply<'_>, ending: Ending) {
-        let mut encoded = BytesMut::new();
-        reply.encode(&mut encoded);
-        self.bytes += encoded.len();
-        let reply = KeptReply(encoded);
+        let reply = KeptReply::new(reply);
+        self.bytes += reply.0.len();
         self.by_entry.insert(seq, Overtaker { request, ending, reply });
     }
 

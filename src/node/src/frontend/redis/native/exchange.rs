@@ -47,10 +47,16 @@ impl Asker {
     }
 }
 
+/// The direct command or the proxy that runs an exchange, by its id in the gateway.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Runner {
+    Direct(usize),
+    Proxy(ConnectionId),
+}
+
 #[derive(Debug)]
 pub(super) struct Exchange {
-    /// Its client's name for it.
-    pub(super) id: u64,
+    pub(super) runner: Runner,
     pub(super) asker: Option<Asker>,
     /// The outcome of its last reply.
     pub(super) last: Outcome,
@@ -62,9 +68,9 @@ pub(super) struct Exchange {
 }
 
 impl Exchange {
-    pub(super) const fn new(id: u64, now: Instant) -> Self {
+    pub(super) const fn new(runner: Runner, now: Instant) -> Self {
         Self {
-            id,
+            runner,
             asker: None,
             last: Outcome::Next,
             due: now,
@@ -78,12 +84,18 @@ impl Exchange {
         matches!(self.last, Outcome::Waiting | Outcome::Listening)
     }
 
+    /// The most bytes of a command's reply that fit in the answer to its request, if it holds one.
+    pub(super) fn max_bytes(&self, service: &Service) -> Option<usize> {
+        let is_full = service.is_full(self.asker?.channel);
+        Some(if is_full { SHORT_PIECE_BYTES } else { PIECE_BYTES })
+    }
+
     pub(super) fn hold(&mut self, asker: Asker, now: Instant) {
         self.asker = Some(asker);
         self.due = now + if self.is_waiting() { WAITING_HOLD } else { RUNNING_HOLD };
     }
 
-    /// Answers its request, if there is news or the time has come. Returns whether it has ended.
+    /// Answers its request from its proxy, if there is news or the time has come. Returns whether it has ended.
     pub(super) fn advance(
         &mut self,
         connection: ConnectionId,
@@ -91,7 +103,9 @@ impl Exchange {
         service: &mut Service,
         now: Instant,
     ) -> bool {
-        let Some(asker) = self.asker else { return false };
+        let Some((asker, max_bytes)) = self.asker.zip(self.max_bytes(service)) else {
+            return false;
+        };
         match gateway.standing(connection) {
             (Standing::Open(mut outcome), meta) => {
                 if self.output.is_empty() {
@@ -101,12 +115,7 @@ impl Exchange {
                 if is_old && self.output.is_empty() && now < self.due {
                     return false;
                 }
-                let most = if service.is_full(asker.channel) {
-                    SHORT_PIECE_BYTES
-                } else {
-                    PIECE_BYTES
-                };
-                let end = self.output.len().min(self.sent + most);
+                let end = self.output.len().min(self.sent + max_bytes);
                 let left = self.output.len() - end;
                 if outcome == Outcome::Done && (left > 0 || gateway.has_output(connection)) {
                     outcome = Outcome::More;
@@ -128,26 +137,40 @@ impl Exchange {
                 }
                 // All of the buffer counts until it is freed.
                 gateway.sent(connection, self.output.len());
-                return outcome == Outcome::Done;
+                outcome == Outcome::Done
             }
-            (Standing::Ended(outcome, bytes), meta) => asker.answer(service, meta, outcome, &bytes),
-            (Standing::Refused(refusal), meta) => {
+            (standing, meta) => {
+                self.answer(standing, meta, &[], service);
+                true
+            }
+        }
+    }
+
+    /// Answers its request with the news that its direct command is still running.
+    pub(super) fn report_running(&mut self, service: &mut Service, now: Instant) {
+        self.answer(Standing::Open(Outcome::More), ReplyMeta::default(), &[], service);
+        (self.last, self.due) = (Outcome::More, now + EXPIRY);
+    }
+
+    /// Answers its request with a standing. `output` is the part of the reply that goes with [`Standing::Open`].
+    pub(super) fn answer(&mut self, standing: Standing, meta: ReplyMeta, output: &[u8], service: &mut Service) {
+        let Some(asker) = self.asker.take() else { return };
+        match standing {
+            Standing::Open(outcome) => asker.answer(service, meta, outcome, output),
+            Standing::Ended(outcome, bytes) => asker.answer(service, meta, outcome, &bytes),
+            Standing::Refused(refusal) => {
                 let options = ReplyOptions {
                     retry_after_ms: refusal.retry_after_ms,
                     ..ReplyOptions::message(&refusal.message)
                 };
                 service.answer_command(asker.channel, asker.id, meta, options, &[]);
             }
-            (Standing::Lost, _) => self.abandon(service),
+            Standing::Lost => asker.refuse(service, Status::InDoubt, "the command has ended without a reply"),
         }
-        self.asker = None;
-        true
     }
 
     /// Answers its request, because it ends without a result.
     pub(super) fn abandon(&mut self, service: &mut Service) {
-        if let Some(asker) = self.asker.take() {
-            asker.refuse(service, Status::InDoubt, "the command has ended without a reply");
-        }
+        self.answer(Standing::Lost, ReplyMeta::default(), &[], service);
     }
 }
