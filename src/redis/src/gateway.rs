@@ -197,14 +197,13 @@ impl Gateway {
     pub fn begin(&mut self, moment: Moment) {
         self.commands = 0;
         (self.shared.context.limits, self.shared.context.unix_ms) = (moment.limits, moment.unix_ms);
-        self.shared.scheduler.set_session_window(moment.session_window);
         self.shared.context.format = moment.format;
         self.shared.context.has_partial_reads = self.shared.supports(Feature::LongValues);
-        (self.shared.context.routing, self.shared.requests.frames().routing) = (moment.routing, moment.routing);
+        (self.shared.context.routing, self.shared.frames.routing) = (moment.routing, moment.routing);
         self.shared.session_reads = moment.routing.session_reads;
         self.shared.messages.begin(moment.format, moment.routing.changing != 0);
         self.shared.pressure.follow_buffers(self.buffered);
-        self.shared.begin(moment.now);
+        self.shared.begin(moment.now, moment.session_window);
     }
 
     /// Adds a connection that is not authenticated. Returns `None` if this core has its share of them.
@@ -253,7 +252,7 @@ impl Gateway {
     /// Sets the databases that are read on leases, a bit for each.
     #[inline]
     pub const fn set_leased(&mut self, databases: u16) {
-        self.shared.requests.frames().leased = databases;
+        self.shared.frames.leased = databases;
     }
 
     /// Sets the longest string or element, if that is more than one message may have.
@@ -422,7 +421,7 @@ impl Gateway {
 
     /// The clients that have begun or ceased to wait, in that order, for the leaders of their keys. The caller removes them.
     pub fn waits(&mut self) -> &mut Vec<Wait> {
-        self.shared.requests.waits()
+        &mut self.shared.waits
     }
 
     /// Lets a blocked client go on, if it still waits.
@@ -708,7 +707,7 @@ impl Gateway {
         if self.shared.session_reads != 0 {
             let databases = self.shared.session_reads & !self.shared.config.board.suspended_session_reads();
             self.shared.context.routing.session_reads = databases;
-            self.shared.requests.frames().routing.session_reads = databases;
+            self.shared.frames.routing.session_reads = databases;
         }
     }
 

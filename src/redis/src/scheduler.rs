@@ -34,13 +34,13 @@ use generation_mutants::{Mutant, active};
 use generation_proto::map::SlotRange;
 use generation_proto::retry::Attempt;
 use generation_proto::submission::{Chunks, OwnedProcedure, Submission};
-use generation_proto::{Map, Opcode, Operation, Reply, RequestOptions, ShardSession, Status, overload};
+use generation_proto::{Map, Opcode, Operation, Reply, Request, RequestOptions, ShardSession, Status, overload};
 use slab::Slab;
 
 pub(crate) use self::batch::MAX_MEMBER_BYTES;
 pub(crate) use self::call::{Call, Ending, Owner, Target};
 pub use self::call::{Carrier, ConnectionId};
-pub(crate) use self::encoding::{add_request, frame, procedure_of};
+pub(crate) use self::encoding::{add_request, procedure_of};
 use self::encoding::{empty_procedure, mark};
 pub use self::invocation::Sender;
 pub(crate) use self::invocation::{ClientTerms, Invocation, Numbering, ReplyTo};
@@ -102,15 +102,13 @@ impl Scheduler {
         }
     }
 
-    pub(crate) fn set_session_window(&mut self, window: u64) {
-        if let Some(sessions) = &mut self.sessions {
-            sessions.window_len = window as usize;
-        }
-    }
-
-    /// Starts a turn.
-    pub(crate) const fn begin(&mut self, now: Instant, deadline: Instant) {
+    /// Starts a turn, in which a session may have `session_window` unacknowledged writes.
+    #[inline]
+    pub(crate) const fn begin(&mut self, now: Instant, deadline: Instant, session_window: u64) {
         (self.now, self.deadline) = (now, deadline);
+        if let Some(sessions) = &mut self.sessions {
+            sessions.window_len = session_window as usize;
+        }
     }
 
     /// The deadline of the calls that start in this turn.
@@ -453,7 +451,7 @@ impl Scheduler {
             );
             sessions.option(shard, call.ticket?)
         });
-        let instead = match option {
+        let operation = match option {
             // The session that could tell has expired. A reply to anything ends the call.
             _ if known.is_none() && call.is_in_doubt => Operation::Ping { payload: &[] },
             Some((session, true)) => {
@@ -467,8 +465,8 @@ impl Scheduler {
                 return self.waiting.push(Reverse((now + LONGEST_PAUSE, key)));
             }
         };
-        let mut frame = frame(chunks, instead, RequestOptions::default());
-        frame.request_id = id.into();
+        let (id, options) = (id.into(), RequestOptions::default());
+        let frame = chunks.frame(&Request { id, options, operation }, 0);
         self.requests.push((call.carrier, frame.into()));
     }
 

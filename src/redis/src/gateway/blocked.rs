@@ -188,7 +188,7 @@ impl Blocked {
     ) -> Result<Box<Self>, Error> {
         let plan = Plan::new((command, blocking), args, database, shared)?;
         let mut blocked = Box::new(Self {
-            waiter: shared.requests.draw_name() << 32 | connection as u64,
+            waiter: shared.draw_name() << 32 | connection as u64,
             command,
             blocking,
             database,
@@ -304,7 +304,7 @@ impl Blocked {
     pub(super) fn leave(&self, shared: &mut Shared) -> Streak {
         if self.has_waited {
             shared.counters.blocked -= 1;
-            shared.requests.waits().push(self.wait(Vec::new()));
+            shared.waits.push(self.wait(Vec::new()));
             self.timer().map(|timer| shared.timers.remove(&timer));
         }
         match self.phase {
@@ -462,7 +462,7 @@ impl Blocked {
                 condition,
             })
         });
-        shared.requests.waits().push(self.wait(keys.collect()));
+        shared.waits.push(self.wait(keys.collect()));
         // A leader looks at the keys again when it gets this, so an earlier wake-up is not needed.
         self.wake = None;
         if !std::mem::replace(&mut self.has_waited, true) {

@@ -67,7 +67,7 @@ impl Gateway {
                     self.visit_clients(&filter, &mut answer);
                 }
             }
-            [LIBRARIES] => self.shared.requests.functions().drop_lease(),
+            [LIBRARIES] => self.shared.functions.drop_lease(),
             [MONITOR, request @ ..] if self.shared.introspection.answer(request, self.shared.now, &mut answer) => {
                 self.follow_recorder();
             }

@@ -346,9 +346,9 @@ impl Connection {
         let (first, mut input) = (self.pipeline.seqs().end, std::mem::take(&mut self.input));
         let (used, count);
         if let Some(taken) = input.take_if_long(&self.parser) {
-            shared.requests.frames().input = Some(taken.clone());
+            shared.frames.input = Some(taken.clone());
             (used, count) = self.start_commands(&taken, shared, host);
-            shared.requests.frames().input = None;
+            shared.frames.input = None;
             input = Input::left_of(taken, used);
         } else {
             (used, count) = self.start_commands(input.rest(), shared, host);

@@ -209,7 +209,7 @@ fn entry_of(command: Command, args: Args<'_>, terms: &Terms, shared: &mut Shared
         }
         plan => {
             let (steps, shape) = plan.steps()?;
-            let request = shared.requests.frames().steps(place, steps, &context.limits).ok()?;
+            let request = shared.frames.steps(place, steps, &context.limits).ok()?;
             Some(Entry::of_request(request, Render::Command(shape), place))
         }
     }

@@ -218,7 +218,7 @@ impl Dispatcher<'_> {
             let mut input = None;
             if self.shared.context.has_long_argument(args) {
                 block.allow(args.len_bytes().min(self.shared.config.long_request_bytes));
-                input = self.shared.requests.input();
+                input = self.shared.frames.input.as_ref();
             }
             let room = (self.shared.config.max_request_bytes, !self.client.modes.is_tracking());
             block.add(command, (args, input), is_unsharded, room)?;
@@ -423,7 +423,7 @@ impl Dispatcher<'_> {
             return self.procedure(Unit::of_move(database, command, args), from_slot);
         }
         let (from, to) = (Place::new(from_slot, database), Place::new(to_slot, target));
-        let transfer = Transfer::new(command, args, from, to, self.shared.requests.draw_name())?;
+        let transfer = Transfer::new(command, args, from, to, self.shared.draw_name())?;
         self.client.barrier = Barrier::Transfer(Box::new(transfer));
         Ok(Progress::Taken)
     }

@@ -62,10 +62,7 @@ impl Flush {
             let count = |shard| {
                 (
                     shard,
-                    shared
-                        .requests
-                        .frames()
-                        .in_database(0, Operation::Count { shard, databases }),
+                    shared.frames.in_database(0, Operation::Count { shard, databases }),
                 )
             };
             return new.map(count).collect();
@@ -117,6 +114,6 @@ impl Flush {
             cursor,
             prefix: &[],
         });
-        (shard, shared.requests.frames().in_database(database, step))
+        (shard, shared.frames.in_database(database, step))
     }
 }

@@ -53,7 +53,7 @@ impl Part {
         if let Some(entry) = long_put(step, place, shared) {
             return Self::Entry(Box::new(entry));
         }
-        match shared.requests.frames().steps(place, &[*step], &shared.context.limits) {
+        match shared.frames.steps(place, &[*step], &shared.context.limits) {
             Ok(request) => Self::Request(request, shape, place),
             Err(error) => Self::Reply(without_request(step, shape, error)),
         }
@@ -138,7 +138,7 @@ impl Gathers {
             if each.shape == Shape::Values
                 && let key = args.at(1 + index)
                 && let place = Place::new(shared.context.routing.placement.slot_of(database, key), database)
-                && let Some(get) = shared.requests.frames().plain(place, &Step::get(key))
+                && let Some(get) = shared.frames.plain(place, &Step::get(key))
             {
                 pipeline.push(Entry::of_request(
                     Submission::Plain(get),

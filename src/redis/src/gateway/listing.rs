@@ -228,7 +228,7 @@ impl Listing {
         let request = |shard| {
             (
                 shard,
-                shared.requests.frames().in_database(
+                shared.frames.in_database(
                     self.database,
                     Operation::Scan(Scan {
                         shard,

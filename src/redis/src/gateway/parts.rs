@@ -108,7 +108,7 @@ impl Parts {
         let next = self.next.filter(|_| !self.is_asking && self.bytes < max_bytes)?;
         self.is_asking = true;
         Some(match &self.source {
-            Source::Query(query) => shared.requests.frames().resumed(query, next).into(),
+            Source::Query(query) => shared.frames.resumed(query, next).into(),
             Source::Parcel(parcel, _) => fetch(*parcel, next.skip as usize, slot),
         })
     }

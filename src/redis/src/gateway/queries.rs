@@ -54,7 +54,7 @@ pub(super) fn entry(
 #[inline]
 pub(super) fn procedure(mut unit: Unit, place: Place, shared: &mut Shared) -> Result<Entry, Error> {
     if unit.is_parcel() || (unit.len_bytes() > Unit::MAX_WHOLE_BYTES && shared.context.has_large_units()) {
-        unit.make_parcel(shared.requests.draw_name());
+        unit.make_parcel(shared.draw_name());
     }
     Entry::of_procedure(unit, place)
 }

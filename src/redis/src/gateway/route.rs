@@ -76,7 +76,7 @@ pub(super) fn choose(outline: Outline<'_>, shared: &mut Shared) -> Option<Route>
         return may_gather.then_some(Route::Gather);
     };
     let Outline { database, steps, .. } = outline;
-    let (frames, limits) = (shared.requests.frames(), &shared.context.limits);
+    let (frames, limits) = (&mut shared.frames, &shared.context.limits);
     let request = match outline.form {
         Form::Command => frames.steps(Place::new(slot, database), steps, limits).ok(),
         Form::Transaction(compares) => frames
@@ -113,6 +113,6 @@ fn short_query(
     // A query holds each key twice: in its list of keys, and in its program.
     (2 * program.len() < max_bytes).then(|| {
         let query = Query::new(command.keys(args), &program, &mut keys);
-        shared.requests.frames().query(database, query).into()
+        shared.frames.query(database, query).into()
     })
 }

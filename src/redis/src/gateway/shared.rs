@@ -11,7 +11,9 @@ use super::discovery::view::Views;
 use super::introspection::Introspection;
 use super::messages::Messages;
 use super::pressure::Pressure;
-use super::requests::Requests;
+use super::requests::Wait;
+use super::requests::frames::Frames;
+use super::requests::functions::Functions;
 use crate::command::Command;
 use crate::config::{Config, Node};
 use crate::parser::{Args, ParseLimits};
@@ -84,13 +86,18 @@ pub struct Counters {
     pub missed: u64,
 }
 
-/// The settings and the budget of a turn, and the five owners of a core's state. None of those knows this type.
+/// The settings and the budget of a turn, and the four owners of a core's state. None of those knows this type.
 pub(super) struct Shared {
     pub(super) scheduler: Scheduler,
-    pub(super) requests: Requests,
     pub(super) messages: Messages,
     pub(super) discovery: Discovery,
     pub(super) introspection: Introspection,
+    pub(super) frames: Frames,
+    pub(super) functions: Functions,
+    /// The waits of blocked clients that have begun or ended since the node last took them.
+    pub(super) waits: Vec<Wait>,
+    /// The last name of a parcel, a wait or a move. The first is random.
+    last_name: u64,
     pub(super) config: Config,
     pub(super) node: Node,
     pub(super) context: Context,
@@ -133,7 +140,10 @@ impl Shared {
             },
             now,
             scheduler: Scheduler::new(&node, now),
-            requests: Requests::new(&node),
+            frames: Frames::default(),
+            functions: Functions::default(),
+            waits: Vec::new(),
+            last_name: (node.seed >> 64) as u64,
             messages: Messages::new(&config, &node),
             discovery: Discovery::new(node.id, config.endpoints.clone()),
             scripts: CoreScripts::new(config.scripts.clone()),
@@ -152,10 +162,17 @@ impl Shared {
         }
     }
 
-    pub(super) fn begin(&mut self, now: Instant) {
+    pub(super) fn begin(&mut self, now: Instant, session_window: u64) {
         self.now = now;
-        self.scheduler.begin(now, now + self.config.request_timeout);
+        self.scheduler
+            .begin(now, now + self.config.request_timeout, session_window);
         self.renew_budget();
+    }
+
+    /// A new name for a parcel, a wait or a move.
+    pub(super) const fn draw_name(&mut self) -> u64 {
+        self.last_name = self.last_name.wrapping_add(1);
+        self.last_name
     }
 
     /// Whether every node has a feature.
@@ -192,7 +209,7 @@ impl Shared {
     #[inline]
     pub(super) fn unit(&self, database: u8, command: Command, args: Args<'_>) -> Unit {
         if self.context.has_long_argument(args) {
-            return Unit::of_long(database, command, args, self.requests.input());
+            return Unit::of_long(database, command, args, self.frames.input.as_ref());
         }
         Unit::of(database, command, args)
     }

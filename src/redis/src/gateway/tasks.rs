@@ -177,7 +177,7 @@ impl Task {
         };
         let frames = operations
             .into_iter()
-            .map(|(shard, operation)| (shard, shared.requests.frames().in_database(0, operation)));
+            .map(|(shard, operation)| (shard, shared.frames.in_database(0, operation)));
         let frames = frames.collect();
         self.proceed(frames, shared)
     }

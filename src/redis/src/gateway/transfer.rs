@@ -17,7 +17,7 @@ pub(super) fn advance(transfer: &mut Transfer, pipeline: &mut Pipeline, shared: 
             Next::Run(unit, place) => queries::procedure(unit, place, shared),
             Next::ReadVersion(key, place) => {
                 let (read, limits) = ([Step::new(&key, Action::Get)], &shared.context.limits);
-                let frame = shared.requests.frames().transaction(place.database, &[], &read, limits);
+                let frame = shared.frames.transaction(place.database, &[], &read, limits);
                 frame.map(|frame| Entry::of_request(frame.into(), Render::Version, place))
             }
         };

@@ -4,10 +4,10 @@
 //! by which a leader recognizes a retry or a client's number.
 
 use bytes::BytesMut;
+use generation_proto::Operation;
 use generation_proto::format::Feature;
-use generation_proto::submission::{Chunks, OwnedProcedure, Submission, Verb};
+use generation_proto::submission::{OwnedProcedure, Submission, Verb};
 use generation_proto::txn::Program;
-use generation_proto::{Frame, Operation, Request, RequestOptions};
 
 use crate::plan::{Context, Shape};
 use crate::procedure::program::{Asks, ProgramWriter};
@@ -78,17 +78,4 @@ pub(crate) fn add_request(
         },
     }
     Some(())
-}
-
-/// Encodes a request that is neither plain nor a procedure.
-pub(crate) fn frame(chunks: &mut Chunks, operation: Operation<'_>, options: RequestOptions) -> Frame {
-    let len = match operation {
-        Operation::Txn(txn) | Operation::TxnRead(txn) => txn.body().len(),
-        Operation::Query(query) => query.program.len() + query.keys().map(|key| key.len() + 2).sum::<usize>(),
-        Operation::Keys(scan) | Operation::Scan(scan) => scan.prefix.len(),
-        Operation::DeletePrefix(step) => step.prefix.len(),
-        _ => 0,
-    };
-    let id = 0;
-    chunks.frame(&Request { id, options, operation }, len)
 }

@@ -29,7 +29,7 @@ impl Connection {
             _ if self.is_ended() => {}
             (CatalogRequest::Read(reading), answer) => {
                 let answer = answer.unwrap_or(Err(UNREAD));
-                let taken = answer.and_then(|answer| shared.requests.functions().end_reading(reading, answer));
+                let taken = answer.and_then(|answer| shared.functions.end_reading(reading, answer));
                 (self.client.fetched.libraries, self.client.libraries_failure) = (true, taken.err().map(Box::new));
             }
             (CatalogRequest::Change(_), None) => {

@@ -239,7 +239,7 @@ impl Dispatcher<'_> {
         let Some(longest) = keys.iter().map(|key| key.len()).max() else {
             return Ok(self.reply(&Value::OK));
         };
-        let (frames, mut entries) = (self.shared.requests.frames(), Vec::new());
+        let (frames, mut entries) = (&mut self.shared.frames, Vec::new());
         for keys in keys.chunks(MAX_TXN_STEPS.min(cx.limits.max_txn_len() / 2 / longest)) {
             let steps: Vec<_> = keys.iter().map(|key| Step::new(key, Action::Get)).collect();
             let frame = if cx.supports(Feature::BlockGuards) {

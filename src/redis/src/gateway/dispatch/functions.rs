@@ -25,7 +25,7 @@ impl Dispatcher<'_> {
     /// to run.
     pub(super) fn function(&mut self, command: Command, args: Args<'_>) -> Result<(Command, Arc<Script>), Error> {
         self.check_libraries()?;
-        let callee = self.shared.requests.functions().find(args.at(1));
+        let callee = self.shared.functions.find(args.at(1));
         let callee = callee.ok_or(Error::new("ERR Function not found"))?;
         integer(args.at(2)).map_err(|_| Error::new("ERR Bad number of keys provided"))?;
         counted_keys(args)?;
@@ -40,7 +40,7 @@ impl Dispatcher<'_> {
 
     /// Reads the libraries unless the copy serves these commands. Returns whether they must be offered again.
     pub(super) fn fetches_functions<'c>(&mut self, commands: impl Iterator<Item = (Command, Args<'c>)>) -> bool {
-        let (functions, now) = (self.shared.requests.functions(), self.shared.now);
+        let (functions, now) = (&mut self.shared.functions, self.shared.now);
         let mut calls = commands.filter(|(command, _)| command.calls_function());
         calls.any(|(_, args)| !functions.is_leased(now) || functions.find(args.at(1)).is_none())
             && self.fetches_libraries()
@@ -119,7 +119,7 @@ impl Dispatcher<'_> {
             return Ok(Progress::Postponed);
         }
         self.check_libraries()?;
-        let libraries = self.shared.requests.functions().libraries();
+        let libraries = self.shared.functions.libraries();
         let value = match verb {
             "list" => list(libraries, args)?,
             "dump" => Value::bulk(libraries.dump()),
@@ -133,7 +133,7 @@ impl Dispatcher<'_> {
         if self.client.fetched.libraries {
             return false;
         }
-        let reading = self.shared.requests.functions().begin_reading(self.shared.now);
+        let reading = self.shared.functions.begin_reading(self.shared.now);
         self.send(&Request::Read(reading.tag()), CatalogRequest::Read(reading));
         true
     }

@@ -229,11 +229,7 @@ impl Round<'_> {
         }
         let steps: Vec<_> = keys.iter().map(|key| Step::get(key)).collect();
         let (database, limits) = (procedure.unit.parse().database, self.shared.context.limits);
-        let frame = self
-            .shared
-            .requests
-            .frames()
-            .transaction(database, &[], &steps, &limits);
+        let frame = self.shared.frames.transaction(database, &[], &steps, &limits);
         self.call(frame, procedure.deadline, Phase::Reading(keys));
     }
 
@@ -266,7 +262,7 @@ impl Round<'_> {
         if changes.is_empty() {
             return self.finish(Ok(reply.to_vec()));
         }
-        let (database, frames) = (procedure.unit.parse().database, self.shared.requests.frames());
+        let (database, frames) = (procedure.unit.parse().database, &mut self.shared.frames);
         let frame = frames.transaction(database, &view.compares(), &changes, &cx.limits);
         // A commit that is in doubt needs time to find out, however long its procedure has waited.
         self.call(

@@ -5,10 +5,9 @@ use generation_proto::collection::{Query, Resume};
 use generation_proto::placement::Routing;
 use generation_proto::submission::{Chunks, Plain, Submission, Verb};
 use generation_proto::txn::{Action, Compare, ExpireIf, Expiry, Program, Step, Test, Txn};
-use generation_proto::{Consistency, Frame, Limits, Operation, RequestOptions};
+use generation_proto::{Consistency, Frame, Limits, Operation, Request, RequestOptions};
 
 use crate::plan::Place;
-use crate::scheduler::frame;
 use crate::value::{Error, PAGE};
 
 /// The length from which a value is not copied out of an input that it has nearly to itself, in bytes.
@@ -26,7 +25,15 @@ pub(crate) struct Frames {
 
 impl Frames {
     pub(crate) fn request(&mut self, operation: Operation<'_>, options: RequestOptions) -> Frame {
-        frame(&mut self.chunks, operation, options)
+        let len = match operation {
+            Operation::Txn(txn) | Operation::TxnRead(txn) => txn.body().len(),
+            Operation::Query(query) => query.program.len() + query.keys().map(|key| key.len() + 2).sum::<usize>(),
+            Operation::Keys(scan) | Operation::Scan(scan) => scan.prefix.len(),
+            Operation::DeletePrefix(step) => step.prefix.len(),
+            _ => 0,
+        };
+        let id = 0;
+        self.chunks.frame(&Request { id, options, operation }, len)
     }
 
     pub(crate) fn in_database(&mut self, database: u8, operation: Operation<'_>) -> Frame {

@@ -87,7 +87,7 @@ impl Split {
         let limits = shared.context.limits;
         let steps = plain_steps(&self.whole, &limits).unwrap_or_default();
         let next = steps.get(self.results.len()..)?.chunks(self.stride).next()?;
-        Some(shared.requests.frames().transaction(database, &[], next, &limits))
+        Some(shared.frames.transaction(database, &[], next, &limits))
     }
 
     /// Records the reply to the last part, or halves the part size if it was too large. Returns the number of value bytes newly retained.
