@@ -50,21 +50,12 @@ const DEFAULT_DEADLINE_MS: u32 = 10_000;
 type Refusal = (Status, String);
 
 #[derive(Debug)]
-enum Use {
-    /// It runs the exchange that its client has given this name.
-    Serving(u64),
-    Idle {
-        since: Instant,
-    },
-    Closing,
-}
-
-#[derive(Debug)]
 struct Proxy {
     /// The client that it acts for.
     client: ClientId,
     holder: Holder,
-    state: Use,
+    /// Its client's name for the exchange that it runs. `None`: it is idle or closing.
+    exchange: Option<u64>,
 }
 
 /// An exchange's client, and that client's name for it.
@@ -75,8 +66,8 @@ type Name = (ClientId, u64);
 pub(super) struct NativeClients {
     by_connection: Vec<Option<Proxy>>,
     exchanges: BTreeMap<Name, Exchange>,
-    /// The idle proxies of each client, with the most recently used last. A list may name connections that are no longer idle.
-    idle: BTreeMap<ClientId, Vec<ConnectionId>>,
+    /// The idle proxies by their clients, each with the time at which its last exchange ended.
+    idle: BTreeMap<(ClientId, ConnectionId), Instant>,
     permits: Shares,
 }
 
@@ -202,7 +193,7 @@ impl NativeClients {
         }
         let connection = self.acquire(name.0, false, gateway, host)?;
         gateway.begin_exchange(connection, terms);
-        self.proxy(connection).state = Use::Serving(name.1);
+        self.proxy(connection).exchange = Some(name.1);
         Ok(Runner::Proxy(connection))
     }
 
@@ -227,7 +218,7 @@ impl NativeClients {
             exchange.answer(standing, meta, output, host.service);
         } else if let Ok(connection) = self.acquire(name.0, true, gateway, host) {
             gateway.hand_over(*direct, connection);
-            (self.proxy(connection).state, exchange.runner) = (Use::Serving(name.1), Runner::Proxy(connection));
+            (self.proxy(connection).exchange, exchange.runner) = (Some(name.1), Runner::Proxy(connection));
             self.exchanges.insert(name, exchange);
         } else {
             exchange.abandon(host.service);
@@ -242,10 +233,9 @@ impl NativeClients {
         gateway: &mut Gateway,
         host: &mut NodeHost<'_>,
     ) -> Result<ConnectionId, Refusal> {
-        while let Some(connection) = self.idle.get_mut(&client).and_then(Vec::pop) {
-            if is_idle_for(&self.by_connection, connection, client) && gateway.is_reusable(connection) {
-                return Ok(connection);
-            }
+        let own = (client, 0)..=(client, ConnectionId::MAX);
+        if let Some(((_, connection), _)) = self.idle.extract_if(own, |key, _| gateway.is_reusable(key.1)).next() {
+            return Ok(connection);
         }
         let name = Arc::clone(&host.service.account(client).name);
         let holder = Holder::Identity(Arc::clone(&name));
@@ -258,9 +248,13 @@ impl NativeClients {
             self.permits.give_back(&holder, 1);
             (Status::PermissionDenied, reason)
         })?;
-        let (connection, state) = (gateway.open_native(remote, &name), Use::Closing);
+        let (connection, exchange) = (gateway.open_native(remote, &name), None);
         host.peers.insert_proxy(host.service, connection, proxy);
-        *place(&mut self.by_connection, connection) = Some(Proxy { client, holder, state });
+        *place(&mut self.by_connection, connection) = Some(Proxy {
+            client,
+            holder,
+            exchange,
+        });
         Ok(connection)
     }
 
@@ -274,18 +268,16 @@ impl NativeClients {
         peers: &mut Peers,
         now: Instant,
     ) {
-        let proxy = self.proxy(connection);
-        let name = match proxy.state {
-            Use::Serving(exchange) => Some((proxy.client, exchange)),
-            Use::Idle { .. } | Use::Closing => None,
-        };
+        let Proxy { client, exchange, .. } = *self.proxy(connection);
+        let name = exchange.map(|exchange| (client, exchange));
         if let Some(Entry::Occupied(mut exchange)) = name.map(|name| self.exchanges.entry(name))
             && exchange.get_mut().advance(connection, gateway, service, now)
         {
-            let ((client, _), _) = exchange.remove_entry();
+            exchange.remove();
             if gateway.is_reusable(connection) {
-                self.proxy(connection).state = Use::Idle { since: now };
-                return self.idle.entry(client).or_default().push(connection);
+                self.proxy(connection).exchange = None;
+                self.idle.insert((client, connection), now);
+                return;
             }
             return self.close(connection, gateway);
         }
@@ -296,6 +288,7 @@ impl NativeClients {
             if let Some(proxy) = self.by_connection[connection].take() {
                 self.permits.give_back(&proxy.holder, 1);
             }
+            self.idle.remove(&(client, connection));
             peers.disconnect(service, connection);
             gateway.release(connection);
         }
@@ -319,18 +312,11 @@ impl NativeClients {
             self.end(name, gateway, service, now);
         }
         let has_expired = |since| is_stopping || since + IDLE <= now;
-        for connection in 0..self.by_connection.len() {
-            if let Some(proxy) = &self.by_connection[connection]
-                && matches!(proxy.state, Use::Idle { since } if has_expired(since) || !service.is_greeted(proxy.client))
-            {
-                self.close(connection, gateway);
-            }
+        let is_over = |key: &(ClientId, _), since: &mut _| has_expired(*since) || !service.is_greeted(key.0);
+        for ((_, connection), _) in self.idle.extract_if(.., is_over) {
+            gateway.halt(connection);
         }
         host.peers.delegates.close_idle(service, has_expired);
-        self.idle.retain(|client, connections| {
-            connections.retain(|connection| is_idle_for(&self.by_connection, *connection, *client));
-            !connections.is_empty()
-        });
         if self.is_empty() {
             self.by_connection = Vec::new();
         }
@@ -350,7 +336,7 @@ impl NativeClients {
 
     /// Closes a proxy once the command that it has started has ended.
     fn close(&mut self, connection: ConnectionId, gateway: &mut Gateway) {
-        self.proxy(connection).state = Use::Closing;
+        self.proxy(connection).exchange = None;
         gateway.ended(connection, true);
         gateway.halt(connection);
     }
@@ -360,10 +346,6 @@ impl NativeClients {
             .as_mut()
             .expect("invariant: the connection is a proxy")
     }
-}
-
-fn is_idle_for(proxies: &[Option<Proxy>], connection: ConnectionId, client: ClientId) -> bool {
-    matches!(proxies.get(connection), Some(Some(proxy)) if proxy.client == client && matches!(proxy.state, Use::Idle { .. }))
 }
 
 /// The slot, the database and the program of a request that is well formed.
