@@ -414,6 +414,9 @@ impl Gateway {
     }
 
     /// Takes back the polled requests that the node had no room for, and the memory of their list.
+    ///
+    /// # Panics
+    /// If the gateway has made a request since the poll.
     #[inline]
     pub fn requeue(&mut self, requests: Vec<(Carrier, Submission)>) {
         self.shared.scheduler.requeue(requests);
@@ -490,17 +493,15 @@ impl Gateway {
     /// Gives the invocations of a call that has ended their results.
     #[inline(never)]
     fn complete_invocations(&mut self, call: &Call, reply: &Reply<'_>, ending: &Ending) {
-        let mut outcomes = outcomes(reply);
-        loop {
-            let has_gone =
-                |to| matches!(to, ReplyTo::Pipeline { connection, .. } if self.connections[connection].is_ended());
-            let completion = self
-                .shared
+        let (ended, outcomes, now) = ((call, ending), &mut outcomes(reply), self.shared.now);
+        while let Some((Invocation { unit, reply_to, .. }, outcome)) =
+            self.shared
                 .scheduler
-                .poll_completion((call, ending), &mut outcomes, has_gone);
-            let Some((Invocation { unit, reply_to, .. }, outcome)) = completion else {
-                return;
-            };
+                .poll_completion(ended, outcomes, |reply_to| match reply_to {
+                    ReplyTo::Pipeline { connection, .. } => self.connections[connection].is_ended(),
+                    ReplyTo::Request { id, .. } => self.direct[id].native.leaves_retry(reply, now),
+                })
+        {
             match reply_to {
                 ReplyTo::Pipeline { connection, seq } if call.is_batch => {
                     self.connections[connection].member_ended((seq, unit), outcome, reply, &mut self.shared);
@@ -508,7 +509,7 @@ impl Gateway {
                 }
                 ReplyTo::Pipeline { connection, seq } => self.connections[connection].restore_unit(seq, unit),
                 ReplyTo::Request { id, .. } => {
-                    self.end_direct(id, pipeline::State::HeldProcedure(unit), Some(outcome), (reply, ending))
+                    self.end_direct(id, pipeline::State::HeldProcedure(unit), Some(outcome), (reply, ending));
                 }
             }
         }

@@ -43,7 +43,7 @@ pub use self::call::{Carrier, ConnectionId};
 pub(crate) use self::encoding::{add_request, procedure_of};
 use self::encoding::{empty_procedure, mark};
 pub use self::invocation::Sender;
-pub(crate) use self::invocation::{ClientTerms, Invocation, Numbering, ReplyTo};
+pub(crate) use self::invocation::{Invocation, Numbering, ReplyTo};
 use self::pacing::{Paced, Pacing};
 pub(crate) use self::results::{UnitOutcome, lack_of_room, outcomes};
 use self::sessions::{Sessions, Write};
@@ -157,46 +157,45 @@ impl Scheduler {
                 && let Some(sender) = sender_of(invocation.reply_to.of_call().0, invocation.place.database)
             {
                 let shard = self.shard_of(invocation.place.slot);
-                batch::join(&mut batches, invocation, shard, sender, self.now);
+                batch::join(&mut batches, invocation, shard, sender);
             } else {
                 self.send(vec![invocation], None, asks);
             }
         }
         self.submitted = submitted;
         for batch in batches {
-            let shared = (batch.members.len() > 1).then_some((batch.program, batch.key.timeout_ms));
-            self.send(batch.members, shared, asks);
+            let joint = (batch.members.len() > 1).then_some((batch.program, batch.key.timeout_ms));
+            self.send(batch.members, joint, asks);
         }
     }
 
     /// Starts one call for some invocations. If they are several, `batch` has their units as members, and the timeout of their batch.
     fn send(&mut self, invocations: Vec<Invocation>, batch: Option<(ProgramWriter, Option<u32>)>, asks: Asks<'_>) {
         let (first, is_batch) = (&invocations[0], batch.is_some());
-        let mut options = first.numbering.client_options(self.now);
+        let mut numbering = first.numbering.clone();
         let (mut units, timeout_ms) = batch.unwrap_or_default();
         if !is_batch {
             units.add(&first.unit, false);
-        } else if let Some(options) = &mut options {
+        } else if let Numbering::Client(options) = &mut numbering {
             options.deadline_ms = timeout_ms;
         }
         let procedure = procedure_of(&units, Some(first.place.slot), first.protocol, asks);
-        let key = self.submit_procedure(first.reply_to.of_call(), procedure, options, first.deadline);
+        let key = self.submit_procedure(first.reply_to.of_call(), procedure, numbering, first.deadline);
         let call = &mut self.calls[key];
         (call.invocations, call.is_batch) = (Some(self.in_flight.insert(invocations.into_iter()) as u32), is_batch);
     }
 
-    /// Starts the call of a procedure, such as a chain, a block or a script, and returns its id. The scheduler numbers it, unless it has
-    /// the [options of a native client](Numbering::client_options).
+    /// Starts the call of a procedure, such as a chain, a block or a script, and returns its id.
     pub(crate) fn submit_procedure(
         &mut self,
         recipient: (Carrier, Owner),
         mut procedure: Box<OwnedProcedure>,
-        options: Option<RequestOptions>,
+        numbering: Numbering,
         deadline: Instant,
     ) -> usize {
         let mut target = procedure.slot.map_or(Target::Node, Target::Slot);
-        if let Some(options) = options {
-            (procedure.options, target) = (options, Target::Node);
+        if let Numbering::Client(options) = numbering {
+            (procedure.options, target) = (*options, Target::Node);
             procedure.options.session.take_if(|_| active(Mutant::CommandRunsAgain));
             if procedure.options.session.is_some() {
                 mark(&mut procedure, as_numbered);
@@ -210,9 +209,9 @@ impl Scheduler {
     ///
     /// It uses up a number that has no result, so that the original write can no longer run. If `only_checks` is set, it leaves such a
     /// number unused, and is refused if the number has been used.
-    pub(crate) fn recover(&mut self, id: ConnectionId, slot: u16, numbering: &Numbering, only_checks: bool) {
+    pub(crate) fn recover(&mut self, id: ConnectionId, slot: u16, options: RequestOptions, only_checks: bool) {
         let mut procedure = empty_procedure(Some(slot));
-        (procedure.databases, procedure.options) = (u16::MAX, numbering.client_options(self.now).unwrap_or_default());
+        (procedure.databases, procedure.options) = (u16::MAX, options);
         mark(&mut procedure, if only_checks { as_numbered } else { as_retry });
         self.start(id, Owner::Nobody, Target::Node, Submission::Procedure(procedure));
     }
@@ -278,12 +277,10 @@ impl Scheduler {
         std::mem::take(&mut self.requests)
     }
 
-    /// Takes back the polled requests that the node had no room for, and the memory of their list.
+    /// Takes back the polled requests that the node had no room for, and the memory of their list. No call may have started since the poll.
     #[inline]
-    pub(crate) fn requeue(&mut self, mut requests: Vec<(Carrier, Submission)>) {
-        if !self.requests.is_empty() {
-            requests.append(&mut self.requests);
-        }
+    pub(crate) fn requeue(&mut self, requests: Vec<(Carrier, Submission)>) {
+        assert!(self.requests.is_empty(), "invariant: no call starts during a poll");
         self.requests = requests;
     }
 
@@ -331,13 +328,13 @@ impl Scheduler {
     /// Returns the next invocation that has ended with a call, and what became of it. `outcomes` are those of the call's reply. The caller
     /// polls until there is none.
     ///
-    /// A member that its batch has not run is submitted again instead, unless its recipient `has_gone`.
+    /// A member that its batch has not run is submitted again instead, unless it `is_abandoned` by its recipient.
     #[inline]
     pub(crate) fn poll_completion<'r>(
         &mut self,
         (call, ending): (&Call, &Ending),
         outcomes: &mut impl Iterator<Item = UnitOutcome<'r>>,
-        has_gone: impl Fn(ReplyTo) -> bool,
+        is_abandoned: impl Fn(ReplyTo) -> bool,
     ) -> Option<(Invocation, UnitOutcome<'r>)> {
         let key = call.invocations? as usize;
         for (mut invocation, outcome) in self.in_flight[key].by_ref().zip(outcomes) {
@@ -346,7 +343,7 @@ impl Scheduler {
                 Ending::InDoubt => UnitOutcome::Forgotten,
                 Ending::Refused(_) | Ending::TimedOut(_) | Ending::Stopping => UnitOutcome::NotRun,
             };
-            if !(call.is_batch && matches!(outcome, UnitOutcome::NotRun)) || has_gone(invocation.reply_to) {
+            if !(call.is_batch && matches!(outcome, UnitOutcome::NotRun)) || is_abandoned(invocation.reply_to) {
                 return Some((invocation, outcome));
             }
             invocation.may_batch = false;

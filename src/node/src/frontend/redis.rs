@@ -101,6 +101,17 @@ macro_rules! mover_context {
     };
 }
 
+/// Borrows what the gateway needs of its node, and leaves the front end's other fields free.
+macro_rules! node_host {
+    ($frontend:ident, $service:expr) => {
+        NodeHost {
+            service: $service,
+            peers: &mut $frontend.peers,
+            cluster: &mut $frontend.cluster,
+        }
+    };
+}
+
 /// What the gateway asks about other nodes.
 struct Cluster {
     exchanges: Exchanges,
@@ -243,21 +254,9 @@ impl RedisFrontend {
         }
         if service.has_commands() {
             service.set_listener(Rc::clone(&self.gateway) as Rc<dyn Listener>);
-            let (peers, cluster) = (&mut self.peers, &mut self.cluster);
-            self.natives.read(
-                gateway,
-                &mut NodeHost {
-                    service,
-                    peers,
-                    cluster,
-                },
-            );
+            self.natives.read(gateway, &mut node_host!(self, service));
         }
-        gateway.advance(&mut NodeHost {
-            service,
-            peers: &mut self.peers,
-            cluster: &mut self.cluster,
-        });
+        gateway.advance(&mut node_host!(self, service));
         while let Some(broadcast) = gateway.next_broadcast() {
             self.broadcasts.start(broadcast, gateway, service, now);
             self.exchange(gateway, service);
@@ -356,16 +355,7 @@ impl RedisFrontend {
             }
         }
         while let Some(ended) = gateway.poll_direct() {
-            let (peers, cluster) = (&mut self.peers, &mut self.cluster);
-            self.natives.finish(
-                ended,
-                gateway,
-                &mut NodeHost {
-                    service,
-                    peers,
-                    cluster,
-                },
-            );
+            self.natives.finish(ended, gateway, &mut node_host!(self, service));
         }
         self.update_sockets(gateway, service);
         // Most sends complete at once. Taking their events here saves a turn.
@@ -411,14 +401,7 @@ impl RedisFrontend {
                 .with(|view| view.cluster.as_ref()?.config()?.keyspace_events.as_ref()?.parse().ok())
         });
         self.cluster.now = now;
-        gateway.follow_changes(
-            flags,
-            &mut NodeHost {
-                service,
-                peers: &mut self.peers,
-                cluster: &mut self.cluster,
-            },
-        );
+        gateway.follow_changes(flags, &mut node_host!(self, service));
         self.cluster.feeds.tick(gateway, service, now, self.cluster.is_stopping);
         let groups = service.groups().map(Rc::as_ref);
         if gateway.wants_topology()
@@ -440,15 +423,7 @@ impl RedisFrontend {
                 service.set_follows_leaders(client);
             }
         }
-        let (peers, cluster) = (&mut self.peers, &mut self.cluster);
-        self.natives.tick(
-            gateway,
-            &mut NodeHost {
-                service,
-                peers,
-                cluster,
-            },
-        );
+        self.natives.tick(gateway, &mut node_host!(self, service));
         gateway.tick();
         gateway.sample(|| (service.used_bytes(), service.count_libraries()));
         self.mover.tick(&mover_context!(self, gateway, service));
@@ -460,11 +435,7 @@ impl RedisFrontend {
         let Some(groups) = service.groups() else { return };
         let shards = service.map().shards.iter().filter(|_| gateway.holds_writes());
         let moved: Vec<_> = shards.map(|shard| ![0, groups.node].contains(&shard.leader)).collect();
-        let mut host = NodeHost {
-            service,
-            peers: &mut self.peers,
-            cluster: &mut self.cluster,
-        };
+        let mut host = node_host!(self, service);
         gateway.follow_notices(|shard| moved.get(usize::from(shard)) == Some(&true), &mut host);
     }
 
@@ -472,11 +443,7 @@ impl RedisFrontend {
     fn exchange(&mut self, gateway: &mut Gateway, service: &mut Service) {
         self.broadcasts.poll(gateway, service, self.cluster.now);
         while let Some((id, answers)) = self.broadcasts.next_ended() {
-            let mut host = NodeHost {
-                service,
-                peers: &mut self.peers,
-                cluster: &mut self.cluster,
-            };
+            let mut host = node_host!(self, service);
             gateway.broadcast_ended(id, &answers, &mut host);
         }
         self.broadcasts.follow_preparations(gateway, service, self.cluster.now);
@@ -539,11 +506,7 @@ impl RedisFrontend {
         match *event {
             Event::Accepted(..) => {}
             Event::Received(bytes) if socket.is_plaintext() => {
-                let mut host = NodeHost {
-                    service,
-                    peers: &mut self.peers,
-                    cluster: &mut self.cluster,
-                };
+                let mut host = node_host!(self, service);
                 gateway.execute(connection, bytes, &mut host);
             }
             Event::Received(bytes) if socket.is_handshaking() => {
@@ -591,11 +554,7 @@ impl RedisFrontend {
         match socket.received(bytes, connection, gateway) {
             Ok(false) => {}
             Ok(true) => {
-                let mut host = NodeHost {
-                    service,
-                    peers: &mut self.peers,
-                    cluster: &mut self.cluster,
-                };
+                let mut host = node_host!(self, service);
                 if let Ok(identity) = host.authenticate(connection, None) {
                     gateway.admit(connection, &identity);
                 }
@@ -638,8 +597,7 @@ impl RedisFrontend {
     fn update_sockets(&mut self, gateway: &mut Gateway, service: &mut Service) {
         while let Some(connection) = gateway.poll_changed() {
             if self.natives.is_proxy(connection) {
-                self.natives
-                    .update(connection, gateway, service, &mut self.peers, self.cluster.now);
+                self.natives.update(connection, gateway, &mut node_host!(self, service));
                 continue;
             }
             let open = &mut self.peers.connections[connection].socket;

@@ -57,7 +57,7 @@ pub(crate) struct Client {
     pub(crate) forwards: bool,
     /// It stays with this node whichever node leads, so its requests count towards the shards' leader affinity.
     pub(super) is_sticky: bool,
-    /// It runs the [commands](super::commands) of another client.
+    /// It runs the [commands](super::commands) of another client, as a proxy or a delegate.
     pub(super) is_proxy: bool,
     /// Set if it does not follow splits.
     old: Option<OldClient>,

@@ -65,9 +65,8 @@ impl Service {
 
     /// Whether a client is connected, and its credentials have not ended.
     pub(crate) fn has_credentials(&self, client: ClientId) -> bool {
-        self.clients
-            .get(client)
-            .is_some_and(|client| client.principal.ended.is_none())
+        let client = self.clients.get(client);
+        client.is_some_and(|client| client.principal.ended.is_none())
     }
 
     /// Whether a channel has so much output that it should get little more.

@@ -43,7 +43,7 @@ use super::shared::{LegacyProcedure, Shared};
 use super::tasks::Advance;
 use crate::parser::{ParseLimits, Parser, Remainder};
 use crate::procedure::query::is_long;
-use crate::scheduler::{Call, Carrier, ConnectionId, Ending, Owner, Target};
+use crate::scheduler::{Call, Carrier, ConnectionId, Ending, Numbering, Owner, Target};
 use crate::value::{Error, Value};
 
 /// What a client of a Sentinel's port that asks for no password may send in one command.
@@ -669,15 +669,15 @@ impl Connection {
             let (id, carrier) = (self.client.id, Carrier::Redis(self.client.id));
             self.pending += 1;
             if may_chain && let Some((procedure, count)) = chain::build(&mut self.pipeline, (id, seq), shared) {
-                let native = self
-                    .client
-                    .native
-                    .as_ref()
-                    .filter(|native| native.written_slot().is_some());
-                let options = native.and_then(|native| native.terms.numbering().client_options(shared.now));
+                let numbering = match &self.client.native {
+                    Some(native) if native.written_slot().is_some() => {
+                        Numbering::Client(native.terms.write_options(shared.now).into())
+                    }
+                    _ => Numbering::Gateway,
+                };
                 shared
                     .scheduler
-                    .submit_procedure((carrier, Owner::Units(seq, count)), procedure, options, deadline);
+                    .submit_procedure((carrier, Owner::Units(seq, count)), procedure, numbering, deadline);
                 return;
             }
             match self.pipeline.begin(seq) {

@@ -32,7 +32,7 @@ use crate::plan::{Place, Plan};
 use crate::procedure::parcels::Reference;
 use crate::procedure::program::UnitResult;
 use crate::procedure::query::is_long;
-use crate::scheduler::{ConnectionId, Ending, Invocation, MAX_MEMBER_BYTES, ReplyTo, Target, UnitOutcome};
+use crate::scheduler::{ConnectionId, Ending, Invocation, MAX_MEMBER_BYTES, Numbering, ReplyTo, Target, UnitOutcome};
 use crate::value::Value;
 
 /// A direct command.
@@ -81,10 +81,8 @@ impl Gateway {
         let (reply_to, deadline) = (ReplyTo::Request { client, id }, shared.scheduler.deadline());
         let effect = match (std::mem::replace(&mut entry.state, State::Started), command.spec().kind) {
             (State::Held(request), _) => {
-                let target = Target::Slot(entry.slot);
-                shared
-                    .scheduler
-                    .start_call(reply_to.of_call(), target, request, deadline);
+                let (recipient, target) = (reply_to.of_call(), Target::Slot(entry.slot));
+                shared.scheduler.start_call(recipient, target, request, deadline);
                 Effect::Reads
             }
             (State::HeldProcedure(unit), Kind::Write) if terms.session.is_none() || terms.slot == entry.slot => {
@@ -93,7 +91,7 @@ impl Gateway {
                     place: Place::new(entry.slot, entry.database),
                     protocol: terms.protocol(),
                     may_batch: entry.may_batch,
-                    numbering: terms.numbering(),
+                    numbering: Numbering::Client(terms.write_options(shared.now).into()),
                     deadline,
                     reply_to,
                 });

@@ -18,10 +18,10 @@
 use std::time::{Duration, Instant};
 
 use generation_proto::command::{Outcome, Program};
-use generation_proto::{Idempotency, Reply, ReplyMeta, Session, Status, overload};
+use generation_proto::{Idempotency, Reply, ReplyMeta, RequestOptions, Session, Status, overload};
 
 use crate::procedure::numbered::NUMBER_USED;
-use crate::scheduler::{ClientTerms, Ending, Numbering};
+use crate::scheduler::Ending;
 use crate::value::Protocol;
 
 /// The parameters of an exchange, which its first request carries.
@@ -53,13 +53,15 @@ impl Terms {
         }
     }
 
-    /// The numbering of the exchange's write.
-    pub(super) fn numbering(&self) -> Numbering {
-        Numbering::Client(Box::new(ClientTerms {
+    /// The options that the client has given its write, with the time that is left until its deadline.
+    pub(super) fn write_options(&self, now: Instant) -> RequestOptions {
+        let left = self.deadline.saturating_duration_since(now);
+        RequestOptions {
             session: self.session,
             idempotency: self.idempotency,
-            deadline: self.deadline,
-        }))
+            deadline_ms: Some(u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1)),
+            ..RequestOptions::default()
+        }
     }
 }
 

@@ -8,10 +8,8 @@
 //! - A batch travels on the channel of its first member, so all its members must be ones that the node would admit alike.
 //! - Either the gateway numbers a batch, or it has no number. A write with a client's number is never a member.
 
-use std::time::Instant;
-
 use super::call::Carrier;
-use super::invocation::{Invocation, Sender};
+use super::invocation::{Invocation, Numbering, Sender};
 use crate::procedure::program::{Member, ProgramWriter};
 use crate::value::Protocol;
 
@@ -48,8 +46,7 @@ pub(super) struct Batch {
 
 /// Adds a write for a shard to one of the open batches, or to a new one.
 #[inline]
-pub(super) fn join(open: &mut Vec<Batch>, invocation: Invocation, shard: u16, sender: Sender, now: Instant) {
-    let options = invocation.numbering.client_options(now);
+pub(super) fn join(open: &mut Vec<Batch>, invocation: Invocation, shard: u16, sender: Sender) {
     let key = Key {
         shard,
         database: invocation.place.database,
@@ -57,7 +54,10 @@ pub(super) fn join(open: &mut Vec<Batch>, invocation: Invocation, shard: u16, se
         identity: sender.identity,
         is_sticky: sender.is_sticky,
         only: sender.is_restricted.then_some(invocation.reply_to.of_call().0),
-        timeout_ms: options.and_then(|options| options.deadline_ms).map(round_down),
+        timeout_ms: match &invocation.numbering {
+            Numbering::Gateway => None,
+            Numbering::Client(options) => options.deadline_ms.map(round_down),
+        },
     };
     let batch = match open.iter_mut().rev().take(MAX_OPEN).find(|batch| batch.key == key) {
         Some(batch) if batch.members.len() < MAX_MEMBERS && batch.program.len_bytes() < MAX_BYTES => batch,

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use generation_proto::{Idempotency, RequestOptions, Session};
+use generation_proto::RequestOptions;
 
 use super::call::{Carrier, ConnectionId, Owner};
 use crate::plan::Place;
@@ -25,38 +25,13 @@ pub(crate) struct Invocation {
 }
 
 /// Who makes sure that a write is executed at most once.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) enum Numbering {
     /// The scheduler numbers the write in one of its sessions, paces it, and resends it if it is in doubt.
     Gateway,
-    /// A native client does all that itself, because it may retry on another node. The scheduler never resends the write if it is in doubt.
-    Client(Box<ClientTerms>),
-}
-
-impl Numbering {
-    /// The options of the write's request, if they are its client's.
-    #[inline]
-    pub(crate) fn client_options(&self, now: Instant) -> Option<RequestOptions> {
-        let Self::Client(terms) = self else { return None };
-        let left = terms.deadline.saturating_duration_since(now);
-        Some(RequestOptions {
-            session: terms.session,
-            idempotency: terms.idempotency,
-            deadline_ms: Some(u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1)),
-            ..RequestOptions::default()
-        })
-    }
-}
-
-/// The options that a native client has given its write.
-#[derive(Debug)]
-pub(crate) struct ClientTerms {
-    /// The write's session and sequence number. Without them, a lost reply leaves the client in doubt.
-    pub(crate) session: Option<Session>,
-    /// The idempotency key that the number stands for.
-    pub(crate) idempotency: Option<Idempotency>,
-    /// The time at which the client gives up.
-    pub(crate) deadline: Instant,
+    /// A native client does all that itself, because it may retry on another node, so the scheduler never resends the write if it is in
+    /// doubt. These are the client's options: its timeout and, if it wants exactly-once, its session number and idempotency key.
+    Client(Box<RequestOptions>),
 }
 
 /// The recipient of an invocation's result.

@@ -32,7 +32,7 @@ use generation_redis::{ConnectionId, Direct, Gateway, State, Terms};
 
 use self::exchange::{Asker, Exchange, Runner};
 use super::NodeHost;
-use super::peers::{Peers, place};
+use super::peers::place;
 use crate::service::{ClientId, CommandRequest, Service};
 
 /// The most permits of a core. It has `LEAST_PERMITS` however short memory is, and each stands for about `PERMIT_BYTES`.
@@ -211,7 +211,7 @@ impl NativeClients {
         let name = (delegate.native, direct.exchange);
         let mut exchange = match self.exchanges.entry(name) {
             Entry::Occupied(entry) if entry.get().runner == Runner::Direct(id) => entry.remove(),
-            // Its exchange has ended, and another may have taken the name.
+            // Its exchange has ended, and another may have taken the name. A long reply that its leader keeps expires there.
             _ => return,
         };
         if let Some((standing, meta, output)) = exchange.max_bytes(host.service).and_then(|most| direct.answer(most)) {
@@ -260,14 +260,8 @@ impl NativeClients {
 
     /// Advances a proxy's exchange after its gateway connection has changed, and releases the proxy if that has closed.
     #[inline(never)]
-    pub(super) fn update(
-        &mut self,
-        connection: ConnectionId,
-        gateway: &mut Gateway,
-        service: &mut Service,
-        peers: &mut Peers,
-        now: Instant,
-    ) {
+    pub(super) fn update(&mut self, connection: ConnectionId, gateway: &mut Gateway, host: &mut NodeHost<'_>) {
+        let (service, now) = (&mut *host.service, host.cluster.now);
         let Proxy { client, exchange, .. } = *self.proxy(connection);
         let name = exchange.map(|exchange| (client, exchange));
         if let Some(Entry::Occupied(mut exchange)) = name.map(|name| self.exchanges.entry(name))
@@ -289,7 +283,7 @@ impl NativeClients {
                 self.permits.give_back(&proxy.holder, 1);
             }
             self.idle.remove(&(client, connection));
-            peers.disconnect(service, connection);
+            host.peers.disconnect(service, connection);
             gateway.release(connection);
         }
     }

@@ -11,7 +11,7 @@ use generation_proto::txn::{Action, Compare, Relation, Step, Test};
 use super::bulk::Bulk;
 use super::handshake;
 use super::watches::Watches;
-use super::{Dispatcher, Progress, only_slot, slots};
+use super::{Dispatcher, Progress, common_slot, only_slot, slots};
 use crate::command::{Command, Flags, Kind, Stored, describe, selected};
 use crate::gateway::gather::{self, Gather};
 use crate::gateway::pipeline::{Entry, NO_SLOT, State};
@@ -67,7 +67,7 @@ impl<'a> Part<'a> {
     fn slot_of_read(&self, placement: &Placement) -> Option<u16> {
         match self {
             Self::Command(Stored { command, args }, database, Plan::Call(_)) if command.spec().kind == Kind::Read => {
-                only_slot(slots(placement, *database, command.keys(args.args())))
+                common_slot(placement, *database, command.keys(args.args()))
             }
             _ => None,
         }

@@ -126,10 +126,9 @@ impl Dispatcher<'_> {
     /// Asks for the result of the exchange's number.
     fn recover(&mut self) {
         let Some(native) = &mut self.client.native else { return };
-        let (terms, only_checks) = (native.terms, native.withheld.is_some());
-        self.shared
-            .scheduler
-            .recover(self.client.id, terms.slot, &terms.numbering(), only_checks);
+        let (slot, options) = (native.terms.slot, native.terms.write_options(self.shared.now));
+        let scheduler = &mut self.shared.scheduler;
+        scheduler.recover(self.client.id, slot, options, native.withheld.is_some());
         (native.is_recovering, self.client.has_asked) = (true, true);
     }
 

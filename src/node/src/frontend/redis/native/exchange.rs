@@ -36,13 +36,8 @@ impl Asker {
     }
 
     pub(super) fn answer(self, service: &mut Service, meta: ReplyMeta, outcome: Outcome, bytes: &[u8]) {
-        let (meta, body) = (
-            ReplyMeta {
-                status: Status::Ok.code(),
-                ..meta
-            },
-            [&[outcome as u8], bytes].concat(),
-        );
+        let status = Status::Ok.code();
+        let (meta, body) = (ReplyMeta { status, ..meta }, [&[outcome as u8], bytes].concat());
         service.answer_command(self.channel, self.id, meta, ReplyOptions::default(), &body);
     }
 }
