@@ -136,12 +136,12 @@ impl Gateway {
         let result = match (ending, outcome) {
             (Ending::Refused(error) | Ending::TimedOut(error), _) => Ok(Some(error.clone().into())),
             (Ending::InDoubt | Ending::Stopping, _) | (_, Some(UnitOutcome::Forgotten)) => Ok(None),
-            (_, None) if has_met_long_value(reply) || has_parts() || lacks_memory => Err(Some(*reply)),
+            (_, None) if has_met_long_value(reply) || has_parts() || lacks_memory => Err(Some(KeptReply::new(reply))),
             (_, None) => Ok(direct.entry.render.reply(reply)),
             // Its messages can only be keyspace events, which the gateway has taken.
             (_, Some(UnitOutcome::Result(UnitResult::Reply(body) | UnitResult::Published { reply: body, .. }))) => {
                 Reference::decode(body).map_or(Ok(Some(Value::Encoded(body.into()))), |_| {
-                    Err(Some(Reply { body, ..*reply }))
+                    Err(Some(KeptReply::new(&Reply { body, ..*reply })))
                 })
             }
             (_, Some(UnitOutcome::Refused(error))) => Ok(Some(error.into())),
@@ -159,7 +159,7 @@ impl Gateway {
                     shared.messages.outbox_mut().flush(true);
                 }
             }
-            Err(kept) => (direct.entry.state, direct.kept) = (held, kept.as_ref().map(KeptReply::new)),
+            Err(kept) => (direct.entry.state, direct.kept) = (held, kept),
         }
         if let Some(command) = direct.native.command {
             shared.introspection.time(command, direct.since);
