@@ -1,4 +1,4 @@
-"""The comparisons with Valkey, with Generation's commands sent by the Rust client over QUIC.
+"""Commands that the Rust client sends over QUIC: the comparisons with Valkey, and which of them need a proxy.
 
 The client names no key, so each command begins at a random node. Every other one runs under a session.
 """
@@ -6,6 +6,7 @@ The client names no key, so each command begins at a random node. Every other on
 import itertools
 import socket
 import subprocess
+import time
 import unittest
 from collections.abc import Sequence
 from pathlib import Path
@@ -15,7 +16,7 @@ from nodes import GENERATION
 
 import test_differential as strings
 import test_differential_collections as collections
-from harness import SLICED, Cluster, Command, Error, Status, Valkey, Wire, encode
+from harness import SLICED, Cluster, Command, Error, Status, Valkey, Wire, encode, wait_until
 
 
 class Native(Wire):
@@ -85,3 +86,59 @@ class Differential(unittest.TestCase):
 
     def test_replicated_with_long_units(self) -> None:
         self.check(600, "--nodes", "3", is_sliced=True)
+
+
+class Direct(unittest.TestCase):
+    """A core numbers its connections and proxies in one sequence, so a gap between two client ids counts the proxies."""
+
+    def setUp(self) -> None:
+        self.cluster = Cluster("--nodes", "1", "--cores", "1", "--shards", "2", "--durability", "memory")
+        self.addCleanup(self.cluster.stop)
+        self.last_id = self.cluster.connect()("CLIENT", "ID")
+
+    def connect(self) -> Native:
+        native = Native(self.cluster, 2)
+        self.addCleanup(native.stop)
+        return native
+
+    def new_proxies(self) -> int:
+        before, self.last_id = self.last_id, self.cluster.connect()("CLIENT", "ID")
+        return int(self.last_id - before - 1)
+
+    def test_ten_thousand_hsets_open_no_proxy(self) -> None:
+        native = self.connect()
+        # Half of them run under a session. The reads are a query and a plain request.
+        self.assertEqual(native.pipeline([("HSET", "hash", field, "v") for field in range(10_000)]), [1] * 10_000)
+        self.assertEqual(native.pipeline([("HLEN", "hash"), ("EXISTS", "none")]), [10_000, 0])
+        self.assertEqual(self.new_proxies(), 0)
+        self.assertEqual(native.request([("EVAL", "return 1", 0)], 0), 1)
+        self.assertEqual(self.new_proxies(), 1)
+
+    def test_a_proxy_takes_over_a_long_reply_and_nothing_runs_twice(self) -> None:
+        wire = self.cluster.connect()
+        self.last_id += 1
+        # The shorter value exceeds one answer to the client, and the longer one also one reply of a shard.
+        for size in (300_000, 3_000_000):
+            value = (b"0123456789" * size)[:size]
+            wire.pipeline([("DEL", "list"), ("SET", "string", value), ("RPUSH", "list", value, "last")])
+            for command in (("GET", "string"), ("LINDEX", "list", 0), ("LPOP", "list")):
+                with self.subTest(size=size, command=command):
+                    self.assertTrue(self.connect().request([command], 0) == value)
+                    self.assertEqual(self.new_proxies(), 1)
+            self.assertEqual(wire("LRANGE", "list", 0, -1), [b"last"])
+
+    def test_a_write_that_waits_for_its_slot_outlasts_its_first_request(self) -> None:
+        wire, native = self.cluster.connect(), self.connect()
+        self.assertEqual(native.request([("HINCRBY", "{k}hash", "count", 1)], 0), 1)
+        # The script locks the slot until its time limit, which is far longer than a node holds one request.
+        script = "redis.call('set', KEYS[1], 1) while true do end"
+        wire.send([("EVAL", script, 1, "{k}")])
+        counts = itertools.count(2)
+
+        def has_waited() -> bool:
+            start = time.monotonic()
+            self.assertEqual(native.request([("HINCRBY", "{k}hash", "count", 1)], 0), next(counts))
+            return time.monotonic() > start + 2
+
+        wait_until("a write that has waited for the script", has_waited)
+        self.assertIsInstance(wire.read(), Error)

@@ -71,7 +71,7 @@ fn no_crate_has_an_import_cycle() {
 fn the_owners_of_the_gateways_state_have_private_fields_and_know_no_connection() {
     let root = workspace_root();
     let files = layout::committed_files(&root);
-    for owner in ["Requests", "Messages", "Discovery", "Introspection"] {
+    for owner in ["Messages", "Discovery", "Introspection"] {
         let module = format!("src/redis/src/gateway/{}", owner.to_lowercase());
         let text = std::fs::read_to_string(root.join(format!("{module}.rs"))).unwrap();
         let (_, rest) = text.split_once(&format!("struct {owner} {{")).unwrap();
@@ -88,6 +88,59 @@ fn the_owners_of_the_gateways_state_have_private_fields_and_know_no_connection()
             }
         }
     }
+}
+
+/// The text between the parameters and the body of each function that is visible outside its module.
+fn public_return_types(code: &str) -> Vec<&str> {
+    let is_public = |at: usize| {
+        let line = code[..at].rsplit('\n').next();
+        line.is_some_and(|line| line.trim_start().starts_with("pub"))
+    };
+    let functions = code.match_indices(" fn ").filter(|(at, _)| is_public(*at));
+    let returned = functions.map(|(at, _)| {
+        let (signature, _) = code[at..].split_once('{').unwrap();
+        let mut depth = 0;
+        let end_of_parameters = signature.find(|letter| {
+            depth += i32::from(letter == '(') - i32::from(letter == ')');
+            letter == ')' && depth == 0
+        });
+        signature[end_of_parameters.unwrap() + 1..].trim()
+    });
+    returned.collect()
+}
+
+#[test]
+fn the_scheduler_knows_no_connection_and_lends_out_none_of_its_state() {
+    let sample = "pub(super) const fn get(&mut self, test: impl Fn(u8) -> bool) -> Option<&mut u8> {}";
+    assert_eq!(public_return_types(sample), ["-> Option<&mut u8>"]);
+    let (root, module) = (workspace_root(), "src/redis/src/scheduler");
+    let text = std::fs::read_to_string(root.join(format!("{module}.rs"))).unwrap();
+    let (_, rest) = text.split_once("struct Scheduler {").unwrap();
+    let (fields, _) = rest.split_once("\n}").unwrap();
+    assert!(
+        !fields.contains("\n    pub"),
+        "Scheduler has a field that is not private"
+    );
+    let mut functions = 0;
+    for file in layout::committed_files(&root)
+        .iter()
+        .filter(|file| file.starts_with(module))
+    {
+        let text = std::fs::read_to_string(root.join(file)).unwrap();
+        let lines = text.lines().filter(|line| !line.trim_start().starts_with("//"));
+        let code = lines.collect::<Vec<_>>().join("\n");
+        for word in code.split(|letter: char| !letter.is_alphanumeric()) {
+            assert!(
+                !["Connection", "Shared", "Dispatcher", "gateway"].contains(&word),
+                "{file} names `{word}`"
+            );
+        }
+        for returned in public_return_types(&code) {
+            assert!(!returned.contains("mut "), "{file} has a public function `{returned}`");
+            functions += 1;
+        }
+    }
+    assert!(functions > 20, "only {functions} public functions were found");
 }
 
 #[test]
