@@ -3,7 +3,8 @@
 //!
 //! ```text
 //! bytes ─▶ parser ─▶ command ─▶ plan ─┬─▶ pipeline ─▶ chain ─┬─▶ scheduler ─▶ native requests, procedures
-//!                                     └─▶ tasks ─────────────┘
+//!                                     ├─▶ tasks ─────────────┤
+//!                                     └─▶ direct command ────┘
 //! at a shard's leader:  procedure ─▶ script ─▶ plan ─▶ the node's draft
 //! ```
 //!
