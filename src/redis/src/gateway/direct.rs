@@ -79,28 +79,31 @@ impl Gateway {
         let (command, mut native) = (Command::of(args).ok()?, Native::new(terms));
         let mut entry = entry_of(command, args, &terms, shared)?;
         let (reply_to, deadline) = (ReplyTo::Request { client, id }, shared.scheduler.deadline());
-        let effect = match (std::mem::replace(&mut entry.state, State::Started), command.spec().kind) {
+        let is_in_slot = terms.session.is_none() || terms.slot == entry.slot;
+        match (std::mem::replace(&mut entry.state, State::Started), command.spec().kind) {
             (State::Held(request), _) => {
                 let (recipient, target) = (reply_to.of_call(), Target::Slot(entry.slot));
                 shared.scheduler.start_call(recipient, target, request, deadline);
-                Effect::Reads
             }
-            (State::HeldProcedure(unit), Kind::Write) if terms.session.is_none() || terms.slot == entry.slot => {
-                shared.scheduler.submit(Invocation {
-                    unit,
-                    place: Place::new(entry.slot, entry.database),
-                    protocol: terms.protocol(),
-                    may_batch: entry.may_batch,
-                    numbering: Numbering::Client(terms.write_options(shared.now).into()),
-                    deadline,
-                    reply_to,
-                });
-                Effect::WritesSlot(entry.slot)
+            // Only a proxy runs a read as a procedure.
+            (_, Kind::Read) => return None,
+            (State::HeldProcedure(unit), _) if is_in_slot => shared.scheduler.submit(Invocation {
+                unit,
+                place: Place::new(entry.slot, entry.database),
+                protocol: terms.protocol(),
+                may_batch: entry.may_batch,
+                numbering: Numbering::Client(terms.write_options(shared.now).into()),
+                deadline,
+                reply_to,
+            }),
+            // Its number is from the session of another slot, so the client must begin again.
+            _ => {
+                native.verdict = Some(Standing::Ended(Outcome::OtherSlot, entry.slot.to_le_bytes().into()));
+                self.ended_direct.push(id);
             }
-            _ => return None,
-        };
-        (native.effect, native.command) = (Some(effect), Some(command));
-        shared.introspection.count(command);
+        }
+        let effect = command.may_change().then_some(Effect::WritesSlot(entry.slot));
+        (native.effect, native.command) = (effect.or(Some(Effect::Reads)), Some(command));
         shared.counters.commands += 1;
         shared.counters.received_bytes += bytes.len() as u64;
         Some(self.direct.insert(Box::new(Direct {
@@ -162,6 +165,7 @@ impl Gateway {
             Err(kept) => (direct.entry.state, direct.kept) = (held, kept),
         }
         if let Some(command) = direct.native.command {
+            shared.introspection.count(command);
             shared.introspection.time(command, direct.since);
         }
         shared.counters.sent_bytes += direct.output.len() as u64;
