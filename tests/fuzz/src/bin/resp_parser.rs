@@ -81,6 +81,7 @@ fn serve(data: &[u8]) {
         is_durable: false,
         slow_log: (std::time::Duration::ZERO, 0),
         script_time: std::time::Duration::from_secs(5),
+        peer_timeout: std::time::Duration::from_millis(500),
         buffer_bytes: 1 << 28,
         seed: 1,
         script_seed: 2,
