@@ -144,11 +144,6 @@ impl Shards {
         self.with_view(shard, |view| view.version_of(shard)).unwrap_or(0)
     }
 
-    /// How often a shard was recreated, by this core's records; 0 if the shard is not assigned to it.
-    pub fn recorded_recoveries(&self, shard: u16) -> u16 {
-        self.with_view(shard, |view| view.recoveries(shard)).unwrap_or(0)
-    }
-
     /// Whether a node should have a replica of a shard.
     pub(crate) fn is_target(&self, shard: u16, node: u64) -> bool {
         let is = self.with_view(shard, |view| view.targets(shard).contains(&node));

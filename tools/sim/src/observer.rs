@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use generation_engine::slots::Slots;
 use generation_node::Durability;
-use generation_node::raft::types::recoveries_of;
+use generation_node::raft::replica::Replica;
+use generation_node::records::records::{RecordKey, Shard, key_of};
 
 use crate::administrator::Order;
 use crate::history::{Event, Owned};
@@ -122,10 +123,11 @@ impl Observer {
     /// The shards whose newest group has been given up by a record. That ends their budgets, also on a node that is cut off and has
     /// yet to discard its replica: such a node gets no writes for the shards that borrow the budget either.
     fn lost_shards(&self, sim: &Sim, nodes: usize) -> BTreeSet<u16> {
-        let cores: Vec<Replicas> = (0..nodes).flat_map(|node| sim.replicas(node)).collect();
+        // The coordinator acts on a record as soon as the controller has applied it, which is before the cores have it.
+        let controllers: Vec<Replica> = (0..nodes).filter_map(|node| sim.controller(node)).collect();
         let is_lost = |seen: &&ReplicaState| {
-            let mut recorded = cores.iter().map(|core| core.recorded_recoveries(seen.shard));
-            recorded.any(|recoveries| recoveries > recoveries_of(seen.replica))
+            let mut epochs = controllers.iter().map(|replica| recorded_epoch(replica, seen.shard));
+            epochs.any(|epoch| epoch > Some(seen.epoch))
         };
         self.newest.values().filter(is_lost).map(|seen| seen.shard).collect()
     }
@@ -204,6 +206,14 @@ impl Observer {
             self.seen.insert(place, seen);
         }
     }
+}
+
+/// A shard's epoch in the records that a replica of the controller has applied.
+fn recorded_epoch(controller: &Replica, shard: u16) -> Option<u32> {
+    controller.machine().with(|machine| {
+        let entry = machine.shard().peek(&key_of(RecordKey::Shard(shard)))?;
+        Some(Shard::decode(shard, &entry.value.to_vec()).ok()?.epoch)
+    })
 }
 
 /// What every journal and every replica that runs says of itself: for whoever wants to know why a run has failed.

@@ -630,6 +630,7 @@ fn a_peer_stays_down_while_its_last_core_stops() {
     cluster.sim.until(|sim| sim.has_stopped(1).then_some(()));
     assert!(cluster.sim.now() - down_at > Duration::from_millis(300));
     assert_eq!(told(&cluster, 0, 0, 1), [Liveness::Up, Liveness::Down]);
+    cluster.sim.kill(1, Kill::Process);
     cluster.restart(1);
     cluster.settle();
 }
