@@ -854,10 +854,15 @@ fn peer_messages(sim: &Sim) -> [u64; 2] {
 
 /// A cluster at format 4, and the shards that its first node leads.
 fn led_by_first(seed: u64, shards: u16) -> (Sim, Lane, Vec<u16>) {
+    led_by_first_with(seed, shards, None)
+}
+
+/// The same, with a value for `cluster.lease_reads`.
+fn led_by_first_with(seed: u64, shards: u16, lease_reads: Option<bool>) -> (Sim, Lane, Vec<u16>) {
     let mut setup = NodeSetup { shards, ..setup() };
     let replication = setup.replication.as_mut().unwrap();
     (replication.segment_bytes, replication.snapshot_bytes) = (32 << 20, 32 << 20);
-    replication.timing.lease_reads = Some(false);
+    replication.timing.lease_reads = lease_reads;
     let (mut sim, lane) = complete_with(seed, &setup);
     eventually(&mut sim, |sim| (stat(sim, lane, "node.format") >= 4).then_some(()));
     sim.run_for(Duration::from_secs(3));
@@ -866,9 +871,9 @@ fn led_by_first(seed: u64, shards: u16) -> (Sim, Lane, Vec<u16>) {
     (sim, lane, led)
 }
 
-#[test]
-fn one_message_to_one_follower_confirms_the_reads_of_all_shards() {
-    let (mut sim, lane, led) = led_by_first(31, 12);
+/// A cluster whose first node leads four shards, and a key of each of those.
+fn four_led_shards(lease_reads: Option<bool>) -> (Sim, Lane, Vec<String>) {
+    let (sim, lane, led) = led_by_first_with(31, 12, lease_reads);
     assert_eq!(led.len(), 4);
     let table = SlotTable::new(&generation_proto::Map::even_ranges(12), 12).unwrap();
     let key_of = |shard: &u16| {
@@ -876,7 +881,13 @@ fn one_message_to_one_follower_confirms_the_reads_of_all_shards() {
             .map(|n| format!("{n}"))
             .find(|key| table.shard_of(key.as_bytes()) == *shard)
     };
-    let keys: Vec<_> = led.iter().filter_map(key_of).collect();
+    (sim, lane, led.iter().filter_map(key_of).collect())
+}
+
+#[test]
+fn one_message_to_one_follower_confirms_the_reads_of_all_shards() {
+    // A read on a lease needs no confirmation. The next test covers those.
+    let (mut sim, lane, keys) = four_led_shards(Some(false));
     let keys: Vec<_> = keys.iter().map(String::as_bytes).collect();
     let before = peer_messages(&sim);
     for _ in 0..500 {
@@ -902,6 +913,48 @@ fn one_message_to_one_follower_confirms_the_reads_of_all_shards() {
         "{:?}",
         sim.elapsed().saturating_sub(start)
     );
+}
+
+#[test]
+fn one_message_to_one_follower_renews_the_leases_of_all_shards() {
+    const SECOND: Duration = Duration::from_secs(1);
+    let (mut sim, lane, keys) = four_led_shards(None);
+    let keys: Vec<_> = keys.iter().map(String::as_bytes).collect();
+    let sent_since = |sim: &Sim, before: [u64; 2]| {
+        let after = peer_messages(sim);
+        [after[0] - before[0], after[1] - before[1]]
+    };
+    // Reads for a second, and returns the time of the slowest read.
+    let read = |sim: &mut Sim| {
+        let (end, mut slowest) = (sim.elapsed() + SECOND, Duration::ZERO);
+        while sim.elapsed() < end {
+            let start = sim.elapsed();
+            multi_get(sim, lane, &keys);
+            slowest = slowest.max(sim.elapsed().saturating_sub(start));
+            sim.run_for(Duration::from_millis(1));
+        }
+        slowest
+    };
+    let before = peer_messages(&sim);
+    sim.run_for(SECOND);
+    let idle = sent_since(&sim, before);
+
+    // The first read earns the leases.
+    multi_get(&mut sim, lane, &keys);
+    let (rounds, before) = (stat(&mut sim, lane, "node.reads_by_round"), peer_messages(&sim));
+    read(&mut sim);
+    let sent = sent_since(&sim, before);
+    assert_eq!(stat(&mut sim, lane, "node.reads_by_round"), rounds);
+    // A renewal every 40 ms takes 25 messages. Asking both followers would take 50, and asking for each shard 100.
+    assert!(
+        sent[0] + sent[1] < idle[0] + idle[1] + 40,
+        "{sent:?} messages with reads, {idle:?} without"
+    );
+
+    // The follower that is asked falls silent. The other one is asked long before the failure detector notices.
+    sim.freeze(if sent[0] > sent[1] { 1 } else { 2 }, false);
+    let slowest = read(&mut sim);
+    assert!(slowest < Duration::from_millis(50), "{slowest:?}");
 }
 
 #[test]

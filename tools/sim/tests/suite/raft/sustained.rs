@@ -15,14 +15,24 @@ const VALUE_BYTES: usize = 8_000;
 /// Writes that a bulk writer has in flight.
 const WINDOW: usize = 16;
 
+/// The bulk writer's reaction to `Busy`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum OnBusy {
+    /// The test fails.
+    Fail,
+    /// It repeats the write after the time that the reply names.
+    Wait,
+    /// It repeats the write at once, so that refused writes share the turns of other clients' writes.
+    Repeat,
+}
+
 /// A bulk writer and the cluster it writes to.
 struct Load {
     cluster: Cluster,
     slots: SlotTable,
     /// By shard: the lane to its leader.
     leaders: Vec<Lane>,
-    /// Whether the bulk writer may be told to wait.
-    allows_busy: bool,
+    on_busy: OnBusy,
 }
 
 /// What a bulk write came to.
@@ -48,7 +58,7 @@ impl Load {
             slots: cluster.slots(),
             cluster,
             leaders: Vec::new(),
-            allows_busy: false,
+            on_busy: OnBusy::Fail,
         };
         load.find_leaders();
         load
@@ -106,10 +116,13 @@ impl Load {
                 })
             });
             let (.., began, number) = in_flight.swap_remove(place);
-            if self.allows_busy && began.is_none() && status(&response) == Status::Busy {
+            if self.on_busy != OnBusy::Fail && began.is_none() && status(&response) == Status::Busy {
                 assert!(response.retry_after_ms.is_some_and(|ms| ms <= 250), "{response:?}");
                 refused.push(number);
-                resumes_at = self.cluster.sim.now() + Duration::from_millis(response.retry_after_ms.unwrap().into());
+                if self.on_busy == OnBusy::Wait {
+                    let wait = Duration::from_millis(response.retry_after_ms.unwrap().into());
+                    resumes_at = self.cluster.sim.now() + wait;
+                }
                 continue;
             }
             assert_eq!(status(&response), Status::Ok, "after {sent} writes: {response:?}");
@@ -198,8 +211,6 @@ fn the_journal_follows_the_data_and_snapshots_cost_less_than_the_log() {
 fn the_journal_leaves_the_disk_space_that_snapshots_need() {
     const KEYS: usize = 500;
     let mut load = Load::new(1, 1_000, 1 << 30);
-    // The disk leaves the journal so little space that delays alone may not be enough.
-    load.allows_busy = true;
     let capacity_bytes = (KEYS * VALUE_BYTES * 5 / 2) as u64;
     load.cluster
         .sim
@@ -210,11 +221,10 @@ fn the_journal_leaves_the_disk_space_that_snapshots_need() {
 }
 
 /// Imports twice what the journal holds, and writes it again. Unthrottled, writers would be many times faster than snapshots.
-fn outrun(nodes: usize) {
+fn outrun(nodes: usize, on_busy: OnBusy) {
     const KEYS: usize = 500;
     let mut load = Load::new(nodes, 16, 4 * SEGMENT_BYTES);
-    // Followers delay their replies less than a leader delays its entries, so in a cluster delays alone may not be enough.
-    load.allows_busy = nodes > 1;
+    load.on_busy = on_busy;
     for node in 0..nodes {
         load.cluster
             .sim
@@ -229,12 +239,18 @@ fn outrun(nodes: usize) {
 
 #[test]
 fn writers_that_outrun_the_snapshots_of_a_node_are_slowed_down_and_not_refused() {
-    outrun(1);
+    outrun(1, OnBusy::Fail);
 }
 
 #[test]
 fn writers_that_outrun_the_snapshots_of_a_cluster_are_slowed_down_and_starve_nobody() {
-    outrun(3);
+    // Followers delay their replies less than a leader delays its entries, so in a cluster delays alone may not be enough.
+    outrun(3, OnBusy::Wait);
+}
+
+#[test]
+fn a_writer_that_ignores_the_time_to_wait_starves_nobody() {
+    outrun(3, OnBusy::Repeat);
 }
 
 #[test]
