@@ -89,7 +89,7 @@ class Differential(unittest.TestCase):
 
 
 class Direct(unittest.TestCase):
-    """A core numbers its connections and proxies in one sequence, so a gap between two client ids counts the proxies."""
+    """A core numbers connections and proxies in one sequence, so a gap between two client ids counts the proxies."""
 
     def setUp(self) -> None:
         self.cluster = Cluster("--nodes", "1", "--cores", "1", "--shards", "2", "--durability", "memory")
