@@ -51,16 +51,6 @@ pub struct Direct {
     output: Vec<u8>,
 }
 
-impl Direct {
-    /// The standing of its exchange, its shard's metadata and its reply. `None`: it must be [handed over](Gateway::hand_over), because it
-    /// is unfinished or its reply is longer than `max_bytes`.
-    pub fn answer(&self, max_bytes: usize) -> Option<(Standing, ReplyMeta, &[u8])> {
-        let standing = self.native.verdict.clone().unwrap_or(Standing::Open(Outcome::Done));
-        let is_complete = matches!(self.entry.state, State::Started) && self.output.len() <= max_bytes;
-        is_complete.then_some((standing, self.native.meta, &self.output))
-    }
-}
-
 impl Gateway {
     /// Starts an exchange as a direct command, whose requests have the carrier `Carrier::Native(client)`, and returns its id. Returns
     /// `None`, without any effect, if the exchange needs a proxy.
@@ -168,7 +158,6 @@ impl Gateway {
             shared.introspection.count(command);
             shared.introspection.time(command, direct.since);
         }
-        shared.counters.sent_bytes += direct.output.len() as u64;
         self.ended_direct.push(id);
     }
 
@@ -178,11 +167,20 @@ impl Gateway {
         self.ended_direct.pop().map(|id| (id, self.direct.remove(id)))
     }
 
+    /// Takes the standing of a direct command's exchange, its shard's metadata and its reply, which then counts as sent. `None`: it must be
+    /// [handed over](Self::hand_over), because it is unfinished or its reply is longer than `max_bytes`.
+    pub fn take_answer<'d>(&mut self, direct: &'d Direct, max_bytes: usize) -> Option<(Standing, ReplyMeta, &'d [u8])> {
+        if !matches!(direct.entry.state, State::Started) || direct.output.len() > max_bytes {
+            return None;
+        }
+        self.shared.counters.sent_bytes += direct.output.len() as u64;
+        let standing = direct.native.verdict.clone().unwrap_or(Standing::Open(Outcome::Done));
+        Some((standing, direct.native.meta, &direct.output))
+    }
+
     /// Continues a direct command on a proxy that is new or reusable.
     #[cold]
     pub fn hand_over(&mut self, direct: Direct, id: ConnectionId) {
-        // The proxy counts its output when the node takes it.
-        self.shared.counters.sent_bytes -= direct.output.len() as u64;
         let (progress, shared) = ((direct.entry, direct.kept, direct.output), &mut self.shared);
         self.connections[id].take_over(direct.native, progress, shared);
         self.touch(id);

@@ -1,6 +1,7 @@
 //! Gateways in front of a model shard that reorders, refuses and loses requests, by seed. Its leader is one of format 5; the simulator
 //! does the same to leaders that run procedures.
 
+mod direct;
 mod overlap;
 mod parcels;
 mod pressure;

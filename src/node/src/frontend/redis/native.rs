@@ -214,7 +214,8 @@ impl NativeClients {
             // Its exchange has ended, and another may have taken the name. A long reply that its leader keeps expires there.
             _ => return,
         };
-        if let Some((standing, meta, output)) = exchange.max_bytes(host.service).and_then(|most| direct.answer(most)) {
+        let max_bytes = exchange.max_bytes(host.service);
+        if let Some((standing, meta, output)) = max_bytes.and_then(|most| gateway.take_answer(&direct, most)) {
             exchange.answer(standing, meta, output, host.service);
         } else if let Ok(connection) = self.acquire(name.0, true, gateway, host) {
             gateway.hand_over(*direct, connection);
