@@ -581,7 +581,7 @@ impl RedisFrontend {
                 continue;
             }
             match service.intake(channel) {
-                Intake::Open(mut submitter) => run.for_each(|(_, request)| submitter.submit(request, now)),
+                Intake::Open(mut submitter) => submitter.submit_all(run.map(|(_, request)| request), now),
                 Intake::Retrying => retrying.extend(run),
                 Intake::Paused => paused.extend(run),
             }

@@ -183,6 +183,14 @@ impl Submitter<'_> {
         self.requests
             .push(Incoming::new(self.reference, request.into(), arrival, None));
     }
+
+    /// Submits several requests. They are built in the queue, which saves the copy that [`Self::submit`] makes of each.
+    #[inline]
+    pub(crate) fn submit_all(&mut self, requests: impl Iterator<Item = Submission>, arrival: Instant) {
+        let channel = self.reference;
+        self.requests
+            .extend(requests.map(|request| Incoming::new(channel, request, arrival, None)));
+    }
 }
 
 impl Drop for Submitter<'_> {

@@ -30,14 +30,15 @@ impl Connection {
     #[expect(clippy::inline_always, reason = "every GET passes here")]
     #[inline(always)]
     pub(in crate::gateway) fn admits_value(&self, seq: u64, head: &Reply<'_>, len: usize, shared: &mut Shared) -> bool {
-        self.pipeline.get(seq).is_some_and(|entry| {
-            entry.class == Class::Read
-                && matches!(entry.render, Render::Command(Shape::Value | Shape::ValueOrNil))
-                && head.meta.index >= entry.min_index
-                && self.pipeline.blocker(entry).is_none()
-                && self.has_room_for_read(seq, shared)
-                && (len < LONG_REPLY_BYTES || shared.pressure.admits_reply(self.client.identity.as_deref(), len))
-        })
+        let Some(entry) = self.pipeline.get(seq) else {
+            return false;
+        };
+        entry.class == Class::Read
+            && matches!(entry.render, Render::Command(Shape::Value | Shape::ValueOrNil))
+            && head.meta.index >= entry.min_index
+            && self.pipeline.blocker(entry).is_none()
+            && self.has_room_for_read(seq, shared)
+            && (len < LONG_REPLY_BYTES || shared.pressure.admits_reply(self.client.identity.as_deref(), len))
     }
 
     /// Ends the call of an entry with a string that it has [admitted](Self::admits_value).
