@@ -45,6 +45,11 @@ const MAX_RUNNING: usize = 4;
 /// How long a purge may be overdue before another snapshot asks for it again.
 const PURGE_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The log of a cache's group of one is purged when it has this size, and otherwise at this interval. A purge costs as much as a write
+/// that travels alone, so a shard with few writes would spend much of its time on more frequent ones.
+const UNREAD_LOG_BYTES: usize = 16 << 10;
+const UNREAD_LOG_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The claims of a core's replicas, if they count against a budget.
 pub(super) type SharedClaims = OnceCell<Rc<CoreClaims>>;
 
@@ -143,6 +148,8 @@ pub(super) struct Reclaimer {
     unpurged: BTreeMap<u16, Instant>,
     /// Bytes in memory at the last step.
     last_bytes: usize,
+    /// When the short logs of a cache are purged next.
+    short_logs_due_at: Option<Instant>,
 }
 
 impl Reclaimer {
@@ -156,9 +163,7 @@ impl Reclaimer {
             }
         }
         if shards.0.disk.is_volatile() {
-            for (shard, replica) in replicas {
-                drop_unread_log(shards, *shard, replica).await;
-            }
+            self.drop_unread_logs(shards, replicas).await;
         }
         journal.trim_memory();
         let (fill, bytes) = (journal.memory_fill(0), journal.memory_bytes());
@@ -177,6 +182,25 @@ impl Reclaimer {
             replica.snapshot().await;
         }
         has_changed || fill >= URGENT_FILL
+    }
+
+    /// Purges the applied entries of a cache's groups of one, which no follower will ask for.
+    async fn drop_unread_logs(&mut self, shards: &Shards, replicas: &[(u16, Replica)]) {
+        let now = CoreInstant::now().get();
+        let is_due = self.short_logs_due_at.is_none_or(|at| at <= now);
+        if is_due {
+            self.short_logs_due_at = Some(now + UNREAD_LOG_INTERVAL);
+        }
+        for (shard, replica) in replicas {
+            let machine = replica.machine();
+            if (is_due || shards.journal().in_memory((*shard).into()).1 >= UNREAD_LOG_BYTES)
+                && machine.applied().map(|applied| applied.index) > machine.snapshot_index()
+                && replica.is_only_copy_in_cache()
+                && shards.0.splitting.borrow().followed != Some(*shard)
+            {
+                replica.snapshot().await;
+            }
+        }
     }
 
     /// The replica whose snapshot frees the most for its cost.
@@ -209,15 +233,6 @@ impl Reclaimer {
         let (_, shard, replica) = candidates.max_by(|a, b| a.0.total_cmp(&b.0))?;
         self.unpurged.remove(&shard);
         Some(replica)
-    }
-}
-
-/// Purges the applied entries of a cache's group of one, which no follower will ask for.
-async fn drop_unread_log(shards: &Shards, shard: u16, replica: &Replica) {
-    let machine = replica.machine();
-    let has_applied_more = machine.applied().map(|applied| applied.index) > machine.snapshot_index();
-    if has_applied_more && replica.is_only_copy_in_cache() && shards.0.splitting.borrow().followed != Some(shard) {
-        replica.snapshot().await;
     }
 }
 
