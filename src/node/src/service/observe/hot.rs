@@ -32,9 +32,11 @@ struct Counter {
 #[derive(Debug, Default)]
 pub(super) struct HotKeys {
     /// For each counter: its key's fingerprint, and its weight with what it inherited. Apart from the counters, so that a search is short.
-    fingerprints: Vec<u64>,
+    fingerprints: Vec<u32>,
     weights: Vec<u64>,
     counters: Vec<Counter>,
+    /// No counter is lighter than this weight, and none from this place on is as light.
+    lightest: (u64, usize),
     /// The last halving, and the time that the weights covered after it.
     halved: Option<(Instant, Duration)>,
 }
@@ -42,9 +44,13 @@ pub(super) struct HotKeys {
 impl HotKeys {
     pub(super) fn count(&mut self, (database, key): (u8, &[u8]), weight: u64, is_write: bool) {
         let fingerprint = fingerprint(key);
+        // Most keys are new. A pass without an early exit finds that out with vector instructions.
+        let may_be_known = (self.fingerprints.iter()).fold(false, |found, other| found | (*other == fingerprint));
         let mut known = self.fingerprints.iter().zip(&self.counters);
-        let found = known
-            .position(|(other, counter)| *other == fingerprint && counter.database == database && counter.key == key);
+        let is_same = |(other, counter): (&u32, &Counter)| {
+            *other == fingerprint && counter.database == database && counter.key == key
+        };
+        let found = may_be_known.then(|| known.position(is_same)).flatten();
         let place = found.unwrap_or_else(|| self.replace(key, fingerprint));
         let counter = &mut self.counters[place];
         counter.database = database;
@@ -57,19 +63,32 @@ impl HotKeys {
         self.weights[place] += weight * ONE;
     }
 
-    fn replace(&mut self, key: &[u8], fingerprint: u64) -> usize {
-        if self.counters.len() < COUNTERS {
+    fn replace(&mut self, key: &[u8], fingerprint: u32) -> usize {
+        let place = if self.counters.len() < COUNTERS {
             self.fingerprints.push(0);
             self.weights.push(0);
             self.counters.push(Counter::default());
-        }
-        let lightest = self.weights.iter().enumerate().rev().min_by_key(|(_, weight)| **weight);
-        let place = lightest.map_or(0, |(place, _)| place);
+            self.counters.len() - 1
+        } else {
+            self.find_lightest()
+        };
         let counter = &mut self.counters[place];
         counter.key.clear();
         counter.key.extend_from_slice(key);
         (counter.reads, counter.writes, self.fingerprints[place]) = (0, 0, fingerprint);
         place
+    }
+
+    /// The place of the last of the lightest counters. Weights only rise between two halvings, so each search continues the one before.
+    fn find_lightest(&mut self) -> usize {
+        loop {
+            let (least, end) = self.lightest;
+            if let Some(place) = self.weights[..end].iter().rposition(|weight| *weight == least) {
+                self.lightest.1 = place + 1;
+                return place;
+            }
+            self.lightest = (self.weights.iter().copied().min().unwrap_or(0), self.weights.len());
+        }
     }
 
     pub(super) fn tick(&mut self, now: Instant) {
@@ -78,6 +97,7 @@ impl HotKeys {
             return;
         }
         self.halved = Some((now, self.covered(now) / 2));
+        self.lightest = (0, 0);
         for (counter, weight) in self.counters.iter_mut().zip(&mut self.weights) {
             (counter.reads, counter.writes, *weight) = (counter.reads / 2, counter.writes / 2, *weight / 2);
         }
@@ -108,10 +128,10 @@ impl HotKeys {
 }
 
 /// FNV-1a of a key's end, where keys usually differ. A collision costs one comparison.
-fn fingerprint(key: &[u8]) -> u64 {
+fn fingerprint(key: &[u8]) -> u32 {
     let tail = key.iter().rev().take(32);
-    tail.fold(key.len() as u64, |hash, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
+    tail.fold(key.len() as u32, |hash, byte| {
+        (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193)
     })
 }
 
@@ -121,6 +141,20 @@ mod tests {
     use generation_raft::testing::Bench;
 
     use super::*;
+
+    #[test]
+    fn a_new_key_always_replaces_a_lightest_one() {
+        let (start, mut hot) = (Bench::new().ambient().now(), HotKeys::default());
+        for number in 0..20_000_u64 {
+            hot.tick(start + Duration::from_millis(2 * number));
+            let key = (number * number % 997).to_le_bytes();
+            hot.count((0, &key), 1 + number % 3, false);
+            if hot.counters.len() == COUNTERS {
+                let place = hot.find_lightest();
+                assert_eq!(Some(&hot.weights[place]), hot.weights.iter().min(), "after {number}");
+            }
+        }
+    }
 
     #[test]
     fn a_hot_key_stands_out_of_a_scan_and_fades_when_it_is_left_alone() {
