@@ -216,13 +216,26 @@ fn a_cluster_of_format_7_opens_whole_with_its_long_values_and_keeps_its_format_w
 
 #[test]
 fn a_cluster_of_format_8_keeps_its_functions_expiring_fields_and_flushes_through_its_upgrade() {
-    let mut site = answers_as_its_release_did(8);
+    answers_through_its_upgrade(8);
+}
+
+#[test]
+fn a_cluster_of_format_9_keeps_its_batches_moved_keys_and_lease_settings_through_its_upgrade() {
+    let site = answers_through_its_upgrade(9);
+    let databases: Value = serde_json::from_str(&output(&site, "database list --all --json")).unwrap();
+    assert_eq!([2, 3].map(|number| &databases[number]["lease"]), ["on", "off"]);
+}
+
+/// Returns the site, on which all nodes run with the newest format.
+fn answers_through_its_upgrade(format: u8) -> Site {
+    let mut site = answers_as_its_release_did(format);
     site.start(3);
     wait_until("the newest format on every disk", || {
         let mark = |id: usize| fs::read(site.path(&format!("node-{id}/core-0/journal/identity"))).unwrap()[8];
         [1, 2, 3].map(mark) == [generation_node::format::NEWEST; 3]
     });
-    assert_replies(8);
+    assert_replies(format);
+    site
 }
 
 /// Returns the site, on which nodes 1 and 2 run.

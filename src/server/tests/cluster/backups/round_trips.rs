@@ -220,6 +220,19 @@ fn a_backup_of_178794c9_is_restored_with_its_functions_expiring_fields_and_long_
     assert_replies(&cluster, "format-8");
 }
 
+#[test]
+fn a_backup_of_a65165f8_is_restored_with_its_moved_keys_and_lease_settings() {
+    let cluster = Cluster::start(&["--shards", "2"]);
+    run(
+        &cluster,
+        &format!("backup restore {DATA}/backup-a65165f8 --timeout 60s"),
+    );
+    assert!(entries(&cluster) == entries_of_fixture(9));
+    assert_replies(&cluster, "format-9");
+    let databases = json(&cluster, "database list --all --timeout 60s");
+    assert_eq!([2, 3].map(|number| &databases[number]["lease"]), ["on", "off"]);
+}
+
 /// The cluster must answer the queries of a fixture as the release that wrote it did.
 fn assert_replies(cluster: &Cluster, directory: &str) {
     let fixture = |name: &str| fs::read_to_string(format!("{DATA}/{directory}/{name}")).unwrap();
