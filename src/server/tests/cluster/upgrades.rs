@@ -222,7 +222,8 @@ fn a_cluster_of_format_8_keeps_its_functions_expiring_fields_and_flushes_through
 #[test]
 fn a_cluster_of_format_9_keeps_its_batches_moved_keys_and_lease_settings_through_its_upgrade() {
     let site = answers_through_its_upgrade(9);
-    let databases: Value = serde_json::from_str(&output(&site, "database list --all --json")).unwrap();
+    let listed = output(&site, "database list --all --json");
+    let databases: Vec<Value> = listed.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert_eq!([2, 3].map(|number| &databases[number]["lease"]), ["on", "off"]);
 }
 
