@@ -145,7 +145,7 @@ pub enum Feature {
     BudgetCeilings,
     /// The peer message that earns leases, the setting `lease` of a database, and the cluster's [`Provenance`].
     Leases,
-    /// The peer messages that end the pacing of a replica or a split that catches up.
+    /// The peer message that ends the pacing of a replica that catches up.
     UrgentCatchUp,
     /// Packet loss in the reports of a node's faults.
     LinkReports,
@@ -157,6 +157,8 @@ pub enum Feature {
     CacheClusters,
     /// The peer messages that fetch the whole eviction order in pages.
     PagedEvictionOrders,
+    /// Splits in which each replica divides its own copy of a shard.
+    SplitsInPlace,
 }
 
 impl Feature {
@@ -216,7 +218,7 @@ impl Feature {
             | Self::NativeCommands
             | Self::RecordedMoves
             | Self::LinkReports => LEASES,
-            Self::CacheClusters | Self::PagedEvictionOrders => CACHES,
+            Self::CacheClusters | Self::PagedEvictionOrders | Self::SplitsInPlace => CACHES,
         }
     }
 }

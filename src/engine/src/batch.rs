@@ -43,7 +43,7 @@
 //!   52 RaiseIndex     u64 index
 //!   57 SetDatabase    u8 database, its rule as drawn in `databases`; it makes the entry one of version 6
 //!
-//!    72 Split          as drawn in `crate::split`; it makes the entry one of version 6
+//!    72 Split          as drawn in `crate::split`; it makes the entry one of version 6, or 10 if it divides
 //! prefix     0  u8   64: the command that follows is in another database than 0. It makes the entry one of version 5.
 //!            1  u8   database, 1 to 15
 //! ```
@@ -169,7 +169,7 @@ pub enum Operation<'a> {
     RaiseIndex(u64),
     /// Replaces the rule of the database with this number. Needs [`Feature::DatabaseSettings`].
     SetDatabase(u8, Rule),
-    /// A step of a split. Needs [`Feature::Splits`].
+    /// A step of a split. Needs its [feature](Split::feature).
     Split(Split<'a>),
 }
 
@@ -439,7 +439,7 @@ impl BatchWriter {
                 rule.encode(&mut self.buffer);
             }
             Operation::Split(split) => {
-                self.require(Feature::Splits);
+                self.require(split.feature());
                 self.buffer.extend([code::SPLIT, 0]);
                 split.encode(&mut self.buffer);
             }
@@ -611,6 +611,15 @@ impl Configuration {
         put_at(&mut bytes, 30, self.sessions.max_bytes.to_le_bytes());
         bytes
     }
+}
+
+/// Whether the first operation of an entry may be a division.
+#[inline]
+pub(crate) fn begins_with_division(entry: &[u8]) -> bool {
+    matches!(
+        entry.get(HEADER_BYTES..),
+        Some([code::SPLIT, _, crate::split::DIVIDE, ..])
+    )
 }
 
 fn condition_flag(condition: Condition) -> u8 {

@@ -84,6 +84,26 @@ impl Census {
         self.usage[usize::from(database)] = usage;
     }
 
+    /// Removes the entries that another census counts.
+    pub(crate) fn subtract(&mut self, other: &Self) {
+        let less = |own: (u64, u64), other: (u64, u64)| (own.0 - other.0, own.1 - other.1);
+        for (count, other) in self.databases.iter_mut().zip(other.databases) {
+            (count.keys, count.expiring) = (count.keys - other.keys, count.expiring - other.expiring);
+        }
+        for (usage, other) in self.usage.iter_mut().zip(other.usage) {
+            usage.bytes -= other.bytes;
+            usage.expiring_bytes -= other.expiring_bytes;
+            usage.pinned = less(usage.pinned, other.pinned);
+        }
+        self.pinned = less(self.pinned, other.pinned);
+    }
+
+    /// The cost and the number of all entries.
+    pub(crate) fn totals(&self) -> (u64, u64) {
+        let bytes = self.usage.iter().map(|usage| usage.bytes).sum();
+        (bytes, self.databases.iter().map(|count| count.keys).sum())
+    }
+
     /// The databases that have entries, a bit for each.
     pub(crate) fn occupied(&self) -> u16 {
         let counts = self.databases.iter().rev();

@@ -32,6 +32,14 @@ impl Digests {
         self.add(database, digest.wrapping_neg());
     }
 
+    /// Subtracts the digests of other entries.
+    pub(crate) fn subtract_all(&mut self, other: &Self) {
+        self.total = self.total.wrapping_sub(other.total);
+        for (part, other) in self.parts.iter_mut().zip(other.parts) {
+            *part = part.wrapping_sub(other);
+        }
+    }
+
     /// Subtracts all of a database's part, and returns it.
     pub(crate) fn take(&mut self, database: u8) -> u128 {
         let part = match database {

@@ -34,6 +34,7 @@ mod tests;
 
 use self::ahead::Ahead;
 pub use self::ahead::Standing;
+pub use self::splitting::{CHILD_INDEX, division_in};
 use crate::atomic::answer::bare_len;
 use crate::atomic::{Answer, Atomic, Effects, Request, Stage};
 use crate::batch::{Batch, Configuration, Operation};
@@ -203,6 +204,8 @@ pub struct Machine {
     /// The log index of the last entry applied, while the shard follows its parent.
     follower_index: u64,
     ahead: Ahead,
+    /// What the last division has made, until it is taken.
+    child: Option<Box<Self>>,
 }
 
 impl Machine {
@@ -222,6 +225,7 @@ impl Machine {
             void_index: 0,
             follower_index: 0,
             ahead: Ahead::default(),
+            child: None,
         }
     }
 

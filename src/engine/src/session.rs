@@ -216,6 +216,28 @@ impl SessionTable {
         }
     }
 
+    /// A table with the same sessions and idempotency keys. This one must have no uncommitted changes.
+    pub(crate) fn duplicate(&self) -> Self {
+        let fresh = |(id, session): (&u128, &Session)| {
+            (
+                *id,
+                Session {
+                    imaged: 0,
+                    ..session.clone()
+                },
+            )
+        };
+        Self {
+            sessions: self.sessions.iter().map(fresh).collect(),
+            by_activity: self.by_activity.clone(),
+            replies: self.replies,
+            answer_bytes: self.answer_bytes,
+            digest: self.digest,
+            keys: self.keys.duplicate(),
+            ..Self::new(self.limits)
+        }
+    }
+
     /// The idempotency keys.
     pub const fn keys(&self) -> &KeyTable {
         &self.keys

@@ -10,6 +10,7 @@ use crate::batch::Configuration;
 pub use crate::config::SHARD_BYTES;
 use crate::config::{MAX_VALUE_BYTES, Policy};
 use crate::session::{SESSION_WINDOW, SessionLimits};
+use crate::slots::{SLOTS, Slots};
 use crate::units::{milliseconds, parse_size, size_text, time_text};
 
 const POLICIES: [(Policy, &str); 3] = [
@@ -104,7 +105,14 @@ impl Key {
 
     /// Reads a value for a cluster of `shards` shards. The error says what was expected.
     pub fn parse(self, text: &str, shards: u16) -> Result<u64, &'static str> {
-        let per_shard = |total: u64| total / u64::from(shards.max(1));
+        self.parse_after_splits(text, shards, shards)
+    }
+
+    /// Reads a value for a cluster that began with `founding` shards and has `present` ones. A value is always stored as the part of one
+    /// founding shard, which may be more than one shard can hold.
+    pub fn parse_after_splits(self, text: &str, founding: u16, present: u16) -> Result<u64, &'static str> {
+        let per_shard = |total: u64| total / u64::from(founding.max(1));
+        let most_bytes = per_shard(SHARD_BYTES.end() * u64::from(present.max(founding).max(1)));
         let within = |value: Option<u64>, range: RangeInclusive<u64>| value.filter(|value| range.contains(value));
         match self {
             Self::Policy => {
@@ -113,7 +121,7 @@ impl Key {
                     .map(|(policy, _)| policy_code(*policy))
                     .ok_or("lru, s3-fifo or no-evict")
             }
-            Self::Budget => within(parse_size(text).map(per_shard), SHARD_BYTES)
+            Self::Budget => within(parse_size(text).map(per_shard), *SHARD_BYTES.start()..=most_bytes)
                 .ok_or("a size like 512MiB or 4GiB that gives each shard 64KiB to 26GiB"),
             Self::MaxRecords if text == "unlimited" => Ok(UNLIMITED),
             Self::MaxRecords => within(text.parse().ok().map(per_shard), 1..=UNLIMITED)
@@ -203,6 +211,19 @@ impl Settings {
         }
     }
 
+    /// The limit on the entries of a shard that a split has left with `slots`, if there is one. The shards that a founding shard has
+    /// become share its limit by their slots. Keys are not spread quite evenly, so a shard keeps an `applied` limit that is within four
+    /// standard deviations of its share: a split has given it that, to avoid evictions.
+    pub fn max_records_after_split(&self, founding: u16, slots: Slots, applied: Option<u64>) -> Option<u64> {
+        let Some(limit) = self.get(Key::MaxRecords) else {
+            return applied;
+        };
+        let total = u128::from(limit) * u128::from(founding);
+        let share = ((total * u128::from(slots.count()) / u128::from(SLOTS)) as u64).clamp(1, limit.max(1));
+        let kept = applied.filter(|applied| applied.abs_diff(share) <= 4 * share.isqrt());
+        (limit != UNLIMITED).then(|| kept.unwrap_or(share))
+    }
+
     /// Appends the encoding.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend(self.0.iter().flat_map(|value| value.to_le_bytes()));
@@ -263,6 +284,24 @@ mod tests {
         ] {
             assert!(key.parse(text, 4).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn a_budget_may_be_as_large_as_the_present_shards_can_hold() {
+        assert!(Key::Budget.parse("100GiB", 3).is_err());
+        let each = Key::Budget.parse_after_splits("100GiB", 3, 4).unwrap();
+        assert_eq!(Key::Budget.display(each, 3), "100GiB");
+        assert!(Key::Budget.parse_after_splits("105GiB", 3, 4).is_err());
+    }
+
+    #[test]
+    fn the_halves_of_a_shard_share_its_limit_on_entries() {
+        let (settings, half) = (Settings::default().with(Key::MaxRecords, 20_000), Slots::even(0, 8));
+        let limits = [None, Some(20_000), Some(10_300), Some(9_700)];
+        let limits = limits.map(|applied| settings.max_records_after_split(4, half, applied));
+        assert_eq!(limits, [10_000, 10_000, 10_300, 9_700].map(Some));
+        let unlimited = Settings::default().with(Key::MaxRecords, UNLIMITED);
+        assert_eq!(unlimited.max_records_after_split(4, half, Some(7)), None);
     }
 
     #[test]

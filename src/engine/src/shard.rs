@@ -6,6 +6,7 @@ mod changes;
 mod closed_undo;
 mod collections;
 mod committed;
+mod division;
 mod effects;
 mod fields;
 mod flush;
@@ -187,6 +188,8 @@ pub struct Shard {
     /// See [`Shard::set_page_edits`].
     has_page_edits: bool,
     follower: following::Follower,
+    /// The child of a split that is being prepared.
+    child: Option<Box<Self>>,
 }
 
 /// How often victims are looked for with what commands need exactly, before what they need at most is made room for.
@@ -241,6 +244,7 @@ impl Shard {
             credits: unit::Credits::default(),
             has_page_edits: false,
             follower: following::Follower::default(),
+            child: None,
         };
         shard.follow_rules();
         shard
@@ -259,7 +263,7 @@ impl Shard {
     /// If `index` does not grow (a log entry must not be applied twice) or is above [`Version::MAX_INDEX`].
     pub fn begin(&mut self, index: u64, time_ms: u64) {
         assert!(
-            index > self.index || active(Mutant::ChildIndexRestarts),
+            index > self.index,
             "log entry {index} after {}: entries are applied once and in order",
             self.index
         );
@@ -439,7 +443,7 @@ impl Shard {
     /// Takes all entries out of a shard that is dropped, or that a snapshot is about to replace. Index, time and state hash stay, so
     /// until it is replaced the shard must not be read, applied to or snapshotted.
     pub fn drop_entries(&mut self) -> DroppedEntries {
-        self.readers = Readers::default();
+        (self.readers, self.child) = (Readers::default(), None);
         DroppedEntries::new(std::mem::replace(&mut self.store, Self::new(self.config).store))
     }
 

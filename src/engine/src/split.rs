@@ -1,19 +1,27 @@
 //! A shard's part in a split, as replicated state, and the log operations that change it.
 //!
 //! ```text
+//! parent   serves ── Divide ──▶ has the lower half ── Prune ──▶ the cluster's map shows that
+//!                       └─────▶ child: has the upper half, and a log of its own
+//! ```
+//!
+//! # Invariants
+//! - The parent's log alone decides an attempt. Once it is committed or cancelled, that never changes.
+//! - The child's first state is a function of the parent's at `Divide`, so the child takes over exactly what the parent gives up.
+//! - A write to a slot that the shard does not have is refused before its session is looked at, so its retry is decided by the owner.
+//! - Entries of other slots are invisible from the moment of the change, and their removal is no event.
+//!
+//! # Splits before format 10
+//! Their logs are still applied, and one that is under way is finished or cancelled. The child is a whole copy, which follows the parent:
+//! ```text
 //! parent   serves ── Seal ──▶ sealed ── Commit ──▶ has the lower half ── Prune … ──▶ holds only that
 //!            ▲                  │
 //!            └─ Unseal, Cancel ─┘
 //! child    a copy of the parent ── Replay … ──▶ sealed too ── Activate ──▶ has the upper half ── Prune … ──▶ holds only that
 //! ```
-//!
-//! # Invariants
-//! - The parent's log alone decides an attempt. Once it is committed or cancelled, that never changes.
 //! - Nothing changes in a sealed shard, not even its time. `Commit` names the `Seal` that the child has replayed, and the child's digest
-//!   at that point. So the child takes over exactly what the parent gives up.
-//! - A child serves no slot until `Activate`, which its leader logs only after it has learnt of the `Commit`.
-//! - A write to a slot that the shard does not have is refused before its session is looked at, so its retry is decided by the owner.
-//! - Entries of other slots are invisible from the moment of the change, and pruning them is no event.
+//!   at that point.
+//! - Such a child serves no slot until `Activate`, which its leader logs only after it has learnt of the `Commit`.
 //!
 //! # Encoding
 //! Little-endian. *Slots* are u16 first, u16 end; both 0 for none.
@@ -22,14 +30,22 @@
 //!   1 Seal, 2 Unseal, 3 Cancel, 6 Activate, 7 Prune    nothing
 //!   4 Commit     u64 index of the seal, u128 digest, slots that stay
 //!   5 Replay     u64 index in the parent's log, u32 length, the entry (empty if it has no operations)
-//! ownership  slots, u16 decided, u16 committed, u64 born, u8 pruning (0 done, 1 due, 2 under way), u64 cursor,
+//!   8 Divide     u16 child, slots that stay, slots that go, u8 count, and for each voter u64 replica id, u64 node
+//! ownership  slots, u16 decided, u16 committed, u64 born, u8 pruning (0 done, 1 due, 2 under way, 3 unpublished), u64 cursor,
 //!            u16 attempt of the seal (0: none), u64 its index, u128 its digest, u16 attempt that is followed (0: none), slots to be had
 //! ```
 //!
-//! Not here: choosing a split (`cluster::splits`), and carrying entries from one log to the other.
+//! Not here: choosing a split (`cluster::splits`), and starting the child's group.
 
 use crate::codec::Reader;
+use crate::format::Feature;
 use crate::slots::{SLOTS, Slots};
+
+/// The kind of [`Split::Divide`] in the encoding.
+pub(crate) const DIVIDE: u8 = 8;
+
+/// The bytes of one of a division's voters.
+const VOTER_BYTES: usize = 16;
 
 /// The number of an attempt at a split. It grows over all splits of a cluster, from 1.
 pub type Attempt = u16;
@@ -56,6 +72,51 @@ pub enum Split<'a> {
     Activate(Attempt),
     /// Removes some entries of other slots. The first one also says that the cluster's map shows the split.
     Prune,
+    /// The parent gives some of its slots to a child, unless a long unit or a move is under way in it.
+    Divide(Division<'a>),
+}
+
+/// How a shard is divided.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Division<'a> {
+    /// The attempt.
+    pub attempt: Attempt,
+    /// The new shard.
+    pub child: u16,
+    /// The slots that the parent keeps.
+    pub kept: Slots,
+    /// The slots that the child gets.
+    pub given: Slots,
+    /// The [encoded](Voter::encode_all) voters of the parent, each of which begins a voter of the child.
+    pub voters: &'a [u8],
+}
+
+/// A voter of a shard that is divided.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Voter {
+    /// Its replica id.
+    pub id: u64,
+    /// Its node.
+    pub node: u64,
+}
+
+impl Voter {
+    /// The bytes for [`Division::voters`]. There may be 255.
+    pub fn encode_all(voters: impl IntoIterator<Item = Self>) -> Vec<u8> {
+        let fields = voters.into_iter().flat_map(|voter| [voter.id, voter.node]);
+        fields.flat_map(u64::to_le_bytes).collect()
+    }
+}
+
+impl Division<'_> {
+    /// The parent's voters.
+    pub fn voters(&self) -> impl Iterator<Item = Voter> {
+        let mut reader = Reader::new(self.voters);
+        std::iter::from_fn(move || {
+            let (id, node) = (reader.u64()?, reader.u64()?);
+            Some(Voter { id, node })
+        })
+    }
 }
 
 /// The state in which a parent was sealed.
@@ -79,6 +140,8 @@ pub enum Pruning {
     Due,
     /// Those before this hash are gone.
     At(u64),
+    /// There are none, but the cluster's map may not show the split yet.
+    Unpublished,
 }
 
 /// Which slots a shard has. The default is that of a shard which never took part in a split, and trusts the routing.
@@ -128,6 +191,7 @@ impl Ownership {
             Pruning::Done => (0, 0),
             Pruning::Due => (1, 0),
             Pruning::At(cursor) => (2, cursor),
+            Pruning::Unpublished => (3, 0),
         };
         out.push(stage);
         out.extend(cursor.to_le_bytes());
@@ -146,6 +210,7 @@ impl Ownership {
                 (0, 0) => Pruning::Done,
                 (1, 0) => Pruning::Due,
                 (2, cursor) => Pruning::At(cursor),
+                (3, 0) => Pruning::Unpublished,
                 _ => return None,
             },
             seal: Some(Seal::decode(reader)?).filter(|seal| seal.attempt != 0),
@@ -179,10 +244,19 @@ impl Seal {
 impl<'a> Split<'a> {
     /// What it takes in a log entry beyond the fixed part of any operation.
     pub(crate) const fn payload_len(&self) -> usize {
-        if let Self::Replay { entry, .. } = self {
-            entry.len()
-        } else {
-            0
+        match self {
+            Self::Replay { entry, .. } => entry.len(),
+            Self::Divide(division) => division.voters.len(),
+            _ => 0,
+        }
+    }
+
+    /// What a cluster needs for it.
+    #[must_use]
+    pub const fn feature(&self) -> Feature {
+        match self {
+            Self::Divide(_) => Feature::SplitsInPlace,
+            _ => Feature::Splits,
         }
     }
 
@@ -208,6 +282,14 @@ impl<'a> Split<'a> {
             }
             Self::Activate(attempt) => head(6, attempt),
             Self::Prune => head(7, 0),
+            Self::Divide(division) => {
+                head(DIVIDE, division.attempt);
+                out.extend(division.child.to_le_bytes());
+                put_slots(out, Some(division.kept));
+                put_slots(out, Some(division.given));
+                out.push((division.voters.len() / VOTER_BYTES) as u8);
+                out.extend_from_slice(division.voters);
+            }
         }
     }
 
@@ -230,6 +312,15 @@ impl<'a> Split<'a> {
             }
             (6, attempt) => Self::Activate(attempt),
             (7, 0) => Self::Prune,
+            (DIVIDE, attempt) => Self::Divide(Division {
+                attempt,
+                child: reader.u16()?,
+                kept: slots(reader.u16()?, reader.u16()?)?,
+                given: slots(reader.u16()?, reader.u16()?)?,
+                voters: reader
+                    .u8()
+                    .and_then(|count| reader.take(usize::from(count) * VOTER_BYTES))?,
+            }),
             _ => return None,
         })
     }

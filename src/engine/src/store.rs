@@ -16,9 +16,11 @@
 mod ages;
 mod coldest;
 mod collections;
+mod departed;
 mod dropped;
 mod expired;
 mod flushed;
+mod mirror;
 mod order;
 mod own;
 mod packing;
@@ -34,6 +36,8 @@ pub(crate) use self::collections::FIELDS_PER_STEP;
 pub use self::dropped::DroppedEntries;
 use self::expired::ExpiredSearch;
 use self::flushed::Flushed;
+use self::mirror::Mirror;
+pub(crate) use self::mirror::{Changed, Selection};
 pub use self::order::OrderPage;
 use self::order::Walks;
 use self::own::OwnLists;
@@ -158,7 +162,8 @@ pub(crate) struct Store {
     rounding: u8,
     ages: Ages,
     walks: Walks,
-    /// Whether ages or walks have to follow the entries that leave their places.
+    mirror: Option<Box<Mirror>>,
+    /// Whether ages, walks or a mirror have to follow the entries that leave their places.
     is_tracking: bool,
     /// The databases, a bit for each, whose entries cannot take the short way of a use under LRU.
     tracked: u16,
@@ -200,6 +205,7 @@ impl Store {
             rounding: 0,
             ages: Ages::default(),
             walks: Walks::default(),
+            mirror: None,
             is_tracking: false,
             tracked: 0,
             expired: ExpiredSearch::default(),
@@ -218,6 +224,7 @@ impl Store {
     pub(crate) fn set_policy(&mut self, policy: Policy) {
         self.forget_offers();
         self.walks.clear();
+        self.mirror = None;
         self.ages = Ages::default();
         self.update_tracking();
         for first in std::iter::once(FIRST).chain((0..DATABASES).map(own_queues)) {
@@ -403,7 +410,8 @@ impl Store {
     #[inline]
     fn find_anywhere(&self, hash: u64, accept: impl Fn(Ref) -> bool) -> Option<Ref> {
         let mut databases = self.index.populated_from(self.victims_database);
-        databases.find_map(|database| self.index.find(database, hash, &accept))
+        let found = databases.find_map(|database| self.index.find(database, hash, &accept));
+        found.filter(|entry| !self.is_departed(*entry))
     }
 
     /// The database in which an entry that is known by its hash alone is looked for first.
@@ -679,7 +687,7 @@ impl Store {
         }: Lifetime,
         (old_cost, cost): (u64, u64),
     ) -> Ref {
-        self.preserve(entry);
+        self.before_change(entry);
         let flags = self.entries.header(entry).flags();
         // Without an expiry there is no pin either, and only the bytes of the census change.
         let has_lifetime = flags & EXPIRES != 0 || expires_at_ms != 0;
@@ -724,7 +732,7 @@ impl Store {
     /// Replaces the expiry and the pin, and counts the entry as used.
     pub(crate) fn set_lifetime(&mut self, hash: u64, entry: Ref, version: Version, lifetime: Lifetime) -> Ref {
         let expires_at_ms = lifetime.expires_at_ms;
-        self.preserve(entry);
+        self.before_change(entry);
         let flags = self.entries.header(entry).flags();
         self.census
             .remove(self.entries.database(entry), flags, self.entries.cost(entry));
@@ -788,6 +796,9 @@ impl Store {
         if self.own.is_governed() && !self.may_evict(self.find_version(hash, version)?) {
             return None;
         }
+        if self.has_departed() {
+            self.find_version(hash, version)?;
+        }
         let entries = &self.entries;
         let is_it = |entry| entries.header(entry).version.get() == version.get();
         let (database, entry) = (self.index.populated_from(self.victims_database))
@@ -805,7 +816,7 @@ impl Store {
 
     /// Gives up an entry that is in the index no more.
     fn discard(&mut self, entry: Ref) {
-        self.preserve(entry);
+        self.before_change(entry);
         let header = self.delist(entry);
         let cost = self.entries.cost_by(&header, entry);
         self.census.remove(self.entries.database(entry), header.flags(), cost);
@@ -920,6 +931,7 @@ impl Store {
         if self.kept[list] == entry {
             self.kept[list] = header.newer.get();
         } else {
+            self.note_change(entry, Changed::Displaced);
             self.lists[list].unlink(&mut self.entries, entry);
             self.lists[list].insert_below(&mut self.entries, self.kept[list], entry);
         }
@@ -962,10 +974,14 @@ impl Store {
     /// The entries of some databases, a bit for each, in hash order from `hash` on, in groups: this one, as (hash,
     /// entry), and the last hash it covers.
     pub(crate) fn group_from(&self, databases: u16, hash: u64) -> (Vec<(u64, Ref)>, u64) {
-        self.index.group_from(databases, hash, &self.entries)
+        let (mut group, last) = self.index.group_from(databases, hash, &self.entries);
+        if self.has_departed() {
+            group.retain(|(_, entry)| !self.is_departed(*entry));
+        }
+        (group, last)
     }
 
-    /// [`Store::group_from`] for a scan of the selected database. The group may begin before `hash`.
+    /// [`Store::group_from`] for a scan of the selected database. The group may begin before `hash`, and have departed entries.
     pub(crate) fn group_around(&self, hash: u64) -> (Group, u64) {
         self.index.group_around(self.database, hash, &self.entries)
     }
@@ -1039,7 +1055,14 @@ impl Store {
         false
     }
 
-    /// Copies an entry out for the snapshot under way, before it changes.
+    /// An entry is about to be written or removed.
+    #[inline]
+    fn before_change(&mut self, entry: Ref) {
+        self.note_change(entry, Changed::Written);
+        self.preserve(entry);
+    }
+
+    /// Copies an entry out for the snapshot under way, before it changes or moves.
     #[inline]
     fn preserve(&mut self, entry: Ref) {
         if self.snapshot.is_none() {
@@ -1171,6 +1194,7 @@ impl Store {
         if self.is_tracking {
             self.ages.replace(list, old, new);
             self.walks.replace(list, old, new);
+            self.move_walk(list, old, new);
         }
         if self.own.is_moving() || self.own.has_volatile() {
             self.relist(new, list);
@@ -1201,8 +1225,12 @@ impl Store {
         let header = *self.entries.header(entry);
         let account = if header.has(OFFERED) { GIVEN_UP } else { list.min(PINS) };
         let cost = self.entries.cost_by(&header, entry);
-        if self.is_tracking && account != GIVEN_UP {
-            self.vacate(list, entry, cost);
+        if self.is_tracking {
+            if account == GIVEN_UP {
+                self.leave_place(list, entry);
+            } else {
+                self.vacate(list, entry, cost);
+            }
         }
         if self.kept[list] == entry {
             self.kept[list] = header.newer.get();

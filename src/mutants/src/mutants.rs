@@ -404,12 +404,14 @@ mutants! {
     WithdrawalIgnored = "withdrawal-ignored",
     /// A leadership moves without a hold of the Redis clients' writes.
     MoveUnheld = "move-unheld",
-    /// The child of a split serves once it has replayed a seal, whatever the parent decides.
-    ChildServesEarly = "child-serves-early",
+    /// A key that changes while the child of a split is prepared keeps its old value there.
+    ChangeNotCopied = "change-not-copied",
+    /// A parent's log is purged before its child is saved.
+    ParentNotHeld = "parent-not-held",
+    /// A replica that has skipped a division by a snapshot starts an empty child.
+    ChildStartsEmpty = "child-starts-empty",
     /// The slots of a shard are checked when a write arrives, and not when it is applied.
     RangeUnchecked = "range-unchecked",
-    /// A split is committed on the confirmation of a seal that has been lifted.
-    OldSealCommitted = "old-seal-committed",
     /// A sealed shard applies the writes that were on their way.
     SealIgnored = "seal-ignored",
     /// The child of a split starts without the parent's sessions.
@@ -424,14 +426,12 @@ mutants! {
     ParentTokenAccepted = "parent-token-accepted",
     /// A parent lists the keys that it has kept before the map shows its child.
     ListedOnOldMap = "listed-on-old-map",
-    /// No memory is set aside for the copy of a shard that is split.
+    /// The budget that a parent has given to its child is lent to others before the child is published.
     ChildUnreserved = "child-unreserved",
     /// The child of a split goes on at its own log's index, however far the parent's was.
     ChildIndexRestarts = "child-index-restarts",
     /// A sealed shard stores its refusal of a write as the session's reply.
     RefusalStored = "refusal-stored",
-    /// The child of a dropped attempt stays, and takes a later attempt's publication for its own.
-    CloneReused = "clone-reused",
     /// A frame is written with the room that was kept for commit marks, where the next frame begins.
     FrameOverlong = "frame-overlong",
     /// The zeros that go ahead of the frames reach one that was written.

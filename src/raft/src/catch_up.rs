@@ -1,4 +1,4 @@
-//! A leader's record of a reader that is behind its log: a follower, or the child of a split.
+//! A leader's record of a follower that is behind its log, which is called its reader here.
 //!
 //! ```text
 //! Paced ── writes reach half of its speed, room is scarce, or commits need it ──▶ Unpaced ── no gain for 5 s ──▶ Throttled
@@ -14,8 +14,6 @@
 //! (`shards::recovery`).
 
 use std::time::{Duration, Instant};
-
-use crate::types::ReplicaId;
 
 /// The least share of their earlier rate to which writers are limited.
 pub(crate) const MIN_WRITE_SHARE: f64 = 0.1;
@@ -45,13 +43,6 @@ const RESERVE: Duration = Duration::from_millis(500);
 
 /// Time constant of a [`RateMeter`], in seconds.
 const RATE_WINDOW_SECONDS: f64 = 2.0;
-
-/// A reader of a leader's log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Reader {
-    Follower(ReplicaId),
-    Child,
-}
 
 /// The progress of a snapshot that is being sent. Once all of it is sent, the reader is loading it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use std::task::Waker;
 use openraft_rt::Instant as _;
 
 use super::append_window::AppendWindow;
-use super::catch_up::{CatchUp, Reader, Transfer};
+use super::catch_up::{CatchUp, Transfer};
 use super::journal::LogObserver;
 use super::pauses::{Pauses, Rank};
 use super::runtime::CoreInstant;
@@ -136,7 +136,7 @@ type IsQuorum = Box<dyn Fn(&dyn Fn(ReplicaId) -> bool) -> bool>;
 pub(crate) struct Followers {
     pauses: Rc<Pauses>,
     all: RefCell<BTreeMap<ReplicaId, Rc<Follower>>>,
-    catch_ups: RefCell<BTreeMap<Reader, CatchUp>>,
+    catch_ups: RefCell<BTreeMap<ReplicaId, CatchUp>>,
     urgent_purge: OnceCell<UrgentPurge>,
     is_quorum: OnceCell<IsQuorum>,
     hurried_until: Cell<Option<CoreInstant>>,
@@ -220,19 +220,19 @@ impl Followers {
     }
 
     /// The readers of the log that are behind.
-    pub(crate) fn catch_ups(&self) -> RefMut<'_, BTreeMap<Reader, CatchUp>> {
+    pub(crate) fn catch_ups(&self) -> RefMut<'_, BTreeMap<ReplicaId, CatchUp>> {
         self.catch_ups.borrow_mut()
     }
 
     /// Records how much of a snapshot a reader has.
-    pub(crate) fn note_transfer(&self, reader: Reader, transfer: Transfer) {
+    pub(crate) fn note_transfer(&self, reader: ReplicaId, transfer: Transfer) {
         let (now, mut catch_ups) = (CoreInstant::now().get(), self.catch_ups());
         let catch_up = catch_ups.entry(reader).or_insert_with(|| CatchUp::new(now, 0));
         catch_up.note_transfer(now, transfer);
     }
 
     /// Whether a reader's catch-up leaves time to other work.
-    pub(crate) fn is_paced(&self, reader: Reader) -> bool {
+    pub(crate) fn is_paced(&self, reader: ReplicaId) -> bool {
         self.catch_ups.borrow().get(&reader).is_none_or(CatchUp::is_paced)
     }
 

@@ -12,7 +12,7 @@
 //!
 //! There is one way in, for the first members as for a node whose disk was wiped and for one that keeps nothing (`memory`): a shard
 //! begins as a group of one on its *founder*, and the others join. Each shard has another founder in turn, so leaderships are spread
-//! from the start.
+//! from the start. Only the child of a split [begins with all its voters](birth).
 //!
 //! A replica leaves the same way: once every node that is to have a replica has one with a vote, the leader drops the others' votes
 //! (`voter_removal`). A node that is not to have a replica any more asks about the one it has, and lets it go when it hears `Unknown`.
@@ -34,6 +34,7 @@
 //!
 //! Not here: where replicas should be (`types::view`).
 
+pub mod birth;
 pub mod deferral;
 mod seeding;
 pub(crate) mod sole_voter;
@@ -132,7 +133,9 @@ impl Shards {
             // A replica that was let go of may have left them behind, and what comes in its place begins with nothing.
             snapshot::remove_of(&self.0.disk, number).await?;
         }
-        if let Some((_, id)) = known {
+        if let Some((_, id)) = known
+            && !self.await_seed_if_unsaved(&machine, id).await
+        {
             let machine = machine.recovered(recoveries_of(id));
             match self.begin(&placement, &machine, id, beginning).await {
                 Ok(()) if is_managed => self.doubt_sole_voter(shard, &placement).await,
@@ -215,6 +218,9 @@ impl Shards {
     /// Stops a replica that does not belong to its group any more, and removes what the disk has of it: the journal's part first, without
     /// which the rest means nothing, while the journal's part without the rest could not be read.
     async fn let_go(&self, shard: u16, id: ReplicaId) -> std::io::Result<()> {
+        if let Some(replica) = self.replica(shard) {
+            replica.machine().wait_for_children().await;
+        }
         self.mark(shard, id).await?;
         self.retire(shard).await?;
         pass(failpoints::REPLICA_RETIRED);
@@ -355,6 +361,7 @@ impl Shards {
                     }
                 }
                 Some(replica) => self.ask_whether_it_belongs(placed, replica).await,
+                None if self.awaited_seed(shard).is_some() => Ok(()),
                 None => self.ask_for_an_id(placed, machine, &mut told).await,
             };
             if let Err(error) = done {
@@ -379,9 +386,7 @@ impl Shards {
             shard: machine.shard,
             error,
         };
-        if self.start_child(placement, machine).await.map_err(failed)?
-            || self.resume_needed_voter(placed, machine).await?
-        {
+        if self.resume_needed_voter(placed, machine).await? {
             return Ok(());
         }
         let first = machine.next_replica_id - 1;
@@ -707,9 +712,7 @@ fn has_caught_up(replica: &Replica, id: ReplicaId) -> bool {
 impl Placed {
     /// Whether a replica is of a group that was given up: the shard was created anew since.
     fn is_given_up(&self, shard: u16, replica: &Replica) -> bool {
-        recoveries_of(replica.config().id) < self.placement.recoveries(shard)
-            && !active(Mutant::CloneReused)
-            && !active(Mutant::LostShardKept)
+        recoveries_of(replica.config().id) < self.placement.recoveries(shard) && !active(Mutant::LostShardKept)
     }
 
     /// Whether there is a replica with a vote where there is to be one, and none where there is to be none.

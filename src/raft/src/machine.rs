@@ -20,6 +20,7 @@
 //! Other modules store the log, define what operations do, and decide when to take a snapshot.
 
 mod cost;
+mod division;
 mod elided;
 mod executed;
 mod image;
@@ -44,6 +45,9 @@ use openraft_rt::{AsyncRuntime as _, Oneshot as _, OneshotSender as _};
 
 use self::cost::Meter;
 pub(crate) use self::cost::ReplayCost;
+pub use self::division::Hold;
+pub(crate) use self::division::Lineage;
+use self::division::division_of;
 use self::image::Image;
 use self::memory::{CoreClaims, Reservation, holding_of};
 use super::integrity::{Sample, Samples};
@@ -163,7 +167,7 @@ struct State {
     /// The replica has not started yet: nobody waits for what is read back.
     starting: bool,
     life: Life,
-    /// Its entries were freed to make room for the snapshot that is being loaded.
+    /// Its entries were freed to make room for the snapshot that is being loaded, or are being divided.
     is_emptied: bool,
     /// The entries that the running snapshot has copied.
     copied: Charge,
@@ -172,6 +176,7 @@ struct State {
     samples: Samples,
     spare: Spare,
     meter: Meter,
+    lineage: Lineage,
 }
 
 impl Clone for StateMachine {
@@ -195,6 +200,19 @@ pub struct Carried {
     machine: Box<Machine>,
     applied: Option<LogId>,
     membership: StoredMembership,
+    lineage: Box<Lineage>,
+}
+
+impl Carried {
+    /// A state that has applied the entry of this membership last.
+    pub(crate) fn new(machine: Box<Machine>, membership: StoredMembership, lineage: Lineage) -> Self {
+        Self {
+            machine,
+            applied: *membership.log_id(),
+            membership,
+            lineage: Box::new(lineage),
+        }
+    }
 }
 
 impl StateMachine {
@@ -214,11 +232,7 @@ impl StateMachine {
         let carried = carried.unwrap_or_else(|| {
             let mut machine = Machine::new(config.shard_config, config.sessions, config.next_replica_id);
             machine.shard_mut().set_eager(true);
-            Carried {
-                machine: Box::new(machine),
-                applied: None,
-                membership: StoredMembership::default(),
-            }
+            Carried::new(Box::new(machine), StoredMembership::default(), Lineage::default())
         });
         let state = State {
             machine: *carried.machine,
@@ -247,7 +261,9 @@ impl StateMachine {
             samples: Samples::default(),
             spare: Spare::default(),
             meter: Meter::default(),
+            lineage: *carried.lineage,
         };
+        let is_unsaved = state.lineage.holds_parent() && state.snapshot.is_none();
         let shared = Rc::new(Shared {
             ambient,
             disk,
@@ -260,8 +276,8 @@ impl StateMachine {
             may_have_interrupted: Cell::new(true),
             state: RefCell::new(state),
         });
-        // The log of a state that was carried here may be purged already.
-        if shared.disk.is_volatile() && shared.state.borrow().applied.is_some() {
+        // The log of a state that was carried here may be purged already. openraft would wait for a snapshot then.
+        if (shared.disk.is_volatile() || is_unsaved) && shared.state.borrow().applied.is_some() {
             live::take(&shared);
         }
         Ok(Self(shared))
@@ -362,6 +378,9 @@ impl StateMachine {
             let meta = snapshot.meta.clone();
             Box::pin(self.clone().install_snapshot(&meta, snapshot)).await?;
         }
+        if division_of(entry).is_some() {
+            return Box::pin(self.apply_division(entry, false)).await.map(drop);
+        }
         self.apply_one(entry, false).map(drop)
     }
 
@@ -444,15 +463,26 @@ impl StateMachine {
         self.0.state.borrow().failed_at
     }
 
-    /// Whether the newest snapshot was found damaged when it was read, so that another has to be taken.
+    /// Whether a snapshot has to be taken: the newest was found damaged when it was read, or a [split](division) waits for one.
     pub fn needs_snapshot(&self) -> bool {
+        let state = self.0.state.borrow();
+        let applied = state.applied.map_or(0, |applied| applied.index);
+        self.is_snapshot_damaged() || state.lineage.wants_snapshot(applied)
+    }
+
+    /// Whether its snapshot only stands for the state in memory, although it has a disk.
+    pub(crate) fn is_unsaved(&self) -> bool {
+        self.0.is_unsaved()
+    }
+
+    fn is_snapshot_damaged(&self) -> bool {
         let state = self.0.state.borrow();
         state.snapshot.as_ref().is_some_and(|snapshot| !snapshot.is_sound())
     }
 
     /// Snapshots that were found damaged since the start.
     pub fn damaged_snapshots(&self) -> u64 {
-        self.0.state.borrow().damaged_snapshots + u64::from(self.needs_snapshot())
+        self.0.state.borrow().damaged_snapshots + u64::from(self.is_snapshot_damaged())
     }
 
     /// What is wrong with a snapshot that was to be loaded, if its checksums do not hold or it cannot be read.
@@ -460,7 +490,7 @@ impl StateMachine {
         self.0.state.borrow().damage.clone()
     }
 
-    /// Whether its entries were freed for a snapshot that is being loaded. Nothing may be read from it then.
+    /// Whether its entries were freed for a snapshot that is being loaded, or are being divided. Nothing may be read from it then.
     pub fn is_emptied(&self) -> bool {
         self.0.state.borrow().is_emptied
     }
@@ -521,6 +551,7 @@ impl StateMachine {
 
     /// Sends everybody away who waits: the replica has stopped.
     pub(crate) fn end(&self) {
+        self.complete_division();
         let mut state = self.0.state.borrow_mut();
         state.life = Life::Ended;
         state.rewind();
@@ -539,6 +570,7 @@ impl StateMachine {
 
     /// Takes the state out, for another state machine to go on with. This one has [ended](Self::end).
     pub fn carry_away(&self) -> Carried {
+        self.complete_division();
         let mut state = self.0.state.borrow_mut();
         state.rewind();
         state.machine.shard_mut().hold(None);
@@ -560,6 +592,7 @@ impl StateMachine {
             machine: Box::new(machine),
             applied: state.applied.take(),
             membership: std::mem::take(&mut state.membership),
+            lineage: Box::new(std::mem::take(&mut state.lineage)),
         }
     }
 
@@ -825,6 +858,7 @@ impl Shared {
                 Some(current) if current.path == built.path => return built,
                 Some(current)
                     if current.is_sound()
+                        && current.live.is_none()
                         && current.index() >= built.index()
                         && !active(Mutant::SnapshotNotMonotonic) =>
                 {
@@ -837,15 +871,29 @@ impl Shared {
                 }
             }
         };
+        self.note_saved(&kept);
         if let Some(old) = old {
             // Whoever is about to read it finds no file, which is no damage.
             old.replaced();
-            if let Err(error) = self.disk.remove(&old.path).await {
+            if old.live.is_none()
+                && let Err(error) = self.disk.remove(&old.path).await
+            {
                 // It only takes space, and the next start removes it.
                 tracing::warn!(path = &*old.path, %error, "an old snapshot cannot be removed");
             }
         }
         kept
+    }
+
+    fn note_saved(&self, snapshot: &SnapshotFile) {
+        self.state
+            .borrow_mut()
+            .lineage
+            .note_saved(snapshot.index().unwrap_or(0));
+    }
+
+    fn is_unsaved(&self) -> bool {
+        !self.disk.is_volatile() && self.current().is_some_and(|snapshot| snapshot.live.is_some())
     }
 
     fn current(&self) -> Option<SnapshotFile> {
@@ -875,13 +923,22 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let shared = &self.0;
         if shared.disk.is_volatile() {
-            return Ok(as_snapshot(live::take(shared)));
+            shared.wait_while_held().await?;
+            let taken = live::take(shared);
+            shared.note_saved(&taken);
+            return Ok(as_snapshot(taken));
+        }
+        if shared.is_unsaved() {
+            // A start would not know whose snapshot it is without the journal's record of the replica.
+            shared.elided.sync_log().await?;
         }
         // One at a time: who comes second waits and takes what there is then, if that is enough.
         let asked = shared.state.borrow().applied;
         while shared.state.borrow().building {
             Runtime::sleep(BUSY).await;
-            let enough = |current: &SnapshotFile| current.is_sound() && current.meta.last_log_id >= asked;
+            let enough = |current: &SnapshotFile| {
+                current.is_sound() && current.live.is_none() && current.meta.last_log_id >= asked
+            };
             if let Some(current) = shared.current().filter(enough) {
                 return Ok(as_snapshot(current));
             }
@@ -894,7 +951,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
                     "the replica was stopped before its snapshot was taken",
                 ));
             }
-            if shared.state.borrow().is_emptied {
+            if shared.state.borrow().is_emptied || shared.state.borrow().lineage.is_held() {
                 Runtime::sleep(BUSY).await;
                 continue;
             }
@@ -911,7 +968,12 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
                     break kept;
                 }
                 Ok(None) => {
-                    if let Some(newer) = shared.current().filter(|_| !shared.state.borrow().is_emptied) {
+                    // A division gives the image up too, and leaves the old snapshot.
+                    let is_newer = |current: &SnapshotFile| current.live.is_none() && current.meta.last_log_id >= asked;
+                    if let Some(newer) = shared
+                        .current()
+                        .filter(|current| is_newer(current) && !shared.state.borrow().is_emptied)
+                    {
                         break newer;
                     }
                 }
@@ -961,7 +1023,11 @@ impl RaftStateMachine<Types> for StateMachine {
                 }
             }
             pass(failpoints::ENTRY_COMMITTED);
-            let replies = self.apply_one(&entry, responder.is_some())?;
+            let replies = if division_of(&entry).is_some() {
+                Box::pin(self.apply_division(&entry, responder.is_some())).await?
+            } else {
+                self.apply_one(&entry, responder.is_some())?
+            };
             pass(failpoints::ENTRY_APPLIED);
             if let Some(responder) = responder {
                 responder.send(replies);
@@ -1026,7 +1092,7 @@ impl RaftStateMachine<Types> for StateMachine {
         }
         // Before the state is its own: a replica that is stopped here and goes on on another core has none that only the other's disk knows.
         if shared.disk.is_volatile() {
-            live::advance(shared, snapshot.meta);
+            shared.note_saved(&live::advance(shared, snapshot.meta));
         } else {
             shared.keep(snapshot).await;
         }

@@ -38,7 +38,6 @@ use self::appending::{Appending, Span};
 pub(crate) use self::election::Election;
 use self::heartbeats::Heartbeats;
 pub(crate) use self::promise::Promise;
-use super::catch_up::Reader;
 use super::followers::{Follower, Followers};
 use super::integrity::{Integrity, Known};
 use super::machine::Hurry;
@@ -231,7 +230,7 @@ impl Route {
     }
 
     fn is_paced(&self) -> bool {
-        self.followers.is_paced(Reader::Follower(self.to))
+        self.followers.is_paced(self.to)
     }
 
     /// A follower is about to hear of a commit.
@@ -387,7 +386,7 @@ impl Target {
         }
         let call = route.ask(action, Kind::Snapshot.code(), request, MAX_DURATION);
         let check = |has_moved| {
-            if has_moved && let Some(catch_up) = route.followers.catch_ups().get_mut(&Reader::Follower(route.to)) {
+            if has_moved && let Some(catch_up) = route.followers.catch_ups().get_mut(&route.to) {
                 catch_up.note_activity(CoreInstant::now().get());
             }
             Ok(())
@@ -407,7 +406,7 @@ impl Target {
             return Err(failed(std::io::Error::other(&**damage)));
         }
         let mut file = Outgoing::open(snapshot).await.map_err(failed)?;
-        let (followers, reader) = (&self.route.followers, Reader::Follower(self.route.to));
+        let (followers, reader) = (&self.route.followers, self.route.to);
         // No log is held for a replica that may be down.
         let is_held = self.was_late.take();
         if is_held {

@@ -190,7 +190,7 @@ pub(crate) struct Inner {
     /// States that the start has replayed, with the replicas that are to go on with them.
     replayed: RefCell<BTreeMap<u16, (ReplicaId, StateMachine)>>,
     pub(crate) progress: StartProgress,
-    pub(crate) splitting: RefCell<splitting::Splitting>,
+    pub(crate) births: RefCell<crate::joining::birth::Births>,
     /// Which nodes should lead, as far as that is known.
     fit: RefCell<Option<IsFit>>,
     /// Replicas that were discarded since the start because they had diverged or were rolled back.
@@ -296,7 +296,7 @@ impl Shards {
             legacy_leases: legacy::LegacyLeases::default(),
             replayed: RefCell::default(),
             progress: config.progress,
-            splitting: RefCell::default(),
+            births: RefCell::default(),
             fit: RefCell::default(),
             snapshot_bytes: config.snapshot_bytes,
             cores,
@@ -358,10 +358,13 @@ impl Shards {
     /// Stops a shard's replica for good: it does not belong to the group any more. The disk says so too when this returns.
     pub async fn retire(&self, shard: u16) -> io::Result<()> {
         self.0.replayed.borrow_mut().remove(&shard);
-        if let Some(replica) = self.take(shard) {
+        let replica = self.take(shard);
+        if let Some(replica) = &replica {
             replica.stop().await;
         }
-        self.0.journal.retire(u32::from(shard)).await
+        self.0.journal.retire(u32::from(shard)).await?;
+        replica.inspect(|replica| replica.machine().release_parent());
+        Ok(())
     }
 
     /// The replica of a shard.

@@ -74,7 +74,7 @@ impl Shards {
     }
 
     /// The placement of a shard of this core.
-    pub(crate) fn placement(&self, shard: u16) -> Option<Rc<Placement>> {
+    pub fn placement(&self, shard: u16) -> Option<Rc<Placement>> {
         let placed = self.0.placed.borrow();
         Some(Rc::clone(&placed.get(&shard)?.placement))
     }

@@ -151,6 +151,10 @@ impl Restart {
 }
 
 impl Restarter for Restart {
+    fn has_chosen_shards(&self) -> bool {
+        self.config.shards != 0
+    }
+
     fn shards_for(&self, sizing: &Sizing) -> Result<u16, String> {
         let nodes = if sizing.nodes == 0 {
             EXPECTED_NODES

@@ -78,13 +78,11 @@ fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
         Mutant::FlapsForgotten => &["fitness-flapping"],
         Mutant::ProtectedEvicted | Mutant::QuotaIgnored | Mutant::AcknowledgedIgnored => &["databases-fixed"],
         Mutant::OccupiedClosed => &["databases-managed"],
-        Mutant::ChildServesEarly
+        Mutant::ChangeNotCopied
         | Mutant::RangeUnchecked
         | Mutant::ChildSessionsDropped
         | Mutant::ChildIndexRestarts
-        | Mutant::RangeNotInSnapshot
-        | Mutant::PruningTold
-        | Mutant::LeftoversKept => &["splits-ambushes"],
+        | Mutant::RangeNotInSnapshot => &["splits-ambushes"],
         Mutant::WatchRepeats => WATCHING,
         Mutant::LeaseRead | Mutant::LeaseWithoutMargin | Mutant::LeaseClockEarly => SUSPENDING,
         Mutant::SnapshotNotMonotonic | Mutant::ReceivedUnsynced => LAGGING,

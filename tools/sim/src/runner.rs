@@ -220,8 +220,7 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
 fn formed_twice(sim: &Sim, plan: &Plan) -> Option<Violation> {
     // Replicas alone are all told to form theirs together; the controller is a group too.
     let groups = u64::from(plan.setup.shards) + u64::from(!plan.orders.is_empty());
-    let passed = |point| sim.points_passed().get(point).copied().unwrap_or(0);
-    let (formed, groups) = (passed(points::GROUP_FORMED), groups + passed(points::SPLIT_COPIED));
+    let formed = sim.points_passed().get(points::GROUP_FORMED).copied().unwrap_or(0);
     // A node may die before what it has formed is durable, or known to anybody, and forms it again.
     let counters = sim.counters();
     let begun_in_vain = counters.kills + counters.ambushes;

@@ -22,7 +22,7 @@ use bytes::{Bytes, BytesMut};
 use generation_client::{Client, ClientConfig};
 use generation_engine::format::{self, Feature};
 use generation_engine::settings::Key;
-use generation_host::config::EXPECTED_NODES;
+use generation_host::config::{CACHE_SHARDS_PER_CORE, EXPECTED_NODES};
 use generation_placement::cluster::{cache, preflight};
 use generation_proto::cluster::{Founding, NodeInfo, Sizing, Verb, encode_setting};
 use generation_proto::map::Map;
@@ -111,7 +111,8 @@ struct Init {
     /// Number of nodes that the cluster is expected to reach. It gets one shard for each of their cores [default: 3, or more with --join-seeds]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..), conflicts_with = "shards")]
     nodes: Option<u16>,
-    /// Number of shards, instead of deriving it from --nodes. `cluster split` raises it later.
+    /// Number of shards, instead of deriving it from --nodes. Unless it is the usual count for these nodes, `auto_split` is off, and only
+    /// `cluster split` raises it later.
     #[arg(long, value_name = "S", value_parser = clap::value_parser!(u16).range(1..=generation_proto::limits::MAX_SHARDS as i64))]
     shards: Option<u16>,
     /// Make every database unsharded and `no-evict`, as on a Redis server, with one shard for each core of a node. After
@@ -384,6 +385,11 @@ impl Init {
                 .map_or(usual.replace_after_ms, |time| time.as_millis() as u64),
         };
         found(&client, &founding).await?;
+        let per_core = if is_cache { CACHE_SHARDS_PER_CORE } else { 1 };
+        let usual = (info.cores.saturating_mul(per_core)).saturating_mul(seeds.max(EXPECTED_NODES));
+        if self.shards.is_some_and(|chosen| chosen != usual) {
+            split::keep_count(&client).await.map_err(unfinished)?;
+        }
         Ok(client)
     }
 
@@ -438,8 +444,8 @@ impl Init {
                 "with --as-redis a node has one shard for each core by default; `generation database list` shows the databases"
             }
             None => {
-                "the shard count follows from the expected nodes (--nodes), their cores and their memory budget; `generation cluster \
-                 split` raises it later"
+                "the shard count follows from the expected nodes (--nodes), their cores and their memory budget; `auto_split` or \
+                 `generation cluster split` raises it later"
             }
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use generation_client::Client;
 use generation_placement::cluster::growth::advice::Capacity;
-use generation_placement::cluster::growth::{REQUEST_SETTING, Request, Wanted};
+use generation_placement::cluster::growth::{AUTO_SETTING, REQUEST_SETTING, Request, Wanted};
 use generation_placement::cluster::splits::{MAX_SHARDS, Splits};
 use generation_placement::cluster::{Cluster, memory};
 use generation_proto::cluster::{Verb, encode_setting};
@@ -25,8 +25,8 @@ const BUDGET_LOOKS: usize = 30;
     generation cluster split --to 12 --wait 10m\n  \
     generation cluster split 2\n  \
     generation cluster config set auto_split on\n\n\
-    A split gives half of a shard's slots to a new shard. Meanwhile the new shard's nodes each hold a copy of the whole \
-    shard. Splits run one at a time, and finish or roll back by themselves after a failure. Shards cannot be merged."
+    A split gives half of a shard's slots to a new shard. Each replica divides its own copy, so no entry is sent or \
+    evicted. Splits finish or roll back by themselves after a failure. Shards cannot be merged."
 )]
 pub(super) struct Split {
     #[command(flatten)]
@@ -37,7 +37,7 @@ pub(super) struct Split {
     /// Split shards until there are this many: first those that unsharded databases share, then those with the most slots.
     #[arg(long, value_name = "COUNT", group = "what", value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_SHARDS)))]
     to: Option<u16>,
-    /// Begin no further split, and roll back the one under way unless it has taken effect.
+    /// Begin no further split, and roll back those under way unless they have taken effect.
     #[arg(long, group = "what")]
     cancel: bool,
     /// Check the request and show the first split, but change nothing.
@@ -113,6 +113,16 @@ impl Split {
             }
         }
     }
+}
+
+/// Turns automatic splits off in a new cluster whose shard count was chosen.
+pub(super) async fn keep_count(client: &Client) -> Result<(), Failure> {
+    if Splits::of(&records(client).await?).auto_after_ms.is_some() {
+        let mut body = BytesMut::new();
+        encode_setting(AUTO_SETTING, "off", &mut body);
+        change::send(client, None, Verb::Configure, &body).await?;
+    }
+    Ok(())
 }
 
 /// Whether no split is wanted or under way.

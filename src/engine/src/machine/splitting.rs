@@ -4,18 +4,51 @@
 
 use super::{Machine, Reply};
 use crate::atomic::Request;
-use crate::batch::{Batch, Operation};
+use crate::batch::{self, Batch, Operation};
 use crate::mutants::{Mutant, active};
 use crate::session::SessionTable;
 use crate::slots::Slots;
-use crate::split::{Attempt, Ownership, Pruning, Seal, Split};
-use crate::{Change, ChangeKind, Outcome, Version};
+use crate::split::{Attempt, Division, Ownership, Pruning, Seal, Split};
+use crate::{Change, ChangeKind, Outcome, Progress, Version};
 
 #[cfg(test)]
 mod tests;
 
+/// The log index of a child's first state. Its versions follow the parent's by an offset.
+pub const CHILD_INDEX: u64 = 1 << 10;
+
+/// The division that a log entry consists of, if it does.
+#[inline]
+#[must_use]
+pub fn division_in(entry: &[u8]) -> Option<Division<'_>> {
+    if !batch::begins_with_division(entry) {
+        return None;
+    }
+    match Batch::parse(entry).ok()?.as_slice() {
+        [Operation::Split(Split::Divide(division))] => Some(*division),
+        _ => None,
+    }
+}
+
 impl Machine {
-    /// Turns a copy of a parent's state into that of its child, which is to have `slots`.
+    /// Whether a division would take effect as the next log entry. The machine must not be ahead of its log.
+    #[must_use]
+    pub fn accepts(&self, division: &Division<'_>) -> bool {
+        self.may_split(division.attempt)
+    }
+
+    /// Does a bounded part of the work of a division that it [accepts](Self::accepts). That must be the next log entry, and nothing may
+    /// be read until it is applied.
+    pub fn advance_division(&mut self, division: &Division<'_>) -> Progress {
+        self.shard.take_for_child(division.given)
+    }
+
+    /// Takes the first state of the child that the last division has made. It is at [`CHILD_INDEX`].
+    pub const fn take_child(&mut self) -> Option<Box<Self>> {
+        self.child.take()
+    }
+
+    /// Turns a copy of a parent's state into that of its child, which is to have `slots`, as a split before format 10 does.
     pub fn follow(&mut self, attempt: Attempt, slots: Slots) {
         self.follower_index = 0;
         self.shard.set_ownership(Ownership {
@@ -33,6 +66,7 @@ impl Machine {
 
     /// Gives a state that a group restarts from the slots that the cluster's records name, whatever split it was in.
     pub fn adopt_slots(&mut self, slots: Slots) {
+        self.shard.free_departed();
         self.shard.set_ownership(Ownership {
             slots: Some(slots),
             pruning: Pruning::At(0),
@@ -83,7 +117,7 @@ impl Machine {
         match operation {
             Operation::Command { command, database, .. } => !owns(*database, command.key()),
             Operation::Atomic(atomic) if matches!(atomic.request, Request::DeletePrefix(_)) => {
-                self.shard.ownership().pruning == Pruning::Due
+                matches!(self.shard.ownership().pruning, Pruning::Due | Pruning::Unpublished)
             }
             // The effects of a procedure hold only on the state that it has read, whose slots it was checked against.
             Operation::Atomic(atomic) => !owns(atomic.database, atomic.first_key()),
@@ -98,12 +132,12 @@ impl Machine {
         let sealed = next.seal;
         let is_sealed_for = |attempt| sealed.is_some_and(|seal| seal.attempt <= attempt);
         match split {
-            Split::Seal(attempt)
-                if next.is_settled()
-                    && attempt > next.decided
-                    && self.shard.long_since().is_none()
-                    && !self.shard.has_departure() =>
-            {
+            Split::Divide(division) if self.accepts(&division) => {
+                self.child = Some(Box::new(self.divide(&division)));
+                (next.slots, next.pruning) = (Some(division.kept), Pruning::Unpublished);
+                (next.decided, next.committed) = (division.attempt, division.attempt);
+            }
+            Split::Seal(attempt) if self.may_split(attempt) => {
                 next.seal = Some(Seal {
                     attempt,
                     index: self.shard.applied_index(),
@@ -115,9 +149,7 @@ impl Machine {
                 next.decided = next.decided.max(attempt);
                 next.seal.take_if(|seal| seal.attempt <= attempt);
             }
-            Split::Commit(seal, kept)
-                if sealed == Some(seal) || (active(Mutant::OldSealCommitted) && seal.attempt > next.decided) =>
-            {
+            Split::Commit(seal, kept) if sealed == Some(seal) => {
                 (next.slots, next.seal, next.pruning) = (Some(kept), None, Pruning::Due);
                 (next.decided, next.committed) = (seal.attempt, seal.attempt);
             }
@@ -149,6 +181,41 @@ impl Machine {
         Reply::Configured
     }
 
+    fn may_split(&self, attempt: Attempt) -> bool {
+        let (shard, ownership) = (&self.shard, self.shard.ownership());
+        ownership.is_settled() && attempt > ownership.decided && shard.long_since().is_none() && !shard.has_departure()
+    }
+
+    /// Returns the child, whose entries the shard no longer has.
+    fn divide(&mut self, division: &Division<'_>) -> Self {
+        let born = if active(Mutant::ChildIndexRestarts) {
+            CHILD_INDEX
+        } else {
+            CHILD_INDEX.max(self.shard.applied_index() + 1)
+        };
+        let mut shard = self.shard.divide((division.kept, division.given), born);
+        shard.set_ownership(Ownership {
+            slots: Some(division.given),
+            decided: division.attempt,
+            committed: division.attempt,
+            born,
+            ..Ownership::default()
+        });
+        let sessions = if active(Mutant::ChildSessionsDropped) {
+            SessionTable::new(self.sessions.limits())
+        } else {
+            self.sessions.duplicate()
+        };
+        Self::from_parts(shard, sessions, self.next_replica_id)
+            .with_clock_offset(self.clock_offset_ms)
+            .with_index_offset(born - CHILD_INDEX)
+    }
+
+    /// Makes a child draw replica ids from this one on.
+    pub const fn draw_ids_from(&mut self, next_replica_id: u64) {
+        self.next_replica_id = next_replica_id;
+    }
+
     fn apply_as_child(&mut self, split: Split<'_>) -> Reply {
         let before = *self.shard.ownership();
         match (split, before.following) {
@@ -174,17 +241,10 @@ impl Machine {
                 });
             }
             (Split::Activate(attempt), Some((followed, slots))) if attempt == followed => {
-                let born = if active(Mutant::ChildIndexRestarts) {
-                    self.follower_index
-                } else {
-                    self.follower_index.max(self.shard.applied_index() + 1)
-                };
+                let born = self.follower_index.max(self.shard.applied_index() + 1);
                 self.shard.begin(born, 0);
                 self.index_offset = born - self.follower_index;
                 self.shard.forget_proposals();
-                if active(Mutant::ChildSessionsDropped) {
-                    self.sessions = SessionTable::new(self.sessions.limits());
-                }
                 self.shard.set_ownership(Ownership {
                     slots: Some(slots),
                     decided: attempt,

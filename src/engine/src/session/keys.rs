@@ -317,6 +317,18 @@ pub struct KeyTable {
 }
 
 impl KeyTable {
+    /// A table with the same records, and without an image.
+    pub(super) fn duplicate(&self) -> Self {
+        Self {
+            queue: self.queue.clone(),
+            index: self.index.clone(),
+            owners: self.owners.clone(),
+            used_bytes: self.used_bytes,
+            digest: self.digest,
+            ..Self::default()
+        }
+    }
+
     /// How many records there are, expired ones not yet removed included.
     pub fn len(&self) -> usize {
         self.index.len()

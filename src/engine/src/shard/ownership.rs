@@ -1,6 +1,6 @@
 //! Which keys a shard has after a split, and the removal of the others.
 //!
-//! A step of pruning ends after a number of entries or of bytes, in hash order, so all replicas remove the same entries.
+//! A [division](super::division) leaves none to remove. A split of an earlier release does, and so may a recovery. A step of pruning ends after a number of entries or of bytes, in hash order, so all replicas remove the same entries.
 
 use super::Shard;
 use crate::digest;
@@ -51,16 +51,22 @@ impl Shard {
         digest::shard(self.digests.total().wrapping_add(beside), self.time_ms)
     }
 
-    /// Whether an entry of this key only waits to be pruned.
+    /// Whether an entry of this key only waits to be pruned or freed.
     #[inline]
     pub(crate) fn is_leftover(&self, database: u8, key: &[u8]) -> bool {
-        self.ownership.pruning != Pruning::Done && !self.owns(database, key)
+        (self.ownership.pruning != Pruning::Done || self.store.has_departed()) && !self.owns(database, key)
     }
 
     /// Applies one step of pruning. `removed` is called with each database and key.
     pub(crate) fn prune(&mut self, mut removed: impl FnMut(u8, &[u8])) {
         let mut at = match self.ownership.pruning {
             Pruning::Done => return,
+            Pruning::Unpublished => {
+                return self.set_ownership(Ownership {
+                    pruning: Pruning::Done,
+                    ..self.ownership
+                });
+            }
             Pruning::Due => 0,
             Pruning::At(cursor) => cursor,
         };

@@ -119,7 +119,11 @@ impl Shard {
         rule.is_closed = is_empty && (rule.is_closed || rule.database.is_changing);
         let current = &mut self.rules.each[usize::from(number)];
         if rule.database.revision >= current.database.revision && rule != *current {
+            let has_moved = rule.database.home() != current.database.home();
             *current = rule;
+            if has_moved {
+                self.free_departed();
+            }
             self.follow_rules();
         }
     }

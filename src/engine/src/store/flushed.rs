@@ -15,6 +15,7 @@
 //! - New entries take the place of flushed ones: with them the store holds no more than before the flush, but for the
 //!   uncommitted writes.
 
+use super::departed::Departed;
 use super::{LISTS, OWN, PINS, Store};
 use crate::arena::{NIL, Ref};
 use crate::census::{KeyCount, Usage};
@@ -44,7 +45,8 @@ struct Flush {
 pub(super) struct Flushed {
     /// The oldest first.
     flushes: Vec<Flush>,
-    /// Cost and number of their entries.
+    pub(super) departed: Option<Box<Departed>>,
+    /// Cost and number of their entries, and of the departed ones.
     pub(super) bytes: u64,
     pub(super) records: u64,
     /// The cost of all entries before the oldest of them.
@@ -56,9 +58,12 @@ pub(super) struct Flushed {
 }
 
 impl Flushed {
-    /// The databases that have flushed entries, a bit for each.
+    /// The databases that may have flushed or departed entries, a bit for each.
     pub(super) fn databases(&self) -> u16 {
-        self.flushes.iter().fold(0, |mask, flush| mask | 1 << flush.database)
+        let departed = if self.departed.is_some() { u16::MAX } else { 0 };
+        self.flushes
+            .iter()
+            .fold(departed, |mask, flush| mask | 1 << flush.database)
     }
 
     pub(super) fn tables(&self) -> impl Iterator<Item = &Detached> {
@@ -68,6 +73,17 @@ impl Flushed {
     /// Leaves the entries that are flushed by now out of the snapshot that begins.
     pub(super) fn exclude_from_snapshot(&mut self) {
         self.flushes.iter_mut().for_each(|flush| flush.is_in_snapshot = false);
+        self.departed
+            .iter_mut()
+            .for_each(|departed| departed.is_in_snapshot = false);
+    }
+
+    /// Counts more entries, by cost and number, in a store whose lists hold `listed_bytes`.
+    pub(super) fn count(&mut self, listed_bytes: u64, (bytes, records): (u64, u64)) {
+        if self.flushes.is_empty() && self.departed.is_none() {
+            self.level_bytes = listed_bytes;
+        }
+        (self.bytes, self.records) = (self.bytes + bytes, self.records + records);
     }
 
     fn is_final(&self, place: usize) -> bool {
@@ -82,12 +98,10 @@ impl Store {
         self.forget_offers();
         self.removals.note_any(self.database, version);
         self.curve.flush(self.database);
+        self.mirror = None;
         let (database, flushed) = (self.database, &mut self.flushed);
-        if flushed.flushes.is_empty() {
-            flushed.level_bytes = self.bytes.iter().sum();
-        }
         let counts = self.census.take(database);
-        (flushed.bytes, flushed.records) = (flushed.bytes + counts.1.bytes, flushed.records + counts.0.keys);
+        flushed.count(self.bytes.iter().sum(), (counts.1.bytes, counts.0.keys));
         flushed.flushes.push(Flush {
             database,
             version,
@@ -107,10 +121,16 @@ impl Store {
         self.index.attach(flush.database, flush.table);
     }
 
-    /// Whether flushes have left anything to do.
+    /// Whether flushes or a split have left anything to do.
     #[inline]
     pub(crate) const fn has_flushed(&self) -> bool {
-        !self.flushed.flushes.is_empty() || self.flushed.is_packing
+        self.has_deleted_entries() || self.flushed.is_packing
+    }
+
+    /// Whether any entry may be flushed or departed.
+    #[inline]
+    pub(crate) const fn has_deleted_entries(&self) -> bool {
+        !self.flushed.flushes.is_empty() || self.has_departed()
     }
 
     /// Makes the flushes up to a log entry final. Frees as much as has been written since, and at least one step.
@@ -129,12 +149,27 @@ impl Store {
         self.free_step(false, max_work)
     }
 
+    /// One step of [`Store::free_flushed`], whatever a snapshot has to copy.
+    pub(crate) fn free_now(&mut self, final_index: u64, max_work: usize) {
+        self.flushed.final_index = final_index;
+        self.free_step(true, max_work);
+    }
+
     fn free_step(&mut self, may_copy: bool, max_work: usize) -> usize {
-        let is_copied = |flush: &Flush| flush.is_in_snapshot && self.snapshot.as_ref().is_some_and(|it| !it.abandoned);
+        let is_kept =
+            |is_in_snapshot| !may_copy && is_in_snapshot && self.snapshot.as_ref().is_some_and(|it| !it.abandoned);
         // The newest goes first, so that small flushes do not pile up behind a large one.
         let Some(place) = (0..self.flushed.flushes.len())
-            .rfind(|&place| self.flushed.is_final(place) && (may_copy || !is_copied(&self.flushed.flushes[place])))
+            .rfind(|&place| self.flushed.is_final(place) && !is_kept(self.flushed.flushes[place].is_in_snapshot))
         else {
+            if self
+                .flushed
+                .departed
+                .as_ref()
+                .is_some_and(|departed| !is_kept(departed.is_in_snapshot))
+            {
+                return self.free_departed();
+            }
             let moved = (0..PACKED_PER_STEP).take_while(|_| self.index.pack()).count();
             self.flushed.is_packing &= moved == PACKED_PER_STEP;
             return moved;
@@ -172,20 +207,27 @@ impl Store {
         self.flushed.flushes.iter().position(has)
     }
 
+    /// Whether an entry was flushed, or has departed.
     #[inline]
     pub(super) fn is_flushed(&self, entry: Ref) -> bool {
-        self.flush_of(entry).is_some()
+        self.flush_of(entry).is_some() || self.is_departed(entry)
     }
 
-    /// Whether an entry was flushed before the snapshot under way began.
+    /// Whether an entry was flushed, or has departed, before the snapshot under way began.
     #[inline]
     pub(super) fn was_flushed_before_snapshot(&self, entry: Ref) -> bool {
+        let departed = self.flushed.departed.as_ref();
         self.flush_of(entry)
             .is_some_and(|place| !self.flushed.flushes[place].is_in_snapshot)
+            || (departed.is_some_and(|departed| !departed.is_in_snapshot) && self.is_departed(entry))
     }
 
-    /// Frees an entry ahead of its turn, if a flush that is final has removed it. Returns whether it has.
+    /// Frees an entry ahead of its turn, if a split or a flush that is final has removed it. Returns whether it has.
     pub(super) fn free_if_flushed(&mut self, entry: Ref) -> bool {
+        if self.is_departed(entry) && self.flush_of(entry).is_none() {
+            self.release_departed(self.entries.hash(entry), entry);
+            return true;
+        }
         let Some(place) = self.flush_of(entry).filter(|&place| self.flushed.is_final(place)) else {
             return false;
         };
@@ -233,9 +275,10 @@ impl Store {
         }
     }
 
-    /// Frees an entry that has left its detached table.
-    fn release_flushed(&mut self, entry: Ref) {
+    /// Frees an entry that has left its table.
+    pub(super) fn release_flushed(&mut self, entry: Ref) {
         self.preserve(entry);
+        self.count_freed(entry);
         let header = self.delist(entry);
         self.flushed.bytes -= self.entries.cost_by(&header, entry);
         self.flushed.records -= 1;

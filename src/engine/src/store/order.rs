@@ -8,7 +8,7 @@
 //! - There are at most [`MAX_WALKS`] that send and one that receives. One that is not continued ends after [`IDLE_MS`].
 
 use super::ages::Ages;
-use super::{LEVELS, LISTS, PINS, Store};
+use super::{Changed, LEVELS, LISTS, PINS, Store};
 use crate::arena::{NIL, Ref};
 use crate::config::Policy;
 use crate::entry::MAIN;
@@ -167,6 +167,7 @@ impl Store {
                 if self.kept[list] == newer {
                     self.kept[list] = entry;
                 }
+                self.note_change(entry, Changed::Displaced);
             }
         }
         self.count_in(entry);

@@ -7,7 +7,7 @@
 //! moved.
 
 use super::ages::Ages;
-use super::{FIRST, GIVEN_UP, LEVELS, LISTS, OWN, PINS, Store, own_queues};
+use super::{Changed, FIRST, GIVEN_UP, LEVELS, LISTS, OWN, PINS, Store, own_queues};
 use crate::arena::{Cells, NIL, Ref};
 use crate::config::{DATABASES, Policy};
 use crate::entry::{self, EXPIRES, MAIN, OFFERED, PINNED};
@@ -151,6 +151,7 @@ impl Store {
             self.lists[list].insert_below(&mut self.entries, self.kept[list], entry);
             self.kept[list] = entry;
             self.count_in(entry);
+            self.note_change(entry, Changed::Displaced);
         } else {
             self.enlist(entry);
         }
@@ -218,6 +219,7 @@ impl Store {
         };
         self.ages.replace(list, entry, older);
         self.walks.replace(list, entry, header.newer.get());
+        self.leave_place(list, entry);
     }
 
     /// Counts the arrival of an entry at the newest end of a list.
@@ -233,10 +235,11 @@ impl Store {
         self.ages.count_use(records, newest);
     }
 
-    /// Call it when databases have got or lost their lists or the right to evict, or a walk has begun or ended.
+    /// Call it when databases have got or lost their lists or the right to evict, or a walk or a mirror has begun or ended.
     pub(super) fn update_tracking(&mut self) {
-        self.is_tracking = self.own.any != 0 || !self.walks.is_empty();
-        let follows_all = self.own.needs_ages() || !self.walks.is_empty();
+        let is_walked = !self.walks.is_empty() || self.mirror.is_some();
+        self.is_tracking = self.own.any != 0 || is_walked;
+        let follows_all = self.own.needs_ages() || is_walked;
         self.tracked = if follows_all { u16::MAX } else { self.own.any as u16 };
         if !self.own.needs_ages() {
             self.ages = Ages::default();

@@ -106,16 +106,14 @@ points! {
     REPLICA_GIVEN = "move.given",
     /// The copy has become the replica, which has not started yet.
     COPY_KEPT = "move.kept",
-    /// The founder of a child has copied the parent, and has written nothing.
-    SPLIT_COPIED = "split.copied",
-    /// A parent is sealed, and its child does not know.
-    SPLIT_SEALED = "split.sealed",
-    /// A child has replayed the seal, and has not confirmed it.
-    SPLIT_REPLAYED = "split.replayed",
-    /// A parent has committed its split, and its child does not know.
+    /// A replica has prepared its child, or as much of it as fits.
+    SPLIT_PREPARED = "split.prepared",
+    /// A replica has divided its shard, and the child has not started.
     SPLIT_COMMITTED = "split.committed",
-    /// A child has begun to serve.
-    SPLIT_ACTIVATED = "split.activated",
+    /// A child's replica has started, and has no snapshot.
+    SPLIT_STARTED = "split.started",
+    /// A child's replica has its first snapshot, and its parent has taken none since.
+    SPLIT_SAVED = "split.saved",
     /// The controller has published a split.
     SPLIT_PUBLISHED = "split.published",
     /// A step of pruning was applied.

@@ -33,6 +33,9 @@ pub trait Restarter: Debug + Send + Sync {
     /// The shard count for `sizing`, or why the node's configuration rules it out.
     fn shards_for(&self, sizing: &Sizing) -> Result<u16, String>;
 
+    /// Whether the node's configuration names a shard count.
+    fn has_chosen_shards(&self) -> bool;
+
     /// Stops the node gracefully and starts it with `layout`. If the shard count changes, the shards' journals are discarded.
     fn restart(&self, layout: Layout);
 }

@@ -1,7 +1,9 @@
 //! What a node knows of splits: which shard has which slots, and what its cores tell each other without waiting for records.
 
-use std::sync::Arc;
+use std::any::Any;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use generation_engine::split::Attempt;
 use generation_placement::cluster::splits::{self, Cut};
@@ -9,28 +11,59 @@ use generation_proto::map::{SlotRange, SlotTable};
 
 /// Shared by the cores of a node. Clones are the same.
 #[derive(Debug, Clone, Default)]
-pub struct SplitSignals(Arc<(AtomicU16, AtomicU64)>);
+pub struct SplitSignals(Arc<Signals>);
+
+/// The first states of children, by shard and attempt.
+type Seeds = BTreeMap<(u16, Attempt), Box<dyn Any + Send>>;
+
+#[derive(Debug, Default)]
+struct Signals {
+    committed: AtomicU16,
+    old_clients: AtomicU64,
+    seeds: Mutex<Seeds>,
+}
 
 impl SplitSignals {
     /// Records that a parent has committed this attempt. That is final, so the node routes by it before the records show it.
     pub fn note_committed(&self, attempt: Attempt) {
-        self.0.0.fetch_max(attempt, Ordering::SeqCst);
+        self.0.committed.fetch_max(attempt, Ordering::SeqCst);
     }
 
     /// Whether this is the attempt that was last committed.
     pub fn is_committed(&self, attempt: Attempt) -> bool {
-        self.0.0.load(Ordering::SeqCst) == attempt
+        self.0.committed.load(Ordering::SeqCst) == attempt
+    }
+
+    /// Leaves the first state of a child for the core that starts it.
+    pub fn put_seed(&self, shard: u16, attempt: Attempt, seed: Box<dyn Any + Send>) {
+        self.lock_seeds().insert((shard, attempt), seed);
+    }
+
+    /// The shards and attempts whose seeds have not been taken.
+    pub fn seeds(&self) -> Vec<(u16, Attempt)> {
+        self.lock_seeds().keys().copied().collect()
+    }
+
+    /// Takes a shard's oldest seed, unless that is of a later attempt than this one.
+    pub fn take_seed(&self, shard: u16, attempt: Attempt) -> Option<Box<dyn Any + Send>> {
+        let mut seeds = self.lock_seeds();
+        let oldest = *seeds.range((shard, 0)..=(shard, attempt)).next()?.0;
+        seeds.remove(&oldest)
+    }
+
+    fn lock_seeds(&self) -> MutexGuard<'_, Seeds> {
+        self.0.seeds.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Counts a connection of a client that does not follow splits, for as long as the result lives.
     pub fn count_old_client(&self) -> OldClient {
-        self.0.1.fetch_add(1, Ordering::Relaxed);
+        self.0.old_clients.fetch_add(1, Ordering::Relaxed);
         OldClient(self.clone())
     }
 
     /// The number of connected clients that are too old for splits.
     pub fn old_clients(&self) -> u64 {
-        self.0.1.load(Ordering::Relaxed)
+        self.0.old_clients.load(Ordering::Relaxed)
     }
 }
 
@@ -40,7 +73,7 @@ pub struct OldClient(SplitSignals);
 
 impl Drop for OldClient {
     fn drop(&mut self) {
-        self.0.0.1.fetch_sub(1, Ordering::Relaxed);
+        self.0.0.old_clients.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

@@ -90,6 +90,8 @@ pub struct SplitView {
     pub ranges: Vec<Slots>,
     /// The split whose child is being made, or has not been published yet.
     pub unpublished: Option<Pending>,
+    /// By parent: the slots of the child that its replicas are to prepare.
+    pub given: BTreeMap<u16, Slots>,
 }
 
 impl View {
@@ -183,11 +185,13 @@ impl View {
                 cuts: splits.published(cluster).to_vec(),
                 ranges: splits.ranges(cluster),
                 unpublished: splits.unpublished(cluster).cloned(),
+                given: BTreeMap::new(),
             };
         }
+        view.splits.given = splits.given(cluster);
         if let Some(pending) = &view.splits.unpublished {
             view.targets.push(pending.targets.clone());
-            // Its group starts from a copy of the parent, and never empty.
+            // Its group starts from a part of the parent, and never empty.
             view.moved.insert(pending.child);
         }
         if let Some(controller) = cluster.controller() {
@@ -247,6 +251,29 @@ impl View {
             return splits.attempts + u16::from(!is_pending);
         }
         self.recovery(shard).map_or(0, |recovery| recovery.times)
+    }
+
+    /// The attempt of the split that has begun a shard's group, unless its placement has changed since.
+    pub fn split_attempt(&self, shard: u16) -> Option<Attempt> {
+        match &self.splits.unpublished {
+            Some(pending) if pending.child == shard => pending.founder.is_none().then_some(pending.attempt),
+            _ => {
+                let record = self.cluster.as_ref()?.shard(shard)?;
+                Some(record.recovery.filter(|_| record.cause == Cause::Split)?.times)
+            }
+        }
+    }
+
+    /// The shard that another was split off, or is being split off.
+    pub fn parent_of(&self, shard: u16) -> Option<u16> {
+        let splits = &self.splits;
+        let place = usize::from(shard).checked_sub(splits.ranges.len() - splits.cuts.len())?;
+        let pending = splits.unpublished.as_ref().filter(|pending| pending.child == shard);
+        splits
+            .cuts
+            .get(place)
+            .map(|cut| cut.parent)
+            .or(pending.map(|pending| pending.parent))
     }
 
     /// Whether a shard's earlier groups were dropped attempts at its split, which never served.

@@ -9,6 +9,9 @@ const FILES_PER_SHARD: u64 = 2;
 /// Connections that the HTTP listeners keep beyond `http.max_connections`, for health checks and metrics.
 const SPARE_CONNECTIONS: u64 = 192;
 
+/// The replicas that a core has once its cluster has grown by itself: two shards a core, with three replicas each.
+const REPLICAS_PER_CORE: u64 = 6;
+
 /// The most connections that each listener takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConnectionLimits {
@@ -28,7 +31,12 @@ impl Config {
         let segments = journal
             .filter(|_| self.is_replicated())
             .map_or(0, |share| share.segments as u64);
-        let own = u64::from(cores) * (segments + FILES_PER_CORE) + u64::from(self.shards) * FILES_PER_SHARD;
+        let grown = if self.cluster.is_managed() {
+            u64::from(cores) * REPLICAS_PER_CORE
+        } else {
+            0
+        };
+        let own = u64::from(cores) * (segments + FILES_PER_CORE) + u64::from(self.shards).max(grown) * FILES_PER_SHARD;
         let left = open_files.saturating_sub(own + SPARE_CONNECTIONS + open_files / 16);
         let wanted_redis = self.redis.listen.map_or(0, |_| self.redis.max_connections as u64);
         let http = (self.http.max_connections as u64).min(left.saturating_sub(wanted_redis).max(open_files / 4));

@@ -517,7 +517,8 @@ impl Config {
                 format!("must be at least {least} for {shards} shards; raise it or use fewer shards"),
             );
         }
-        if shard_bytes > MAX_SHARD_BYTES {
+        // A managed cluster may have split its shards since the bootstrap, which checks this for the first node.
+        if shard_bytes > MAX_SHARD_BYTES && !self.cluster.is_managed() {
             let most = ByteSize::b(MAX_SHARD_BYTES * u64::from(self.shards)).display().iec();
             let shards = self.shards;
             return wrong(

@@ -269,6 +269,11 @@ impl Agreement {
         }
     }
 
+    /// The number of shards at the bootstrap. The settings are the part of one of them.
+    pub(crate) const fn founding_shards(&self) -> u16 {
+        self.shards as u16
+    }
+
     fn whole_budget(&self, settings: &Settings) -> Option<u64> {
         Some(settings.get(Key::Budget)?.saturating_mul(self.shards))
     }
@@ -464,7 +469,7 @@ impl Agreement {
         if self.shares_budgets() {
             cluster = cluster.with(Key::Budget, self.node_budget(view).unwrap_or(0) / self.shards);
         }
-        let shards = view.targets.len() as u16;
+        let shards = self.founding_shards();
         let mut differing = 0;
         for key in Key::ALL {
             let (Some(file), Some(cluster)) = (self.file.get(key), cluster.get(key)) else {

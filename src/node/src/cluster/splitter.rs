@@ -1,18 +1,16 @@
-//! One core's part in splits: it copies a parent, has the child follow it, and prunes both.
+//! One core's part in splits. Each replica of a parent divides its own copy, so no entry crosses the network.
 //!
 //! ```text
-//! child's founder ── Copy ──────────▶ parent's leader   a snapshot, which becomes the child's seed; other replicas join as usual
-//! child's leader ─── Follow ────────▶                   applied entries, which it logs as `Replay`
-//!                 ── Follow, ready ─▶                   logs `Seal`; its writes wait
-//!                 ── Follow, seal ──▶                   logs `Commit`
-//!   logs `Activate` ◀── Committed
-//! controller ─────── Status ────────▶                   Committed: it publishes the child · Cancelled: it drops the attempt
+//! records: preparing   every replica of the parent   copies the child's entries, as far as its node has memory for that
+//! records: pending     the parent's leader           logs `Divide` once all voters are prepared
+//!                      every replica of the parent   applies it, and hands the seed to the child's core, which starts a voter
+//! controller ── Status ──▶ the parent                Committed: it publishes the child · Cancelled: it drops the attempt
 //! ```
 //!
 //! # Invariants
-//! - Every step follows from the records and the two shards' applied states, so any successor goes on. Only the copy is lost with a
-//!   restart, which costs an attempt.
-//! - The parent's writes wait for at most [`Splitter::seal_timeout`], whatever becomes of the child or the controller.
+//! - Every step follows from the records and the two shards' applied states, so any successor goes on. Only what was prepared is lost
+//!   with a restart.
+//! - Nothing waits for the controller between the division and the child's first write.
 //!
 //! Not here: what the operations do (`generation_engine::split`), and which split is next (`controller::splits`).
 
@@ -26,11 +24,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use generation_engine::slots::Slots;
 use generation_engine::split::{Attempt, Pruning, Split};
 use generation_env::types::failpoints;
 use generation_env::types::ids::{CoreId, home};
 use generation_env::types::mesh::MeshMessage;
 use generation_env::types::splits::SplitSignals;
+use generation_env::types::view::View;
 use generation_peers::Kind;
 use generation_placement::cluster::splits::Pending;
 use generation_raft::history::Histories;
@@ -44,16 +44,15 @@ use generation_raft::transport::Transport;
 use openraft_rt::{AsyncRuntime as _, Instant as _, Oneshot as _, OneshotSender as _};
 
 use self::message::{Ask, Reply};
-use self::parent::Source;
 use super::quiescer::Quiescer;
 
-/// How long a reply may take. It can include a commit and megabytes of entries.
+/// How long a reply may take. It can include a commit.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The pause before a step is tried again.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// How many times as long as a step of pruning took the leader rests, and at most. Parent and child often prune on the same cores.
+/// How many times as long as a step of pruning took the leader rests, and at most.
 const PRUNING_REST: u32 = 2;
 const LONGEST_PRUNING_REST: Duration = Duration::from_millis(30);
 
@@ -61,8 +60,6 @@ const LONGEST_PRUNING_REST: Duration = Duration::from_millis(30);
 pub(crate) struct Parts {
     /// This core, and how many there are.
     pub(crate) cores: (CoreId, CoreId),
-    /// The identity of the node's data directory.
-    pub(crate) directory: u128,
     pub(crate) shards: Shards,
     pub(crate) transport: Transport,
     pub(crate) placement: Rc<Placement>,
@@ -75,8 +72,20 @@ pub(crate) struct Parts {
     pub(crate) core_of: Box<dyn Fn(u16) -> CoreId>,
     /// Sends to another core. Returns whether there was room.
     pub(crate) send: Box<dyn Fn(CoreId, MeshMessage) -> bool>,
+    /// Whether the node has memory for copies of entries.
+    pub(crate) has_spare_memory: Box<dyn Fn() -> bool>,
     /// Has the reactor look at a shard's waiting requests.
     pub(crate) wake: Box<dyn Fn(u16)>,
+}
+
+/// What is done for a shard, by one task of each kind at a time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Task {
+    Prepare,
+    Lead,
+    HandOn,
+    Start,
+    Save,
 }
 
 /// See the module.
@@ -84,9 +93,14 @@ pub(crate) struct Splitter {
     parts: Parts,
     /// The shards below this number have been placed on their cores.
     placed: Cell<u16>,
-    /// The shards that a task is working for.
-    busy: RefCell<BTreeSet<u16>>,
-    source: RefCell<Source>,
+    /// The tasks that are running.
+    busy: RefCell<BTreeSet<(u16, Task)>>,
+    /// The parents whose replicas here are ready for the division, with the slots that they give.
+    prepared: RefCell<BTreeMap<u16, Slots>>,
+    /// The number of tasks that hold seeds which are not in the signals yet.
+    handing_on: Cell<usize>,
+    /// The last attempt that this core has cancelled, and why.
+    failure: RefCell<(Attempt, String)>,
     /// The requests to other cores, by ticket, and the last ticket.
     calls: RefCell<(BTreeMap<u64, OneshotSender<Bytes>>, u64)>,
     /// The node that last answered for a shard.
@@ -100,7 +114,9 @@ impl Splitter {
             parts,
             placed: Cell::new(placed),
             busy: RefCell::default(),
-            source: RefCell::new(Source::new(0)),
+            prepared: RefCell::default(),
+            handing_on: Cell::new(0),
+            failure: RefCell::default(),
             calls: RefCell::default(),
             leaders: RefCell::default(),
         })
@@ -109,35 +125,74 @@ impl Splitter {
     /// Starts whatever is due. Call it periodically, and when the view has changed.
     pub(crate) fn tick(self: &Rc<Self>) {
         let view = self.parts.placement.views.get();
-        if view.splits.attempts == 0 {
+        if view.splits.attempts == 0 && view.splits.given.is_empty() {
             return;
         }
         self.place(view.targets.len() as u16);
-        let pending = view.splits.unpublished.as_ref();
-        self.parts.shards.keep_log_of(pending.map(|pending| pending.parent));
-        self.source.borrow_mut().release_unless(pending);
-        if let Some(pending) = pending.filter(|pending| self.founds(pending)) {
-            let pending = pending.clone();
-            self.work(pending.child, async move |this| Box::pin(this.found(&pending)).await);
-        }
+        self.await_seeds(&view);
         for (shard, replica) in self.parts.shards.replicas() {
-            let ownership = replica.ownership();
-            if ownership.following.is_some() {
-                // The parent's watchers go on here, from the first change on.
-                self.parts.histories.watched_elsewhere(shard);
+            self.tend(shard, &replica);
+            if replica.leads() {
+                self.lead(&view, shard, replica);
             }
-            if !replica.leads() {
-                continue;
+        }
+    }
+
+    /// Has the shards of this core started that wait for a seed or have got one.
+    fn await_seeds(self: &Rc<Self>, view: &View) {
+        let mut shards = self.parts.shards.awaited_seeds();
+        for (shard, attempt) in self.parts.signals.seeds() {
+            if usize::from(shard) >= view.targets.len() {
+                // Its attempt was dropped, unless the records are older than that.
+                let dropped = self.take_seed_up_to(shard, attempt.min(view.splits.attempts));
+                dropped
+                    .into_iter()
+                    .for_each(|seed| self.parts.shards.discard_seed(seed));
+            } else if (self.parts.core_of)(shard) == self.parts.cores.0 {
+                shards.insert(shard);
             }
-            if ownership.following.is_some() {
-                self.work(shard, async move |this| this.follow(shard, &replica).await);
-            } else if ownership.seal.is_some() {
-                self.work(shard, async move |this| this.limit_seal(shard, &replica).await);
-            } else if ownership.pruning != Pruning::Done
-                && view.splits.ranges.get(usize::from(shard)) == ownership.slots.as_ref()
-            {
-                self.work(shard, async move |this| this.prune(shard, &replica).await);
+        }
+        for shard in shards {
+            self.work((shard, Task::Start), async move |this| this.await_seed(shard).await);
+        }
+    }
+
+    /// Starts what any replica has to do.
+    fn tend(self: &Rc<Self>, shard: u16, replica: &Replica) {
+        let (machine, own) = (replica.machine(), replica.clone());
+        let is_prepared = machine.with(|machine| machine.shard().prepared_bytes().is_some());
+        if machine.has_offspring() {
+            self.work((shard, Task::HandOn), async move |this| this.hand_on(&own).await);
+        } else if machine.needs_snapshot() {
+            self.work((shard, Task::Save), async move |_| own.snapshot().await);
+        } else if self.given_by(shard).is_some() || (is_prepared && !self.lacks_published_split(shard, replica)) {
+            self.work((shard, Task::Prepare), async move |this| {
+                this.prepare(shard, &own).await
+            });
+        }
+        if replica.ownership().following.is_some() {
+            // The parent's watchers go on here, from the first change on.
+            self.parts.histories.watched_elsewhere(shard);
+        }
+    }
+
+    /// Starts what a leader has to log.
+    fn lead(self: &Rc<Self>, view: &View, shard: u16, replica: Replica) {
+        let (ownership, task) = (replica.ownership(), (shard, Task::Lead));
+        let is_own = |pending: &Pending| pending.parent == shard && pending.founder.is_none();
+        if ownership.following.is_some() {
+            self.work(task, async move |this| this.finish_copy(shard, &replica).await);
+        } else if let Some(seal) = ownership.seal {
+            // An earlier release has sealed it, and writes wait.
+            self.work(task, async move |this| {
+                this.log(shard, &replica, Split::Cancel(seal.attempt)).await;
+            });
+        } else if ownership.pruning != Pruning::Done {
+            if view.splits.ranges.get(usize::from(shard)) == ownership.slots.as_ref() {
+                self.work(task, async move |this| this.prune(shard, &replica).await);
             }
+        } else if let Some(pending) = view.splits.unpublished.clone().filter(is_own) {
+            self.work(task, async move |this| Box::pin(this.divide(&replica, &pending)).await);
         }
     }
 
@@ -172,6 +227,7 @@ impl Splitter {
         let reply = match (Ask::decode(payload), self.parts.shards.replica(shard)) {
             (None, _) => return Bytes::new(),
             (Some((_, Ask::OldClients)), _) => Reply::Number(self.parts.signals.old_clients()),
+            (Some((attempt, Ask::Seed)), _) => Reply::Number(self.seed_status(shard, attempt) as u64),
             (Some(_), None) => Reply::Elsewhere(0),
             (Some((attempt, ask)), Some(replica)) => self.answer_as_replica(shard, &replica, attempt, ask).await,
         };
@@ -268,17 +324,18 @@ impl Splitter {
                     tracing::error!(shard, %error, "cannot take on a new shard; retrying");
                     Runtime::sleep(CALL_TIMEOUT).await;
                 }
+                this.await_seeds(&placement.views.get());
             });
         }
     }
 
-    /// Runs a task for a shard, unless one is running.
-    fn work(self: &Rc<Self>, shard: u16, task: impl AsyncFnOnce(&Rc<Self>) + 'static) {
-        if self.busy.borrow_mut().insert(shard) {
+    /// Runs a task for a shard, unless one of its kind is running.
+    fn work(self: &Rc<Self>, name: (u16, Task), task: impl AsyncFnOnce(&Rc<Self>) + 'static) {
+        if self.busy.borrow_mut().insert(name) {
             let this = Rc::clone(self);
             self.parts.shards.spawn(async move {
                 task(&this).await;
-                this.busy.borrow_mut().remove(&shard);
+                this.busy.borrow_mut().remove(&name);
             });
         }
     }

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use generation_engine::mutants::{Mutant, active};
-
 /// Passes of [`Graph::fill`]. Each saturates at least one node.
 const PASSES: usize = 8;
 
@@ -14,8 +12,8 @@ pub struct Topology {
     pub nodes: BTreeMap<u64, u64>,
     /// By shard: the nodes that have or are to have a replica.
     pub shards: Vec<Vec<u64>>,
-    /// A shard that is being split, and the nodes of its child. Until the split is published, the child has the parent's budget.
-    pub copy: Option<(u16, Vec<u64>)>,
+    /// The shard whose split is not published. It may have given a part of its budget to a child that does not report yet.
+    pub splitting: Option<u16>,
     /// The shards that are being recreated empty, by number.
     pub starting: BTreeMap<u16, Start>,
 }
@@ -36,7 +34,7 @@ pub(crate) struct Graph {
     pub(super) capacities: Vec<u64>,
     /// By shard.
     pub(super) holders: Vec<Vec<usize>>,
-    /// By node. A shard is there twice if its child is on the same node.
+    /// By node.
     pub(super) held: Vec<Vec<usize>>,
 }
 
@@ -51,17 +49,6 @@ impl Graph {
             nodes.dedup();
             for &node in &nodes {
                 held[node].push(shard);
-            }
-            let copy = topology.copy.iter().filter(|_| !active(Mutant::ChildUnreserved));
-            let copies = copy.filter(|(parent, _)| usize::from(*parent) == shard);
-            for node in copies
-                .flat_map(|(_, ids)| ids)
-                .filter_map(|id| ids.binary_search(id).ok())
-            {
-                held[node].push(shard);
-                if !nodes.contains(&node) {
-                    nodes.push(node);
-                }
             }
             holders.push(nodes);
         }
@@ -88,12 +75,6 @@ impl Graph {
     /// The least value among a shard's nodes; 0 if it has none.
     pub(super) fn least(&self, shard: usize, of_node: impl Fn(usize) -> u64) -> u64 {
         self.holders[shard].iter().map(|&node| of_node(node)).min().unwrap_or(0)
-    }
-
-    /// How often a shard's budget counts on one of its nodes.
-    pub(super) fn copies(&self, shard: usize, node: usize) -> u64 {
-        let later = &self.held[node][self.held[node].partition_point(|other| *other < shard)..];
-        1 + u64::from(later.get(1) == Some(&shard))
     }
 
     /// Whether something is true of any of a shard's nodes.

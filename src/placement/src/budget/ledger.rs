@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 
+use generation_engine::mutants::{Mutant, active};
 use generation_engine::settings::SHARD_BYTES;
 
 use super::Usage;
@@ -138,8 +139,6 @@ pub struct Ledger {
     accounts: BTreeMap<u16, Account>,
     /// By shard and node.
     reservations: BTreeMap<(u16, u64), Reservation>,
-    /// Room for the child of a split that the records do not show yet: the parent, the child's nodes, and until when.
-    planned_copy: Option<((u16, Vec<u64>), u64)>,
     rounds: u64,
 }
 
@@ -202,10 +201,9 @@ impl Ledger {
                 load = load.saturating_add(account.map_or(0, Account::ceiling));
             }
         }
-        if let Some((parent, _)) = topology.copy.as_ref().filter(|(_, nodes)| nodes.contains(&node)) {
-            load = load.saturating_add(self.accounts.get(parent).map_or(0, Account::ceiling));
-        }
-        let fits = topology.nodes.get(&node).is_some_and(|capacity| load <= *capacity);
+        let has_parent = |parent: u16| topology.shards.get(usize::from(parent)).is_some_and(|nodes| nodes.contains(&node));
+        let is_known = !topology.splitting.is_some_and(has_parent);
+        let fits = is_known && topology.nodes.get(&node).is_some_and(|capacity| load <= *capacity);
         let reservation = Reservation {
             until_ms: now_ms + RESERVED_MS,
             is_granted: fits && !self.is_early(topology, now_ms),
@@ -215,19 +213,9 @@ impl Ledger {
         is_granted
     }
 
-    /// Whether `nodes` have room for a copy of `parent`. If not, the next rounds make room, for as long as this is asked again.
-    pub fn admit_copy(&mut self, topology: &Topology, parent: u16, nodes: &[u64], now_ms: u64) -> bool {
-        self.planned_copy = Some(((parent, nodes.to_vec()), now_ms + RESERVED_MS));
-        let graph = self.graph(topology);
-        let ceiling = |shard: usize| self.accounts.get(&(shard as u16)).map_or(u64::MAX, Account::ceiling);
-        let mut places = topology.nodes.keys().enumerate().filter(|(_, id)| nodes.contains(id));
-        !self.is_early(topology, now_ms) && places.all(|(node, _)| graph.load(node, ceiling) <= graph.capacities[node])
-    }
-
     /// Plans the next orders, and counts them as given.
     pub fn round(&mut self, topology: &Topology, now_ms: u64) -> Round {
         self.rounds += 1;
-        self.planned_copy.take_if(|(_, until_ms)| *until_ms <= now_ms);
         self.reservations.retain(|_, reservation| reservation.until_ms > now_ms);
         // The budget of a lost shard is lost with it. On its new nodes, others would evict to make room for that.
         self.accounts.retain(|shard, account| {
@@ -239,8 +227,9 @@ impl Ledger {
             .take(topology.shards.len())
             .map(|shard| self.accounts.get(&shard))
             .collect();
+        let is_split = |shard: usize| topology.splitting == Some(shard as u16) && !active(Mutant::ChildUnreserved);
         let demand = |(shard, account): (usize, Option<&Account>)| match account {
-            Some(account) if now_ms < account.heard_ms + SILENT_MS && !graph.holders[shard].is_empty() => {
+            Some(account) if now_ms < account.heard_ms + SILENT_MS && !graph.holders[shard].is_empty() && !is_split(shard) => {
                 Demand::Reported(account.expected())
             }
             _ => {
@@ -252,7 +241,7 @@ impl Ledger {
         let tier = |(shard, demand): (usize, &Demand)| Tiers::new(*demand, graph.even_share(shard));
         let tiers: Vec<Tiers> = demands.iter().enumerate().map(tier).collect();
         let is_early = self.is_early(topology, now_ms);
-        let is_unsure = |held: &Vec<usize>| is_early || held.iter().any(|&shard| accounts[shard].is_none());
+        let is_unsure = |held: &Vec<usize>| is_early || held.iter().any(|&shard| accounts[shard].is_none() || is_split(shard));
         let plan = Plan {
             goals: allocate(&graph, &tiers),
             is_unsure: graph.held.iter().map(is_unsure).collect(),
@@ -279,7 +268,7 @@ impl Ledger {
     }
 
     /// Whether a shard is still waited for that has not reported. Any node may hold its budget: one that it is leaving, which only its
-    /// report names, or one with the copy for its split.
+    /// report names.
     fn is_early(&self, topology: &Topology, now_ms: u64) -> bool {
         let mut shards = (0..).take(topology.shards.len());
         now_ms < UNKNOWN_MS && shards.any(|shard| !self.accounts.contains_key(&shard))
@@ -288,7 +277,6 @@ impl Ledger {
     /// The placement, with the replicas that are leaving and those that room is kept for.
     fn graph(&self, topology: &Topology) -> Graph {
         let mut topology = topology.clone();
-        topology.copy = topology.copy.or_else(|| Some(self.planned_copy.clone()?.0));
         let members = self.accounts.iter().flat_map(|(shard, account)| {
             let members = account.report.members.iter();
             members.map(|node| (*shard, *node))
@@ -309,7 +297,7 @@ struct Plan<'a> {
     demands: Vec<Demand>,
     tiers: Vec<Tiers>,
     goals: Vec<u64>,
-    /// By node: whether one of its shards has never reported, and so may have any budget.
+    /// By node: whether one of its shards has never reported or is being split, and so may have any budget.
     is_unsure: Vec<bool>,
 }
 
@@ -355,13 +343,7 @@ impl Plan<'_> {
             if account.ordered.is_some_and(|ordered| now_ms < ordered.at_ms + RETRY_MS) {
                 continue;
             }
-            let room = graph.least(shard, |node| {
-                if self.is_unsure[node] {
-                    0
-                } else {
-                    free[node] / graph.copies(shard, node)
-                }
-            });
+            let room = graph.least(shard, |node| if self.is_unsure[node] { 0 } else { free[node] });
             let mut budget_bytes = self.goals[shard].min(ceiling(shard).saturating_add(room));
             // A raise would be its first log entry, and a new cluster would no longer count as empty.
             let stays_empty = usage.is_unwritten && usage.needed_bytes() == 0;
@@ -380,7 +362,7 @@ impl Plan<'_> {
                 continue;
             }
             for &node in &graph.holders[shard] {
-                free[node] -= budget_bytes.saturating_sub(ceiling(shard)) * graph.copies(shard, node);
+                free[node] -= budget_bytes.saturating_sub(ceiling(shard));
             }
             let order = Order {
                 shard: account.report.shard,

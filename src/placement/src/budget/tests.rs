@@ -12,7 +12,7 @@ const MIB: u64 = 1 << 20;
 fn one_node(bytes: u64, shards: usize) -> Topology {
     Topology {
         starting: BTreeMap::new(),
-        copy: None,
+        splitting: None,
         nodes: [(1, bytes)].into(),
         shards: vec![vec![1]; shards],
     }
@@ -122,7 +122,7 @@ fn under_no_evict_writes_wait_for_the_last_tenth_of_a_node() {
 fn twice_the_nodes_give_twice_the_budget_and_a_small_node_limits_only_its_own_shards() {
     let mut topology = Topology {
         starting: BTreeMap::new(),
-        copy: None,
+        splitting: None,
         nodes: (1..=6).map(|node| (node, 8 * MIB)).collect(),
         shards: (0..8)
             .map(|shard| if shard < 4 { vec![1, 2, 3] } else { vec![4, 5, 6] })
@@ -212,7 +212,7 @@ fn a_shard_that_answers_first_does_not_evict_for_one_that_is_slow() {
 fn a_replica_is_admitted_only_after_room_was_made() {
     let topology = Topology {
         starting: BTreeMap::new(),
-        copy: None,
+        splitting: None,
         nodes: [(1, 4 * MIB), (2, 4 * MIB)].into(),
         shards: vec![vec![1], vec![2]],
     };
@@ -266,33 +266,61 @@ fn room_is_made_for_the_start_of_a_recreated_shard_and_not_for_the_budget_that_i
     }
 }
 
-/// Shard 1 is on node 2 all the same: it is leaving that node, or has the copy for its split there.
+/// Shard 1 is on node 2 all the same: it is leaving that node.
 #[test]
 fn nothing_is_admitted_to_any_node_before_every_shard_has_reported() {
-    for copy in [None, Some((1, vec![2]))] {
-        let members = if copy.is_some() { vec![3] } else { vec![2, 3] };
+    let topology = Topology {
+        nodes: [1, 2, 3].map(|node| (node, 4 * MIB)).into(),
+        shards: vec![vec![1], vec![3]],
+        ..Topology::default()
+    };
+    let report = |shard, members| Report {
+        shard,
+        members,
+        usage: idle(3 * MIB, MIB),
+        ..Report::default()
+    };
+    let mut ledger = Ledger::default();
+    ledger.hear(1, report(0, vec![1]), 0);
+    assert!(!ledger.admit(&topology, 0, 2, 0));
+    assert!(
+        ledger.admit(&topology, 0, 2, 10_000),
+        "a shard without a leader stops no repair"
+    );
+    ledger.hear(3, report(1, vec![2, 3]), 10_000);
+    assert!(!ledger.admit(&topology, 0, 2, 10_000));
+}
+
+/// Shard 0 has given half of its budget to a child that does not report yet, so that half only appears to be free.
+#[test]
+fn nothing_is_lent_or_admitted_on_the_nodes_of_a_shard_whose_split_is_not_published() {
+    for splitting in [Some(0), None] {
         let topology = Topology {
-            starting: BTreeMap::new(),
-            copy,
-            nodes: [1, 2, 3].map(|node| (node, 4 * MIB)).into(),
-            shards: vec![vec![1], vec![3]],
+            nodes: [(1, 8 * MIB), (2, 8 * MIB)].into(),
+            shards: vec![vec![1], vec![1], vec![2], vec![2]],
+            splitting,
+            ..Topology::default()
         };
-        let report = |shard, members| Report {
-            shard,
-            members,
-            usage: idle(3 * MIB, MIB),
-            ..Report::default()
+        let waiting = Usage {
+            waiting_bytes: MIB,
+            ..idle(4 * MIB, 4 * MIB)
         };
         let mut ledger = Ledger::default();
-        ledger.hear(1, report(0, vec![1]), 0);
-        assert!(!ledger.admit(&topology, 0, 2, 0));
-        assert!(!ledger.admit_copy(&topology, 0, &[2], 0));
-        assert!(
-            ledger.admit(&topology, 0, 2, 10_000),
-            "a shard without a leader stops no repair"
-        );
-        ledger.hear(3, report(1, members), 10_000);
-        assert!(!ledger.admit(&topology, 0, 2, 10_000));
+        for (shard, usage) in (0..).zip([idle(2 * MIB, MIB), waiting, idle(MIB, MIB), waiting]) {
+            let report = Report {
+                shard,
+                usage,
+                ..Report::default()
+            };
+            ledger.hear(1, report, 0);
+        }
+        let is_published = splitting.is_none();
+        assert_eq!(ledger.admit(&topology, 2, 1, 0), is_published);
+        let round = ledger.round(&topology, 0);
+        let ordered = |shard| round.orders.iter().find(|(_, order)| order.shard == shard);
+        let is_raised = |shard| ordered(shard).is_some_and(|(_, order)| order.budget_bytes > 4 * MIB);
+        assert_eq!([is_raised(1), is_raised(3)], [is_published, true]);
+        assert!(is_published || ordered(0).is_none());
     }
 }
 
@@ -311,7 +339,7 @@ fn nothing_is_lent_beside_a_shard_that_has_never_reported() {
 fn a_new_coordinator_lends_nothing_on_a_node_that_a_silent_shard_may_be_leaving() {
     let topology = Topology {
         starting: BTreeMap::new(),
-        copy: None,
+        splitting: None,
         nodes: [(1, 16 * MIB), (2, 16 * MIB)].into(),
         shards: vec![vec![1], vec![2]],
     };

@@ -76,9 +76,9 @@ pub fn topology(cluster: &Cluster) -> Option<Topology> {
             .map(|(node, (budget, _))| (node, budget))
             .collect(),
         shards: cluster.shards().map(|shard| shard.targets.clone()).collect(),
-        copy: super::splits::Splits::of(cluster)
+        splitting: super::splits::Splits::of(cluster)
             .unpublished(cluster)
-            .map(|pending| (pending.parent, pending.targets.clone())),
+            .map(|pending| pending.parent),
         starting: cluster
             .shards()
             .filter(|shard| shard.is_forming())
@@ -102,7 +102,7 @@ fn start_of(cluster: &Cluster, shard: &Shard) -> Option<Start> {
         .max()?;
     Some(Start {
         epoch: shard.epoch,
-        budget_bytes: (largest / u64::from(cluster.config()?.shards.max(1))).div_ceil(MIN_SHARE),
+        budget_bytes: (largest / u64::from(cluster.shard_count().max(1))).div_ceil(MIN_SHARE),
     })
 }
 

@@ -50,6 +50,7 @@ use super::preflight::{form_again, heal};
 #[cfg(doc)]
 use super::records::Config;
 use super::records::{Cause, Controller, Node, NodeState, Record, RecordKey, Recovery, Shard};
+use super::splits::Splits;
 use super::step::Step;
 use super::view::Cluster;
 
@@ -381,6 +382,10 @@ impl Plan {
             .iter()
             .map(|(shard, leader, report)| (shard.number, (*shard, *leader, *report)))
             .collect();
+        // A move would waste what its replicas have prepared.
+        for parent in Splits::of(rules.cluster).busy_shards(rules.cluster) {
+            movable.remove(&parent);
+        }
         let mut full = BTreeSet::new();
         loop {
             let may_move = |shard: u16| {

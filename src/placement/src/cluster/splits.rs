@@ -1,7 +1,8 @@
 //! The record of splits, from format 6: which shards were split, which split is under way, and which are wanted.
 //!
 //! A split gives the upper part of the parent's slots to a child with the next free number. So the founding count and the list of [`Cut`]s
-//! say which slots every shard has. One split runs at a time.
+//! say which slots every shard has. The replicas of several parents may prepare their children at once, which takes most of the time. Only
+//! one split at a time is then *pending*, because its child needs the next number.
 //!
 //! # Invariants
 //! - A split is *published* by the one write that creates the child's shard record, and only after the parent has committed it.
@@ -13,10 +14,14 @@
 //! ```text
 //! u8 version, u16 attempts, u16 goal, u16 shard to split next (all ones: the widest), u8 failures, u64 auto_after_ms (all ones: off),
 //! text last failure, u16 count, and for each cut u16 parent or, from format 7, u16 0x8000 + parent and u16 the child's first slot,
-//! if one is under way: u32 the parent's epoch, u8 1 if it is to be cancelled, u64 founder, u128 its directory, u8 count, u64 target each
+//! from format 10, if 0x8000 was added to that count: u16 count, and the cuts that are being prepared,
+//! if one is pending: u32 the parent's epoch, u8 1 if it is to be cancelled, u64 founder, u128 its directory (both 0 from format 10),
+//!                    u8 count, u64 target each
 //! ```
 //!
 //! Not here: what the two shards do (`generation_engine::split`).
+
+use std::collections::BTreeMap;
 
 use generation_engine::codec::Reader;
 use generation_engine::slots::Slots;
@@ -41,6 +46,9 @@ const MAX_FAILURE_CHARS: usize = 300;
 /// Marks a parent in the encoding that is followed by a slot.
 const HAS_SLOT: u16 = 0x8000;
 
+/// Marks the count of cuts in the encoding if those that are being prepared follow.
+const HAS_PREPARING: u16 = 0x8000;
+
 /// Where a shard is split.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Cut {
@@ -58,11 +66,17 @@ impl Cut {
         Self { parent, slot }
     }
 
+    /// The slots that the parent keeps, and those that it gives, if the shards have these `ranges`.
+    #[must_use]
+    pub fn parts(self, ranges: &[Slots]) -> Option<(Slots, Slots)> {
+        let slots = ranges.get(usize::from(self.parent))?;
+        slots.cut_at(self.slot.unwrap_or(slots.middle()))
+    }
+
     /// Narrows the parent's range and appends the child's. `None`, and nothing has changed, if the parent cannot be cut there.
     pub(super) fn apply(self, ranges: &mut Vec<Slots>) -> Option<(Slots, Slots)> {
-        let slots = ranges.get_mut(usize::from(self.parent))?;
-        let (kept, given) = slots.cut_at(self.slot.unwrap_or(slots.middle()))?;
-        *slots = kept;
+        let (kept, given) = self.parts(ranges)?;
+        ranges[usize::from(self.parent)] = kept;
         ranges.push(given);
         Some((kept, given))
     }
@@ -99,12 +113,14 @@ pub struct Splits {
     pub auto_after_ms: Option<u64>,
     /// Why the last attempt failed; empty if it did not.
     pub last_failure: String,
+    /// The splits whose children are being prepared, the oldest first. No shard has logged anything of them.
+    pub preparing: Vec<Cut>,
     /// The origin of each shard beyond the founding count, the one under way included.
     pub(super) cuts: Vec<Cut>,
     pub(super) pending: Option<Pending>,
 }
 
-/// The split that is under way, from its recording until both shards are pruned.
+/// The split whose child has a number, from its recording until both shards have only their own entries and know that it is published.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pending {
     /// The attempt.
@@ -119,8 +135,8 @@ pub struct Pending {
     pub given: Slots,
     /// The nodes of the child, ascending.
     pub targets: Vec<u64>,
-    /// The one of them that copies the parent, and its data directory.
-    pub founder: (u64, u128),
+    /// In a split that an earlier release has begun: the one of them that copies the parent, and its data directory.
+    pub founder: Option<(u64, u128)>,
     /// An operator has asked for it to be cancelled.
     pub is_abandoned: bool,
     pub(super) parent_epoch: u32,
@@ -174,6 +190,70 @@ impl Splits {
             .filter(|pending| cluster.shard(pending.child).is_none())
     }
 
+    /// By parent: the slots of the child that its replicas are to prepare.
+    #[must_use]
+    pub fn given(&self, cluster: &Cluster) -> BTreeMap<u16, Slots> {
+        let pending = self.unpublished(cluster).filter(|pending| pending.founder.is_none());
+        let mut given = BTreeMap::from_iter(pending.map(|pending| (pending.parent, pending.given)));
+        if !self.preparing.is_empty() {
+            let ranges = self.ranges(cluster);
+            given.extend(
+                self.preparing
+                    .iter()
+                    .filter_map(|cut| Some((cut.parent, cut.parts(&ranges)?.1))),
+            );
+        }
+        given
+    }
+
+    /// The shards that are being split, or are halves of the pending split.
+    pub fn busy_shards(&self, cluster: &Cluster) -> impl Iterator<Item = u16> {
+        let pending = self
+            .pending(cluster)
+            .into_iter()
+            .flat_map(|pending| [pending.parent, pending.child]);
+        self.preparing.iter().map(|cut| cut.parent).chain(pending)
+    }
+
+    /// The count of shards once the splits that have begun are published.
+    #[must_use]
+    pub fn begun_count(&self, cluster: &Cluster) -> u16 {
+        cluster.shard_count() + self.preparing.len() as u16 + u16::from(self.unpublished(cluster).is_some())
+    }
+
+    /// The step that has the replicas of further shards prepare their children.
+    #[must_use]
+    pub fn prepare(mut self, cluster: &Cluster, cuts: &[Cut]) -> Step {
+        self.preparing.extend(cuts);
+        let parents: Vec<u16> = cuts.iter().map(|cut| cut.parent).collect();
+        self.step(cluster, format!("preparing to split shards {parents:?}"))
+    }
+
+    /// The step that gives up a split which is being prepared.
+    #[must_use]
+    pub fn withdraw(mut self, cluster: &Cluster, parent: u16, failure: &str) -> Step {
+        self.preparing.retain(|cut| cut.parent != parent);
+        self.note_failure(failure, true);
+        self.step(
+            cluster,
+            format!("the split of shard {parent} was rolled back: {failure}"),
+        )
+    }
+
+    /// Wants no further split.
+    pub(super) fn stop(&mut self) {
+        (self.goal, self.named) = (0, None);
+        self.preparing.clear();
+    }
+
+    fn note_failure(&mut self, reason: &str, is_counted: bool) {
+        self.failures = self.failures.saturating_add(is_counted.into());
+        if self.failures >= MAX_FAILURES {
+            self.stop();
+        }
+        self.last_failure = reason.chars().take(MAX_FAILURE_CHARS).collect();
+    }
+
     /// The step that ends the split under way: it is complete, or its parent has cancelled it for this reason.
     #[must_use]
     pub fn end(mut self, cluster: &Cluster, failure: Option<&str>) -> Option<Step> {
@@ -185,11 +265,7 @@ impl Splits {
         } = self.pending.take()?;
         self.cuts = self.published(cluster).to_vec();
         let text = if let Some(failure) = failure {
-            self.failures = self.failures.saturating_add((!is_abandoned).into());
-            if self.failures >= MAX_FAILURES {
-                (self.goal, self.named) = (0, None);
-            }
-            self.last_failure = failure.chars().take(MAX_FAILURE_CHARS).collect();
+            self.note_failure(failure, !is_abandoned);
             format!("the split of shard {parent} was rolled back: {failure}")
         } else {
             (self.failures, self.last_failure) = (0, String::new());
@@ -202,8 +278,8 @@ impl Splits {
     /// The step that gives up the wanted splits, because the next one cannot be planned.
     #[must_use]
     pub fn give_up(mut self, cluster: &Cluster, reason: &str) -> Step {
-        (self.goal, self.named) = (0, None);
-        self.last_failure = reason.chars().take(MAX_FAILURE_CHARS).collect();
+        self.stop();
+        self.note_failure(reason, false);
         self.step(cluster, format!("no more shards are split: {reason}"))
     }
 
@@ -227,15 +303,19 @@ impl Splits {
         out.extend(self.auto_after_ms.unwrap_or(u64::MAX).to_le_bytes());
         out.extend((self.last_failure.len() as u16).to_le_bytes());
         out.extend(self.last_failure.as_bytes());
-        out.extend((self.cuts.len() as u16).to_le_bytes());
-        for cut in &self.cuts {
-            cut.encode(&mut out);
+        let mark = if self.preparing.is_empty() { 0 } else { HAS_PREPARING };
+        out.extend((self.cuts.len() as u16 | mark).to_le_bytes());
+        self.cuts.iter().for_each(|cut| cut.encode(&mut out));
+        if mark != 0 {
+            out.extend((self.preparing.len() as u16).to_le_bytes());
+            self.preparing.iter().for_each(|cut| cut.encode(&mut out));
         }
         if let Some(pending) = &self.pending {
             out.extend(pending.parent_epoch.to_le_bytes());
             out.push(pending.is_abandoned.into());
-            out.extend(pending.founder.0.to_le_bytes());
-            out.extend(pending.founder.1.to_le_bytes());
+            let (founder, directory) = pending.founder.unwrap_or_default();
+            out.extend(founder.to_le_bytes());
+            out.extend(directory.to_le_bytes());
             out.push(pending.targets.len() as u8);
             out.extend(pending.targets.iter().flat_map(|target| target.to_le_bytes()));
         }
@@ -254,11 +334,14 @@ impl Splits {
                 let len = reader.u16()?;
                 String::from_utf8_lossy(reader.take(len.into())?).into_owned()
             },
-            cuts: (0..reader.u16()?)
-                .map(|_| Cut::decode(&mut reader))
-                .collect::<Option<_>>()?,
-            pending: None,
+            ..Self::default()
         };
+        let count = reader.u16()?;
+        let cuts = |reader: &mut Reader<'_>, count| (0..count).map(|_| Cut::decode(reader)).collect::<Option<_>>();
+        splits.cuts = cuts(&mut reader, count & !HAS_PREPARING)?;
+        if count & HAS_PREPARING != 0 {
+            splits.preparing = reader.u16().and_then(|count| cuts(&mut reader, count))?;
+        }
         let ranges = ranges(founding, &splits.cuts)?;
         if reader.remaining() > 0 {
             let parent = splits.cuts.last()?.parent;
@@ -270,7 +353,7 @@ impl Splits {
                 given: *ranges.last()?,
                 parent_epoch: reader.u32()?,
                 is_abandoned: reader.u8()? == 1,
-                founder: (reader.u64()?, reader.u128()?),
+                founder: Some((reader.u64()?, reader.u128()?)).filter(|(node, _)| *node != 0),
                 targets: (0..reader.u8()?).map(|_| reader.u64()).collect::<Option<_>>()?,
             });
         }

@@ -69,10 +69,21 @@ impl ZoneBudgets {
     /// `None` until the nodes' budgets are recorded.
     #[must_use]
     pub fn of(cluster: &Cluster) -> Option<Self> {
-        let layout = Layout::new(members(cluster), cluster.config()?.replication.into());
-        let of_zone = |nodes: &Vec<u64>| nodes.iter().map(|node| memory::budget_of(cluster, *node)).collect();
+        Self::of_nodes(cluster, &members(cluster).collect::<Vec<_>>())
+    }
+
+    /// The same for some of the nodes.
+    pub(super) fn of_nodes(cluster: &Cluster, nodes: &[&Node]) -> Option<Self> {
+        let layout = Layout::new(nodes.iter().copied(), cluster.config()?.replication.into());
+        let mut zones = BTreeMap::<&str, Vec<u64>>::new();
+        for node in nodes {
+            zones
+                .entry(&node.zone)
+                .or_default()
+                .push(memory::budget_of(cluster, node.id)?);
+        }
         Some(Self {
-            budgets: nodes(cluster).values().map(of_zone).collect::<Option<_>>()?,
+            budgets: zones.into_values().collect(),
             copies: layout.wanted() as u128,
             zone_limit: layout.zone_limit() as u128,
         })

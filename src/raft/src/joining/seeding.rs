@@ -24,7 +24,7 @@ use std::time::Duration;
 use futures_util::stream;
 use generation_engine::Version;
 use generation_engine::batch::Batch;
-use generation_engine::machine::Machine;
+use generation_engine::machine::{CHILD_INDEX, Machine, division_in};
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::slots::Slots;
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _, RaftSnapshotBuilder as _, RaftStateMachine as _};
@@ -40,9 +40,6 @@ use crate::types::{Entry, LeaderId, LogId, Membership, Payload, Place, ReplicaId
 
 /// How long to wait before a step that the disk has failed is tried again.
 const RETRY: Duration = Duration::from_secs(1);
-
-/// The log index of a child's seed. Its versions follow the parent's by an offset.
-const CHILD_INDEX: u64 = 1 << 10;
 
 impl Shards {
     /// Restarts a shard's group empty. `known_index` is the highest index of the lost group that this node has seen.
@@ -60,21 +57,6 @@ impl Shards {
         self.seed(placement, config, state, index).await;
     }
 
-    /// Starts the group of a split's child from the copy of its parent, if one is offered. Returns whether it was.
-    pub(super) async fn start_child(&self, placement: &Placement, config: &MachineConfig) -> io::Result<bool> {
-        let (shard, id) = (config.shard as u16, first_id(config));
-        let seed = self.0.splitting.borrow_mut().seeds.remove(&shard);
-        let Some((_, state)) =
-            seed.filter(|(attempt, _)| *attempt == recoveries_of(id) && !self.is_marked(shard, *attempt))
-        else {
-            return Ok(false);
-        };
-        // The group is formed once: whatever happens from here on, a second copy needs another attempt.
-        self.mark(shard, id).await?;
-        self.seed(placement, config, state, CHILD_INDEX).await;
-        Ok(true)
-    }
-
     /// Restarts a shard's group from `old`, this node's replica in the lost one.
     pub(super) async fn restore(
         &self,
@@ -85,6 +67,7 @@ impl Shards {
         let shard = config.shard;
         let marked = self.mark(shard as u16, first_id(config)).await;
         marked.map_err(|error| ReplicaError::Snapshots { shard, error })?;
+        old.machine().wait_for_children().await;
         self.take(shard as u16);
         old.stop().await;
         while old.machine().is_building() {
@@ -104,6 +87,7 @@ impl Shards {
         let records = state.shard().stats().records;
         adopt_slots(&mut state, placement, config);
         self.seed(placement, config, state, index).await;
+        old.machine().release_parent();
         tracing::warn!(
             shard,
             records,
@@ -187,6 +171,12 @@ impl Shards {
             for Entry { log_id, payload } in entries {
                 match payload {
                     Payload::Normal(commands) => {
+                        if let Some(division) = division_in(&commands.0).filter(|division| state.accepts(division)) {
+                            // Nobody starts the child. The entries stay until the records have said which slots the shard has.
+                            state.skip(log_id.index);
+                            state.adopt_slots(division.kept);
+                            continue;
+                        }
                         let batch = Batch::parse(&commands.0).map_err(|error| io::Error::other(error.to_string()))?;
                         state.apply(log_id.index, &batch, |_, _| ());
                     }
@@ -203,10 +193,7 @@ impl Shards {
         // The lost group did exist. With its mark, a seed that a crash leaves without a replica is not taken for restored data.
         self.retry(shard, async || self.mark(shard as u16, 1).await).await;
         state.renumber(config.next_replica_id);
-        // A child goes on with its parent's log.
-        if state.replayed_index().is_none() {
-            state.shard_mut().abort_long();
-        }
+        state.shard_mut().abort_long();
         let Some(staging) = self.retry(shard, async || self.open_staging(config).await).await else {
             return;
         };
@@ -307,9 +294,8 @@ async fn write_seed(mut staging: StateMachine, id: ReplicaId, place: Place, inde
     };
     let applied = staging.apply(stream::iter([Ok((entry, None))])).await;
     applied.expect("invariant: a membership entry has nothing to parse");
-    // The shard is unavailable until this is done, unless it is a child, whose parent serves meanwhile.
-    let hurries = staging.with(|machine| machine.replayed_index().is_none());
-    staging.hurry_when(Rc::new(move || hurries));
+    // The shard is unavailable until this is done.
+    staging.hurry_when(Rc::new(|| true));
     let mut builder = staging.get_snapshot_builder().await;
     let built = Box::pin(builder.build_snapshot()).await;
     built.expect("invariant: the builder fails only after its state machine has ended");

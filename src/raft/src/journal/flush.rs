@@ -369,6 +369,8 @@ fn bring_forward(state: &mut State) -> usize {
                 let first = *lowest == u64::MAX && kind != EntryKind::Commands;
                 (first, log_id.index.max(1))
             }
+            // A commit mark follows its entry, and is in nobody's way.
+            Record::Committed { .. } => (*lowest == u64::MAX, u64::MAX),
             // Retiring a replica frees all its space. It may go first if no other record of its log is queued before it.
             Record::Retire { .. } => (*lowest == u64::MAX, 0),
             _ => (false, 0),

@@ -117,6 +117,25 @@ impl LogStore {
         state.logs.get(self.shard)?.committed.map(from_journal)
     }
 
+    /// Waits until the commit mark is durable, with all records before it. Otherwise it is only written along with other records.
+    pub(crate) async fn sync_committed(&self) -> io::Result<()> {
+        let (sender, receiver) = LocalOneshot::channel();
+        {
+            let (shard, mut state) = (self.shard, self.journal.0.state.borrow_mut());
+            state.check()?;
+            let log = state
+                .logs
+                .get(shard)
+                .ok_or_else(|| io::Error::other("the replica has been removed"))?;
+            let record = Owned::Other(Record::Committed {
+                shard,
+                log_id: log.committed,
+            });
+            self.journal.push(&mut state, record, Some(Waiting::Caller(sender)));
+        }
+        self.journal.durable(receiver).await
+    }
+
     /// Index of the last entry, durable or not.
     pub(crate) fn last_index(&self) -> u64 {
         let state = self.journal.0.state.borrow();

@@ -23,6 +23,14 @@ impl Reader {
         let _ = self.log.set(log);
     }
 
+    /// Waits until all that the log has been told is durable.
+    pub(super) async fn sync_log(&self) -> io::Result<()> {
+        match self.log.get() {
+            Some(log) => log.sync_committed().await,
+            None => Ok(()),
+        }
+    }
+
     /// The committed entry with this id.
     pub(super) async fn whole(&self, log_id: LogId) -> io::Result<Entry> {
         self.forget(log_id.index.checked_sub(1));

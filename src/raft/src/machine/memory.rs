@@ -34,7 +34,7 @@ pub(crate) fn holding_of(machine: &Machine) -> Holding {
 }
 
 /// Frees entries, a step in each turn, and calls `stepped` after each.
-pub(super) async fn free(mut entries: DroppedEntries, mut stepped: impl FnMut()) {
+pub(crate) async fn free(mut entries: DroppedEntries, mut stepped: impl FnMut()) {
     while entries.free(FREED_PER_STEP) == Progress::More {
         stepped();
         yield_now().await;

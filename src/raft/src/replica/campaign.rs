@@ -18,6 +18,9 @@ use crate::runtime::{CoreInstant, Runtime};
 /// Interval of pre-votes. The others refuse them while the leader's lease may still hold.
 const PRE_VOTE_INTERVAL: Duration = Duration::from_millis(40);
 
+/// The same in a group that has never had a leader, beside a round trip.
+const BIRTH_INTERVAL: Duration = Duration::from_millis(2);
+
 /// How often an election is checked for its end.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -30,17 +33,26 @@ impl Replica {
         if !is_first_in_line {
             Runtime::sleep(HEAD_START + self.longest_round_trip() * 2).await;
         }
+        self.campaign_every(PRE_VOTE_INTERVAL).await;
+    }
+
+    /// [`Replica::campaign`] for the first leader of a split's child, whose other voters start within a few commits.
+    pub async fn campaign_at_birth(&self) {
+        self.campaign_every(BIRTH_INTERVAL + self.longest_round_trip()).await;
+    }
+
+    async fn campaign_every(&self, interval: Duration) {
         let deadline = CoreInstant::now() + self.0.config.timing.election_max * 2 + self.longest_round_trip() * 4;
         while CoreInstant::now() < deadline && !self.has_live_leader() {
             if self.awaits_election() && !active(Mutant::ElectionInterrupted) {
-                Runtime::sleep(CHECK_INTERVAL).await;
+                Runtime::sleep(CHECK_INTERVAL.min(interval)).await;
                 continue;
             }
             if self.0.raft.trigger().elect(true).await.is_err() {
                 // It has stopped.
                 return;
             }
-            Runtime::sleep(PRE_VOTE_INTERVAL).await;
+            Runtime::sleep(interval).await;
         }
     }
 

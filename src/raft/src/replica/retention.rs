@@ -18,7 +18,7 @@ use generation_engine::mutants::{Mutant, active};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::Replica;
-use crate::catch_up::{CatchUp, Progress, Reader, Sample, Transfer};
+use crate::catch_up::{CatchUp, Progress, Sample};
 use crate::runtime::{CoreInstant, Runtime};
 use crate::types::ReplicaId;
 
@@ -126,19 +126,18 @@ impl Replica {
         lowest
     }
 
-    /// Visits the readers for which the log is kept, each with its node unless it is the child of a split.
-    pub(crate) fn for_each_holder(&self, now: Instant, mut visit: impl FnMut(Option<u64>, &mut CatchUp)) {
+    /// Visits the followers for which the log is kept, each with its node.
+    pub(crate) fn for_each_holder(&self, now: Instant, mut visit: impl FnMut(u64, &mut CatchUp)) {
         if !self.leads() || active(Mutant::LogNotHeld) {
             return;
         }
         let members = self.members();
-        for (reader, catch_up) in self.0.followers.catch_ups().iter_mut() {
-            let node = match reader {
-                Reader::Follower(id) => members.all.get(id).map(|place| place.node),
-                Reader::Child => None,
-            };
-            if catch_up.holds_log(now) && self.0.log.retains_after(catch_up.index()) {
-                visit(node, catch_up);
+        for (id, catch_up) in self.0.followers.catch_ups().iter_mut() {
+            if let Some(place) = members.all.get(id)
+                && catch_up.holds_log(now)
+                && self.0.log.retains_after(catch_up.index())
+            {
+                visit(place.node, catch_up);
             }
         }
     }
@@ -170,15 +169,9 @@ impl Replica {
         let (members, last_index) = (self.members(), self.last_index());
         history.steady.retain(|id| members.all.contains_key(id));
         history.absent.retain(|id| members.all.contains_key(id));
-        catch_ups.retain(|reader, catch_up| match reader {
-            Reader::Follower(id) => members.all.contains_key(id),
-            Reader::Child => {
-                observe(catch_up);
-                catch_up.holds_log(now)
-            }
-        });
+        catch_ups.retain(|id, _| members.all.contains_key(id));
         for (&id, place) in members.all.iter().filter(|(id, _)| **id != self.0.config.id) {
-            let (reader, matched) = (Reader::Follower(id), last_index - self.lag(id));
+            let matched = last_index - self.lag(id);
             let is_alive = self.0.transport.is_alive(place.node);
             if !is_alive || followers.is_failing(id) {
                 history.steady.remove(&id);
@@ -187,9 +180,9 @@ impl Replica {
             // A learner gets its vote only close to the end of the log.
             let is_behind = matched < if members.voters.contains(&id) { overdue } else { applied };
             if is_alive && is_behind {
-                catch_ups.entry(reader).or_insert_with(|| CatchUp::new(now, matched));
+                catch_ups.entry(id).or_insert_with(|| CatchUp::new(now, matched));
             }
-            let Some(catch_up) = catch_ups.get_mut(&reader) else {
+            let Some(catch_up) = catch_ups.get_mut(&id) else {
                 if is_alive && overdue > 0 && matched >= history.applied[BEHIND_SAMPLES - 2] {
                     history.steady.insert(id);
                     history.absent.remove(&id);
@@ -218,29 +211,25 @@ impl Replica {
                 .link(place.node, self.0.config.machine.shard as u16)
                 .min_rtt;
             if !is_behind && catch_up.is_within(NEAR + rtt * NEAR_ROUND_TRIPS) {
-                catch_ups.remove(&reader);
+                catch_ups.remove(&id);
                 history.steady.insert(id);
                 history.absent.remove(&id);
             } else if !is_alive && !catch_up.holds_log(now) {
-                catch_ups.remove(&reader);
+                catch_ups.remove(&id);
             }
         }
     }
 
     /// The progress of a follower of this leader, while it is behind.
     pub fn catch_up_of(&self, id: ReplicaId) -> Option<Progress> {
-        self.0
-            .followers
-            .catch_ups()
-            .get(&Reader::Follower(id))
-            .map(CatchUp::progress)
+        self.0.followers.catch_ups().get(&id).map(CatchUp::progress)
     }
 
     /// Whether a follower is recovering by its first snapshot, and would have to begin again under another leader.
     pub fn is_resyncing_follower(&self, now: Instant) -> bool {
         let mut found = false;
-        self.for_each_holder(now, |node, catch_up| {
-            found |= node.is_some() && catch_up.is_recovering(now) && catch_up.progress().snapshots == 1;
+        self.for_each_holder(now, |_, catch_up| {
+            found |= catch_up.is_recovering(now) && catch_up.progress().snapshots == 1;
         });
         found
     }
@@ -251,31 +240,5 @@ impl Replica {
             .retention
             .unpaced_until
             .set(Some(CoreInstant::now() + UNPACED_FOR));
-    }
-
-    /// Records how much of a snapshot the child of a split has. Returns whether it may still pause.
-    pub fn note_child_transfer(&self, transfer: Transfer) -> bool {
-        self.0.followers.note_transfer(Reader::Child, transfer);
-        self.0.followers.is_paced(Reader::Child)
-    }
-
-    /// Records that the child of a split is at work, and up to which index it has the log if it says so.
-    pub fn note_child(&self, index: Option<u64>) {
-        let (now, mut catch_ups) = (CoreInstant::now().get(), self.0.followers.catch_ups());
-        if let Some(index) = index {
-            let catch_up = catch_ups
-                .entry(Reader::Child)
-                .or_insert_with(|| CatchUp::new(now, index));
-            catch_up.mark_recovery();
-            catch_up.note_index(now, index);
-        }
-        if let Some(catch_up) = catch_ups.get_mut(&Reader::Child) {
-            catch_up.note_activity(now);
-        }
-    }
-
-    /// Releases the log that was kept for the child of a split.
-    pub(crate) fn forget_child(&self) {
-        self.0.followers.catch_ups().remove(&Reader::Child);
     }
 }

@@ -52,8 +52,10 @@ impl Replica {
     async fn join_snapshot(&self) -> Result<u64, SnapshotError> {
         let machine = self.machine();
         let newest = machine.snapshot_index();
-        if let (Some(index), false) = (newest, machine.is_building() || machine.needs_snapshot())
-            && machine.applied().is_some_and(|applied| applied.index == index)
+        if let (Some(index), false) = (
+            newest,
+            machine.is_building() || machine.needs_snapshot() || machine.is_unsaved(),
+        ) && machine.applied().is_some_and(|applied| applied.index == index)
         {
             return Ok(index);
         }
@@ -122,7 +124,12 @@ impl Replica {
 
     /// Gives a complete snapshot to openraft, and returns the vote that it answers with.
     async fn install(&self, incoming: Incoming, vote: Vote) -> Option<Vote> {
-        let file = match incoming.finish().await {
+        let finish = async {
+            let file = incoming.finish().await?;
+            let index = file.index().unwrap_or(0);
+            Ok((file, index))
+        };
+        let file = match self.machine().receive(finish).await {
             Ok(file) => file,
             Err(error) => {
                 self.log_unusable(&error);

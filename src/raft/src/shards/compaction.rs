@@ -253,9 +253,7 @@ fn due<'r>(shards: &Shards, replicas: &'r Replicas) -> Option<&'r Replica> {
     let (mut total, mut slowest) = (Duration::ZERO, None);
     for (shard, replica) in replicas {
         let machine = replica.machine();
-        if machine.applied().map(|applied| applied.index) <= machine.snapshot_index()
-            || shards.0.splitting.borrow().followed == Some(*shard)
-        {
+        if machine.applied().map(|applied| applied.index) <= machine.snapshot_index() {
             continue;
         }
         let (sizes, cost) = (machine.sizes(), machine.replay_cost());

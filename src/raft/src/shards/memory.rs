@@ -196,7 +196,6 @@ impl Reclaimer {
             if (is_due || shards.journal().in_memory((*shard).into()).1 >= UNREAD_LOG_BYTES)
                 && machine.applied().map(|applied| applied.index) > machine.snapshot_index()
                 && replica.is_only_copy_in_cache()
-                && shards.0.splitting.borrow().followed != Some(*shard)
             {
                 replica.snapshot().await;
             }

@@ -1,4 +1,4 @@
-//! Makes the replicas and splits that [catch up](crate::catch_up) with this core's leaders win against writers.
+//! Makes the replicas that [catch up](crate::catch_up) with this core's leaders win against writers.
 //!
 //! ```text
 //! a held log takes   0 ──────────────────────── 50 % ──────────────────────────── 100 % of the room
@@ -66,7 +66,7 @@ impl Shards {
     }
 
     /// Whether all nodes understand a request to catch up without pauses.
-    pub fn may_hurry(&self) -> bool {
+    fn may_hurry(&self) -> bool {
         self.0.recovery.may_hurry.get()
     }
 
@@ -143,7 +143,7 @@ impl Recovery {
                 held = Some(catch_up.index().min(held.unwrap_or(u64::MAX)));
                 let is_sound =
                     |node| shards.0.transport.is_alive(node) && !shards.0.recovery.impaired.borrow().contains(&node);
-                if !catch_up.is_recovering(now) || !node.is_none_or(is_sound) || active(Mutant::CatchUpOutrun) {
+                if !catch_up.is_recovering(now) || !is_sound(node) || active(Mutant::CatchUpOutrun) {
                     return;
                 }
                 demand.held_bytes = demand.held_bytes.max(room.map_or(0, |room| room.held_bytes));
@@ -183,11 +183,8 @@ impl Recovery {
             if !replica.has_retention_work() {
                 continue;
             }
-            if shards.0.splitting.borrow().followed != Some(*shard) {
-                replica.forget_child();
-            }
             replica.for_each_holder(now, |node, catch_up| {
-                if let Some(node) = node.filter(|_| !catch_up.is_paced() && shards.may_hurry()) {
+                if !catch_up.is_paced() && shards.may_hurry() {
                     shards.0.transport.tell(node, *shard, Kind::Hurry.code(), Bytes::new());
                 }
             });

@@ -92,39 +92,6 @@ pub(crate) async fn holding(snapshot: &SnapshotFile) -> Option<Holding> {
     }
 }
 
-/// Builds a state from a snapshot that arrives in pieces, and is not stored.
-#[derive(Default)]
-pub struct Loader {
-    reader: Option<Reader>,
-    parts: Option<Parts>,
-    is_urgent: bool,
-}
-
-impl Loader {
-    /// Takes the remaining pieces without pauses.
-    pub const fn hurry(&mut self) {
-        self.is_urgent = true;
-    }
-
-    /// Takes whole chunks. Returns the state once they have included the footer.
-    pub async fn take(&mut self, config: &MachineConfig, mut piece: &[u8]) -> io::Result<Option<Box<Machine>>> {
-        let hurries = || self.is_urgent;
-        let (reader, mut pace) = (self.reader.get_or_insert_with(Reader::exact), Pace::new(&hurries));
-        while !piece.is_empty() {
-            let len = chunk_len(piece).map_err(|fault| damaged(&fault.to_string()))?;
-            let chunk = piece.split_off(..len).ok_or_else(|| damaged("a chunk is truncated"))?;
-            let contents = reader.chunk(chunk).map_err(|fault| damaged(&fault.to_string()))?;
-            take(config, &mut self.parts, contents, false)?;
-            pace.rest().await;
-        }
-        let assembled = reader
-            .decoder()
-            .summary()
-            .map(|summary| assemble(config, self.parts.take(), summary.state_hash));
-        Ok(assembled.transpose()?.map(Box::new))
-    }
-}
-
 fn assemble(config: &MachineConfig, parts: Option<Parts>, state_hash: u128) -> io::Result<Machine> {
     let Parts {
         head,

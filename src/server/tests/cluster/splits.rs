@@ -486,17 +486,34 @@ fn functions_cross_a_split_and_a_backup_has_their_newest_code() {
 }
 
 #[test]
-fn the_wait_for_a_split_ends_although_a_node_is_down() {
-    let cluster = start("--nodes 4 --shards 1");
+fn a_split_needs_the_nodes_of_its_shard_and_no_others() {
+    let mut cluster = start("--nodes 4 --shards 1");
     let stored = fill(&cluster, "key:", 100);
-    let down = (1..=3).find(|node| *node != cluster.leader(0)).unwrap();
-    cluster.kill(&[down]);
-    wait_until("a split onto the nodes that are up", || {
-        let plan = run(&cluster, "cluster split --to 2 --dry-run");
-        let plan = String::from_utf8_lossy(&plan.stdout).into_owned();
-        let up: Vec<usize> = (1..=4).filter(|node| *node != down).collect();
-        plan.contains(&format!("{up:?}"))
+    json(&cluster, "cluster rebalance --wait 5m");
+    let plan = json(&cluster, "cluster split --to 2 --dry-run")[0]["plan"].to_string();
+    let nodes = plan.split_once("on nodes").unwrap().1;
+    let (holders, others): (Vec<usize>, Vec<usize>) = (1..=4).partition(|node| nodes.contains(&node.to_string()));
+
+    cluster.kill(&[holders[0]]);
+    wait_until("a refusal", || {
+        let refusal = run(&cluster, "cluster split --to 2 --dry-run").stderr;
+        String::from_utf8_lossy(&refusal).contains(&format!("node {} is down", holders[0]))
+    });
+    cluster.restart_well(holders[0]);
+    json(&cluster, "cluster rebalance --wait 5m");
+    cluster.kill(&others);
+    wait_until("a split without the other node", || {
+        run(&cluster, "cluster split --to 2 --dry-run").status.success()
     });
     split(&cluster, 2);
     assert!(entries(&cluster) == stored);
+}
+
+#[test]
+fn a_cluster_splits_by_itself_unless_its_count_of_shards_was_chosen() {
+    for (options, expected) in [("--nodes 1", "10m"), ("--nodes 1 --shards 5", "off")] {
+        let setting = run(&start(options), "cluster config get auto_split").stdout;
+        let setting = String::from_utf8_lossy(&setting);
+        assert!(setting.contains(expected), "{options}: {setting}");
+    }
 }

@@ -52,7 +52,7 @@ pub(super) const QUEUES: Scenario = Scenario {
 /// On full nodes.
 pub(super) const BUDGETS: Scenario = Scenario {
     name: "splits-budgets",
-    about: "shards that are split on full nodes, which evict to make room for the copy",
+    about: "shards that are split on full nodes, whose budgets are shared with the children",
     plan: |dice| with_splits(budgets::squeezed(managed::calm(dice), dice), dice),
 };
 

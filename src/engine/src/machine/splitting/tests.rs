@@ -1,3 +1,7 @@
+//! The operations of a copying split, which the logs of formats 8 and 9 hold.
+
+mod division;
+
 use super::*;
 use crate::batch::BatchWriter;
 use crate::command::{Command, Condition};
@@ -238,4 +242,5 @@ fn a_sealed_parent_refuses_a_write_and_executes_its_retry_once_the_seal_is_lifte
 
 crate::planted! {
     a_sealed_parent_refuses_a_write_and_executes_its_retry_once_the_seal_is_lifted: SealIgnored | RefusalStored,
+    pruning_leaves_each_entry_in_one_shard_and_reports_nothing: PruningTold | LeftoversKept,
 }

@@ -82,6 +82,11 @@ impl Claims {
         self.table().budget_bytes = Some(budget_bytes);
     }
 
+    /// The node's budget; 0 before it is set.
+    pub fn budget_bytes(&self) -> u64 {
+        self.table().budget_bytes.unwrap_or(0)
+    }
+
     /// The sum of all claims, in bytes.
     pub fn total_bytes(&self) -> u64 {
         self.table().total_bytes

@@ -33,6 +33,22 @@ const RAISED_FOR: Duration = Duration::from_mins(1);
 /// The smallest change of the loan, as a divisor of the limit. Each change is a report to the controller.
 const STEP_SHARE: u64 = 256;
 
+fn headroom_bytes(limit_bytes: u64, cores: u64) -> u64 {
+    let share_bytes = (limit_bytes / 16).min(256 * MIB + limit_bytes / 50);
+    share_bytes.max(cores * CORE_HEADROOM_BYTES)
+}
+
+impl MemoryBound {
+    /// The resident size up to which background work may take memory for a while, with the budget in force. It leaves buffers to
+    /// clients, and stays below the line at which a cache evicts.
+    pub fn spare_until_bytes(&self, budget_bytes: u64) -> u64 {
+        // The budget of a cache includes its loan.
+        let limit = self.limit_bytes(if self.lends { self.budget_bytes } else { budget_bytes });
+        let cores = u64::from(self.footprint.cores.max(1));
+        (limit - reserve_bytes(limit, cores)).saturating_sub(headroom_bytes(limit, cores) / 8 * 5)
+    }
+}
+
 /// Headroom that was raised for commands which need much memory.
 #[derive(Debug, Clone, Copy)]
 struct Raised {
@@ -67,14 +83,13 @@ impl Lender {
     /// `None` unless the node [lends](MemoryBound::lends).
     pub fn new(probe: MemoryProbe, bound: &MemoryBound, claims: Claims, signals: PoolSignals) -> Option<Self> {
         let (limit, cores) = (bound.total_bytes(), u64::from(bound.footprint.cores.max(1)));
-        let headroom_bytes = (limit / 16).min(256 * MIB + limit / 50);
         bound.lends.then(|| Self {
             probe,
             claims,
             signals,
             base_bytes: bound.budget_bytes,
             empty_bytes: limit - reserve_bytes(limit, cores),
-            headroom_bytes: headroom_bytes.max(cores * CORE_HEADROOM_BYTES),
+            headroom_bytes: headroom_bytes(limit, cores),
             step_bytes: limit / STEP_SHARE,
             budget_bytes: bound.budget_bytes,
             peak_bytes: 0,

@@ -14,7 +14,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use generation_engine::format::{self, Feature};
 use generation_engine::mutants::{Mutant, active};
-use generation_engine::settings::Settings;
+use generation_engine::settings::{Key, SHARD_BYTES, Settings};
+use generation_placement::cluster::growth;
 use generation_placement::cluster::records::{Config, Node, REPLICATION_FACTORS, Record, key_of};
 use generation_placement::cluster::{Cluster, Step, placement, survivor};
 use generation_proto::Status;
@@ -42,6 +43,8 @@ pub(super) struct Founder {
     pub(super) group: Rc<RecordGroup>,
     pub(super) survey: Rc<Survey>,
     pub(super) splitting: Rc<Splitting>,
+    /// The node's configuration leaves the shard count open, so a cluster that it bootstraps splits by itself.
+    pub(super) derives_shards: bool,
 }
 
 impl Founder {
@@ -85,7 +88,10 @@ impl Founder {
         }
         // The configuration is written last, so that a bootstrap that crashed can be repeated.
         let records = self.first_records(founding, self.group.agreement.file())?;
-        let mut changes = Vec::new();
+        let format = self.group.agreement.announced_format();
+        let splits_by_itself = self.derives_shards && format::supports(format, Feature::SplitsInPlace);
+        let mut changes =
+            Vec::from_iter(splits_by_itself.then(|| growth::auto_at_bootstrap(&self.group.records.get())));
         for record in records {
             let step = Step::new(&self.group.records.get(), &record, "cluster bootstrapped");
             changes.push(step.map_err(|error| refused(error.to_string()))?);
@@ -100,6 +106,13 @@ impl Founder {
     /// The records of a new cluster of this node alone, the configuration last.
     fn first_records(&self, founding: Founding, settings: Settings) -> Result<Vec<Record>, (Status, String)> {
         let info = self.group.describe();
+        if settings.get(Key::Budget).is_some_and(|each| each > *SHARD_BYTES.end()) {
+            let (most, shards) = (Key::Budget.display(*SHARD_BYTES.end(), info.shards), info.shards);
+            return Err(refused(format!(
+                "`memory.budget` of node {} must be at most {most} for {shards} shards; use more shards",
+                info.node
+            )));
+        }
         let config = Config {
             replace_after_ms: founding.replace_after_ms,
             format: self.group.agreement.announced_format(),

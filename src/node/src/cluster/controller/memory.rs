@@ -99,18 +99,6 @@ impl BudgetGate {
             open.note_rebalancing(now);
         }
     }
-
-    /// Whether `targets` have budget for a copy of the shard `parent`. If not, the coordinator frees some.
-    pub(super) fn admits_copy(&self, cluster: &Cluster, parent: u16, targets: &[u64], now: Instant) -> bool {
-        let mut open = self.shared.open.borrow_mut();
-        open.as_mut()
-            .zip(memory::topology(cluster).map(|topology| self.shared.loans.add_known_to(topology)))
-            .is_some_and(|(open, topology)| {
-                let now_ms = open.now_ms(now);
-                open.has_news = true;
-                open.ledger.admit_copy(&topology, parent, targets, now_ms)
-            })
-    }
 }
 
 /// A line for each live node that gets no replica until its budget is recorded.

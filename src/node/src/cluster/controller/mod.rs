@@ -263,6 +263,7 @@ impl Controller {
                     group: group.clone(),
                     survey: survey.clone(),
                     splitting: splitting.clone(),
+                    derives_shards: config.restarter.as_ref().is_some_and(|host| !host.has_chosen_shards()),
                 },
                 resizer: Resizer::new(config, has_replicas),
             },

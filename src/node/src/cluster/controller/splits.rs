@@ -1,8 +1,11 @@
-//! The controller's part in splits: it begins the wanted ones one at a time, and publishes or drops each as its parent has decided.
+//! The controller's part in splits: it has the wanted ones prepared, numbers one at a time, and publishes or drops each as its parent has decided.
 //!
 //! It remembers nothing that a successor needs. Not here: the choice of a split (`generation_placement::cluster::splits`).
 
+mod automatic;
+
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -11,12 +14,9 @@ use futures_util::future::join_all;
 use generation_engine::format::Feature;
 use generation_env::types::failpoints;
 use generation_env::types::view::CONTROLLER;
-use generation_placement::cluster::growth::advice::{self, Capacity};
 use generation_placement::cluster::growth::{self, Request, Wanted, quotas};
-use generation_placement::cluster::planner::plan;
-use generation_placement::cluster::records::NodeState;
-use generation_placement::cluster::splits::{MAX_FAILURES, Pending, Splits};
-use generation_placement::cluster::{Cluster, Observed, Step, databases};
+use generation_placement::cluster::splits::{Cut, Pending, Splits};
+use generation_placement::cluster::{Cluster, Observed, Step};
 use generation_proto::Status;
 use generation_proto::cluster::decode_setting;
 use generation_raft::runtime::CoreInstant;
@@ -29,9 +29,9 @@ use super::refusal::refused;
 use super::stalls::Stalls;
 use super::survey::Survey;
 use crate::cluster::splitter::Splitter;
-use crate::cluster::splitter::message::{Ask, Reply};
+use crate::cluster::splitter::message::{Ask, PREPARED, Reply};
 
-/// How long a node of the child may be down before the attempt is cancelled.
+/// How long a node of the parent may be down before the attempt is cancelled.
 const DOWN_MS: u64 = 5_000;
 
 /// How long an attempt may take, and how much longer for each MiB.
@@ -41,14 +41,12 @@ const TIME_PER_MIB: Duration = Duration::from_secs(1);
 /// How long the next split may be impossible before the wanted ones are given up.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The interval at which an automatic split is considered.
-const AUTO_INTERVAL: Duration = Duration::from_secs(1);
-
 /// What the leader is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 enum Wait {
     #[default]
     Attempt,
+    Preparation(u16),
     Plan,
     Auto,
 }
@@ -62,7 +60,10 @@ pub(super) struct Splitting {
     /// Each with the version or the attempt that it is about.
     waits: Stalls<Wait, u64>,
     considered_at: Cell<Instant>,
+    /// How far the pending split is, or what the next waits for.
     progress: RefCell<String>,
+    /// The same of those that are being prepared, by parent.
+    stages: RefCell<BTreeMap<u16, String>>,
     quotas: QuotaCheck,
     /// Why an automatic split that is due does not begin.
     hindrance: RefCell<Option<String>>,
@@ -79,6 +80,7 @@ impl Splitting {
             waits: Stalls::default(),
             considered_at: Cell::new(now),
             progress: RefCell::default(),
+            stages: RefCell::default(),
             hindrance: RefCell::default(),
         }
     }
@@ -101,6 +103,11 @@ impl Splitting {
         if pending.is_some() || is_wanted || splits.auto_after_ms.is_none() {
             self.hindrance.take();
         }
+        let is_preparing = |parent: &u16| splits.preparing.iter().any(|cut| cut.parent == *parent);
+        let mut stages = self.stages.borrow_mut();
+        for (parent, _) in stages.extract_if(.., |parent, _| !is_preparing(parent)) {
+            self.waits.resolve(&Wait::Preparation(parent));
+        }
         if !(pending.is_some() || is_wanted || splits.auto_after_ms.is_some()) || self.is_busy.replace(true) {
             return;
         }
@@ -109,25 +116,35 @@ impl Splitting {
             match pending {
                 Some(pending) if pending.child < count => this.finish_split(&pending).await,
                 Some(pending) => this.await_split(&pending).await,
-                None if is_wanted => this.begin_split(Wanted::recorded(&splits, count).first(count)).await,
+                None if is_wanted => {
+                    this.prepare_more(&splits).await;
+                    this.begin_prepared(&splits).await;
+                }
                 None => this.consider_split(&splits).await,
             }
             this.is_busy.set(false);
         });
     }
 
-    /// A line on the split that is under way or wanted, for an administrator.
-    pub(super) fn progress(&self, cluster: &Cluster) -> Option<String> {
-        let (splits, progress) = (Splits::of(cluster), self.progress.borrow());
+    /// Lines on the splits that are under way or wanted, for an administrator.
+    pub(super) fn progress(&self, cluster: &Cluster) -> Vec<String> {
+        let (splits, progress, stages) = (Splits::of(cluster), self.progress.borrow(), self.stages.borrow());
         let stage = if progress.is_empty() { "starting" } else { &progress };
-        match splits.pending(cluster) {
-            Some(Pending { parent, child, .. }) => {
-                Some(format!("shard/{parent}: splitting off shard {child}: {stage}"))
-            }
-            None => {
-                (splits.goal > cluster.shard_count()).then(|| format!("splitting to {} shards: {stage}", splits.goal))
-            }
+        let pending = splits.pending(cluster);
+        let pending = pending
+            .map(|Pending { parent, child, .. }| format!("shard/{parent}: splitting off shard {child}: {stage}"));
+        let preparing = splits.preparing.iter().map(|Cut { parent, .. }| {
+            let stage = stages.get(parent).map_or("starting", String::as_str);
+            format!("shard/{parent}: splitting: {stage}")
+        });
+        let mut lines: Vec<String> = pending.into_iter().chain(preparing).collect();
+        let (goal, count) = (splits.goal, cluster.shard_count());
+        if lines.is_empty() && goal > count {
+            lines.push(format!("splitting to {goal} shards: {stage}"));
+        } else if goal > count + 1 {
+            lines.push(format!("splitting to {goal} shards: the cluster has {count}"));
         }
+        lines
     }
 
     /// A line on why the cluster does not split by itself although that is due.
@@ -220,49 +237,117 @@ impl Splitting {
         is_written
     }
 
-    /// Records the `next` split, once its nodes have room for the copy. It ends the splits if a quota does not allow it.
-    async fn begin_split(&self, next: Wanted) {
-        let fit = self.quotas.fit(&self.group.records, next).await;
-        self.change_splits(|cluster, splits| {
-            let now = CoreInstant::now().get();
-            if splits.goal <= cluster.shard_count() || splits.pending(cluster).is_some() {
-                return None;
+    /// Has further shards prepared, as far as their nodes are free. It ends the splits if a quota does not allow the next.
+    async fn prepare_more(&self, known: &Splits) {
+        let now = CoreInstant::now().get();
+        let (proposed, count) = {
+            let cluster = self.group.records.get();
+            (
+                growth::propose(&cluster, &self.survey.observe(now), known),
+                cluster.shard_count(),
+            )
+        };
+        let (mut fitting, mut refusal) = (Vec::new(), proposed.clone().err());
+        for cut in proposed.into_iter().flatten() {
+            let shard = cut.parent;
+            match self
+                .quotas
+                .fit(&self.group.records, Wanted::Shard { shard, count })
+                .await
+            {
+                Fit::Fits => fitting.push(cut),
+                // The splits that have begun go on.
+                Fit::Short(_) if !known.preparing.is_empty() || !fitting.is_empty() => break,
+                Fit::Short(shortage) => return self.give_up(known, &quotas::refusal(&shortage)).await,
+                Fit::Unknown(shard) => refusal = Some(format!("shard {shard} does not answer")),
             }
-            // The records may have changed since the entries were counted.
-            let count = cluster.shard_count();
-            let next = Wanted::recorded(&splits, count).first(count);
-            let uncounted = match (self.quotas.get(cluster, next), fit) {
-                (Some(Fit::Fits), _) => None,
-                (Some(Fit::Short(shortage)), _) => return Some(splits.give_up(cluster, &quotas::refusal(&shortage))),
-                (_, Fit::Unknown(shard)) => Some(format!("shard {shard} does not answer")),
-                _ => return None,
-            };
-            let proposal = growth::propose(cluster, &self.survey.observe(now), splits.named).and_then(|proposal| {
-                uncounted.map_or(Ok(()), Err)?;
-                if databases::of(cluster).iter().any(|database| database.is_changing) {
-                    return Err("the placement of a database is changing".to_owned());
-                }
-                let Pending { parent, targets, .. } = &proposal.pending;
-                let is_admitted = self.survey.budgets.admits_copy(cluster, *parent, targets, now);
-                let lacking = format!("waiting for nodes {targets:?} to set memory aside for a copy of shard {parent}");
-                is_admitted.then_some(proposal).ok_or(lacking)
-            });
-            let reason = match proposal {
-                Ok(proposal) => return Some(proposal.step(cluster)),
-                Err(reason) => reason,
-            };
-            let version = splits.step(cluster, String::new()).expected_version;
-            let is_hopeless = self.waits.observe(Wait::Plan, version, now) >= BLOCKED_TIMEOUT;
-            let step = is_hopeless.then(|| splits.give_up(cluster, &reason));
+        }
+        let Some(reason) = refusal.filter(|_| fitting.is_empty() && known.preparing.is_empty()) else {
+            self.waits.resolve(&Wait::Plan);
+            if !fitting.is_empty() {
+                let prepare =
+                    |cluster: &Cluster, splits: Splits| (splits == *known).then(|| splits.prepare(cluster, &fitting));
+                self.change_splits(prepare).await;
+            }
+            return;
+        };
+        if self.waits.observe(Wait::Plan, known.goal.into(), now) >= BLOCKED_TIMEOUT {
+            self.give_up(known, &reason).await;
+        } else {
             self.progress.replace(reason);
-            step
+        }
+    }
+
+    async fn give_up(&self, known: &Splits, reason: &str) {
+        self.waits.resolve(&Wait::Plan);
+        let give_up = |cluster: &Cluster, splits: Splits| (splits == *known).then(|| splits.give_up(cluster, reason));
+        self.change_splits(give_up).await;
+    }
+
+    /// Makes the oldest split whose replicas are all prepared the pending one, or withdraws one that cannot succeed.
+    async fn begin_prepared(&self, known: &Splits) {
+        let given = known.given(&self.group.records.get());
+        for &cut in &known.preparing {
+            let (parent, wait) = (cut.parent, (Wait::Preparation(cut.parent), 0));
+            let targets = self.group.views.with(|view| view.targets(parent).to_vec());
+            let stage = self.stages.borrow().get(&parent).cloned().unwrap_or_default();
+            if let Some(reason) = self.obstacle((parent, &targets), wait, &stage) {
+                let withdraw = |cluster: &Cluster, splits: Splits| {
+                    splits
+                        .preparing
+                        .contains(&cut)
+                        .then(|| splits.withdraw(cluster, parent, &reason))
+                };
+                self.change_splits(withdraw).await;
+                return;
+            }
+            let Some(ask) = given.get(&parent).copied().map(Ask::Prepared) else {
+                continue;
+            };
+            let replies = join_all(targets.iter().map(|node| self.splitter.ask(*node, parent, 0, &ask))).await;
+            let percent = |reply: &Option<Reply>| {
+                if let Some(Reply::Number(percent)) = reply {
+                    *percent
+                } else {
+                    0
+                }
+            };
+            let stage = match replies.iter().map(percent).min() {
+                Some(PREPARED) => match self.begin(cut).await {
+                    Ok(()) => return,
+                    Err(stage) => stage,
+                },
+                percent => format!("preparing, about {} %", percent.unwrap_or(0)),
+            };
+            self.stages.borrow_mut().insert(parent, stage);
+        }
+    }
+
+    /// Makes a prepared split the pending one, or withdraws it if a quota no longer allows it. The error says what it waits for.
+    async fn begin(&self, cut: Cut) -> Result<(), String> {
+        let (shard, count) = (cut.parent, self.group.records.get().shard_count());
+        let next = Wanted::Shard { shard, count };
+        let seen = self.survey.observe(CoreInstant::now().get());
+        growth::begin(&self.group.records.get(), &seen, cut)?;
+        if let Fit::Unknown(shard) = self.quotas.fit(&self.group.records, next).await {
+            return Err(format!("shard {shard} does not answer"));
+        }
+        self.change_splits(|cluster, splits| {
+            // The records may have changed since the entries were counted.
+            match self.quotas.get(cluster, next)? {
+                _ if !splits.preparing.contains(&cut) || splits.pending(cluster).is_some() => None,
+                Fit::Fits => growth::begin(cluster, &seen, cut).ok(),
+                Fit::Short(shortage) => Some(splits.give_up(cluster, &quotas::refusal(&shortage))),
+                Fit::Unknown(_) => None,
+            }
         })
         .await;
+        Ok(())
     }
 
     /// Asks the parent what has become of an attempt, or has it cancel one that cannot succeed.
     async fn await_split(&self, pending: &Pending) {
-        let ask = self.obstacle(pending).map_or(Ask::Status, Ask::Cancel);
+        let ask = self.reason_to_cancel(pending).map_or(Ask::Status, Ask::Cancel);
         let is_current = |cluster: &Cluster, splits: &Splits| {
             splits
                 .unpublished(cluster)
@@ -288,8 +373,24 @@ impl Splitting {
         }
     }
 
-    /// Why an attempt is to be cancelled, if it is.
-    fn obstacle(&self, pending: &Pending) -> Option<String> {
+    /// Why the pending attempt is to be cancelled, if it is.
+    fn reason_to_cancel(&self, pending: &Pending) -> Option<String> {
+        let has_moved = self
+            .group
+            .views
+            .with(|view| view.targets(pending.parent) != pending.targets);
+        if pending.is_abandoned {
+            Some("it was cancelled".to_owned())
+        } else if has_moved && pending.founder.is_none() {
+            Some("a replica of the shard has to move".to_owned())
+        } else {
+            let wait = (Wait::Attempt, pending.attempt.into());
+            self.obstacle((pending.parent, &pending.targets), wait, &self.progress.borrow())
+        }
+    }
+
+    /// Why the split of a parent on these nodes cannot succeed, if that is so.
+    fn obstacle(&self, (parent, targets): (u16, &[u64]), (wait, about): (Wait, u64), stage: &str) -> Option<String> {
         let now = CoreInstant::now().get();
         let (cluster, seen) = (self.group.records.get(), self.survey.observe(now));
         let is_lost = |node: &&u64| {
@@ -299,28 +400,21 @@ impl Splitting {
                 .is_none_or(|seen| seen.has_failed || (!seen.alive && seen.dead_for_ms >= DOWN_MS));
             is_down || cluster.node(**node).is_none_or(|node| !node.state.keeps_replicas())
         };
-        let mib = seen
-            .shards
-            .get(&pending.parent)
-            .map_or(0, |parent| (parent.bytes >> 20) as u32);
-        let lasted = self.waits.observe(Wait::Attempt, pending.attempt.into(), now);
-        if pending.is_abandoned {
-            Some("it was cancelled".to_owned())
-        } else if let Some(node) = pending.targets.iter().find(is_lost) {
-            Some(format!("node {node} is down or leaving"))
-        } else {
-            (lasted >= ATTEMPT_TIMEOUT + TIME_PER_MIB * mib)
-                .then(|| format!("it took too long: {}", self.progress.borrow()))
+        let mib = seen.shards.get(&parent).map_or(0, |parent| (parent.bytes >> 20) as u32);
+        let lasted = self.waits.observe(wait, about, now);
+        match targets.iter().find(is_lost) {
+            Some(node) => Some(format!("node {node} is down or leaving")),
+            None => (lasted >= ATTEMPT_TIMEOUT + TIME_PER_MIB * mib).then(|| format!("it took too long: {stage}")),
         }
     }
 
-    /// Ends a published split once both shards serve and are pruned.
+    /// Ends a published split once both shards serve, and have only their own entries.
     async fn finish_split(&self, pending: &Pending) {
         for shard in [pending.parent, pending.child] {
             let reply = self.splitter.ask_leader(shard, pending.attempt, &Ask::IsSettled).await;
             if !matches!(reply, Some((_, Reply::Number(1)))) {
                 self.progress
-                    .replace(format!("shard {shard} is removing the other half's entries"));
+                    .replace(format!("waiting for shard {shard} to serve its slots"));
                 return;
             }
         }
@@ -331,71 +425,6 @@ impl Splitting {
             is_current.then(|| splits.end(cluster, None))?
         })
         .await;
-    }
-
-    /// Asks for the splits that have been worth it for long enough, in a cluster that is whole and has nothing else to do.
-    async fn consider_split(&self, splits: &Splits) {
-        let now = CoreInstant::now().get();
-        if now < self.considered_at.get() + AUTO_INTERVAL || splits.failures >= MAX_FAILURES {
-            return;
-        }
-        self.considered_at.set(now);
-        let seen = self.survey.observe(now);
-        let wanted = {
-            let cluster = self.group.records.get();
-            let count = cluster.shard_count();
-            let advised = Capacity::of(&cluster).and_then(|capacity| capacity.advised);
-            let large = || advice::oversized(&cluster, &seen, advice::LARGE_SHARD_BYTES);
-            let wanted = advised.map(|(goal, _)| Wanted::Count(goal));
-            let is_well =
-                |state: NodeState, id| state == NodeState::Gone || (state == NodeState::Up && seen.is_whole(id));
-            let is_whole = cluster.nodes().all(|node| is_well(node.state, node.id));
-            wanted
-                .or_else(|| large().map(|shard| Wanted::Shard { shard, count }))
-                .filter(|_| is_whole)
-        };
-        let Some(wanted) = wanted else {
-            self.hindrance.take();
-            return self.waits.resolve(&Wait::Auto);
-        };
-        // A node that joins starts the wait again.
-        let about = self.group.views.with(|view| view.members.len() as u64) << 16 | u64::from(splits.attempts);
-        let is_due =
-            Some(self.waits.observe(Wait::Auto, about, now)) >= splits.auto_after_ms.map(Duration::from_millis);
-        if !is_due || !plan(&self.group.records.get(), &seen).progress.moving.is_empty() {
-            self.hindrance.take();
-            return;
-        }
-        let asked = self.request_split(&seen, wanted).await;
-        if asked.is_ok() {
-            self.waits.resolve(&Wait::Auto);
-        }
-        self.hindrance.replace(asked.err());
-    }
-
-    /// Asks for splits as an operator would. The error says what prevents them.
-    async fn request_split(&self, seen: &Observed, wanted: Wanted) -> Result<(), String> {
-        let request = Request {
-            wanted,
-            is_dry_run: false,
-            is_forced: false,
-        };
-        growth::request(&self.group.records.get(), seen, request)?;
-        if let Some(clients) = self.old_clients().await {
-            return Err(format!("{clients}: upgrade them"));
-        }
-        match self.quotas.fit(&self.group.records, wanted).await {
-            Fit::Fits => {}
-            Fit::Short(shortage) => return Err(quotas::refusal(&shortage)),
-            Fit::Unknown(shard) => return Err(format!("shard {shard} does not answer")),
-        }
-        self.change_splits(|cluster, splits| {
-            // An operator may have asked for others meanwhile.
-            let is_free = splits.auto_after_ms.is_some() && splits.goal <= cluster.shard_count();
-            growth::request(cluster, seen, request).ok()?.0.filter(|_| is_free)
-        })
-        .await;
-        Ok(())
     }
 
     /// The records that a recovery of the cluster starts from: with the split under way, if this node knows of its commit and has the child.

@@ -1,190 +1,120 @@
-//! The child's side of a split: its founder copies the parent, and its leader replays the parent's log until that has decided.
+//! The child's side of a split: its core waits for the seed from the parent's core, and starts the replica.
 
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use generation_engine::batch::{BatchWriter, Operation, PushError};
-use generation_engine::machine::Machine;
-use generation_engine::mutants::{Mutant, active};
-use generation_engine::split::Split;
-use generation_env::types::failpoints;
-use generation_placement::cluster::splits::Pending;
-use generation_raft::runtime::pass;
+use generation_engine::split::{Attempt, Split};
+use generation_raft::history::History;
+use generation_raft::joining::birth::Seed;
 use generation_raft::runtime::{CoreInstant, Runtime};
-use generation_raft::snapshot::Loader;
-use generation_raft::types::recoveries_of;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
-use super::message::{Ask, Reply};
+use super::message::{Ask, Reply, SeedStatus};
 use super::{PAUSE, Replica, Splitter};
 
-/// The size above which further replays go into the next entry, since an entry is applied without a pause.
-const ENTRY_BYTES: usize = 128 << 10;
+/// The interval at which the seed is looked for. The child's slots are not served meanwhile.
+const SEED_POLL: Duration = Duration::from_millis(1);
 
-/// How long the node that is copied from may give no piece.
-const COPY_SILENCE: Duration = Duration::from_secs(10);
+/// How long a node waits for its replica of the parent to reach a split that is published. Then it fetches the child instead.
+const LAG_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Splitter {
-    /// Whether this core is to make the first replica of the child, and has none.
-    pub(super) fn founds(&self, pending: &Pending) -> bool {
-        let parts = &self.parts;
-        pending.founder == (parts.placement.node, parts.directory)
-            && (parts.core_of)(pending.child) == parts.cores.0
-            && !self.has_replica(pending)
-    }
-
-    fn has_replica(&self, pending: &Pending) -> bool {
-        let replica = self.parts.shards.replica(pending.child);
-        replica.is_some_and(|replica| recoveries_of(replica.config().id) == pending.attempt)
-    }
-
-    pub(super) async fn found(self: &Rc<Self>, pending: &Pending) {
-        let (shards, attempt) = (&self.parts.shards, pending.attempt);
-        let copied = if shards.is_marked(pending.child, attempt) {
-            Err("the first replica of the new shard was lost".to_owned())
-        } else {
-            Box::pin(self.copy(pending)).await
-        };
-        let mut state = match copied {
-            Ok(state) => state,
-            Err(reason) => return self.cancel(pending, reason).await,
-        };
-        pass(failpoints::SPLIT_COPIED);
-        state.follow(attempt, pending.given);
-        shards.offer_seed(pending.child, Some((attempt, state)));
-        while self.pending(attempt).is_some() && !self.has_replica(pending) {
-            self.ask_leader(pending.parent, attempt, &Ask::Alive).await;
-            Runtime::sleep(PAUSE * 5).await;
-        }
-        shards.offer_seed(pending.child, None);
-    }
-
-    async fn copy(self: &Rc<Self>, pending: &Pending) -> Result<Box<Machine>, String> {
-        let (parent, attempt) = (pending.parent, pending.attempt);
-        let config = (self.parts.machine)(pending.child);
-        let (mut loader, mut offset, mut source) = (Loader::default(), 0, None);
-        while self.pending(attempt).is_some() {
-            let ask = Ask::Copy(offset);
-            let answer = match source {
-                // Another node's snapshot is another file.
-                Some((node, _)) => Some(node).zip(self.ask(node, parent, attempt, &ask).await),
-                None => self.ask_leader(parent, attempt, &ask).await,
-            };
-            if let Some((_, Reply::UrgentPiece(_))) = answer {
-                loader.hurry();
+    /// Runs while a shard of this core waits for its seed.
+    pub(super) async fn await_seed(self: &Rc<Self>, shard: u16) {
+        let (shards, mut asked, mut lagging_since) = (&self.parts.shards, None::<CoreInstant>, None);
+        while !shards.journal().is_stopped() {
+            if let Some(seed) = self.take_seed(shard) {
+                return Box::pin(self.start_child(seed)).await;
             }
-            match answer {
-                Some((node, Reply::Piece(piece) | Reply::UrgentPiece(piece))) => {
-                    offset += piece.len() as u64;
-                    let taken = loader.take(&config, &piece).await;
-                    if let Some(state) = taken.map_err(|error| error.to_string())? {
-                        return Ok(state);
-                    }
-                    source = Some((node, CoreInstant::now()));
-                    // The parent may have another leader by now.
-                    self.ask_leader(parent, attempt, &Ask::Alive).await;
-                }
-                _ if source.is_some_and(|(_, heard)| heard.elapsed() >= COPY_SILENCE) => {
-                    return Err("the node that was copied from does not answer".to_owned());
-                }
-                _ => Runtime::sleep(PAUSE).await,
-            }
-        }
-        Err("the attempt is over".to_owned())
-    }
-
-    /// Runs while this replica leads a child that does not serve yet.
-    pub(super) async fn follow(self: &Rc<Self>, shard: u16, replica: &Replica) {
-        while replica.leads()
-            && let Some((attempt, _)) = replica.ownership().following
-        {
-            let is_published = self.parts.placement.views.with(|view| {
-                let is_own = view.recoveries(shard) == attempt || active(Mutant::CloneReused);
-                usize::from(shard) < view.splits.ranges.len() && is_own
-            });
-            let is_committed = match self.pending(attempt) {
-                Some(pending) => self.catch_up(replica, &pending).await,
-                None if is_published => true,
-                None => return,
+            let Some((attempt, _)) = shards.awaited_seed(shard) else {
+                return;
             };
-            if is_committed && self.log(shard, replica, Split::Activate(attempt)).await {
-                self.parts.signals.note_committed(attempt);
-                tracing::info!(shard, "the new shard serves");
-                return pass(failpoints::SPLIT_ACTIVATED);
-            } else if is_committed {
+            if self.pending(attempt).is_some() && asked.is_some_and(|at| at.elapsed() < PAUSE) {
+                Runtime::sleep(SEED_POLL).await;
+                continue;
+            }
+            asked = Some(CoreInstant::now());
+            let is_lost = match self.ask_for_seed(shard, attempt).await {
+                Some(SeedStatus::Never) => true,
+                Some(SeedStatus::Undecided) if self.pending(attempt).is_none() => {
+                    lagging_since.get_or_insert_with(CoreInstant::now).elapsed() >= LAG_TIMEOUT
+                }
+                _ => false,
+            };
+            if self.parts.signals.seeds().contains(&(shard, attempt)) {
+                Runtime::sleep(SEED_POLL).await;
+            } else if is_lost {
+                return Box::pin(shards.forgo_seed(shard, attempt)).await;
+            } else if self.pending(attempt).is_none() {
                 Runtime::sleep(PAUSE).await;
             }
         }
     }
 
-    /// Replays what one request brings. Returns whether the parent has committed the split.
-    async fn catch_up(self: &Rc<Self>, replica: &Replica, pending: &Pending) -> bool {
-        let (members, attempt) = (replica.members(), pending.attempt);
-        let votes = |node: &u64| {
-            members
-                .voters
-                .iter()
-                .any(|id| members.all.get(id).is_some_and(|place| place.node == *node))
-        };
-        let from = replica.machine().with(|machine| machine.replayed_index()).unwrap_or(0) + 1;
-        let seal = replica.ownership().seal.filter(|seal| seal.attempt == attempt);
-        if seal.is_some() {
-            pass(failpoints::SPLIT_REPLAYED);
-            if active(Mutant::ChildServesEarly) {
-                return true;
-            }
-        }
-        let is_ready = !members.changing && pending.targets.iter().all(votes);
-        let ask = if self.has_room() {
-            Ask::Follow { from, is_ready, seal }
-        } else {
-            Ask::Alive
-        };
-        match self.ask_leader(pending.parent, attempt, &ask).await {
-            Some((_, Reply::Committed)) => return true,
-            Some((_, Reply::Entries(entries))) if entries.is_empty() => return false,
-            Some((_, Reply::Entries(entries))) => match replays(from, &entries, replica.entry_bytes()) {
-                Ok(batches) => {
-                    self.parts.quiescer.asked(pending.child, CoreInstant::now().get());
-                    if replica.log_entries(batches).await {
-                        return false;
-                    }
-                }
-                Err(error) => {
-                    self.cancel(pending, format!("a write is too long to be replayed: {error}"))
-                        .await;
-                }
-            },
-            _ => {}
-        }
-        Runtime::sleep(PAUSE).await;
-        false
+    /// The seed of a shard of this core, unless this core has yet to learn of its attempt.
+    fn take_seed(&self, shard: u16) -> Option<Seed> {
+        self.parts.shards.placement(shard)?;
+        let known = self.parts.placement.views.with(|view| view.splits.attempts);
+        self.take_seed_up_to(shard, known)
     }
 
-    /// Has the parent give the attempt up, and waits until the records show that.
-    async fn cancel(self: &Rc<Self>, pending: &Pending, reason: String) {
-        let ask = Ask::Cancel(reason);
-        while self.pending(pending.attempt).is_some() {
-            if let Some((_, Reply::Committed)) = self.ask_leader(pending.parent, pending.attempt, &ask).await {
-                return;
+    pub(super) fn take_seed_up_to(&self, shard: u16, attempt: Attempt) -> Option<Seed> {
+        let seed = self.parts.signals.take_seed(shard, attempt)?.downcast();
+        Some(*seed.expect("invariant: only seeds are put there"))
+    }
+
+    async fn ask_for_seed(self: &Rc<Self>, shard: u16, attempt: Attempt) -> Option<SeedStatus> {
+        let placement = &self.parts.placement;
+        let (parent, known) = placement
+            .views
+            .with(|view| (view.parent_of(shard), view.splits.attempts));
+        let Some(parent) = parent else {
+            // The records have dropped the attempt, or are older than this node's replica.
+            return (known >= attempt).then_some(SeedStatus::Never);
+        };
+        match self.ask(placement.node, parent, attempt, &Ask::Seed).await? {
+            Reply::Number(code) => SeedStatus::of(code),
+            _ => None,
+        }
+    }
+
+    async fn start_child(&self, seed: Seed) {
+        let (shard, is_first_in_line) = (seed.shard, seed.is_first_in_line);
+        let Some((replica, has_run)) = self.parts.shards.start_child(seed).await else {
+            return;
+        };
+        (self.parts.wake)(shard);
+        if has_run {
+            return;
+        }
+        // The parent's watchers go on here, from the first change on.
+        let (born, histories) = (replica.ownership().born, &self.parts.histories);
+        replica.machine().with_history(|history, _| {
+            history.get_or_insert_with(|| History::new(shard, born, histories));
+        });
+        histories.watched_elsewhere(shard);
+        tracing::info!(shard, "the new shard has started");
+        if is_first_in_line {
+            replica.campaign_at_birth().await;
+        }
+    }
+
+    /// Has a child serve that an earlier release has copied, once its parent has committed the split. Runs while this replica leads it.
+    pub(super) async fn finish_copy(self: &Rc<Self>, shard: u16, replica: &Replica) {
+        while replica.leads()
+            && let Some((attempt, _)) = replica.ownership().following
+        {
+            let is_committed = if let Some(pending) = self.pending(attempt) {
+                let reply = self.ask_leader(pending.parent, attempt, &Ask::Status).await;
+                matches!(reply, Some((_, Reply::Committed)))
+            } else {
+                let views = &self.parts.placement.views;
+                views.with(|view| usize::from(shard) < view.splits.ranges.len() && view.recoveries(shard) == attempt)
+            };
+            if is_committed && self.log(shard, replica, Split::Activate(attempt)).await {
+                return self.parts.signals.note_committed(attempt);
             }
             Runtime::sleep(PAUSE * 10).await;
         }
     }
-}
-
-/// The child's entries that replay the parent's from index `from` on.
-fn replays(from: u64, entries: &[Bytes], max_bytes: usize) -> Result<Vec<BatchWriter>, PushError> {
-    let mut batches: Vec<BatchWriter> = Vec::new();
-    for (index, entry) in (from..).zip(entries) {
-        let operation = Operation::Split(Split::Replay { index, entry });
-        let last = batches.last_mut().filter(|last| last.len_bytes() < ENTRY_BYTES);
-        if last.is_none_or(|last| last.push(&operation).is_err()) {
-            let mut batch = BatchWriter::within(max_bytes);
-            batch.push(&operation)?;
-            batches.push(batch);
-        }
-    }
-    Ok(batches)
 }

@@ -2,33 +2,48 @@
 //!
 //! Little-endian. *Text* is UTF-8 to the end.
 //! ```text
-//! request  u16 attempt, u8 kind:  1 Copy u64 offset · 2 Follow u64 index, u8 ready, [u64 index of the seal, u128 digest] · 3 Alive
-//!                                 4 Cancel text · 5 Status · 6 IsSettled · 7 OldClients
+//! request  u16 attempt, u8 kind:  4 Cancel text · 5 Status · 6 IsSettled · 7 OldClients
 //!                                 8 Weigh u16 databases, u64 hash, (u16 first slot, u16 end)…
-//! reply    u8 kind:  1 Elsewhere u64 node · 2 Open text · 3 Piece bytes · 4 Entries (u32 length, bytes)… · 5 Committed · 6 Cancelled text
+//!                                 9 Prepared u16 first slot, u16 end · 10 Seed, both from format 10 on
+//! reply    u8 kind:  1 Elsewhere u64 node · 2 Open text · 5 Committed · 6 Cancelled text
 //!                    7 Number u64 · 8 Weights u8 1 if there is more, u64 the hash to go on from, the weights
-//!                    9 UrgentPiece bytes, from format 9 on
 //! ```
+//! The requests 1 to 3 and the replies 3, 4 and 9 carried a copy of the parent in the splits before format 10.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use generation_engine::slots::Slots;
-use generation_engine::split::{Attempt, Seal};
+use generation_engine::split::Attempt;
+
+/// The answer to [`Ask::Prepared`] of a replica that is ready for the division.
+pub(crate) const PREPARED: u64 = 100;
+
+/// The answer to [`Ask::Seed`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SeedStatus {
+    /// The node has no replica of the parent that could make it.
+    Never,
+    /// The replica has not reached the division.
+    Undecided,
+    /// It is being made or handed on, or the replica has yet to start.
+    Coming,
+}
+
+impl SeedStatus {
+    pub(super) fn of(code: u64) -> Option<Self> {
+        let all = [Self::Never, Self::Undecided, Self::Coming];
+        all.into_iter().find(|status| *status as u64 == code)
+    }
+}
 
 /// A request about one attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Ask {
-    /// The parent's snapshot from this offset on. Offset 0 has one taken.
-    Copy(u64),
-    /// The parent's applied entries from an index on.
-    Follow {
-        from: u64,
-        /// All of the child's replicas vote, so the parent may be sealed.
-        is_ready: bool,
-        /// The seal that the child has replayed, which the parent is to commit.
-        seal: Option<Seal>,
-    },
-    /// The child is still being made.
-    Alive,
+    /// Any request of a child that an earlier release copies. It is answered like [`Ask::Status`].
+    Copying,
+    /// How much of a child with these slots a replica has prepared, in per cent.
+    Prepared(Slots),
+    /// The [`SeedStatus`] at the parent's core. Only the node itself asks.
+    Seed,
     /// The parent is to give the attempt up, for this reason.
     Cancel(String),
     /// What has become of the attempt.
@@ -53,10 +68,6 @@ pub(crate) enum Reply {
     Elsewhere(u64),
     /// The attempt is undecided, and this far. There is nothing else to say yet.
     Open(String),
-    Piece(Bytes),
-    /// A piece to load without pauses, because writes outrun the copy.
-    UrgentPiece(Bytes),
-    Entries(Vec<Bytes>),
     Committed,
     Cancelled(String),
     Number(u64),
@@ -69,20 +80,13 @@ impl Ask {
         let mut out = BytesMut::new();
         out.put_u16_le(attempt);
         match self {
-            Self::Copy(offset) => {
-                out.put_u8(1);
-                out.put_u64_le(*offset);
+            Self::Copying => out.put_u8(3),
+            Self::Prepared(given) => {
+                out.put_u8(9);
+                out.put_u16_le(given.first);
+                out.put_u16_le(given.end);
             }
-            Self::Follow { from, is_ready, seal } => {
-                out.put_u8(2);
-                out.put_u64_le(*from);
-                out.put_u8((*is_ready).into());
-                if let Some(seal) = seal {
-                    out.put_u64_le(seal.index);
-                    out.put_u128_le(seal.digest);
-                }
-            }
-            Self::Alive => out.put_u8(3),
+            Self::Seed => out.put_u8(10),
             Self::Cancel(reason) => {
                 out.put_u8(4);
                 out.put_slice(reason.as_bytes());
@@ -106,15 +110,12 @@ impl Ask {
     pub(crate) fn decode(mut bytes: Bytes) -> Option<(Attempt, Self)> {
         let attempt = bytes.try_get_u16_le().ok()?;
         let ask = match bytes.try_get_u8().ok()? {
-            1 => Self::Copy(bytes.try_get_u64_le().ok()?),
-            2 => Self::Follow {
-                from: bytes.try_get_u64_le().ok()?,
-                is_ready: bytes.try_get_u8().ok()? == 1,
-                seal: (bytes.try_get_u64_le().ok())
-                    .zip(bytes.try_get_u128_le().ok())
-                    .map(|(index, digest)| Seal { attempt, index, digest }),
-            },
-            3 => Self::Alive,
+            1..=3 => Self::Copying,
+            9 => Self::Prepared(Slots {
+                first: bytes.try_get_u16_le().ok()?,
+                end: bytes.try_get_u16_le().ok()?,
+            }),
+            10 => Self::Seed,
             4 => Self::Cancel(text(&bytes)),
             5 => Self::Status,
             6 => Self::IsSettled,
@@ -140,16 +141,6 @@ impl Reply {
         match self {
             Self::Elsewhere(node) => tagged(1, &node.to_le_bytes()),
             Self::Open(progress) => tagged(2, progress.as_bytes()),
-            Self::Piece(bytes) => tagged(3, bytes),
-            Self::UrgentPiece(bytes) => tagged(9, bytes),
-            Self::Entries(entries) => {
-                let mut out = BytesMut::from(&[4][..]);
-                for entry in entries {
-                    out.put_u32_le(entry.len() as u32);
-                    out.put_slice(entry);
-                }
-                out.freeze()
-            }
             Self::Committed => tagged(5, &[]),
             Self::Cancelled(reason) => tagged(6, reason.as_bytes()),
             Self::Number(number) => tagged(7, &number.to_le_bytes()),
@@ -164,16 +155,6 @@ impl Reply {
         Some(match bytes.try_get_u8().ok()? {
             1 => Self::Elsewhere(bytes.try_get_u64_le().ok()?),
             2 => Self::Open(text(&bytes)),
-            3 => Self::Piece(bytes),
-            9 => Self::UrgentPiece(bytes),
-            4 => {
-                let mut entries = Vec::new();
-                while !bytes.is_empty() {
-                    let len = bytes.try_get_u32_le().ok()? as usize;
-                    entries.push((len <= bytes.len()).then(|| bytes.split_to(len))?);
-                }
-                Self::Entries(entries)
-            }
             5 => Self::Committed,
             6 => Self::Cancelled(text(&bytes)),
             7 => Self::Number(bytes.try_get_u64_le().ok()?),

@@ -223,7 +223,7 @@ impl Office {
         };
         Some(Topology {
             starting: BTreeMap::new(),
-            copy: None,
+            splitting: None,
             nodes: nodes.iter().map(|node| (*node, bytes)).collect(),
             shards: vec![nodes; shards],
         })

@@ -6,20 +6,21 @@ use std::time::Instant;
 
 use generation_engine::Shard;
 use generation_engine::settings::Key;
+use generation_engine::split::Attempt;
 use generation_placement::budget::{MIN_SHARE, Usage};
 use generation_raft::types::ReplicaId;
 
 use super::{Group, Replica};
 use crate::shard::allotment::{Allotment, Room};
 
-/// A leader's replica and term.
-type LeaderTerm = (ReplicaId, u64);
+/// A leader's replica and term, and the last split that it has applied, which divides the budget.
+type LeaderTerm = (ReplicaId, u64, Attempt);
 
 fn leader_term(replica: &Replica) -> LeaderTerm {
-    (replica.config().id, replica.term())
+    (replica.config().id, replica.term(), replica.ownership().committed)
 }
 
-/// An [`Allotment`] that is discarded when the replica or the term changes.
+/// An [`Allotment`] that is discarded when the replica or the term changes, or the shard is split.
 #[derive(Debug, Default)]
 pub(super) struct TermAllotment {
     allotment: Allotment,
@@ -148,13 +149,13 @@ mod tests {
 
     #[test]
     fn a_step_lasts_for_one_term_of_one_replica() {
-        for next in [(1, 6), (2, 5)] {
+        for next in [(1, 6, 0), (2, 5, 0), (1, 5, 1)] {
             let mut allotment = TermAllotment::default();
-            allotment.renew((1, 5));
-            assert!(!allotment.has_step_of((1, 5)));
+            allotment.renew((1, 5, 0));
+            assert!(!allotment.has_step_of((1, 5, 0)));
             allotment.current_mut().first(100);
-            allotment.renew((1, 5));
-            assert!(allotment.has_step_of((1, 5)) && !allotment.has_step_of(next));
+            allotment.renew((1, 5, 0));
+            assert!(allotment.has_step_of((1, 5, 0)) && !allotment.has_step_of(next));
             allotment.renew(next);
             assert!(!allotment.current().is_active());
         }

@@ -9,6 +9,7 @@ use generation_engine::format::Feature;
 use generation_engine::settings::Key;
 use generation_engine::{Policy, Rule};
 use generation_env::types::time::{Reading, ShardTime};
+use generation_env::types::view::View;
 
 use super::redirect::Refused;
 use super::{Group, Replica, Token};
@@ -112,25 +113,33 @@ impl Group {
     fn next_adjustment(&mut self, replica: &Replica, reading: &Reading) -> Option<Operation<'static>> {
         let agreed = self.context.agreement.get();
         let head = replica.machine().with(|machine| machine.head());
+        // A configuration that is logged behind the division would give the parent the child's part of the budget again.
+        let is_parent = |view: &View| {
+            view.splits
+                .unpublished
+                .as_ref()
+                .is_some_and(|split| split.parent == self.shard)
+        };
+        if head.time_ms > 0 && self.context.views.with(is_parent) {
+            return None;
+        }
         let may_reconfigure = agreed.supports(Feature::ClusterSettings);
         let mut wanted = agreed.decided.applied_to(head.configuration);
         if !may_reconfigure {
             wanted.policy = head.configuration.policy;
         }
+        if let Some(slots) = replica
+            .ownership()
+            .slots
+            .filter(|_| agreed.supports(Feature::SplitsInPlace))
+        {
+            let (founding, applied) = (self.context.agreement.founding_shards(), head.configuration.max_records);
+            wanted.max_records = agreed.decided.max_records_after_split(founding, slots, applied);
+        }
         let mut first = agreed.effective.applied_to(head.configuration);
         if self.context.agreement.shares_budgets() {
             wanted.budget_bytes = self.next_budget(replica);
             first.budget_bytes = wanted.budget_bytes;
-            // Until a split is published, its child is counted with this shard's budget, and would not follow a cut after the commit.
-            let is_parent = self.context.views.with(|view| {
-                view.splits
-                    .unpublished
-                    .as_ref()
-                    .is_some_and(|split| split.parent == self.shard)
-            });
-            if is_parent {
-                wanted.budget_bytes = wanted.budget_bytes.max(head.configuration.budget_bytes);
-            }
         }
         let applied = head.configuration;
         let evicts = applied.policy != Policy::NoEvict;

@@ -6,6 +6,8 @@
 
 use generation_engine::slots::{SLOTS, Slots};
 
+use super::Wanted;
+use crate::cluster::records::Node;
 use crate::cluster::splits::{MAX_SHARDS, Splits};
 use crate::cluster::zones::ZoneBudgets;
 use crate::cluster::{Cluster, Observed, memory};
@@ -18,6 +20,9 @@ const SLIVER_SHARE: usize = 32;
 
 /// The size above which a shard is slow to copy and to restart.
 pub const LARGE_SHARD_BYTES: u64 = 8 << 30;
+
+/// A cluster splits by itself to at most so many shards for each core, unless its shards are large.
+const AUTOMATIC_SHARDS_PER_CORE: u32 = 2;
 
 /// What the cluster can hold. Sizes count each entry once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,9 +41,13 @@ impl Capacity {
     /// `None` until the nodes' budgets are recorded.
     #[must_use]
     pub fn of(cluster: &Cluster) -> Option<Self> {
+        let nodes = cluster.nodes().filter(|node| node.state.keeps_replicas());
+        Self::of_nodes(cluster, &nodes.collect::<Vec<_>>())
+    }
+
+    fn of_nodes(cluster: &Cluster, nodes: &[&Node]) -> Option<Self> {
         let config = cluster.config()?;
-        let nodes = || cluster.nodes().filter(|node| node.state.keeps_replicas());
-        let budgets = ZoneBudgets::of(cluster)?;
+        let budgets = ZoneBudgets::of_nodes(cluster, nodes)?;
         let (budget_bytes, ideal_bytes) = (budgets.total_bytes(), budgets.ideal_bytes());
         let with_equal = |shards: u64| budgets.bytes_with_shards(shards);
         let ranges = Splits::of(cluster).ranges(cluster);
@@ -59,7 +68,7 @@ impl Capacity {
         };
         let is_enough = |bytes: u64| u128::from(bytes) * 100 >= u128::from(ideal_bytes) * ENOUGH_PERCENT;
         // A core without a shard to lead is worth a split only if there are many of them.
-        let cores: u32 = nodes().map(|node| u32::from(node.cores)).sum();
+        let cores: u32 = nodes.iter().map(|node| u32::from(node.cores)).sum();
         let least = if 2 * cores >= 3 * count && cores > 3 { cores } else { 0 };
         let level = level.take_while(|shards| *shards <= MAX_SHARDS.into());
         let least = least.min(level.clone().last().unwrap_or(0));
@@ -76,6 +85,30 @@ impl Capacity {
             advised: advised.map(|(shards, bytes)| (shards as u16, bytes)),
         })
     }
+}
+
+/// The nodes that count for automatic splits: those that keep replicas and are up.
+pub fn lasting_nodes<'c>(cluster: &'c Cluster, seen: &Observed) -> impl Iterator<Item = &'c Node> {
+    cluster
+        .nodes()
+        .filter(|node| node.state.keeps_replicas() && seen.is_whole(node.id))
+}
+
+/// The splits that a cluster with `auto_split` needs, if any.
+#[must_use]
+pub fn automatic(cluster: &Cluster, seen: &Observed) -> Option<Wanted> {
+    let (nodes, count): (Vec<_>, _) = (lasting_nodes(cluster, seen).collect(), cluster.shard_count());
+    let most = AUTOMATIC_SHARDS_PER_CORE * nodes.iter().map(|node| u32::from(node.cores)).sum::<u32>();
+    let (founding, advised) = (cluster.config()?.shards, Capacity::of_nodes(cluster, &nodes)?.advised);
+    // Each half of an advised count has equal shards too.
+    let halves = std::iter::successors(advised.map(|(goal, _)| goal), |goal| {
+        (*goal > founding).then_some(goal / 2)
+    });
+    let goal = halves
+        .take_while(|goal| *goal > count)
+        .find(|goal| u32::from(*goal) <= most);
+    let large = || oversized(cluster, seen, LARGE_SHARD_BYTES).map(|shard| Wanted::Shard { shard, count });
+    goal.map(Wanted::Count).or_else(large)
 }
 
 /// A shard that is larger than `limit_bytes` because the data is, and not because a few of its slots are, which no split would divide.

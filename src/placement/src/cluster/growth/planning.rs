@@ -1,16 +1,16 @@
 //! Operators' requests for splits, and the choice of the next one.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use generation_engine::format::Feature;
-use generation_engine::units::{milliseconds, size_text};
+use generation_engine::units::milliseconds;
 
 use super::quotas;
 use super::wanted::{Homes, Wanted};
-use crate::cluster::placement::{Layout, with};
-use crate::cluster::records::{Config, NodeState};
-use crate::cluster::splits::{MAX_SHARDS, Pending, Splits};
-use crate::cluster::{Cluster, Observed, Step, memory};
+use crate::cluster::records::{Config, Shard};
+use crate::cluster::splits::{Cut, MAX_SHARDS, Pending, Splits};
+use crate::cluster::{Cluster, Observed, Step};
 
 /// The name under which a [`Request`] travels as a change of a setting.
 pub const REQUEST_SETTING: &str = "split";
@@ -20,6 +20,12 @@ pub const AUTO_SETTING: &str = "auto_split";
 
 /// What `auto_split = on` stands for.
 const DEFAULT_AUTO_AFTER_MS: u64 = 600_000;
+
+/// The most splits that a node takes part in at once. Each takes half of a core, and memory for the child.
+const SPLITS_PER_NODE: usize = 2;
+
+/// The most splits that a cluster prepares at once.
+const MAX_PREPARING: usize = 64;
 
 /// Attempts of a cluster. The rest of their range is left to recoveries of the children.
 const MAX_ATTEMPTS: u16 = u16::MAX / 4;
@@ -75,149 +81,125 @@ impl fmt::Display for Request {
     }
 }
 
-/// The next split.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Proposal {
-    /// What it is.
-    pub pending: Pending,
-    /// The bytes that are copied.
-    pub copied_bytes: u64,
-    /// The most bytes that a node evicts to make room for the copy.
-    pub evicted_bytes: u64,
-}
-
-impl Proposal {
-    /// The step that begins it.
-    #[must_use]
-    pub fn step(&self, cluster: &Cluster) -> Step {
-        let mut splits = Splits::of(cluster);
-        splits.cuts = [splits.published(cluster), &[self.pending.cut()]].concat();
-        (splits.attempts, splits.pending) = (self.pending.attempt, Some(self.pending.clone()));
-        splits.step(cluster, self.to_string())
-    }
-}
-
-impl fmt::Display for Proposal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Pending {
-            parent,
-            child,
-            given,
-            targets,
-            ..
-        } = &self.pending;
-        let rounded = |bytes: u64| size_text(bytes.next_multiple_of(1 << 20));
-        write!(
-            f,
-            "shard {parent} gives slots {given} to a new shard {child} on nodes {targets:?}"
-        )?;
-        if self.copied_bytes > 0 {
-            write!(f, ", which each need about {} meanwhile", rounded(self.copied_bytes))?;
-        }
-        if self.evicted_bytes > 0 {
-            write!(
-                f,
-                "; about {} of entries are evicted for that",
-                rounded(self.evicted_bytes)
-            )?;
-        }
-        Ok(())
-    }
-}
-
-/// Plans the split of the `named` shard, or else of the one that gains most.
+/// The step that makes a prepared split the pending one.
 ///
 /// # Errors
-/// Why it cannot be done, for an operator.
-pub fn propose(cluster: &Cluster, seen: &Observed, named: Option<u16>) -> Result<Proposal, String> {
-    let (config, splits) = (upgraded(cluster)?, Splits::of(cluster));
-    let mut ranges = splits.ranges(cluster);
-    let cut = Homes::of(cluster).next_cut(&ranges, named);
-    let Some((cut, record)) = cut.and_then(|cut| Some((cut, cluster.shard(cut.parent)?))) else {
-        return Err(format!(
-            "there is no shard {}; shards are 0 to {}",
-            named.unwrap_or(0),
-            ranges.len().max(1) - 1
-        ));
+/// What it waits for, for an operator.
+pub fn begin(cluster: &Cluster, seen: &Observed, cut: Cut) -> Result<Step, String> {
+    let (mut splits, parent) = (Splits::of(cluster), cut.parent);
+    if let Some(Pending { parent, .. }) = splits.pending(cluster) {
+        return Err(format!("waiting for the split of shard {parent}"));
+    }
+    let record = check_parent(cluster, seen, &splits, cut)?;
+    let report = seen.report(seen.shards.get(&parent));
+    let (_, report) = report.ok_or_else(|| format!("shard {parent} has no leader"))?;
+    if report.changing || !report.voters.iter().eq(&record.targets) || record.is_forming() || record.is_restoring() {
+        return Err("waiting for its replicas to move".to_owned());
+    }
+    if cluster.databases().iter().any(|database| database.is_changing) {
+        return Err("the placement of a database is changing".to_owned());
+    }
+    let (kept, given) = cut.parts(&splits.ranges(cluster)).ok_or_else(|| single_slot(parent))?;
+    let pending = Pending {
+        attempt: splits.attempts + 1,
+        parent,
+        child: cluster.shard_count(),
+        kept,
+        given,
+        targets: record.targets.clone(),
+        founder: None,
+        is_abandoned: false,
+        parent_epoch: record.epoch,
     };
-    let parent = cut.parent;
-    let (kept, given) = cut
-        .apply(&mut ranges)
-        .ok_or_else(|| format!("shard {parent} has a single slot"))?;
+    splits.preparing.retain(|other| *other != cut);
+    splits.cuts = [splits.published(cluster), &[cut]].concat();
+    (splits.attempts, splits.pending) = (pending.attempt, Some(pending));
+    Ok(splits.step(cluster, describe(cluster, cut)))
+}
+
+/// The splits to prepare next, as far as the wanted ones have not begun and their nodes are free. It is empty if they wait for others.
+///
+/// # Errors
+/// Why none can be done, for an operator.
+pub fn propose(cluster: &Cluster, seen: &Observed, splits: &Splits) -> Result<Vec<Cut>, String> {
+    upgraded(cluster, Feature::SplitsInPlace)?;
+    let (ranges, busy) = (
+        splits.ranges(cluster),
+        splits.busy_shards(cluster).collect::<BTreeSet<_>>(),
+    );
+    let lacking = usize::from(splits.goal.saturating_sub(splits.begun_count(cluster)));
+    let mut loads = BTreeMap::<u64, usize>::new();
+    for record in splits.given(cluster).keys().filter_map(|parent| cluster.shard(*parent)) {
+        record
+            .targets
+            .iter()
+            .for_each(|node| *loads.entry(*node).or_default() += 1);
+    }
+    let (mut cuts, mut refusal) = (Vec::new(), None);
+    let candidates = Homes::of(cluster).next_cuts(&ranges, splits.named);
+    if candidates.is_empty() {
+        let (named, last) = (splits.named.unwrap_or(0), ranges.len().max(1) - 1);
+        return Err(format!("there is no shard {named}; shards are 0 to {last}"));
+    }
+    for cut in candidates.into_iter().filter(|cut| !busy.contains(&cut.parent)) {
+        if cuts.len() >= lacking.min(MAX_PREPARING.saturating_sub(splits.preparing.len())) {
+            break;
+        }
+        let checked = cut.parts(&ranges).ok_or_else(|| single_slot(cut.parent));
+        match checked.and_then(|_| check_parent(cluster, seen, splits, cut)) {
+            Ok(record)
+                if record
+                    .targets
+                    .iter()
+                    .all(|node| loads.get(node) < Some(&SPLITS_PER_NODE)) =>
+            {
+                record
+                    .targets
+                    .iter()
+                    .for_each(|node| *loads.entry(*node).or_default() += 1);
+                cuts.push(cut);
+            }
+            Ok(_) => {}
+            Err(reason) => drop(refusal.get_or_insert(reason)),
+        }
+    }
+    refusal
+        .filter(|_| cuts.is_empty() && busy.is_empty())
+        .map_or(Ok(cuts), Err)
+}
+
+/// The record of a cut's parent, if the cluster has room for another shard and all of the parent's nodes can take part.
+fn check_parent<'c>(cluster: &'c Cluster, seen: &Observed, splits: &Splits, cut: Cut) -> Result<&'c Shard, String> {
     if cluster.shard_count() >= MAX_SHARDS || splits.attempts >= MAX_ATTEMPTS {
         return Err(format!(
             "a cluster has at most {MAX_SHARDS} shards, and {MAX_ATTEMPTS} attempts at a split"
         ));
     }
-    let report = seen.report(seen.shards.get(&parent));
-    let (leader, report) = report.ok_or_else(|| format!("shard {parent} has no leader"))?;
-    let staying = cluster.nodes().filter(|node| node.state.keeps_replicas());
-    let mut layout = Layout::new(staying, config.replication.into()).weighted_by_memory(cluster);
-    for shard in cluster.shards() {
-        layout.set(shard.number, &shard.targets);
+    let parent = cut.parent;
+    let record = cluster
+        .shard(parent)
+        .ok_or_else(|| format!("there is no shard {parent}"))?;
+    let is_usable =
+        |node: u64| cluster.node(node).is_some_and(|node| node.state.keeps_replicas()) && seen.can_store(node);
+    match record.targets.iter().find(|node| !is_usable(**node)) {
+        Some(node) => Err(format!(
+            "shard {parent} needs all its nodes for a split, and node {node} is down, leaving or has no room on its disk"
+        )),
+        None => Ok(record),
     }
-    let can_evict = memory::can_evict(cluster);
-    let lack = |node: u64, counted: &dyn Fn(&crate::cluster::GroupSeen) -> u64| {
-        let held = cluster.shards().filter(|shard| shard.targets.contains(&node));
-        let used: u64 = held
-            .filter_map(|shard| seen.shards.get(&shard.number))
-            .map(counted)
-            .sum();
-        (used + counted(report)).saturating_sub(memory::budget_of(cluster, node).unwrap_or(0))
-    };
-    let is_usable = |node: u64| {
-        let is_up = cluster.node(node).is_some_and(|node| node.state == NodeState::Up);
-        is_up && seen.can_store(node) && memory::budget_of(cluster, node).is_some()
-    };
-    let has_room = |node: u64| is_usable(node) && lack(node, &|group| group.bytes) == 0;
-    let can_make_room = |node: u64| can_evict && is_usable(node) && lack(node, &|group| group.pinned_bytes) == 0;
-    let (child, mut targets) = (cluster.shard_count(), Vec::new());
-    while targets.len() < layout.wanted() {
-        // The rule of zones comes before sparing entries.
-        let roomy = layout.best(child, &targets, has_room);
-        let next = roomy.filter(|node| layout.excess_of(&targets, *node) == 0);
-        let Some(node) = next.or_else(|| layout.best(child, &targets, can_make_room)).or(roomy) else {
-            let usable = cluster.nodes().filter(|node| is_usable(node.id)).count();
-            return Err(if usable < layout.wanted() {
-                format!(
-                    "the new shard needs {} nodes that are up, and there are {usable}",
-                    layout.wanted()
-                )
-            } else {
-                format!(
-                    "{} nodes need {} each for a copy of shard {parent}, and only {} have that: add a node or memory, or delete entries",
-                    layout.wanted(),
-                    size_text(report.bytes.next_multiple_of(1 << 10)),
-                    targets.len()
-                )
-            });
-        };
-        targets = with(&targets, node);
-    }
-    // On the parent's leader the copy crosses no network.
-    let founder = targets.iter().find(|node| **node == leader).or(targets.first());
-    let founder = founder
-        .and_then(|node| cluster.node(*node))
-        .ok_or("no node can take the new shard")?;
-    Ok(Proposal {
-        copied_bytes: report.bytes,
-        evicted_bytes: targets
-            .iter()
-            .map(|node| lack(*node, &|group| group.bytes))
-            .max()
-            .unwrap_or(0),
-        pending: Pending {
-            attempt: splits.attempts + 1,
-            parent,
-            child,
-            kept,
-            given,
-            targets,
-            founder: (founder.id, founder.directory),
-            is_abandoned: false,
-            parent_epoch: record.epoch,
-        },
-    })
+}
+
+fn single_slot(shard: u16) -> String {
+    format!("shard {shard} has a single slot")
+}
+
+/// What a cut does if it is the next one.
+fn describe(cluster: &Cluster, cut: Cut) -> String {
+    let (parent, child) = (cut.parent, cluster.shard_count());
+    let given = cut.parts(&Splits::of(cluster).ranges(cluster));
+    let given = given.map_or_else(String::new, |(_, given)| given.to_string());
+    let targets = cluster.shard(parent).map_or(&[][..], |record| &record.targets);
+    format!("shard {parent} gives slots {given} to a new shard {child} on nodes {targets:?}")
 }
 
 /// The step that records a request, unless it changes nothing, and what will happen.
@@ -225,12 +207,20 @@ pub fn propose(cluster: &Cluster, seen: &Observed, named: Option<u16>) -> Result
 /// # Errors
 /// Why it is refused, for an operator.
 pub fn request(cluster: &Cluster, seen: &Observed, request: Request) -> Result<(Option<Step>, String), String> {
-    upgraded(cluster)?;
+    let is_cancel = request.wanted == Wanted::Cancel;
+    upgraded(
+        cluster,
+        if is_cancel {
+            Feature::Splits
+        } else {
+            Feature::SplitsInPlace
+        },
+    )?;
     let (mut splits, count) = (Splits::of(cluster), cluster.shard_count());
     let is_busy = splits.goal > count || splits.unpublished(cluster).is_some();
     let (goal, named) = match request.wanted {
         Wanted::Cancel => {
-            (splits.goal, splits.named) = (0, None);
+            splits.stop();
             splits
                 .pending
                 .iter_mut()
@@ -277,14 +267,23 @@ pub fn request(cluster: &Cluster, seen: &Observed, request: Request) -> Result<(
         return Err("the placement of a database is changing: try again in a few seconds".to_owned());
     }
     quotas::check_parts(cluster, request.wanted)?;
-    let first = match splits.unpublished(cluster) {
-        Some(pending) => format!("shard {} is being split", pending.parent),
-        None => propose(cluster, seen, named)?.to_string(),
+    let under_way = splits.given(cluster).into_keys().next();
+    let first = if let Some(parent) = under_way {
+        format!("shard {parent} is being split")
+    } else {
+        let wanted = Splits {
+            goal,
+            named,
+            pending: None,
+            ..splits.clone()
+        };
+        let first = propose(cluster, seen, &wanted)?.first().copied();
+        describe(cluster, first.ok_or("no shard can be split")?)
     };
     let mut text = match goal - count - 1 {
         0 => first,
         more => format!(
-            "{first}. Then {more} more, one at a time: first of shards with several unsharded databases, then of those with the most slots"
+            "{first}. Then {more} more: first of shards with several unsharded databases, then of those with the most slots"
         ),
     };
     if splits.goal > count && splits.goal != goal {
@@ -292,6 +291,10 @@ pub fn request(cluster: &Cluster, seen: &Observed, request: Request) -> Result<(
     }
     (splits.goal, splits.named, splits.failures) = (goal, named, 0);
     splits.last_failure.clear();
+    let surplus = splits.begun_count(cluster).saturating_sub(goal);
+    splits
+        .preparing
+        .truncate(splits.preparing.len().saturating_sub(surplus.into()));
     let step = (!request.is_dry_run).then(|| splits.step(cluster, format!("splitting to {goal} shards")));
     Ok((step, text))
 }
@@ -301,7 +304,7 @@ pub fn request(cluster: &Cluster, seen: &Observed, request: Request) -> Result<(
 /// # Errors
 /// Why it is refused, for an operator.
 pub fn set_auto(cluster: &Cluster, value: &str) -> Result<Step, String> {
-    upgraded(cluster)?;
+    upgraded(cluster, Feature::Splits)?;
     let expected =
         || format!("invalid value {value:?} for {AUTO_SETTING}: expected on, off, or a duration such as 30s or 1h");
     let auto_after_ms = match value {
@@ -317,7 +320,17 @@ pub fn set_auto(cluster: &Cluster, value: &str) -> Result<Step, String> {
     Ok(splits.step(cluster, format!("{AUTO_SETTING} set to {value}")))
 }
 
-fn upgraded(cluster: &Cluster) -> Result<&Config, String> {
-    let config = cluster.config().filter(|config| config.supports(Feature::Splits));
+/// The step that turns [`AUTO_SETTING`] on in a cluster that is being bootstrapped.
+#[must_use]
+pub fn auto_at_bootstrap(cluster: &Cluster) -> Step {
+    let splits = Splits {
+        auto_after_ms: Some(DEFAULT_AUTO_AFTER_MS),
+        ..Splits::default()
+    };
+    splits.step(cluster, format!("{AUTO_SETTING} set to on"))
+}
+
+fn upgraded(cluster: &Cluster, feature: Feature) -> Result<&Config, String> {
+    let config = cluster.config().filter(|config| config.supports(feature));
     config.ok_or_else(|| "shards can be split once every node runs this release: finish the upgrade first".to_owned())
 }

@@ -2,12 +2,12 @@ use generation_engine::databases::{Database, choose_slot};
 use generation_engine::slots::Slots;
 use generation_engine::{Weight, Weights, format};
 
-use super::advice::Capacity;
+use super::advice::{Capacity, automatic, lasting_nodes};
 use super::*;
 use crate::cluster::Step;
 use crate::cluster::planner::tests::world::World;
 use crate::cluster::preflight::set_config;
-use crate::cluster::records::{Node, Record, RecordKey};
+use crate::cluster::records::{Node, NodeState, Record, RecordKey};
 use crate::cluster::splits::*;
 
 const GIB: u64 = 1 << 30;
@@ -18,7 +18,7 @@ fn world(nodes: u64, shards: u16, policy: &str) -> World {
 
 fn world_in_zones(nodes: u64, zones: &[&str], shards: u16, policy: &str) -> World {
     let mut world = World::of(nodes, zones, shards, 3);
-    world.set_config(|config| config.format = format::JOBS);
+    world.set_config(|config| config.format = format::NEWEST);
     world.files = (1..=nodes).map(|node| (node, GIB)).collect();
     for step in set_config(&world.cluster, "policy", policy).unwrap() {
         apply(&mut world, &step);
@@ -42,14 +42,26 @@ fn ask(world: &mut World, text: &str) -> Result<String, String> {
     Ok(text)
 }
 
+fn splits(world: &World) -> Splits {
+    Splits::of(&world.cluster)
+}
+
+/// Has the proposed splits prepared, and returns their parents.
+fn prepare(world: &mut World) -> Vec<u16> {
+    let cuts = propose(&world.cluster, &world.observe(), &splits(world)).unwrap();
+    apply(world, &splits(world).prepare(&world.cluster, &cuts));
+    cuts.iter().map(|cut| cut.parent).collect()
+}
+
+/// Makes the oldest prepared split the pending one.
 fn begin(world: &mut World) -> Pending {
-    let proposal = propose(&world.cluster, &world.observe(), Splits::of(&world.cluster).named).unwrap();
-    apply(world, &proposal.step(&world.cluster));
-    assert_eq!(
-        Splits::of(&world.cluster).unpublished(&world.cluster),
-        Some(&proposal.pending)
-    );
-    proposal.pending
+    prepare(world);
+    let cut = splits(world).preparing[0];
+    apply(world, &super::begin(&world.cluster, &world.observe(), cut).unwrap());
+    let pending = splits(world).unpublished(&world.cluster).unwrap().clone();
+    assert_eq!(pending.cut(), cut);
+    assert!(!splits(world).preparing.contains(&cut));
+    pending
 }
 
 fn end(world: &mut World, failure: Option<&str>) {
@@ -119,24 +131,135 @@ fn what_cannot_be_done_is_refused_with_its_reason() {
     ] {
         assert!(ask(&mut world, text).unwrap_err().contains(reason), "{text}");
     }
-    world.replica_bytes = GIB * 2 / 5;
-    assert!(ask(&mut world, "to 3").unwrap_err().contains("add a node or memory"));
-    world.replica_bytes = 1;
     world.kill(3);
-    assert!(ask(&mut world, "to 3").unwrap_err().contains("3 nodes that are up"));
-    world.set_config(|config| config.format = format::ATOMIC);
+    assert!(ask(&mut world, "to 3").unwrap_err().contains("node 3 is down"));
+    world.revive(3);
+    world.set_config(|config| config.format = format::LEASES);
     assert!(ask(&mut world, "to 3").unwrap_err().contains("upgrade"));
+    assert_eq!(ask(&mut world, "cancel").unwrap(), "no split is under way");
 }
 
 #[test]
-fn a_full_cache_says_what_it_evicts() {
+fn a_full_shard_is_split_on_its_own_nodes_under_any_policy() {
+    for policy in ["lru", "no-evict"] {
+        let mut world = world(6, 2, policy);
+        world.replica_bytes = GIB;
+        let targets = world.targets(RecordKey::Shard(1)).to_vec();
+        let said = ask(&mut world, "shard 1 2").unwrap();
+        assert!(said.ends_with(&format!("a new shard 2 on nodes {targets:?}")), "{said}");
+        let pending = begin(&mut world);
+        assert_eq!((pending.parent, pending.targets, pending.founder), (1, targets, None));
+    }
+}
+
+#[test]
+fn a_node_prepares_two_splits_at_most_and_the_pending_one_counts_until_it_is_published() {
+    let mut world = world(3, 8, "lru");
+    ask(&mut world, "to 16").unwrap();
+    assert_eq!(prepare(&mut world), [0, 1]);
+    let pending = begin(&mut world);
+    assert_eq!(prepare(&mut world), []);
+    assert!(splits(&world).given(&world.cluster).keys().eq(&[0, 1]));
+    let published = pending.publish(&world.cluster).unwrap();
+    apply(&mut world, &published);
+    world.voters.insert(RecordKey::Shard(8), [1, 2, 3].into());
+    assert_eq!(prepare(&mut world), [2]);
+}
+
+#[test]
+fn a_cluster_prepares_64_splits_at_most_and_no_more_than_are_wanted() {
+    let mut world = world(150, 128, "lru");
+    ask(&mut world, "to 133").unwrap();
+    assert_eq!([prepare(&mut world).len(), prepare(&mut world).len()], [5, 0]);
+    ask(&mut world, "to 256").unwrap();
+    assert_eq!([prepare(&mut world).len(), prepare(&mut world).len()], [59, 0]);
+    let preparing = splits(&world).preparing;
+    for node in world.cluster.nodes() {
+        let is_there = |cut: &&Cut| world.targets(RecordKey::Shard(cut.parent)).contains(&node.id);
+        assert!(preparing.iter().filter(is_there).count() <= 2);
+    }
+    ask(&mut world, "to 130").unwrap();
+    assert_eq!(splits(&world).preparing, preparing[..2]);
+    ask(&mut world, "cancel").unwrap();
+    assert_eq!(splits(&world).preparing, []);
+}
+
+#[test]
+fn one_split_is_pending_until_it_has_ended() {
     let mut world = world(3, 2, "lru");
-    world.replica_bytes = GIB / 2;
-    assert!(
-        ask(&mut world, "to 3")
-            .unwrap()
-            .contains("about 512MiB of entries are evicted")
-    );
+    ask(&mut world, "to 4").unwrap();
+    let pending = begin(&mut world);
+    let next = |world: &World| super::begin(&world.cluster, &world.observe(), splits(world).preparing[0]);
+    assert_eq!(next(&world).unwrap_err(), "waiting for the split of shard 0");
+    let published = pending.publish(&world.cluster).unwrap();
+    apply(&mut world, &published);
+    world.voters.insert(RecordKey::Shard(2), [1, 2, 3].into());
+    assert!(next(&world).is_err());
+    end(&mut world, None);
+    let pending = begin(&mut world);
+    assert_eq!((pending.parent, pending.child, pending.attempt), (1, 3, 2));
+}
+
+#[test]
+fn a_split_needs_only_its_own_nodes_and_begins_once_its_replicas_have_settled() {
+    let mut world = world(6, 2, "lru");
+    let dead = world.targets(RecordKey::Shard(0))[0];
+    world.kill(dead);
+    ask(&mut world, "to 4").unwrap();
+    assert_eq!(prepare(&mut world), [1]);
+    world.voters.get_mut(&RecordKey::Shard(1)).unwrap().pop_last();
+    let refusal = super::begin(&world.cluster, &world.observe(), splits(&world).preparing[0]);
+    assert_eq!(refusal.unwrap_err(), "waiting for its replicas to move");
+}
+
+#[test]
+fn a_shard_that_is_being_prepared_is_not_moved_for_balance() {
+    let mut world = world(3, 4, "lru");
+    ask(&mut world, "to 6").unwrap();
+    assert_eq!(prepare(&mut world), [0, 1]);
+    for _ in 0..9 {
+        let node = world.join("", 1);
+        world.files.insert(node, GIB);
+    }
+    world.settle();
+    let has_stayed = |shard| world.targets(RecordKey::Shard(shard)) == [1, 2, 3];
+    assert_eq!([0, 1, 2, 3].map(has_stayed), [true, true, false, false]);
+}
+
+#[test]
+fn automatic_splits_stay_within_two_shards_a_core() {
+    // Seven nodes of one core fill their memory evenly only with more than 14 shards.
+    let mut world = world(7, 3, "lru");
+    let (advised, _) = Capacity::of(&world.cluster).unwrap().advised.unwrap();
+    assert!(advised > 14, "{advised}");
+    assert_eq!(automatic(&world.cluster, &world.observe()), Some(Wanted::Count(12)));
+    ask(&mut world, "to 12").unwrap();
+    (3..12).for_each(|_| split(&mut world));
+    world.settle();
+    assert!(Capacity::of(&world.cluster).unwrap().advised.is_some());
+    assert_eq!(automatic(&world.cluster, &world.observe()), None);
+    world.replica_bytes = advice::LARGE_SHARD_BYTES + 1;
+    let large = automatic(&world.cluster, &world.observe());
+    assert!(matches!(large, Some(Wanted::Shard { count: 12, .. })), "{large:?}");
+}
+
+#[test]
+fn automatic_splits_count_only_the_nodes_that_stay_and_work() {
+    let mut world = world(6, 3, "lru");
+    assert_eq!(automatic(&world.cluster, &world.observe()), Some(Wanted::Count(6)));
+    world.kill(4);
+    world.set_state(5, NodeState::Leaving);
+    let mut seen = world.observe();
+    seen.nodes.get_mut(&6).unwrap().has_failed = true;
+    assert!(lasting_nodes(&world.cluster, &seen).map(|node| node.id).eq(1..=3));
+    assert_eq!(automatic(&world.cluster, &seen), None);
+}
+
+#[test]
+fn a_dead_node_does_not_prevent_the_automatic_splits_that_the_others_need() {
+    let mut world = world(7, 3, "lru");
+    world.kill(7);
+    assert_eq!(automatic(&world.cluster, &world.observe()), Some(Wanted::Count(6)));
 }
 
 #[test]
@@ -272,6 +395,10 @@ fn shards_of_databases(world: &mut World, goal: u16) -> usize {
             .flat_map(|division| &division.runs)
             .all(|run| ranges.contains(run))
     );
+    count_with_databases(world, &ranges)
+}
+
+fn count_with_databases(world: &World, ranges: &[Slots]) -> usize {
     let homes = world.cluster.databases().map(|database| database.home());
     let has_one = |slots: &&Slots| homes.iter().flatten().any(|home| slots.contains(*home));
     ranges.iter().filter(has_one).count()
@@ -290,13 +417,20 @@ fn unshard(world: &mut World, number: u8, slot: u16) {
 
 #[test]
 fn splits_separate_unsharded_databases_with_neighbouring_slots_from_format_7_on() {
-    for (format, databases, separated) in [(format::JOBS, 6, 3), (format::QUEUES, 6, 6), (format::QUEUES, 9, 9)] {
+    for (format, databases, separated) in [(format::JOBS, 6, 3), (format::NEWEST, 6, 6), (format::NEWEST, 9, 9)] {
         let mut world = world(6, 3, "lru");
         world.set_config(|config| config.format = format);
         for number in 1..=databases {
             // As 99556995 chooses them.
             let slots = Slots::even(number % 3, 3);
             unshard(&mut world, number as u8, slots.first + slots.count() / 2 + number);
+        }
+        if format == format::JOBS {
+            // No split begins in this format, but the quotas are checked against those that an earlier release was asked for.
+            let divisions = quotas::divisions(&world.cluster, Wanted::Count(databases));
+            let runs: Vec<Slots> = divisions.into_iter().flat_map(|division| division.runs).collect();
+            assert_eq!(count_with_databases(&world, &runs), separated);
+            continue;
         }
         assert_eq!(shards_of_databases(&mut world, databases), separated);
         if databases == 6 {

@@ -34,15 +34,6 @@ impl Wanted {
             _ => Self::Count(splits.goal),
         }
     }
-
-    /// Its first split alone.
-    #[must_use]
-    pub const fn first(self, count: u16) -> Self {
-        match self {
-            Self::Count(goal) if goal > count => Self::Count(count + 1),
-            _ => self,
-        }
-    }
 }
 
 /// The slots of the unsharded databases, ascending, which splits separate from format 7 on.
@@ -65,9 +56,7 @@ impl Homes {
     /// The next cut: of the `named` shard, or else of the one that the most unsharded databases share, or else of the widest. It is as near
     /// the middle as it can be with half of the shard's unsharded databases on each side. `None`: there is no such shard.
     pub(super) fn next_cut(&self, ranges: &[Slots], named: Option<u16>) -> Option<Cut> {
-        // Halves of an odd number differ by a slot, which does not count.
-        let urgency = |slots: Slots| (self.within(slots).len().max(1), slots.count().next_multiple_of(2));
-        let first = || (0..).zip(ranges).min_by_key(|(_, slots)| Reverse(urgency(**slots)));
+        let first = || (0..).zip(ranges).min_by_key(|(_, slots)| Reverse(self.urgency(**slots)));
         let parent = named.or_else(|| first().map(|(shard, _)| shard))?;
         let slots = *ranges.get(usize::from(parent))?;
         let (homes, middle) = (self.within(slots), slots.middle());
@@ -76,6 +65,21 @@ impl Homes {
             count => middle.clamp(homes[count / 2 - 1] + 1, homes[count.div_ceil(2)]),
         };
         Some(Cut::new(parent, slots, slot))
+    }
+
+    /// The cuts that are as urgent as the [next](Self::next_cut), which comes first. They may be made in any order.
+    pub(super) fn next_cuts(&self, ranges: &[Slots], named: Option<u16>) -> Vec<Cut> {
+        if named.is_some() {
+            return Vec::from_iter(self.next_cut(ranges, named));
+        }
+        let most = ranges.iter().map(|slots| self.urgency(*slots)).max();
+        let urgent = (0..).zip(ranges).filter(|(_, slots)| Some(self.urgency(**slots)) == most);
+        urgent.filter_map(|(shard, _)| self.next_cut(ranges, Some(shard))).collect()
+    }
+
+    fn urgency(&self, slots: Slots) -> (usize, u16) {
+        // Halves of an odd number differ by a slot, which does not count.
+        (self.within(slots).len().max(1), slots.count().next_multiple_of(2))
     }
 
     fn within(&self, slots: Slots) -> &[u16] {

@@ -124,7 +124,7 @@ fn set_node_budget(cluster: &Cluster, node: u64, value: &str) -> Result<Vec<Step
         return Err(Refusal::NoNodeBudgets);
     }
     let shards = config(cluster)?.shards;
-    let each = Key::Budget.parse(value, shards).map_err(|expected| Refusal::Value {
+    let each = Key::Budget.parse_after_splits(value, shards, cluster.shard_count()).map_err(|expected| Refusal::Value {
         key: Key::Budget.name(),
         value: value.to_owned(),
         expected,
@@ -195,7 +195,10 @@ pub fn set_config(cluster: &Cluster, key: &str, value: &str) -> Result<Vec<Step>
         Setting::Shared(key) if !now.supports(Feature::ClusterSettings) => {
             return Err(Refusal::Upgrading { key: key.name() });
         }
-        Setting::Shared(key) => next.settings = now.settings.with(key, key.parse(value, now.shards).map_err(refuse)?),
+        Setting::Shared(key) => {
+            let value = key.parse_after_splits(value, now.shards, cluster.shard_count());
+            next.settings = now.settings.with(key, value.map_err(refuse)?);
+        }
     }
     if now.is_cache() && next.settings.get(Key::Policy) == Key::Policy.parse("no-evict", now.shards).ok() {
         return Err(Refusal::CacheEvicts);

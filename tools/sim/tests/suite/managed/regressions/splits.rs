@@ -1,13 +1,15 @@
 //! Moments of a split that random faults seldom meet.
 
 use generation_engine::slots::slot_of;
-use generation_node::points::SPLIT_REPLAYED;
+use generation_node::points::{SPLIT_COMMITTED, SPLIT_PREPARED, SPLIT_SAVED, SPLIT_STARTED};
+use generation_node::raft::replica::Replica;
 use generation_node::records::growth::REQUEST_SETTING;
 use generation_node::records::splits::Splits;
+use generation_node::{MemoryBound, MemoryProbe};
 use generation_proto::cluster::encode_setting;
 use generation_proto::reply::{Page, Stat};
 use generation_proto::request::Scan;
-use generation_sim::{Ambush, Bandwidth, Bottleneck, Host, Strike};
+use generation_sim::{Ambush, Host, Strike};
 
 use super::*;
 use crate::backups::image_of;
@@ -39,58 +41,221 @@ fn await_split(sim: &mut Sim, lane: Lane) -> Map {
     })
 }
 
-#[test]
-fn writes_do_not_outrun_a_split() {
-    guards_against(Mutant::LogNotHeld, || {
-        let mut setup = NodeSetup { shards: 1, ..setup(1) };
-        setup.shard.budget_bytes = 64 << 20;
-        let journal = setup.replication.as_mut().unwrap();
-        (journal.segment_bytes, journal.segments) = (512 << 10, 64);
-        let (mut sim, lanes) = cluster_of(&setup, 53, 2, 1);
-        let (from, to) = (vec![Host::Node(0), Host::Node(1)], vec![Host::Node(0), Host::Node(1)]);
-        let bandwidth = Bandwidth::mbit(8, Duration::from_millis(20));
-        sim.set_weather(|weather| weather.bottlenecks.push(Bottleneck { from, to, bandwidth }));
-        // Twice what the link carries.
-        for number in 0..2_500_u32 {
-            if number == 200 {
-                begin_split(&mut sim, lanes[0]);
-            }
-            write(&mut sim, &lanes, 0, &(number % 75).to_le_bytes(), &vec![7; 20_000]);
-            sim.run_for(Duration::from_millis(10));
-            if map_of(&mut sim, lanes[1]).shards.len() == 2 {
-                let records = Records::decode(&order(&mut sim, lanes[0], Verb::Records, &[])).unwrap();
-                return assert_eq!(Splits::of(&records).attempts, 1);
-            }
-        }
-        panic!("the split does not end");
+fn strike_at(sim: &mut Sim, node: usize, point: &str, strike: Strike) {
+    sim.ambush(Ambush {
+        node: Some(node),
+        point: Some(point.to_owned()),
+        skip: 0,
+        strike,
+    });
+}
+
+/// Waits until the node's own replicas of both shards hold the keys of [`write_all`].
+fn await_all_on(sim: &mut Sim, node: usize) {
+    eventually(sim, |sim| {
+        let replicas = sim.replicas(node).into_iter().flat_map(|core| core.replicas());
+        let holds = |key: &str, replica: &Replica| {
+            let is_owned = replica
+                .ownership()
+                .slots
+                .is_some_and(|slots| slots.contains(slot_of(key.as_bytes())));
+            is_owned
+                && replica
+                    .machine()
+                    .with(|machine| machine.shard().peek(key.as_bytes()).is_some())
+        };
+        let replicas: Vec<_> = replicas.map(|(_, replica)| replica).collect();
+        sim.run_for(Duration::from_millis(10));
+        let mut keys = (0..24).map(|number| format!("key-{number}"));
+        keys.all(|key| replicas.iter().any(|replica| holds(&key, replica)))
+            .then_some(())
     });
 }
 
 #[test]
-fn a_confirmation_that_comes_after_its_seal_was_lifted_commits_nothing() {
-    guards_against(Mutant::OldSealCommitted, || {
-        let (mut sim, lanes) = filled(2, 1);
-        let parent = map_of(&mut sim, lanes[0]).shards[0].leader as usize - 1;
-        let child = 1 - parent;
-        sim.ambush(Ambush {
-            node: Some(child),
-            point: Some(SPLIT_REPLAYED.to_owned()),
-            skip: 0,
-            strike: Strike::Freeze,
-        });
-        begin_split(&mut sim, lanes[parent]);
-        sim.until(|sim| sim.is_frozen(child).then_some(()));
+fn a_split_sends_no_entries() {
+    let mut setup = NodeSetup { shards: 1, ..setup(2) };
+    setup.shard.budget_bytes = 64 << 20;
+    let journal = setup.replication.as_mut().unwrap();
+    (journal.segment_bytes, journal.segments) = (512 << 10, 64);
+    let (mut sim, lanes) = cluster_of(&setup, 53, 3, 3);
+    let received = |sim: &Sim| (0..3).map(|node| sim.datagrams_received(node)).sum::<u64>();
+    let empty = received(&sim);
+    write_all(&mut sim, &lanes, 0);
+    for number in 0..400_u32 {
+        write(&mut sim, &lanes, 0, &number.to_le_bytes(), &vec![7; 20_000]);
+    }
+    let full = received(&sim);
+    begin_split(&mut sim, lanes[0]);
+    await_split(&mut sim, lanes[0]);
+    (0..3).for_each(|node| await_all_on(&mut sim, node));
+    let (to_fill, to_split) = (full - empty, received(&sim) - full);
+    assert!(
+        to_split < to_fill / 10,
+        "{to_split} datagrams, and {to_fill} to fill the shard"
+    );
+}
+
+#[test]
+fn a_key_that_is_deleted_while_the_child_is_prepared_stays_deleted() {
+    guards_against(Mutant::ChangeNotCopied, || {
+        let (mut sim, lanes) = filled(3, 3);
+        let leader = map_of(&mut sim, lanes[0]).shards[0].leader as usize - 1;
+        // The division waits for this follower.
+        let slow = (leader + 1) % 3;
+        strike_at(&mut sim, slow, SPLIT_PREPARED, Strike::Freeze);
+        begin_split(&mut sim, lanes[leader]);
+        sim.until(|sim| (sim.points_passed().get(SPLIT_PREPARED) == Some(&3)).then_some(()));
         let keys: Vec<String> = (0..24).map(|number| format!("key-{number}")).collect();
-        for key in &keys {
-            write(&mut sim, &lanes, parent, key.as_bytes(), b"later");
+        for key in keys.iter().map(String::as_bytes) {
+            assert_eq!(
+                status(&call(&mut sim, lanes[leader], Operation::Delete { key })),
+                Status::Ok
+            );
         }
-        assert_eq!(map_of(&mut sim, lanes[parent]).shards.len(), 1);
-        sim.thaw(child);
-        await_split(&mut sim, lanes[parent]);
+        assert_eq!(map_of(&mut sim, lanes[leader]).shards.len(), 1);
+        sim.thaw(slow);
+        await_split(&mut sim, lanes[leader]);
         for key in &keys {
-            assert_eq!(read(&mut sim, &lanes, parent, key.as_bytes()).unwrap(), b"later");
+            assert_eq!(read(&mut sim, &lanes, leader, key.as_bytes()), None);
         }
     });
+}
+
+/// The child has no other copy, so it must come from the parent's log or from its own snapshot.
+#[test]
+fn a_sole_replica_loses_nothing_if_the_power_fails_at_any_step() {
+    for point in [SPLIT_PREPARED, SPLIT_COMMITTED, SPLIT_STARTED, SPLIT_SAVED] {
+        let (mut sim, lanes) = filled(1, 1);
+        strike_at(&mut sim, 0, point, Strike::Kill(Kill::Power));
+        begin_split(&mut sim, lanes[0]);
+        sim.until(|sim| (!sim.is_up(0)).then_some(()));
+        sim.start(0);
+        let lanes = [admin(&mut sim, 0)];
+        await_split(&mut sim, lanes[0]);
+        assert_all(&mut sim, &lanes, 0);
+    }
+}
+
+#[test]
+fn a_parent_keeps_its_log_until_its_child_is_saved() {
+    guards_against(Mutant::ParentNotHeld, || {
+        let setup = NodeSetup { shards: 1, ..setup(2) };
+        let (mut sim, lanes) = cluster_of(&setup, 53, 1, 1);
+        write_all(&mut sim, &lanes, 0);
+        // The child's core.
+        sim.set_stuck(0, 1, true);
+        begin_split(&mut sim, lanes[0]);
+        sim.until(|sim| sim.points_passed().contains_key(SPLIT_COMMITTED).then_some(()));
+        sim.run_for(Duration::from_secs(2));
+        assert!(!sim.points_passed().contains_key(SPLIT_STARTED));
+        sim.kill(0, Kill::Power);
+        sim.start(0);
+        await_all_on(&mut sim, 0);
+    });
+}
+
+#[test]
+fn a_replica_that_skips_the_division_by_a_snapshot_fetches_the_child() {
+    guards_against(Mutant::ChildStartsEmpty, || {
+        let (mut sim, lanes) = filled(3, 3);
+        let leader = map_of(&mut sim, lanes[0]).shards[0].leader as usize - 1;
+        let absent = (leader + 1) % 3;
+        begin_split(&mut sim, lanes[leader]);
+        // Every replica has said that it is prepared, and this one never gets the entry.
+        let before = eventually(&mut sim, |sim| {
+            let replica = sim.replicas(leader)[0].replica(0).unwrap();
+            (sim.points_passed().get(SPLIT_PREPARED) == Some(&3)).then(|| replica.last_index())
+        });
+        sim.until(|sim| (sim.replicas(leader)[0].replica(0).unwrap().last_index() > before).then_some(()));
+        sim.kill(absent, Kill::Power);
+        let map = await_split(&mut sim, lanes[leader]);
+        let filler = [b"{", &key_of(&map, 0)[..], b"}"].concat();
+        for _ in 0..200 {
+            write(&mut sim, &lanes, leader, &filler, &[7; 4_000]);
+        }
+        let started = sim.points_passed()[SPLIT_STARTED];
+        sim.start(absent);
+        await_all_on(&mut sim, absent);
+        assert_eq!((started, sim.points_passed()[SPLIT_STARTED]), (2, 2));
+    });
+}
+
+/// No node has memory to prepare anything, so each replica moves the entries while it applies the division.
+#[test]
+fn a_full_cluster_splits_without_an_eviction() {
+    const BUDGET: u64 = 1 << 20;
+    fn bound() -> MemoryBound {
+        MemoryBound {
+            configured_bytes: Some(1 << 30),
+            ..MemoryBound::default()
+        }
+    }
+    guards_against(Mutant::ChildUnreserved, || {
+        let mut setup = NodeSetup { shards: 1, ..setup(1) };
+        setup.shard.budget_bytes = BUDGET;
+        setup.node_limits.memory_bound = bound();
+        setup.node_limits.memory_probe = Some(MemoryProbe {
+            resident_bytes: || bound().spare_until_bytes(0),
+            release: || (),
+        });
+        let (mut sim, lanes) = cluster_of(&setup, 53, 3, 3);
+        let keys: Vec<String> = (0..12_000).map(|number| format!("key-{number}")).collect();
+        let leader = map_of(&mut sim, lanes[0]).shards[0].leader as usize - 1;
+        for some in keys.chunks(100) {
+            let items: Vec<(&[u8], &[u8])> = some.iter().map(|key| (key.as_bytes(), &[0; 60][..])).collect();
+            assert_eq!(status(&multi_put(&mut sim, lanes[leader], &items)), Status::Ok);
+        }
+        sim.run_for(Duration::from_secs(5));
+        let sum = |sim: &mut Sim, name: &str| -> u64 {
+            let (response, names) = (
+                call(sim, lanes[0], Operation::Stats),
+                [0, 1].map(|shard| format!("shard.{shard}.{name}")),
+            );
+            let stats = Stat::decode_all(&response.body).map(Result::unwrap);
+            stats
+                .filter(|stat| names.iter().any(|name| name == stat.name))
+                .map(|stat| stat.value)
+                .sum()
+        };
+        let held = sum(&mut sim, "records");
+        assert!(held < 12_000 && sum(&mut sim, "used_bytes") > BUDGET * 9 / 10);
+        begin_split(&mut sim, lanes[0]);
+        let deadline = sim.now() + Duration::from_secs(10);
+        while sim.now() < deadline {
+            assert!(sum(&mut sim, "budget_bytes") <= BUDGET + BUDGET / 50);
+            sim.run_for(Duration::from_millis(5));
+        }
+        assert_eq!(
+            (map_of(&mut sim, lanes[0]).shards.len(), sum(&mut sim, "records")),
+            (2, held)
+        );
+    });
+}
+
+#[test]
+fn several_shards_are_prepared_at_once_and_a_dead_node_stops_only_its_own() {
+    let (mut sim, lanes) = cluster(53, 6, 1);
+    write_all(&mut sim, &lanes, 0);
+    let map = until(&mut sim, lanes[0], |map| shares(map).len() == 6);
+    let dead = (1..6).rev().find(|node| sim.replicas(*node).len() == 1).unwrap();
+    let lost = map
+        .shards
+        .iter()
+        .position(|shard| shard.leader == dead as u64 + 1)
+        .unwrap();
+    sim.kill(dead, Kill::Power);
+    sim.run_for(Duration::from_secs(3));
+    configure(&mut sim, lanes[0], REQUEST_SETTING, "to 11");
+    let mut most = 0;
+    let cuts = eventually(&mut sim, |sim| {
+        let records = records(sim, lanes[0]);
+        let splits = Splits::of(&records);
+        most = most.max(splits.preparing.len());
+        (records.shard_count() == 11).then(|| map_of(sim, lanes[0]).ranges)
+    });
+    assert!(most > 1, "{most}");
+    assert!(cuts.contains(&map.ranges[lost]), "{cuts:?}");
 }
 
 /// A client with the old map takes the index of a write in the child for the parent's.
@@ -145,81 +310,6 @@ fn a_listing_has_every_key_unless_its_map_shows_the_child() {
             assert!(sim.now() < deadline, "the split never ends");
         }
         assert!(refused > 0, "no listing fell between the commit and the publication");
-    });
-}
-
-#[test]
-fn the_keys_of_a_child_that_does_not_serve_yet_count_only_in_its_parent() {
-    let (mut sim, lanes) = filled(3, 3);
-    sim.run_for(Duration::from_secs(1));
-    begin_split(&mut sim, lanes[0]);
-    let (deadline, mut has_met_copy) = (sim.now() + Duration::from_secs(30), false);
-    while map_of(&mut sim, lanes[0]).shards.len() == 1 {
-        for lane in &lanes {
-            let response = call(&mut sim, *lane, Operation::Stats);
-            let sum = |name: &str| -> u64 {
-                let names = [0, 1].map(|shard| format!("shard.{shard}.{name}"));
-                let stats = Stat::decode_all(&response.body).map(Result::unwrap);
-                let of_shards = stats.filter(|stat| names.iter().any(|name| name == stat.name));
-                of_shards.map(|stat| stat.value).sum()
-            };
-            if sum("pruning") == 0 && sum("records") > 24 {
-                assert_eq!((sum("database.0.records"), sum("split_copy")), (24, 1));
-                has_met_copy = true;
-            }
-        }
-        assert!(sim.now() < deadline, "the split never ends");
-    }
-    assert!(has_met_copy, "no node was asked while it had the copy");
-}
-
-#[test]
-fn a_full_node_makes_room_before_it_takes_the_copy() {
-    const BUDGET: u64 = 64 << 10;
-    guards_against(Mutant::ChildUnreserved, || {
-        let mut setup = NodeSetup { shards: 1, ..setup(1) };
-        setup.shard.budget_bytes = BUDGET;
-        let (mut sim, lanes) = cluster_of(&setup, 53, 3, 3);
-        for number in 0..200 {
-            write(&mut sim, &lanes, 0, format!("key-{number}").as_bytes(), &[0; 400]);
-        }
-        let used = |sim: &mut Sim| -> u64 {
-            let response = call(sim, lanes[0], Operation::Stats);
-            let stats = Stat::decode_all(&response.body).map(Result::unwrap);
-            let of_shards = stats.filter(|stat| ["shard.0.used_bytes", "shard.1.used_bytes"].contains(&stat.name));
-            of_shards.map(|stat| stat.value).sum()
-        };
-        assert!(used(&mut sim) > BUDGET * 3 / 4);
-        begin_split(&mut sim, lanes[0]);
-        eventually(&mut sim, |sim| {
-            assert!(used(sim) <= BUDGET + BUDGET / 50);
-            (map_of(sim, lanes[0]).shards.len() > 1).then_some(())
-        });
-    });
-}
-
-#[test]
-fn the_child_of_a_dropped_attempt_never_serves() {
-    guards_against(Mutant::CloneReused, || {
-        let (mut sim, lanes) = filled(3, 1);
-        let parent = map_of(&mut sim, lanes[0]).shards[0].leader as usize - 1;
-        sim.ambush(Ambush {
-            node: None,
-            point: Some(SPLIT_REPLAYED.to_owned()),
-            skip: 0,
-            strike: Strike::Freeze,
-        });
-        begin_split(&mut sim, lanes[parent]);
-        let first = sim.until(|sim| (0..3).find(|node| sim.is_frozen(*node)));
-        let map = await_split(&mut sim, lanes[parent]);
-        assert_ne!(map.shards[1].leader, first as u64 + 1);
-        write(&mut sim, &lanes, parent, &key_of(&map, 1), b"later");
-        sim.thaw(first);
-        for _ in 0..2_000 {
-            sim.run_for(Duration::from_millis(2));
-            let response = call(&mut sim, lanes[first], Operation::Get { key: &key_of(&map, 1) });
-            assert!(status(&response) != Status::Ok || response.body[..] == *b"later");
-        }
     });
 }
 

@@ -1,0 +1,239 @@
+//! How the group of a split's child begins: each voter of the parent starts one of the child, from the state that it has made itself.
+//!
+//! ```text
+//! parent's core   divides ─▶ its commit mark is durable ─▶ seed
+//! child's core    waits ───────────────────────────────────┴─▶ starts a voter   or, if no seed will come, joins like any other node
+//! ```
+//!
+//! # Invariants
+//! - Only the replica that the division names starts the child's voter on its node, so an id is never used by two journals.
+//! - A child starts only when a restart would divide the parent again. So a replica that has a log and no snapshot gets its seed again.
+//! - Such a replica never starts without its seed. If none comes, it is discarded like one whose disk was lost.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use generation_engine::machine::{CHILD_INDEX, Machine};
+use generation_engine::mutants::{Mutant, active};
+use generation_engine::split::Attempt;
+use generation_env::types::failpoints;
+use openraft::storage::RaftLogStorage as _;
+
+use crate::machine::{Carried, Hold, Lineage, MachineConfig, memory};
+use crate::replica::{Beginning, Replica};
+use crate::runtime::pass;
+use crate::shards::{Durability, Shards};
+use crate::snapshot;
+use crate::types::{LeaderId, LogId, Membership, Place, ReplicaId, StoredMembership, none_since, recoveries_of};
+
+/// The ids of a child's first voters within the range of its attempt. No group draws so many that it would reach them.
+const FIRST_VOTERS: std::ops::Range<u64> = 1 << 31..(1 << 31) + 256;
+
+/// What one voter of a child starts from.
+#[derive(Debug)]
+pub struct Seed {
+    /// The child.
+    pub shard: u16,
+    /// The attempt at the split.
+    pub attempt: Attempt,
+    /// The parent's replica on this node led its group, so this one should campaign at once.
+    pub is_first_in_line: bool,
+    id: ReplicaId,
+    members: BTreeMap<ReplicaId, Place>,
+    state: Box<Machine>,
+    hold: Hold,
+}
+
+/// The children of a core that have no replica yet.
+#[derive(Debug, Default)]
+pub(crate) struct Births {
+    /// Those that have a log here, and no snapshot.
+    unsaved: BTreeMap<u16, ReplicaId>,
+    /// Those for whose attempt no seed will come.
+    forgone: BTreeMap<u16, Attempt>,
+}
+
+impl Shards {
+    /// The seeds of the children that a replica has made since the last call, once they may be started.
+    pub async fn take_seeds(&self, parent: &Replica) -> Vec<Seed> {
+        let (mut seeds, leads) = (Vec::new(), parent.leads());
+        for offspring in parent.machine().take_offspring() {
+            let ids = FIRST_VOTERS.map(|id| none_since(offspring.attempt) + id);
+            let voters: Vec<_> = ids.zip(offspring.voters).collect();
+            let own = voters.iter().find(|(_, voter)| voter.id == parent.config().id);
+            let seed = Seed {
+                shard: offspring.shard,
+                attempt: offspring.attempt,
+                is_first_in_line: leads,
+                id: own.map_or(0, |(id, _)| *id),
+                members: voters
+                    .iter()
+                    .map(|(id, voter)| (*id, Place { node: voter.node }))
+                    .collect(),
+                state: offspring.state,
+                hold: offspring.hold,
+            };
+            if own.is_none() {
+                self.discard_seed(seed);
+            } else if parent.log().sync_committed().await.is_ok() {
+                seeds.push(seed);
+            } else if !self.journal().is_stopped() && self.failure().is_none() {
+                // The replica has left this core.
+                self.discard_seed(seed);
+            }
+        }
+        seeds
+    }
+
+    /// Frees a seed that starts no replica, and lets its parent go on.
+    pub fn discard_seed(&self, mut seed: Seed) {
+        seed.hold.release();
+        self.spawn(memory::free(seed.state.shard_mut().drop_entries(), || ()));
+    }
+
+    /// The shards of this core that wait for a seed.
+    pub fn awaited_seeds(&self) -> BTreeSet<u16> {
+        let mut shards: BTreeSet<u16> = self.0.births.borrow().unsaved.keys().copied().collect();
+        self.with_wanted(|wanted| {
+            shards.extend(
+                wanted
+                    .iter()
+                    .filter(|shard| self.0.replicas.borrow().get(**shard).is_none()),
+            )
+        });
+        shards.retain(|shard| self.awaited_seed(*shard).is_some());
+        shards
+    }
+
+    /// The attempt whose seed a shard waits for, if it does, and whether it has run here.
+    pub fn awaited_seed(&self, shard: u16) -> Option<(Attempt, bool)> {
+        let births = self.0.births.borrow();
+        if let Some(id) = births.unsaved.get(&shard) {
+            return Some((recoveries_of(*id), true));
+        }
+        let placement = self.placement(shard).filter(|_| self.replica(shard).is_none())?;
+        let attempt = placement.views.with(|view| view.split_attempt(shard))?;
+        let is_new = births.forgone.get(&shard) != Some(&attempt) && !self.is_marked(shard, attempt);
+        (is_new && placement.is_wanted(shard)).then_some((attempt, false))
+    }
+
+    /// Ends the wait for a seed that will not come. The node joins the child's group as a new replica.
+    pub async fn forgo_seed(&self, shard: u16, attempt: Attempt) {
+        let unsaved = self.0.births.borrow().unsaved.get(&shard).copied();
+        if let Some(id) = unsaved {
+            tracing::warn!(
+                shard,
+                replica = id,
+                "the new shard's replica was not saved, and cannot be made again: fetching it"
+            );
+            if let Err(error) = self.let_go(shard, id).await {
+                return tracing::error!(shard, %error, "cannot discard a replica; retrying");
+            }
+        } else if active(Mutant::ChildStartsEmpty) {
+            self.start_empty(shard, attempt).await;
+        }
+        let births = &mut *self.0.births.borrow_mut();
+        births.unsaved.remove(&shard);
+        births.forgone.insert(shard, attempt);
+    }
+
+    /// Starts a child's voter from its seed, if the shard waits for that. Returns the replica, and whether it has run here before.
+    pub async fn start_child(&self, seed: Seed) -> Option<(Replica, bool)> {
+        let shard = seed.shard;
+        let awaited = self.awaited_seed(shard).filter(|(attempt, _)| *attempt == seed.attempt);
+        let placed = self.0.placed.borrow().get(&shard).cloned();
+        let (Some((attempt, has_run)), Some(placed)) = (awaited, placed) else {
+            self.discard_seed(seed);
+            return None;
+        };
+        let (placement, machine, id) = (&placed.placement, placed.machine.recovered(attempt), seed.id);
+        // The shard keeps waiting while its replica starts, even if it is marked meanwhile.
+        self.0.births.borrow_mut().unsaved.insert(shard, id);
+        if placement.durability != Durability::Sync
+            && let Err(error) = self.mark(shard, id).await
+        {
+            tracing::error!(shard, %error, "cannot record on disk that the new shard has a replica here");
+            self.discard_seed(seed);
+            return None;
+        }
+        let hold = seed.hold.clone();
+        self.0.carried.borrow_mut().insert(shard, seed.into_state());
+        let beginning = if has_run { Beginning::Defer } else { Beginning::Join };
+        if let Err(error) = Box::pin(self.begin(placement, &machine, id, beginning)).await {
+            tracing::error!(shard, %error, "cannot start the new shard's replica");
+            if !self.journal().is_stopped() && self.failure().is_none() {
+                hold.release();
+            }
+            return None;
+        }
+        self.0.births.borrow_mut().unsaved.remove(&shard);
+        pass(failpoints::SPLIT_STARTED);
+        if has_run {
+            self.doubt_sole_voter(shard, placement).await;
+        }
+        Some((self.replica(shard)?, has_run))
+    }
+
+    /// Whether the journal's replica of a shard is a child's first voter that has no snapshot. If so, it waits for its seed.
+    pub(super) async fn await_seed_if_unsaved(&self, machine: &MachineConfig, id: ReplicaId) -> bool {
+        let shard = machine.shard as u16;
+        if !FIRST_VOTERS.contains(&(id - none_since(recoveries_of(id)))) || self.0.carried.borrow().contains_key(&shard)
+        {
+            return false;
+        }
+        let log = self.journal().shard(machine.shard, id).get_log_state().await;
+        let is_whole = log.is_ok_and(|log| log.last_purged_log_id.is_none_or(|purged| purged.index <= CHILD_INDEX));
+        let is_unsaved = is_whole
+            && matches!(
+                snapshot::find(&self.0.disk, machine.cluster, machine.shard).await,
+                Ok(None)
+            );
+        if is_unsaved {
+            self.0.births.borrow_mut().unsaved.insert(shard, id);
+        }
+        is_unsaved
+    }
+
+    /// The planted bug of a node that takes the missing seed for an empty shard.
+    async fn start_empty(&self, shard: u16, attempt: Attempt) {
+        let Some(placed) = self.0.placed.borrow().get(&shard).cloned() else {
+            return;
+        };
+        let (config, targets) = (
+            &placed.machine,
+            placed.placement.views.with(|view| view.targets(shard).to_vec()),
+        );
+        let ids = FIRST_VOTERS.map(|id| none_since(attempt) + id);
+        let members: BTreeMap<_, _> = ids.zip(targets).map(|(id, node)| (id, Place { node })).collect();
+        let own = members.iter().find(|(_, place)| place.node == placed.placement.node);
+        let mut state = Box::new(Machine::new(config.shard_config, config.sessions, 0));
+        state.skip(CHILD_INDEX);
+        let seed = Seed {
+            shard,
+            attempt,
+            is_first_in_line: true,
+            id: own.map_or(0, |(id, _)| *id),
+            members,
+            state,
+            hold: Hold::default(),
+        };
+        self.start_child(seed).await;
+    }
+}
+
+impl Seed {
+    /// The state after an entry of term 0 that names the voters, which is the same on all of them.
+    fn into_state(mut self) -> Carried {
+        let first = none_since(self.attempt) + FIRST_VOTERS.start;
+        let log_id = LogId::new(
+            LeaderId {
+                term: 0,
+                node_id: first,
+            },
+            CHILD_INDEX,
+        );
+        let members = Membership::new(vec![self.members.keys().copied().collect()], self.members);
+        let members = StoredMembership::new(Some(log_id), members.expect("invariant: every voter has a place"));
+        self.state.draw_ids_from(none_since(self.attempt) + FIRST_VOTERS.end);
+        Carried::new(self.state, members, Lineage::of_child(self.hold, CHILD_INDEX))
+    }
+}
