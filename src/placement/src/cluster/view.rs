@@ -7,6 +7,7 @@ mod tests;
 pub use delta::DeltaError;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use generation_engine::Version;
 use generation_engine::databases::{self, Databases};
@@ -79,7 +80,7 @@ pub enum Changed {
 /// An entry as the controller has it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Entry {
-    value: Vec<u8>,
+    value: Arc<[u8]>,
     version: u64,
 }
 
@@ -87,13 +88,15 @@ struct Entry {
 ///
 /// What is taken in must be *all* records above [`Cluster::version`], in one piece ([`Cluster::apply_delta`]) or in ascending order of
 /// versions: the copy asks for what it lacks by the highest version it has seen.
+///
+/// A clone shares the entries and the shards' records, so it is cheap to make and to compare with its origin.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Cluster {
-    entries: BTreeMap<Vec<u8>, Entry>,
+    entries: BTreeMap<Arc<[u8]>, Entry>,
     config: Option<Config>,
     controller: Option<Controller>,
     nodes: BTreeMap<u64, Node>,
-    shards: BTreeMap<u16, Shard>,
+    shards: BTreeMap<u16, Arc<Shard>>,
     version: u64,
     epoch: u32,
 }
@@ -135,8 +138,8 @@ impl Cluster {
                 return Err(ApplyError::Key { key, source });
             }
         };
-        let value = value.to_vec();
-        self.entries.insert(key.to_vec(), Entry { value, version });
+        let value = value.into();
+        self.entries.insert(key.into(), Entry { value, version });
         self.version = self.version.max(version);
         Ok(changed)
     }
@@ -154,7 +157,7 @@ impl Cluster {
                 self.nodes.insert(node.id, node);
             }
             Record::Shard(shard) => {
-                self.shards.insert(shard.number, shard);
+                self.shards.insert(shard.number, Arc::new(shard));
             }
         }
         Ok(())
@@ -180,12 +183,12 @@ impl Cluster {
         newer.sort_by_key(|(_, entry)| entry.version);
         newer
             .into_iter()
-            .map(|(key, entry)| (key.as_slice(), entry.value.as_slice(), entry.version))
+            .map(|(key, entry)| (&key[..], &entry.value[..], entry.version))
     }
 
     /// What a change of this record has to expect: its version, 0 where there is none.
     pub fn version_of(&self, key: RecordKey) -> u64 {
-        self.entries.get(&key_of(key)).map_or(0, |entry| entry.version)
+        self.entries.get(&key_of(key)[..]).map_or(0, |entry| entry.version)
     }
 
     /// What is so of the cluster as a whole; `None` before it is founded.
@@ -206,13 +209,13 @@ impl Cluster {
 
     /// The DNS name and port that a node advertises, if any.
     pub fn name_of(&self, node: u64) -> Option<&str> {
-        let entry = self.entries.get(&name_key(node))?;
+        let entry = self.entries.get(&name_key(node)[..])?;
         std::str::from_utf8(&entry.value).ok().filter(|name| !name.is_empty())
     }
 
     /// The version of the record of a node's name; 0 where there is none.
     pub fn name_version(&self, node: u64) -> u64 {
-        self.entries.get(&name_key(node)).map_or(0, |entry| entry.version)
+        self.entries.get(&name_key(node)[..]).map_or(0, |entry| entry.version)
     }
 
     /// The value and the version of any record.
@@ -237,7 +240,7 @@ impl Cluster {
 
     /// All shards by ascending number.
     pub fn shards(&self) -> impl Iterator<Item = &Shard> {
-        self.shards.values()
+        self.shards.values().map(Arc::as_ref)
     }
 
     /// How many shards there are: those that the cluster was founded with, and those that splits have added.
@@ -249,7 +252,7 @@ impl Cluster {
 
     /// A shard.
     pub fn shard(&self, number: u16) -> Option<&Shard> {
-        self.shards.get(&number)
+        self.shards.get(&number).map(Arc::as_ref)
     }
 }
 
