@@ -3,6 +3,9 @@
 //! A shard's part of a sharded database's quota goes with its slots. Entries need not: a long list, or the keys of one tag, stay in one half
 //! and have half the part there. Such a split would evict them or refuse their writes, however much of the quota is free.
 
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
 use generation_engine::Weights;
 use generation_engine::databases::{Database, Shortage};
 use generation_engine::slots::Slots;
@@ -48,11 +51,19 @@ pub fn divisions(cluster: &Cluster, wanted: Wanted) -> Vec<Division> {
     };
     let (mut ranges, mut origins): (Vec<Slots>, Vec<u16>) = before.iter().copied().zip(0..).unzip();
     let homes = Homes::of(cluster);
+    let rank = |shard: u16, ranges: &[Slots]| (homes.urgency(ranges[usize::from(shard)]), Reverse(shard));
+    let mut queue: BinaryHeap<_> = (0..ranges.len() as u16).map(|shard| rank(shard, &ranges)).collect();
     while ranges.len() < usize::from(goal.min(MAX_SHARDS))
-        && let Some(cut) = homes.next_cut(&ranges, named.take())
+        && let Some(parent) = named.take().or_else(|| {
+            // The named shard is still queued with the rank that it had before its cut.
+            let current = std::iter::from_fn(|| queue.pop()).find(|entry| *entry == rank(entry.1.0, &ranges));
+            current.map(|(_, Reverse(shard))| shard)
+        })
+        && let Some(cut) = homes.cut(&ranges, parent)
         && cut.apply(&mut ranges).is_some()
     {
-        origins.push(origins[usize::from(cut.parent)]);
+        origins.push(origins[usize::from(parent)]);
+        queue.extend([parent, ranges.len() as u16 - 1].map(|shard| rank(shard, &ranges)));
     }
     let mut runs: Vec<(u16, Slots)> = origins.into_iter().zip(ranges).collect();
     runs.sort_unstable_by_key(|(shard, run)| (*shard, run.first));

@@ -1,7 +1,5 @@
 //! Which shards are to be split, and where.
 
-use std::cmp::Reverse;
-
 use generation_engine::databases::Database;
 use generation_engine::format::Feature;
 use generation_engine::slots::Slots;
@@ -53,11 +51,9 @@ impl Homes {
         Self(slots)
     }
 
-    /// The next cut: of the `named` shard, or else of the one that the most unsharded databases share, or else of the widest. It is as near
-    /// the middle as it can be with half of the shard's unsharded databases on each side. `None`: there is no such shard.
-    pub(super) fn next_cut(&self, ranges: &[Slots], named: Option<u16>) -> Option<Cut> {
-        let first = || (0..).zip(ranges).min_by_key(|(_, slots)| Reverse(self.urgency(**slots)));
-        let parent = named.or_else(|| first().map(|(shard, _)| shard))?;
+    /// The cut of a shard. It is as near the middle as it can be with half of the shard's unsharded databases on each side. `None`: there is
+    /// no such shard.
+    pub(super) fn cut(&self, ranges: &[Slots], parent: u16) -> Option<Cut> {
         let slots = *ranges.get(usize::from(parent))?;
         let (homes, middle) = (self.within(slots), slots.middle());
         let slot = match homes.len() {
@@ -67,17 +63,20 @@ impl Homes {
         Some(Cut::new(parent, slots, slot))
     }
 
-    /// The cuts that are as urgent as the [next](Self::next_cut), which comes first. They may be made in any order.
+    /// The cut of the `named` shard, or else those of the most [urgent](Self::urgency) shards. They may be made in any order.
     pub(super) fn next_cuts(&self, ranges: &[Slots], named: Option<u16>) -> Vec<Cut> {
-        if named.is_some() {
-            return Vec::from_iter(self.next_cut(ranges, named));
+        if let Some(parent) = named {
+            return Vec::from_iter(self.cut(ranges, parent));
         }
         let most = ranges.iter().map(|slots| self.urgency(*slots)).max();
-        let urgent = (0..).zip(ranges).filter(|(_, slots)| Some(self.urgency(**slots)) == most);
-        urgent.filter_map(|(shard, _)| self.next_cut(ranges, Some(shard))).collect()
+        let urgent = (0..)
+            .zip(ranges)
+            .filter(|(_, slots)| Some(self.urgency(**slots)) == most);
+        urgent.filter_map(|(shard, _)| self.cut(ranges, shard)).collect()
     }
 
-    fn urgency(&self, slots: Slots) -> (usize, u16) {
+    /// Orders shards for splitting: those that the most unsharded databases share are the greatest, and of those the widest.
+    pub(super) fn urgency(&self, slots: Slots) -> (usize, u16) {
         // Halves of an odd number differ by a slot, which does not count.
         (self.within(slots).len().max(1), slots.count().next_multiple_of(2))
     }
