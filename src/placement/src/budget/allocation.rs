@@ -138,11 +138,24 @@ impl Tiers {
 
     /// The next size on the way to victims of this age: half of the way, if size is proportional to age.
     fn at_age(&self, age_ms: u64) -> u64 {
-        let towards = |own_ms: u64| scale(self.needed, own_ms + age_ms, 2 * own_ms);
+        // The search for a node's age asks mostly for sizes beyond the bounds, which need no division.
+        let towards = |own_ms: u64, least_bytes: u64| {
+            let (size, divisor) = (
+                u128::from(self.needed) * u128::from(own_ms + age_ms),
+                u128::from(2 * own_ms),
+            );
+            if size <= u128::from(least_bytes) * divisor {
+                least_bytes
+            } else if size >= u128::from(self.wanted) * divisor {
+                self.wanted
+            } else {
+                scale(self.needed, own_ms + age_ms, 2 * own_ms)
+            }
+        };
         let bytes = if age_ms > self.most_age_ms {
-            towards(self.most_age_ms).max(self.claimed)
+            towards(self.most_age_ms, self.claimed)
         } else if age_ms < self.least_age_ms {
-            towards(self.least_age_ms)
+            towards(self.least_age_ms, self.least())
         } else {
             self.claimed
         };
@@ -178,13 +191,85 @@ pub(super) fn allocate(graph: &Graph, tiers: &[Tiers]) -> Vec<u64> {
 /// The highest age of victims at which a node's shards fit it, to within a per cent.
 fn eviction_age(graph: &Graph, tiers: &[Tiers], node: usize) -> u64 {
     let fits = |age_ms| graph.load(node, |shard| tiers[shard].at_age(age_ms)) <= graph.capacities[node];
-    let (mut low, mut high) = (1, 4 * MAX_AGE_MS);
-    if fits(high) {
-        return high;
+    // Sizes grow with the age. The first bisection finds its power of two, and the second its leading digits.
+    let halved = |times: u32| (4 * MAX_AGE_MS) >> times;
+    let (mut too_old, mut fitting) = (0, (4 * MAX_AGE_MS).ilog2());
+    if fits(halved(0)) {
+        return halved(0);
     }
+    while fitting - too_old > 1 {
+        let middle = too_old.midpoint(fitting);
+        *(if fits(halved(middle)) {
+            &mut fitting
+        } else {
+            &mut too_old
+        }) = middle;
+    }
+    let (mut low, mut high) = (halved(fitting), halved(too_old));
     while high - low > (low / 128).max(1) {
         let middle = low.midpoint(high);
         *(if fits(middle) { &mut low } else { &mut high }) = middle;
     }
     low
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::budget::Topology;
+
+    /// [`Tiers::at_age`] without its shortcuts.
+    fn size_at(tiers: &Tiers, age_ms: u64) -> u64 {
+        let towards = |own_ms: u64| scale(tiers.needed, own_ms + age_ms, 2 * own_ms);
+        let bytes = if age_ms > tiers.most_age_ms {
+            towards(tiers.most_age_ms).max(tiers.claimed)
+        } else if age_ms < tiers.least_age_ms {
+            towards(tiers.least_age_ms)
+        } else {
+            tiers.claimed
+        };
+        bytes.min(tiers.wanted).max(tiers.least())
+    }
+
+    proptest! {
+        #[test]
+        fn a_nodes_age_is_that_of_a_plain_bisection(
+            shards in prop::collection::vec((0..1_u64 << 32, 0..1_u64 << 28, any::<u64>(), 0..1_000_u64), 1..8),
+            age_bits in 1..44_u32,
+            permille in 800..1_200_u64,
+        ) {
+            let tier = |&(used_bytes, inflow_bytes, age, spread_ms): &(u64, u64, u64, u64)| {
+                let least_age_ms = age >> (64 - age_bits);
+                let usage = Usage {
+                    budget_bytes: used_bytes,
+                    used_bytes,
+                    inflow_bytes,
+                    least_age_ms,
+                    most_age_ms: least_age_ms + spread_ms,
+                    can_evict: true,
+                    is_evicting: true,
+                    ..Usage::default()
+                };
+                Tiers::new(Demand::Reported(usage), 1 << 30)
+            };
+            let tiers: Vec<Tiers> = shards.iter().map(tier).collect();
+            let capacity = shards.iter().map(|shard| shard.0).sum::<u64>() * permille / 1_000;
+            let topology = Topology { nodes: [(1, capacity)].into(), shards: vec![vec![1]; tiers.len()], ..Topology::default() };
+            let fits = |age_ms| tiers.iter().map(|tiers| size_at(tiers, age_ms)).sum::<u64>() <= capacity;
+            let (mut low, mut high) = (1, 4 * MAX_AGE_MS);
+            if fits(high) {
+                low = high;
+            }
+            while high - low > (low / 128).max(1) {
+                let middle = low.midpoint(high);
+                *(if fits(middle) { &mut low } else { &mut high }) = middle;
+            }
+            prop_assert_eq!(eviction_age(&Graph::new(&topology), &tiers, 0), low);
+            for tiers in &tiers {
+                prop_assert_eq!(tiers.at_age(low), size_at(tiers, low));
+            }
+        }
+    }
 }

@@ -201,7 +201,12 @@ impl Ledger {
                 load = load.saturating_add(account.map_or(0, Account::ceiling));
             }
         }
-        let has_parent = |parent: u16| topology.shards.get(usize::from(parent)).is_some_and(|nodes| nodes.contains(&node));
+        let has_parent = |parent: u16| {
+            topology
+                .shards
+                .get(usize::from(parent))
+                .is_some_and(|nodes| nodes.contains(&node))
+        };
         let is_known = !topology.splitting.is_some_and(has_parent);
         let fits = is_known && topology.nodes.get(&node).is_some_and(|capacity| load <= *capacity);
         let reservation = Reservation {
@@ -222,14 +227,18 @@ impl Ledger {
             let start = topology.starting.get(shard);
             start.is_none_or(|start| start.epoch <= account.report.tenure.epoch)
         });
-        let graph = self.graph(topology);
-        let accounts: Vec<Option<&Account>> = (0..)
-            .take(topology.shards.len())
-            .map(|shard| self.accounts.get(&shard))
-            .collect();
+        let mut accounts: Vec<Option<&Account>> = vec![None; topology.shards.len()];
+        for (shard, account) in &self.accounts {
+            if let Some(place) = accounts.get_mut(usize::from(*shard)) {
+                *place = Some(account);
+            }
+        }
+        let graph = self.graph(topology, &accounts);
         let is_split = |shard: usize| topology.splitting == Some(shard as u16) && !active(Mutant::ChildUnreserved);
         let demand = |(shard, account): (usize, Option<&Account>)| match account {
-            Some(account) if now_ms < account.heard_ms + SILENT_MS && !graph.holders[shard].is_empty() && !is_split(shard) => {
+            Some(account)
+                if now_ms < account.heard_ms + SILENT_MS && !graph.holders[shard].is_empty() && !is_split(shard) =>
+            {
                 Demand::Reported(account.expected())
             }
             _ => {
@@ -241,7 +250,8 @@ impl Ledger {
         let tier = |(shard, demand): (usize, &Demand)| Tiers::new(*demand, graph.even_share(shard));
         let tiers: Vec<Tiers> = demands.iter().enumerate().map(tier).collect();
         let is_early = self.is_early(topology, now_ms);
-        let is_unsure = |held: &Vec<usize>| is_early || held.iter().any(|&shard| accounts[shard].is_none() || is_split(shard));
+        let is_unsure =
+            |held: &Vec<usize>| is_early || held.iter().any(|&shard| accounts[shard].is_none() || is_split(shard));
         let plan = Plan {
             goals: allocate(&graph, &tiers),
             is_unsure: graph.held.iter().map(is_unsure).collect(),
@@ -275,18 +285,12 @@ impl Ledger {
     }
 
     /// The placement, with the replicas that are leaving and those that room is kept for.
-    fn graph(&self, topology: &Topology) -> Graph {
-        let mut topology = topology.clone();
-        let members = self.accounts.iter().flat_map(|(shard, account)| {
-            let members = account.report.members.iter();
-            members.map(|node| (*shard, *node))
-        });
-        for (shard, node) in members.chain(self.reservations.keys().copied()) {
-            if let Some(holders) = topology.shards.get_mut(usize::from(shard)) {
-                holders.push(node);
-            }
-        }
-        Graph::new(&topology)
+    fn graph(&self, topology: &Topology, accounts: &[Option<&Account>]) -> Graph {
+        Graph::with_more(topology, |shard| {
+            let members = accounts[shard].map_or(&[][..], |account| &account.report.members);
+            let reserved = self.reservations.range((shard as u16, 0)..=(shard as u16, u64::MAX));
+            members.iter().copied().chain(reserved.map(|((_, node), _)| *node))
+        })
     }
 }
 
