@@ -17,6 +17,7 @@
 //!
 //! Not here: storing records, asking for them, observing nodes, changing a group's members.
 
+mod allowance;
 pub mod cache;
 pub mod databases;
 pub mod growth;
@@ -38,7 +39,7 @@ pub mod survivor;
 mod view;
 pub mod zones;
 
-pub use leaders::leaders;
+pub use leaders::{LeaderChoice, leaders};
 pub use load::rate_of;
 pub use observed::{GroupSeen, NodeSeen, Observed, Storage};
 pub use step::Step;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::load::next_level;
 use super::records::NodeState;
 use super::view::Cluster;
 
@@ -90,6 +91,13 @@ pub struct GroupSeen {
     pub pinned_bytes: u64,
     /// Operations that its leader serves a second; `None` before it has measured for long enough, and while that changes.
     pub load: Option<u64>,
+}
+
+impl GroupSeen {
+    /// The level of a shard's load after this report, if its record has `recorded`.
+    pub(super) fn level(&self, recorded: u8) -> u8 {
+        self.load.map_or(recorded, |rate| next_level(recorded, rate))
+    }
 }
 
 impl Observed {

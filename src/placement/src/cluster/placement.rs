@@ -20,7 +20,7 @@ mod successors;
 pub(super) mod tests;
 
 pub(super) use layout::{Layout, with, without};
-pub(super) use successors::Successors;
+pub(super) use successors::{SuccessorChoice, Successors};
 
 use std::collections::BTreeMap;
 

@@ -4,6 +4,8 @@
 //! again and again with fresh observations, by whoever leads group 0. It remembers nothing: what is under way shows as a shard
 //! whose voters are not its targets.
 //!
+//! A core that serves requests gets the same plan from a [`Round`], in bounded steps. A [`Memo`] spares it the work while nothing changes.
+//!
 //! # What holds
 //! - **One replica at a time**: a shard's targets change by one element, and only where its actual voters are its targets, no change
 //!   of members is under way, and its leader has reported that. The one exception is a change that cannot be carried out since the
@@ -30,27 +32,30 @@
 //! Not here: carrying targets out (the shards' leaders), observing, storing.
 
 mod change;
+mod memo;
+mod notes;
+mod replicas;
+mod round;
 mod rules;
 #[cfg(test)]
 pub(super) mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use change::{Budget, Change, Group};
-use rules::Rules;
+pub use memo::Memo;
+pub use round::Round;
 
+use super::allowance::Allowance;
+#[cfg(doc)]
 use super::cache;
-use super::leaders::{eased, spread};
-use super::load::{next_level, rate_of};
-use super::memory;
-use super::observed::{GroupSeen, Observed};
-use super::placement::controller_size;
-use super::preflight::{form_again, heal};
+#[cfg(doc)]
+use super::load::next_level;
+#[cfg(doc)]
+use super::observed::GroupSeen;
+use super::observed::Observed;
 #[cfg(doc)]
 use super::records::Config;
-use super::records::{Cause, Controller, Node, NodeState, Record, RecordKey, Recovery, Shard};
-use super::splits::Splits;
+use super::records::{Cause, Record, RecordKey};
 use super::step::Step;
 use super::view::Cluster;
 
@@ -165,53 +170,7 @@ fn in_place_of(node: Option<u64>) -> String {
 
 /// The next changes of records.
 pub fn plan(cluster: &Cluster, seen: &Observed) -> Plan {
-    let mut plan = Plan::default();
-    let Some(config) = cluster.config() else {
-        plan.stuck(RecordKey::Config, Reason::NotFounded);
-        return plan;
-    };
-    let nodes = cluster.nodes().filter(|node| node.state != NodeState::Gone);
-    let (alive, dead): (Vec<&Node>, Vec<&Node>) = nodes.partition(|node| seen.is_alive(node.id));
-    if alive.len() <= dead.len() {
-        let nodes = alive.len() + dead.len();
-        plan.stuck(
-            RecordKey::Config,
-            Reason::NoMajority {
-                alive: alive.len(),
-                nodes,
-            },
-        );
-        return plan;
-    }
-    if config.is_cache() {
-        plan.steps = heal(cluster, seen);
-        if !plan.steps.is_empty() {
-            // All else is planned with the shards' new places.
-            return plan;
-        }
-    }
-    if let Some(step) = memory::record(cluster, seen) {
-        // Placement goes by the budgets, so they come first.
-        plan.steps.push(step);
-        return plan;
-    }
-    let staying = cluster.nodes().filter(|node| node.state.keeps_replicas()).count();
-    let mut budget = Budget::new(config);
-
-    let rules = Rules::new(cluster, seen, config, controller_size(staying), BTreeSet::new());
-    plan.controller(&rules, &mut budget);
-
-    let evacuating = cache::evacuating(cluster, seen);
-    let mut rules = Rules::new(cluster, seen, config, usize::from(config.replication), evacuating);
-    plan.shards(&mut rules, budget);
-    plan.partings(&rules);
-    plan.notes(&rules);
-    for node in alive {
-        if seen.nodes.get(&node.id).is_some_and(|seen| seen.records_stalled) {
-            plan.stuck(RecordKey::Node(node.id), Reason::RecordsStalled);
-        }
-    }
-    plan
+    Round::new(cluster, seen, &mut memo::Findings::default(), Allowance::default()).finish()
 }
 
 impl Plan {
@@ -219,284 +178,9 @@ impl Plan {
         self.stuck.push(Stuck { about, reason });
     }
 
-    fn step(&mut self, rules: &Rules<'_>, record: &Record, text: String) {
-        let step = Step::new(rules.cluster, record, text);
+    fn step(&mut self, cluster: &Cluster, record: &Record, text: String) {
+        let step = Step::new(cluster, record, text);
         self.steps
             .push(step.expect("invariant: what was read and changed within limits can be written"));
     }
-
-    /// Takes in that a group is under way.
-    fn moving(&mut self, group: &Group<'_>, report: &GroupSeen, cause: Cause) {
-        let joining = group.joining(report);
-        self.progress.moving.push(Moving {
-            about: group.key,
-            joining: joining
-                .map(|node| (node, report.learners.get(&node).copied()))
-                .collect(),
-            parting: report
-                .voters
-                .iter()
-                .copied()
-                .filter(|voter| !group.targets.contains(voter))
-                .collect(),
-            cause,
-        });
-    }
-
-    /// Group 0's own members.
-    fn controller(&mut self, rules: &Rules<'_>, budget: &mut Budget) {
-        let Some(controller) = rules.cluster.controller() else {
-            self.stuck(RecordKey::Controller, Reason::NoRecord);
-            return;
-        };
-        let key = RecordKey::Controller;
-        let group = Group {
-            key,
-            number: 0,
-            targets: &controller.targets,
-        };
-        budget.count(&group, &rules.seen.controller);
-        let Some((_, report)) = rules.seen.report(Some(&rules.seen.controller)) else {
-            let targets = controller.targets.clone();
-            self.stuck(key, Reason::NoLeader { targets });
-            return;
-        };
-        let found = if group.is_settled(report) {
-            rules
-                .need(&group, report)
-                .map(|need| rules.change(&group, report, need, |_, _| true))
-        } else {
-            self.moving(&group, report, controller.cause);
-            rules.redirect(&group, report, |_, _| true)
-        };
-        match found {
-            None => {}
-            Some(Err(reason)) => self.stuck(key, reason),
-            Some(Ok(change)) => {
-                let next = Controller {
-                    targets: change.targets.clone(),
-                    cause: change.cause,
-                    ..controller.clone()
-                };
-                self.step(rules, &Record::Controller(next), rules.describe(&change, &group));
-            }
-        }
-    }
-
-    /// The members of shards.
-    fn shards<'a>(&mut self, rules: &mut Rules<'a>, mut budget: Budget) {
-        let mut settled: Vec<(&'a Shard, u64, &'a GroupSeen)> = Vec::new();
-        let mut under_way: Vec<(&'a Shard, u64, &'a GroupSeen)> = Vec::new();
-        for number in 0..rules.cluster.shard_count() {
-            let key = RecordKey::Shard(number);
-            let Some(shard) = rules.cluster.shard(number) else {
-                self.stuck(key, Reason::NoRecord);
-                continue;
-            };
-            let group = Group::of(shard);
-            let seen = rules.seen.shards.get(&number);
-            if let Some(seen) = seen {
-                budget.count(&group, seen);
-            }
-            let Some((leader, report)) = rules.seen.report(seen) else {
-                self.steps.extend(form_again(rules.cluster, rules.seen, shard));
-                let targets = shard.targets.clone();
-                self.stuck(key, Reason::NoLeader { targets });
-                continue;
-            };
-            // Writes start once the shard no longer depends on its founder, or when waiting for that is pointless.
-            let is_formed = || group.is_settled(report) || group.joining(report).any(|node| !rules.seen.is_whole(node));
-            if let Some(recovery) = shard.recovery.filter(|recovery| recovery.founder != 0 && is_formed()) {
-                let next = Shard {
-                    recovery: Some(Recovery { founder: 0, ..recovery }),
-                    ..shard.clone()
-                };
-                let text = format!("shard {number} has been recreated; recovery is complete");
-                self.step(rules, &Record::Shard(next), text);
-                continue;
-            }
-            if group.is_settled(report) {
-                settled.push((shard, leader, report));
-            } else {
-                under_way.push((shard, leader, report));
-                self.moving(&group, report, shard.cause);
-            }
-        }
-        self.progress.settled = settled.len();
-        for (shard, leader, report) in under_way {
-            let group = Group::of(shard);
-            // The newcomer that is lost must not keep its own successor waiting.
-            let rest = budget.without(&group, report);
-            let may_take = |node: u64, paced: bool| {
-                rules.has_room(&rest, &shard.targets, node, report.bytes) && (!paced || rest.allows(leader, node))
-            };
-            match rules.redirect(&group, report, may_take) {
-                None => {}
-                Some(Err(reason)) => self.stuck(group.key, reason),
-                Some(Ok(change)) => {
-                    budget = rest;
-                    if let Some(node) = change.joining {
-                        budget.take(Some(leader), node, report.bytes);
-                    }
-                    self.retarget(rules, shard, report, &change);
-                }
-            }
-        }
-
-        let mut needs = Vec::new();
-        for (shard, leader, report) in &settled {
-            if let Some(need) = rules.need(&Group::of(shard), report) {
-                needs.push((need, *shard, *leader, *report));
-            }
-        }
-        needs.sort_by_key(|(need, shard, ..)| (*need, shard.number));
-        let is_sound = needs.is_empty() && self.stuck.iter().all(|stuck| stuck.about == RecordKey::Controller);
-        for (need, shard, leader, report) in needs {
-            let group = Group::of(shard);
-            let has_room = |node: u64| rules.has_room(&budget, &shard.targets, node, report.bytes);
-            match rules.change(&group, report, need, |node, paced| {
-                has_room(node) && (!paced || budget.allows(leader, node))
-            }) {
-                Err(Reason::NoCandidate { .. })
-                    if rules.change(&group, report, need, |node, _| has_room(node)).is_ok() =>
-                {
-                    self.progress.waiting += 1;
-                }
-                Err(reason) => self.stuck(group.key, reason),
-                Ok(change) => {
-                    if let Some(node) = change.joining {
-                        budget.take(Some(leader), node, report.bytes);
-                    }
-                    self.retarget(rules, shard, report, &change);
-                }
-            }
-        }
-        if is_sound && rules.holders_are_alive() {
-            self.balance(rules, &settled, budget);
-        }
-    }
-
-    /// Evens out what nodes hold.
-    fn balance(&mut self, rules: &mut Rules<'_>, settled: &[(&Shard, u64, &GroupSeen)], mut budget: Budget) {
-        let mut movable: BTreeMap<u16, (&Shard, u64, &GroupSeen)> = settled
-            .iter()
-            .map(|(shard, leader, report)| (shard.number, (*shard, *leader, *report)))
-            .collect();
-        // A move would waste what its replicas have prepared.
-        for parent in Splits::of(rules.cluster).busy_shards(rules.cluster) {
-            movable.remove(&parent);
-        }
-        let mut full = BTreeSet::new();
-        loop {
-            let may_move = |shard: u16| {
-                movable
-                    .get(&shard)
-                    .is_some_and(|(_, leader, _)| budget.may_send(*leader))
-            };
-            let may_take = |node: u64| rules.is_usable(node) && budget.may_receive(node) && !full.contains(&node);
-            let Some(path) = rules.layout.fairer(may_move, may_take) else {
-                break;
-            };
-            let Some(first) = path.first().copied() else { break };
-            let Some((shard, leader, report)) = movable.get(&first.shard).copied() else {
-                break;
-            };
-            if !rules.has_room(&budget, &shard.targets, first.to, report.bytes) {
-                full.insert(first.to);
-                continue;
-            }
-            movable.remove(&first.shard);
-            budget.take(Some(leader), first.to, report.bytes);
-            let change = Change::replace(&shard.targets, first.from, first.to, Cause::Balance);
-            self.retarget(rules, shard, report, &change);
-        }
-    }
-
-    /// Changes a shard's targets.
-    fn retarget(&mut self, rules: &mut Rules<'_>, shard: &Shard, report: &GroupSeen, change: &Change) {
-        let stays = |home: &u64| change.targets.contains(home);
-        let home = shard.home.and_then(|home| Some(home).filter(stays).or(change.joining));
-        let next = Shard {
-            targets: change.targets.clone(),
-            cause: change.cause,
-            load: level(shard, report),
-            home,
-            ..shard.clone()
-        };
-        rules.layout.set(shard.number, &change.targets);
-        let text = rules.describe(change, &Group::of(shard));
-        self.step(rules, &Record::Shard(next), text);
-    }
-
-    /// Nodes that have left altogether.
-    fn partings(&mut self, rules: &Rules<'_>) {
-        for node in rules.cluster.nodes().filter(|node| node.state == NodeState::Leaving) {
-            if rules.holds_nothing(node.id) {
-                let gone = Node {
-                    state: NodeState::Gone,
-                    ..node.clone()
-                };
-                let text = format!("node {} has left: it holds no more replicas", node.id);
-                self.step(rules, &Record::Node(gone), text);
-            }
-        }
-    }
-
-    /// What records note down of settled shards: how busy they are and, with nothing else to do, where their homes are.
-    fn notes(&mut self, rules: &Rules<'_>) {
-        let is_quiet = self.steps.is_empty() && self.progress.settled == usize::from(rules.cluster.shard_count());
-        let stepped: BTreeSet<Vec<u8>> = self.steps.iter().map(|step| step.key.clone()).collect();
-        for shard in rules.cluster.shards() {
-            let key = RecordKey::Shard(shard.number);
-            let Some((_, report)) = rules.seen.report(rules.seen.shards.get(&shard.number)) else {
-                continue;
-            };
-            let load = level(shard, report);
-            if load != shard.load && !stepped.contains(&super::records::key_of(key)) {
-                let text = format!("{key}: load is about {} operations per second", rate_of(load));
-                let next = Shard { load, ..shard.clone() };
-                self.step(rules, &Record::Shard(next), text);
-            }
-        }
-        // Whoever moves for load moves by levels that are all up to date.
-        if !is_quiet || !self.steps.is_empty() {
-            return;
-        }
-        for (shard, home) in rules.cluster.shards().zip(next_homes(rules)) {
-            if home != shard.home {
-                let name = home.map_or("unset".to_owned(), |home| format!("node {home}"));
-                let next = Shard { home, ..shard.clone() };
-                let text = format!("{}: preferred leader is {name}", RecordKey::Shard(shard.number));
-                self.step(rules, &Record::Shard(next), text);
-            }
-        }
-    }
-}
-
-/// The level of a shard's load after this report.
-fn level(shard: &Shard, report: &GroupSeen) -> u8 {
-    report.load.map_or(shard.load, |rate| next_level(shard.load, rate))
-}
-
-/// Where homes should be next, of a cluster with nothing else to do: fair first, over nodes and cores. Once they are, busy nodes are relieved, each by one
-/// exchange at a time: a node takes part in the next when whatever is at home there is led from there, nothing else is, and it is known
-/// again what all of that serves. One that is not fit, or whose replica lags too far to take over, therefore takes part in none, and no
-/// exchange follows another before it was seen what that has brought.
-fn next_homes(rules: &Rules<'_>) -> Vec<Option<u64>> {
-    let (cluster, seen) = (rules.cluster, rules.seen);
-    let fair = spread(cluster);
-    if !cluster.shards().map(|shard| shard.home).eq(fair.iter().copied()) {
-        return fair;
-    }
-    let mut free = seen.fit(cluster);
-    for shard in cluster.shards() {
-        let report = seen.report(seen.shards.get(&shard.number));
-        let leader = report.map(|(leader, _)| leader);
-        let is_known = report.is_some_and(|(_, report)| report.load.is_some());
-        if leader != shard.home || !is_known {
-            free.retain(|node| ![leader, shard.home].contains(&Some(*node)));
-        }
-    }
-    let measured = |shard| seen.report(seen.shards.get(&shard))?.1.load;
-    eased(cluster, free, |shard| measured(shard).unwrap_or(0))
 }

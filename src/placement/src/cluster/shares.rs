@@ -8,7 +8,8 @@
 //! in integers.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
+
+use super::allowance::Allowance;
 
 /// What a node holds, and what it should in proportion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,9 +51,6 @@ impl Share {
     }
 }
 
-/// The shares of all nodes among which things can be dealt.
-pub(super) type Shares = BTreeMap<u64, Share>;
-
 /// One thing going from a node to another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Move {
@@ -61,62 +59,78 @@ pub(super) struct Move {
     pub(super) to: u64,
 }
 
-/// The nodes that a search has reached, each with the move that leads to it, unless it is a giver.
-#[derive(Debug, Default)]
-pub(super) struct Reached(BTreeMap<u64, Option<Move>>);
+/// Two nodes of a path, by their indexes in the shares.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Hop {
+    pub(super) from: usize,
+    pub(super) to: usize,
+}
+
+/// By index: the node from which a search has reached a node. A giver is reached from itself.
+#[derive(Debug)]
+pub(super) struct Reached(Vec<Option<usize>>);
 
 impl Reached {
-    pub(super) fn contains(&self, node: u64) -> bool {
-        self.0.contains_key(&node)
+    pub(super) fn contains(&self, node: usize) -> bool {
+        self.0[node].is_some()
+    }
+
+    fn hop_to(&self, to: usize) -> Option<Hop> {
+        self.0[to].filter(|from| *from != to).map(|from| Hop { from, to })
     }
 }
 
-/// The shortest path that makes `shares` fairer, from the node that has most too much; its last move first, so that no node holds
-/// more than before at any time but the one at the end.
+/// The shortest path that makes `shares` fairer, from the node that has most too much; its last hop first, so that no node holds
+/// more than before at any time but the one at the end. Of equal nodes, the one with the lowest index is chosen.
 ///
-/// Only `takers` are given anything. `moves` lists where things of a node can go, with at most one move to each node. It may leave out
-/// the nodes that the search has reached.
+/// Only nodes that `may_take` are given anything. `neighbours` appends the nodes that a node can give something to, in any order. It may
+/// repeat them, and leave out those that the search has reached.
 pub(super) fn fairer(
-    shares: &Shares,
-    takers: &[u64],
-    mut moves: impl FnMut(u64, &Reached) -> Vec<Move>,
-) -> Option<Vec<Move>> {
-    let takers = takers.iter().filter_map(|taker| shares.get(taker).copied());
-    let neediest = takers.min_by(|a, b| a.cmp_taking(*b))?;
-    let mut givers: Vec<(u64, Share)> = shares.iter().map(|(node, share)| (*node, *share)).collect();
-    givers.retain(|(_, share)| share.should_give_to(neediest));
-    givers.sort_by(|a, b| b.1.cmp_giving(a.1).then(a.0.cmp(&b.0)));
+    shares: &[Share],
+    may_take: impl Fn(usize) -> bool,
+    allowance: &Allowance,
+    mut neighbours: impl FnMut(usize, &Reached, &mut Vec<usize>),
+) -> Option<Vec<Hop>> {
+    allowance.spend(shares.len());
+    let takers = (0..shares.len()).filter(|node| may_take(*node));
+    let neediest = takers.map(|node| shares[node]).min_by(|a, b| a.cmp_taking(*b))?;
+    let mut givers: Vec<usize> = (0..shares.len()).collect();
+    givers.retain(|node| shares[*node].should_give_to(neediest));
+    givers.sort_by(|a, b| shares[*b].cmp_giving(shares[*a]));
     // A later giver has less to spare, so no node that an earlier one has reached in vain is of use to it. Each node is searched once.
-    let mut reached = Reached::default();
+    let mut reached = Reached(vec![None; shares.len()]);
     givers
         .into_iter()
-        .find_map(|(giver, _)| path(shares, giver, &mut reached, &mut moves))
+        .find_map(|giver| path(shares, giver, &mut reached, &mut neighbours))
 }
 
 /// Breadth first from `giver` to the nearest node that it should give to, and of the nearest to the neediest.
 fn path(
-    shares: &Shares,
-    giver: u64,
+    shares: &[Share],
+    giver: usize,
     reached: &mut Reached,
-    moves: &mut impl FnMut(u64, &Reached) -> Vec<Move>,
-) -> Option<Vec<Move>> {
-    if reached.0.insert(giver, None).is_some() {
+    neighbours: &mut impl FnMut(usize, &Reached, &mut Vec<usize>),
+) -> Option<Vec<Hop>> {
+    if reached.contains(giver) {
         return None;
     }
-    let mut level = vec![giver];
+    reached.0[giver] = Some(giver);
+    let (mut level, mut found) = (vec![giver], Vec::new());
     while !level.is_empty() {
         let mut next = Vec::new();
         for node in level {
-            for found in moves(node, reached) {
-                if shares.contains_key(&found.to) && !reached.contains(found.to) {
-                    reached.0.insert(found.to, Some(found));
-                    next.push(found.to);
+            neighbours(node, reached, &mut found);
+            found.sort_unstable();
+            for to in found.drain(..) {
+                if !reached.contains(to) {
+                    reached.0[to] = Some(node);
+                    next.push(to);
                 }
             }
         }
-        let takers = next.iter().filter(|node| shares[&giver].should_give_to(shares[node]));
-        if let Some(taker) = takers.min_by(|a, b| shares[a].cmp_taking(shares[b]).then(a.cmp(b))) {
-            return Some(std::iter::successors(reached.0[taker], |last| reached.0[&last.from]).collect());
+        let takers = next.iter().filter(|node| shares[giver].should_give_to(shares[**node]));
+        if let Some(taker) = takers.min_by(|a, b| shares[**a].cmp_taking(shares[**b]).then(a.cmp(b))) {
+            return Some(std::iter::successors(reached.hop_to(*taker), |last| reached.hop_to(last.from)).collect());
         }
         level = next;
     }

@@ -31,6 +31,19 @@ fn put(cluster: &mut Cluster, record: &Record) {
         .unwrap();
 }
 
+/// The homes after busy nodes among `free` were relieved.
+fn eased(cluster: &Cluster, free: BTreeSet<u64>, measured: impl Fn(u16) -> u64) -> Vec<Option<u64>> {
+    let mut cluster = cluster.clone();
+    settle(&mut cluster);
+    let measured = (0..cluster.shard_count()).map(measured).collect();
+    let allowance = Allowance::default();
+    let mut choice = HomeChoice::new(&cluster, true, Rates { free, measured }, &allowance);
+    std::iter::repeat_with(|| choice.advance(&allowance))
+        .flatten()
+        .next()
+        .unwrap()
+}
+
 fn equals(count: u64) -> Vec<Node> {
     (1..=count).map(|id| node(id, "", 1)).collect()
 }
@@ -279,4 +292,26 @@ fn nothing_is_led_before_there_are_records() {
     let mut empty = Cluster::new();
     put(&mut empty, &Record::Config(Config::new("test", 1, 2, 3)));
     assert_eq!(leaders(&empty, &BTreeSet::from([1])), [None, None]);
+}
+
+/// The leaders, and how many steps they take.
+fn in_steps(mut choice: LeaderChoice) -> (Vec<Option<u64>>, usize) {
+    (1..).find_map(|steps| Some((choice.step()?, steps))).unwrap()
+}
+
+#[test]
+fn the_leaders_do_not_depend_on_the_length_of_steps() {
+    let nodes = equals(12);
+    let mut cluster = cluster(&nodes, 3, &place(&nodes, 96, 3));
+    for shard in cluster.clone().shards() {
+        let load = 80 + (shard.number * 7 % 40) as u8;
+        put(&mut cluster, &Record::Shard(Shard { load, ..shard.clone() }));
+    }
+    for fit in [(1..=12).collect(), (4..=12).collect()] {
+        let (whole, steps) = in_steps(LeaderChoice::new(&cluster, &fit));
+        assert_eq!(steps, 1, "a small cluster waits for no later turn");
+        let (stepped, steps) = in_steps(LeaderChoice::with_allowance(&cluster, &fit, Allowance::of(1)));
+        assert!(steps > 3, "{steps}");
+        assert_eq!(stepped, whole);
+    }
 }

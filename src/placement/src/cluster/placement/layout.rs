@@ -1,13 +1,13 @@
 //! Who holds what, and how good that is.
 
-use std::cell::LazyCell;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use crate::cluster::allowance::Allowance;
 use crate::cluster::memory;
 use crate::cluster::records::Node;
 use crate::cluster::rendezvous::score;
-use crate::cluster::shares::{Move, Reached, Share, Shares, fairer};
+use crate::cluster::shares::{Hop, Move, Reached, Share, fairer};
 use crate::cluster::view::Cluster;
 
 /// A weight times twice the number of shards must fit 64 bits.
@@ -17,93 +17,145 @@ const MAX_WEIGHT: u64 = 1 << 40;
 ///
 /// Its **members** are the nodes that are to hold something; a target that is none of them is on its way out, and counts for nothing.
 #[derive(Debug, Clone)]
-pub(in crate::cluster) struct Layout<'a> {
-    /// Zones of the members.
-    zones: BTreeMap<u64, &'a str>,
+pub(in crate::cluster) struct Layout {
+    /// The members' ids, ascending. A member's position here is its index in `members` and `shares`.
+    ids: Vec<u64>,
+    members: Vec<Member>,
+    shares: Vec<Share>,
     /// Replicas wanted of each shard: the replication factor, or as many as there are members.
     wanted: usize,
     /// Most replicas of a shard in one zone.
     zone_limit: usize,
-    targets: BTreeMap<u16, Vec<u64>>,
-    shares: Shares,
-    /// By member: the replicas that start on each of its cores.
-    on_cores: BTreeMap<u64, Vec<i64>>,
+    /// By shard.
+    targets: Vec<Vec<u64>>,
 }
 
-impl<'a> Layout<'a> {
+#[derive(Debug, Clone)]
+struct Member {
+    /// The number of its zone.
+    zone: usize,
+    /// Its shards, ascending.
+    shards: Vec<u16>,
+    /// The replicas that start on each of its cores.
+    on_cores: Vec<i64>,
+}
+
+impl Member {
+    fn core_of(&self, shard: u16) -> usize {
+        usize::from(shard) % self.on_cores.len()
+    }
+
+    /// How many more replicas a shard's core holds than the cores do on average, rounded up.
+    fn crowding(&self, shard: u16) -> i64 {
+        let average = (self.shards.len() / self.on_cores.len()) as u64;
+        self.on_cores[self.core_of(shard)] - average.cast_signed()
+    }
+}
+
+impl Layout {
     /// A layout without shards.
-    pub(in crate::cluster) fn new(members: impl IntoIterator<Item = &'a Node>, replication: usize) -> Self {
-        let mut zones = BTreeMap::new();
-        let (mut shares, mut on_cores) = (Shares::new(), BTreeMap::new());
-        let mut sizes: BTreeMap<&str, usize> = BTreeMap::new();
-        for node in members {
-            let weight = u64::from(node.cores.max(1));
-            zones.insert(node.id, node.zone.as_str());
-            shares.insert(node.id, Share { count: 0, weight });
-            on_cores.insert(node.id, vec![0; usize::from(node.cores.max(1))]);
-            *sizes.entry(&node.zone).or_default() += 1;
+    pub(in crate::cluster) fn new<'a>(members: impl IntoIterator<Item = &'a Node>, replication: usize) -> Self {
+        let nodes: BTreeMap<u64, &Node> = members.into_iter().map(|node| (node.id, node)).collect();
+        // By name: the number of a zone, and its size.
+        let mut zones: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
+        let (mut members, mut shares) = (Vec::new(), Vec::new());
+        for node in nodes.values() {
+            let (next, cores) = (zones.len(), node.cores.max(1));
+            let (zone, size) = zones.entry(&node.zone).or_insert((next, 0));
+            *size += 1;
+            members.push(Member {
+                zone: *zone,
+                shards: Vec::new(),
+                on_cores: vec![0; cores.into()],
+            });
+            let weight = cores.into();
+            shares.push(Share { count: 0, weight });
         }
-        let wanted = replication.min(zones.len());
-        let fits = |limit: usize| sizes.values().map(|size| limit.min(*size)).sum::<usize>() >= wanted;
+        let wanted = replication.min(nodes.len());
+        let fits = |limit: usize| zones.values().map(|(_, size)| limit.min(*size)).sum::<usize>() >= wanted;
         let mut zone_limit = (replication / 2).max(1);
         while !fits(zone_limit) {
             zone_limit += 1;
         }
         Self {
-            zones,
+            ids: nodes.into_keys().collect(),
+            members,
+            shares,
             wanted,
             zone_limit,
-            targets: BTreeMap::new(),
-            shares,
-            on_cores,
+            targets: Vec::new(),
         }
     }
 
     /// Weighs the members by their memory budgets, if any is recorded. One without counts like the smallest.
     pub(in crate::cluster) fn weighted_by_memory(mut self, cluster: &Cluster) -> Self {
         let weight = |id: &u64| memory::budget_of(cluster, *id).map(|bytes| (bytes >> 10).clamp(1, MAX_WEIGHT));
-        if let Some(smallest) = self.shares.keys().filter_map(weight).min() {
-            for (id, share) in &mut self.shares {
+        if let Some(smallest) = self.ids.iter().filter_map(weight).min() {
+            for (id, share) in self.ids.iter().zip(&mut self.shares) {
                 share.weight = weight(id).unwrap_or(smallest);
             }
         }
         self
     }
 
+    fn index(&self, node: u64) -> Option<usize> {
+        self.ids.binary_search(&node).ok()
+    }
+
+    fn zone(&self, node: u64) -> Option<usize> {
+        self.index(node).map(|index| self.members[index].zone)
+    }
+
+    fn share(&self, node: u64) -> Share {
+        self.index(node)
+            .map_or(Share { count: 0, weight: 1 }, |index| self.shares[index])
+    }
+
+    /// The number of members.
+    pub(in crate::cluster) const fn member_count(&self) -> usize {
+        self.ids.len()
+    }
+
     /// How many shards a member is to hold.
     pub(in crate::cluster) fn count(&self, node: u64) -> u64 {
-        self.shares.get(&node).map_or(0, |share| share.count)
+        self.share(node).count
     }
 
     /// Takes a shard as it is.
     pub(in crate::cluster) fn set(&mut self, shard: u16, targets: &[u64]) {
-        for target in self.targets.insert(shard, targets.to_vec()).unwrap_or_default() {
-            self.add(target, shard, -1);
+        let place = usize::from(shard);
+        if self.targets.len() <= place {
+            self.targets.resize(place + 1, Vec::new());
+        }
+        for target in std::mem::replace(&mut self.targets[place], targets.to_vec()) {
+            self.set_replica(target, shard, false);
         }
         for target in targets {
-            self.add(*target, shard, 1);
+            self.set_replica(*target, shard, true);
         }
     }
 
-    fn add(&mut self, node: u64, shard: u16, replicas: i64) {
-        if let Some((share, on_cores)) = self.shares.get_mut(&node).zip(self.on_cores.get_mut(&node)) {
-            share.count = share.count.saturating_add_signed(replicas);
-            let core = usize::from(shard) % on_cores.len();
-            on_cores[core] += replicas;
+    fn set_replica(&mut self, node: u64, shard: u16, is_held: bool) {
+        let Some(index) = self.index(node) else { return };
+        let member = &mut self.members[index];
+        let core = member.core_of(shard);
+        match member.shards.binary_search(&shard) {
+            Err(place) if is_held => {
+                member.shards.insert(place, shard);
+                member.on_cores[core] += 1;
+            }
+            Ok(place) if !is_held => {
+                member.shards.remove(place);
+                member.on_cores[core] -= 1;
+            }
+            _ => {}
         }
-    }
-
-    /// How many more replicas a shard's core on a member holds than its cores do on average, rounded up.
-    fn crowding(&self, node: u64, shard: u16) -> i64 {
-        self.on_cores.get(&node).map_or(0, |on_cores| {
-            let average = self.count(node) / on_cores.len() as u64;
-            on_cores[usize::from(shard) % on_cores.len()] - average.cast_signed()
-        })
+        self.shares[index].count = member.shards.len() as u64;
     }
 
     /// The targets of a shard, ascending.
     pub(in crate::cluster) fn targets(&self, shard: u16) -> &[u64] {
-        self.targets.get(&shard).map_or(&[], Vec::as_slice)
+        self.targets.get(usize::from(shard)).map_or(&[], Vec::as_slice)
     }
 
     /// Replicas wanted of each shard.
@@ -116,15 +168,15 @@ impl<'a> Layout<'a> {
         self.zone_limit
     }
 
-    /// The share of a member.
+    /// The share of each member.
     #[cfg(test)]
-    pub(in crate::cluster) fn shares(&self) -> &Shares {
-        &self.shares
+    pub(in crate::cluster) fn shares(&self) -> BTreeMap<u64, Share> {
+        self.ids.iter().copied().zip(self.shares.iter().copied()).collect()
     }
 
     /// By how many replicas the targets break the rule of zones.
     pub(in crate::cluster) fn excess(&self, targets: &[u64]) -> usize {
-        let zones = targets.iter().filter_map(|target| self.zones.get(target));
+        let zones = targets.iter().filter_map(|target| self.zone(*target));
         let over = zones.clone().enumerate().filter(|(place, zone)| {
             let before = zones.clone().take(*place).filter(|other| other == zone);
             before.count() >= self.zone_limit
@@ -132,29 +184,31 @@ impl<'a> Layout<'a> {
         over.count()
     }
 
-    /// By how many replicas more they break it with `node`, a member: one or none.
-    pub(in crate::cluster) fn excess_of(&self, rest: &[u64], node: u64) -> usize {
-        usize::from(self.neighbours(rest, node) >= self.zone_limit)
-    }
-
     /// How many of the targets are in the zone of `node`.
     fn neighbours(&self, targets: &[u64], node: u64) -> usize {
-        let zone = self.zones.get(&node);
-        targets.iter().filter(|target| self.zones.get(target) == zone).count()
+        let zone = self.zone(node);
+        targets.iter().filter(|target| self.zone(**target) == zone).count()
     }
 
     /// The member that `allowed` to take a replica of a shard, and best to hold it beside `rest`.
     pub(in crate::cluster) fn best(&self, shard: u16, rest: &[u64], allowed: impl Fn(u64) -> bool) -> Option<u64> {
-        let candidates = self.shares.iter().filter(|(id, _)| !rest.contains(id) && allowed(**id));
-        let ranked = candidates.min_by(|(a, a_share), (b, b_share)| {
-            let excess = |id: u64| self.excess_of(rest, id);
-            let hard = excess(**a).cmp(&excess(**b)).then(a_share.cmp_taking(**b_share));
-            let soft = || self.neighbours(rest, **a).cmp(&self.neighbours(rest, **b));
-            hard.then_with(soft)
-                .then_with(|| self.crowding(**a, shard).cmp(&self.crowding(**b, shard)))
-                .then_with(|| score(shard, **b).cmp(&score(shard, **a)))
+        let zones: Vec<usize> = rest.iter().filter_map(|id| self.zone(*id)).collect();
+        let neighbours = |index: usize| zones.iter().filter(|zone| **zone == self.members[index].zone).count();
+        let candidates = self
+            .ids
+            .iter()
+            .enumerate()
+            .filter(|(_, id)| !rest.contains(id) && allowed(**id));
+        let ranked = candidates.min_by(|&(a, a_id), &(b, b_id)| {
+            let is_excess = |index: usize| neighbours(index) >= self.zone_limit;
+            let hard = is_excess(a)
+                .cmp(&is_excess(b))
+                .then(self.shares[a].cmp_taking(self.shares[b]));
+            hard.then_with(|| neighbours(a).cmp(&neighbours(b)))
+                .then_with(|| self.members[a].crowding(shard).cmp(&self.members[b].crowding(shard)))
+                .then_with(|| score(shard, *b_id).cmp(&score(shard, *a_id)))
         });
-        ranked.map(|(id, _)| *id)
+        ranked.map(|(_, id)| *id)
     }
 
     /// The one of the targets that can best be spared: by zone, then by what its node holds.
@@ -162,9 +216,10 @@ impl<'a> Layout<'a> {
         let candidates = targets.iter().copied().filter(|id| allowed(*id));
         candidates.min_by(|a, b| {
             let excess = |id: u64| self.excess(&without(targets, id));
-            let held = |id: &u64| self.shares.get(id).copied().unwrap_or(Share { count: 0, weight: 1 });
             let crowded = |id: u64| Reverse(self.neighbours(targets, id));
-            let order = excess(*a).cmp(&excess(*b)).then(held(b).cmp_giving(held(a)));
+            let order = excess(*a)
+                .cmp(&excess(*b))
+                .then(self.share(*b).cmp_giving(self.share(*a)));
             order
                 .then(crowded(*a).cmp(&crowded(*b)))
                 .then_with(|| score(shard, *a).cmp(&score(shard, *b)))
@@ -173,15 +228,14 @@ impl<'a> Layout<'a> {
 
     /// Draws a shard's targets by rendezvous, within the rule of zones.
     pub(super) fn draw(&mut self, shard: u16) {
-        let mut ids: Vec<u64> = self.zones.keys().copied().collect();
-        ids.sort_by_key(|id| Reverse(score(shard, *id)));
+        let mut ids = self.ids.clone();
+        ids.sort_by_cached_key(|id| Reverse(score(shard, *id)));
         self.fill(shard, ids);
     }
 
     /// Gives a shard the first members that the rule of zones allows.
     pub(super) fn fill_in_order(&mut self, shard: u16) {
-        let ids = self.zones.keys().copied().collect();
-        self.fill(shard, ids);
+        self.fill(shard, self.ids.clone());
     }
 
     fn fill(&mut self, shard: u16, ids: Vec<u64>) {
@@ -201,35 +255,41 @@ impl<'a> Layout<'a> {
         may_move: impl Fn(u16) -> bool,
         may_take: impl Fn(u64) -> bool,
     ) -> Option<Vec<Move>> {
-        self.fairer_by(|shard, _| may_move(shard), may_take)
+        self.fairer_by(|shard, _| may_move(shard), may_take, &Allowance::default())
     }
 
     /// Like [`fairer`](Self::fairer), where `may_move` is asked of a shard's replica on a node.
-    pub(super) fn fairer_by(
+    pub(in crate::cluster) fn fairer_by(
         &self,
         may_move: impl Fn(u16, u64) -> bool,
         may_take: impl Fn(u64) -> bool,
+        allowance: &Allowance,
     ) -> Option<Vec<Move>> {
-        let takers: Vec<u64> = self.shares.keys().copied().filter(|id| may_take(*id)).collect();
-        // Most calls find no node that has too much, and need no index.
-        let search = LazyCell::new(|| MoveSearch::new(self, &takers));
-        let path = fairer(&self.shares, &takers, |from, reached| {
-            search.moves_from(from, reached, |shard| may_move(shard, from))
-        })?;
-        // A shard that is on the path twice may allow only one of the moves: then they are tried out.
-        let mut tried = self.clone();
-        for step in &path {
-            let targets = tried.targets(step.shard);
-            let after = with(&without(targets, step.from), step.to);
-            let is_sound = targets.contains(&step.from)
-                && !targets.contains(&step.to)
-                && tried.excess(&after) <= tried.excess(targets);
-            if !is_sound {
-                return None;
-            }
-            tried.relocate(*step);
-        }
-        Some(path)
+        allowance.spend(2 * self.ids.len());
+        let is_taker: Vec<bool> = self.ids.iter().map(|id| may_take(*id)).collect();
+        let mut search = MoveSearch::new(self, &is_taker, may_move, allowance);
+        let hops = fairer(
+            &self.shares,
+            |index| is_taker[index],
+            allowance,
+            |from, reached, found| {
+                search.find_takers(from, reached, found);
+            },
+        )?;
+        let path: Vec<Move> = hops.into_iter().map(|hop| search.best_move(hop)).collect();
+        self.is_sound(&path).then_some(path)
+    }
+
+    /// Whether the moves can be made in turn. A shard that is on the path twice may allow only one of its moves.
+    fn is_sound(&self, path: &[Move]) -> bool {
+        let mut moved = BTreeMap::new();
+        path.iter().all(|step| {
+            let targets = moved
+                .entry(step.shard)
+                .or_insert_with(|| self.targets(step.shard).to_vec());
+            let before = std::mem::replace(targets, with(&without(targets, step.from), step.to));
+            before.contains(&step.from) && !before.contains(&step.to) && self.excess(targets) <= self.excess(&before)
+        })
     }
 
     /// Moves a replica.
@@ -239,72 +299,77 @@ impl<'a> Layout<'a> {
     }
 }
 
-/// Indexes of a layout for finding the replicas that can move from a node, without looking at every shard and every other node.
-struct MoveSearch<'l, 'a> {
-    layout: &'l Layout<'a>,
-    /// By member: the number of its zone, and its shards in ascending order.
-    members: BTreeMap<u64, (usize, Vec<u16>)>,
-    /// By the number of a zone: its members that may take a replica.
-    takers: Vec<Vec<u64>>,
+/// One search for the members that replicas can move to. It visits each replica at most once, and ranks replicas only for the hops of the
+/// path that it finds.
+struct MoveSearch<'a, M> {
+    layout: &'a Layout,
+    may_move: M,
+    allowance: &'a Allowance,
+    /// By the number of a zone: the indexes of its members that may take a replica and have not been found.
+    takers: BTreeMap<usize, Vec<usize>>,
 }
 
-impl<'l, 'a> MoveSearch<'l, 'a> {
-    fn new(layout: &'l Layout<'a>, takers: &[u64]) -> Self {
-        let mut numbers: BTreeMap<&str, usize> = BTreeMap::new();
-        let mut members = BTreeMap::new();
-        for (id, zone) in &layout.zones {
-            let next = numbers.len();
-            members.insert(*id, (*numbers.entry(zone).or_insert(next), Vec::new()));
-        }
-        for (shard, targets) in &layout.targets {
-            for target in targets {
-                members.entry(*target).and_modify(|(_, shards)| shards.push(*shard));
-            }
-        }
-        let mut by_zone = vec![Vec::new(); numbers.len()];
-        for taker in takers {
-            by_zone[members[taker].0].push(*taker);
+impl<'a, M: Fn(u16, u64) -> bool> MoveSearch<'a, M> {
+    fn new(layout: &'a Layout, is_taker: &[bool], may_move: M, allowance: &'a Allowance) -> Self {
+        let mut takers = BTreeMap::<usize, Vec<usize>>::new();
+        for (index, member) in layout.members.iter().enumerate().filter(|(index, _)| is_taker[*index]) {
+            takers.entry(member.zone).or_default().push(index);
         }
         Self {
             layout,
-            members,
-            takers: by_zone,
+            may_move,
+            allowance,
+            takers,
         }
     }
 
-    /// For each taker that has not been reached, the best replica that it can take from `from`.
-    fn moves_from(&self, from: u64, reached: &Reached, may_move: impl Fn(u16) -> bool) -> Vec<Move> {
-        let (layout, (own_zone, shards)) = (self.layout, &self.members[&from]);
-        let unreached = |takers: &Vec<u64>| takers.iter().copied().filter(|to| !reached.contains(*to)).collect();
-        let unreached: Vec<Vec<u64>> = self.takers.iter().map(unreached).collect();
-        let mut moves: BTreeMap<u64, (Move, (i64, u64))> = BTreeMap::new();
-        let mut counts = vec![0; unreached.len()];
-        for shard in shards.iter().copied().filter(|shard| may_move(*shard)) {
-            let targets = layout.targets(shard);
-            counts.fill(0);
-            for (zone, _) in targets
-                .iter()
-                .filter(|id| **id != from)
-                .filter_map(|id| self.members.get(id))
-            {
-                counts[*zone] += 1;
-            }
-            // A replica that breaks the rule of zones may go where it breaks it as much.
-            let is_open = |zone: usize| counts[zone] < layout.zone_limit || counts[*own_zone] >= layout.zone_limit;
-            let open = unreached.iter().enumerate().filter(|(zone, _)| is_open(*zone));
-            for &to in open.flat_map(|(_, takers)| takers).filter(|to| !targets.contains(to)) {
-                let found = Move { shard, from, to };
-                let merit = (
-                    layout.crowding(from, shard) - layout.crowding(to, shard),
-                    score(shard, to),
-                );
-                let best = moves.entry(to).or_insert((found, merit));
-                if merit > best.1 {
-                    *best = (found, merit);
-                }
-            }
+    /// Whether the rule of zones lets a shard's replica go from a member to a zone. One that breaks the rule may go where it breaks it as
+    /// much.
+    fn is_open(layout: &Layout, shard: u16, from: usize, zone: usize) -> bool {
+        let others = layout.targets(shard).iter().filter(|id| **id != layout.ids[from]);
+        let (mut there, mut here) = (0, 0);
+        for other in others.filter_map(|id| layout.zone(*id)) {
+            there += usize::from(other == zone);
+            here += usize::from(other == layout.members[from].zone);
         }
-        moves.into_values().map(|(found, _)| found).collect()
+        there < layout.zone_limit || here >= layout.zone_limit
+    }
+
+    /// Appends the takers that have not been reached, and can take a replica from `from`.
+    fn find_takers(&mut self, from: usize, reached: &Reached, found: &mut Vec<usize>) {
+        let layout = self.layout;
+        for &shard in &layout.members[from].shards {
+            if self.takers.is_empty() {
+                return;
+            }
+            self.allowance.spend(1 + self.takers.len());
+            if !(self.may_move)(shard, layout.ids[from]) {
+                continue;
+            }
+            self.takers.retain(|zone, takers| {
+                if Self::is_open(layout, shard, from, *zone) {
+                    takers.retain(|to| !reached.contains(*to));
+                    found.extend(takers.extract_if(.., |to| !layout.targets(shard).contains(&layout.ids[*to])));
+                }
+                !takers.is_empty()
+            });
+        }
+    }
+
+    /// The replica that is best moved along a hop.
+    fn best_move(&self, hop: Hop) -> Move {
+        let layout = self.layout;
+        let (giver, taker) = (&layout.members[hop.from], &layout.members[hop.to]);
+        let (from, to) = (layout.ids[hop.from], layout.ids[hop.to]);
+        self.allowance.spend(3 * giver.shards.len());
+        let movable = giver.shards.iter().copied().filter(|&shard| {
+            let is_free = (self.may_move)(shard, from) && !layout.targets(shard).contains(&to);
+            is_free && Self::is_open(layout, shard, hop.from, taker.zone)
+        });
+        let best =
+            movable.min_by_key(|&shard| Reverse((giver.crowding(shard) - taker.crowding(shard), score(shard, to))));
+        let shard = best.expect("invariant: a hop is found by a replica that can take it");
+        Move { shard, from, to }
     }
 }
 

@@ -203,3 +203,22 @@ fn twice_the_cores_hold_twice_as_much() {
         [10, 10, 20, 20, 40]
     );
 }
+
+#[test]
+fn a_search_that_finds_no_move_visits_each_replica_at_most_once() {
+    // Each zone has one replica of every shard, so the nodes of the smallest have too many and can give none away.
+    let nodes: Vec<Node> = (1..=50)
+        .map(|id| node(id, ["a", "b", "c"][id as usize % 3], 1))
+        .collect();
+    let mut layout = Layout::new(&nodes, 3);
+    for (shard, targets) in (0..).zip(place(&nodes, 768, 3)) {
+        layout.set(shard, &targets);
+    }
+    let visits = std::cell::Cell::new(0);
+    let may_move = |_| {
+        visits.update(|visits| visits + 1);
+        true
+    };
+    assert_eq!(layout.fairer(may_move, |_| true), None);
+    assert!((1..=768).contains(&visits.get()), "{visits:?}");
+}

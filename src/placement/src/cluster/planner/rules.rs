@@ -1,16 +1,16 @@
 //! What a group needs, and which change of its targets serves it.
 
-use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
 use generation_engine::mutants::{Mutant, active};
 
-use super::change::{Change, Group};
-use super::{Budget, Reason};
+use super::Reason;
+use super::change::{Budget, Change, Group};
+use crate::cluster::allowance::Allowance;
 use crate::cluster::memory;
 use crate::cluster::observed::{GroupSeen, Observed, Storage};
-use crate::cluster::placement::{Layout, Successors, with, without};
-use crate::cluster::records::{Cause, Config, Node, NodeState, RecordKey};
+use crate::cluster::placement::{Layout, SuccessorChoice, Successors, with, without};
+use crate::cluster::records::{Cause, Config, NodeState, RecordKey};
 use crate::cluster::splits::Splits;
 use crate::cluster::view::Cluster;
 
@@ -42,13 +42,27 @@ pub(super) struct Rules<'a> {
     /// Replicas a group is to have.
     pub(super) size: usize,
     /// Shards on the nodes that are to hold replicas, and are not lost.
-    pub(super) layout: Layout<'a>,
+    pub(super) layout: Layout,
     /// Members that must give up their replicas.
     evacuating: BTreeSet<u64>,
-    successors: OnceCell<Successors>,
+    /// The nodes that can be given replicas, ascending.
+    usable: Vec<u64>,
+    /// The nodes that have been dead, or whose disks have been broken, for too long, ascending.
+    lost: Vec<u64>,
+    /// The nodes that are to hold replicas, ascending.
+    staying: Vec<u64>,
+    succession: Succession,
+}
+
+/// The state of the choice of the nodes that take the replicas of leaving ones.
+enum Succession {
+    Unasked,
+    Choosing(SuccessorChoice),
+    Chosen(Successors),
 }
 
 impl<'a> Rules<'a> {
+    /// The layout has no shards until [`Self::add_shards`].
     pub(super) fn new(
         cluster: &'a Cluster,
         seen: &'a Observed,
@@ -56,27 +70,44 @@ impl<'a> Rules<'a> {
         size: usize,
         evacuating: BTreeSet<u64>,
     ) -> Self {
-        let is_lost = |node: u64| is_lost(seen, config, node);
-        let members = cluster
+        let lost: Vec<u64> = seen
+            .nodes
+            .keys()
+            .copied()
+            .filter(|id| is_lost(seen, config, *id))
+            .collect();
+        let staying = || {
+            cluster
+                .nodes()
+                .filter(|node| node.state.keeps_replicas() && !evacuating.contains(&node.id))
+        };
+        let members = staying().filter(|node| lost.binary_search(&node.id).is_err());
+        let layout = Layout::new(members, size).weighted_by_memory(cluster);
+        let has_budget = |id: u64| !memory::is_recorded(cluster) || memory::budget_of(cluster, id).is_some();
+        let up = cluster
             .nodes()
-            .filter(|node| node.state.keeps_replicas() && !is_lost(node.id) && !evacuating.contains(&node.id));
-        let mut layout = Layout::new(members, size).weighted_by_memory(cluster);
-        for shard in cluster.shards() {
-            layout.set(shard.number, &shard.targets);
-        }
+            .filter(|node| node.state == NodeState::Up)
+            .map(|node| node.id);
         Self {
             cluster,
             seen,
             config,
             size,
             layout,
+            lost,
+            staying: staying().map(|node| node.id).collect(),
             evacuating,
-            successors: OnceCell::new(),
+            usable: up.filter(|id| seen.can_store(*id) && has_budget(*id)).collect(),
+            succession: Succession::Unasked,
         }
     }
 
-    fn node(&self, id: u64) -> Option<&'a Node> {
-        self.cluster.node(id)
+    /// Adds the shards to the layout. Only [`Self::need`] does not depend on them.
+    pub(super) fn add_shards(&mut self, allowance: &Allowance) {
+        for shard in self.cluster.shards() {
+            allowance.spend(2 * shard.targets.len());
+            self.layout.set(shard.number, &shard.targets);
+        }
     }
 
     /// A change and its cause, for the event log.
@@ -118,7 +149,7 @@ impl<'a> Rules<'a> {
 
     /// Whether a node has been dead, or its disk broken, for too long.
     fn is_lost(&self, id: u64) -> bool {
-        is_lost(self.seen, self.config, id)
+        self.lost.binary_search(&id).is_ok()
     }
 
     /// Whether a node's replica takes no part in a group: the node itself says so, or the group's leader cannot reach it.
@@ -138,13 +169,12 @@ impl<'a> Rules<'a> {
 
     /// Whether a node is to hold nothing.
     fn is_leaving(&self, id: u64) -> bool {
-        self.node(id).is_none_or(|node| !node.state.keeps_replicas()) || self.evacuating.contains(&id)
+        self.staying.binary_search(&id).is_err()
     }
 
     /// Whether a node can be given replicas.
     pub(super) fn is_usable(&self, id: u64) -> bool {
-        let has_budget = !memory::is_recorded(self.cluster) || memory::budget_of(self.cluster, id).is_some();
-        self.node(id).is_some_and(|node| node.state == NodeState::Up) && self.seen.can_store(id) && has_budget
+        self.usable.binary_search(&id).is_ok()
     }
 
     /// Whether a replica of so many bytes, of a shard with these targets, fits a node beside what is on its way there.
@@ -171,7 +201,14 @@ impl<'a> Rules<'a> {
     /// Whether all nodes that are targets answer.
     pub(super) fn holders_are_alive(&self) -> bool {
         let mut targets = self.cluster.shards().flat_map(|shard| &shard.targets);
-        targets.all(|target| self.seen.is_alive(*target))
+        let alive: Vec<u64> = self
+            .seen
+            .nodes
+            .iter()
+            .filter(|(_, seen)| seen.alive)
+            .map(|(id, _)| *id)
+            .collect();
+        targets.all(|target| alive.binary_search(target).is_ok())
     }
 
     /// Whether it is known that a node has no replica of anything, is to have none, and is given none by a record that once wanted it to.
@@ -230,9 +267,9 @@ impl<'a> Rules<'a> {
         };
         let confirmed = lost().find(|target| self.is_absent(report, *target));
         let works = |target: &&u64| self.seen.is_alive(**target) && !self.is_broken(**target);
-        let alive = targets.iter().filter(works).count();
+        let alive = || targets.iter().filter(works).count();
         if let Some(node) = confirmed {
-            return Some(Need::Lost { alive, node });
+            return Some(Need::Lost { alive: alive(), node });
         }
         if targets.len() < self.layout.wanted() {
             return Some(Need::FillUp);
@@ -241,7 +278,7 @@ impl<'a> Rules<'a> {
             return Some(Need::Leaving(node));
         }
         if let Some(node) = lost().next() {
-            return Some(Need::Lost { alive, node });
+            return Some(Need::Lost { alive: alive(), node });
         }
         (self.layout.excess(targets) > 0).then_some(Need::Zones)
     }
@@ -301,16 +338,29 @@ impl<'a> Rules<'a> {
         self.check(group, change)
     }
 
+    /// Does a piece of the choice of successors, and returns whether it is complete. It must be before a shard's [`Need::Leaving`] is served.
+    pub(super) fn choose_successors(&mut self, allowance: &Allowance) -> bool {
+        self.succession = match std::mem::replace(&mut self.succession, Succession::Unasked) {
+            Succession::Unasked => {
+                let shards = self.cluster.shard_count();
+                allowance.spend(2 * usize::from(shards));
+                Succession::Choosing(SuccessorChoice::new(self.layout.clone(), shards))
+            }
+            Succession::Choosing(mut choice) => {
+                let chosen = choice.advance(|id| self.is_leaving(id), |id| self.is_usable(id), allowance);
+                chosen.map_or(Succession::Choosing(choice), Succession::Chosen)
+            }
+            chosen @ Succession::Chosen(_) => chosen,
+        };
+        matches!(self.succession, Succession::Chosen(_))
+    }
+
     /// The node that is to take a shard's replica from one that is `leaving`.
     fn successor(&self, group: &Group<'_>, leaving: u64) -> Option<u64> {
-        let RecordKey::Shard(shard) = group.key else {
-            return None;
-        };
-        let successors = self.successors.get_or_init(|| {
-            let (layout, shards) = (self.layout.clone(), self.cluster.shard_count());
-            Successors::choose(layout, shards, |id| self.is_leaving(id), |id| self.is_usable(id))
-        });
-        successors.of(shard, leaving)
+        match (group.key, &self.succession) {
+            (RecordKey::Shard(shard), Succession::Chosen(successors)) => successors.of(shard, leaving),
+            _ => None,
+        }
     }
 
     /// The replacement that best repairs a breach of the rule of zones.

@@ -373,7 +373,7 @@ impl World {
         panic!("it does not settle: {:#?}", self.reconcile());
     }
 
-    pub(in crate::cluster) fn layout(&self) -> Layout<'_> {
+    pub(in crate::cluster) fn layout(&self) -> Layout {
         let members = self.cluster.nodes().filter(|node| node.state.keeps_replicas());
         let mut layout = Layout::new(members, usize::from(self.config().replication)).weighted_by_memory(&self.cluster);
         for shard in self.cluster.shards() {
@@ -409,7 +409,7 @@ impl World {
             for (id, share) in layout.shares() {
                 for (other, others) in layout.shares() {
                     assert!(
-                        !share.should_give_to(*others) || self.cannot_give(*id, *other),
+                        !share.should_give_to(others) || self.cannot_give(id, other),
                         "{:?}",
                         layout.shares()
                     );
