@@ -41,6 +41,6 @@ pub mod zones;
 
 pub use leaders::{LeaderChoice, leaders};
 pub use load::rate_of;
-pub use observed::{GroupSeen, NodeSeen, Observed, Storage};
+pub use observed::{GroupSeen, NodeSeen, Observed, ShardReport, Storage};
 pub use step::Step;
 pub use view::{ACCESS_POLICY_KEY, ApplyError, Changed, Cluster, DeltaError, name_key};

@@ -93,6 +93,19 @@ pub struct GroupSeen {
     pub load: Option<u64>,
 }
 
+/// One node's claim to lead a shard.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ShardReport {
+    /// The shard's number.
+    pub shard: u16,
+    /// The epoch of its group.
+    pub epoch: u32,
+    /// The Raft term.
+    pub term: u64,
+    /// The group as that node sees it.
+    pub group: GroupSeen,
+}
+
 impl GroupSeen {
     /// The level of a shard's load after this report, if its record has `recorded`.
     pub(super) fn level(&self, recorded: u8) -> u8 {
@@ -101,6 +114,38 @@ impl GroupSeen {
 }
 
 impl Observed {
+    /// Sets the shards to the newest report of each, or the last of several as new. The leader of an abandoned epoch or an older term may
+    /// still report.
+    pub fn set_shards(&mut self, cluster: &Cluster, mut reports: Vec<ShardReport>) {
+        reports.sort_by_cached_key(|report| (report.shard, report.epoch, report.term));
+        let recovered = cluster.shards().filter(|shard| shard.recovery.is_some());
+        let mut epochs = recovered.map(|shard| (shard.number, shard.epoch)).peekable();
+        reports.retain(|report| {
+            while epochs.next_if(|(shard, _)| *shard < report.shard).is_some() {}
+            epochs
+                .peek()
+                .is_none_or(|&(shard, epoch)| shard != report.shard || epoch <= report.epoch)
+        });
+        reports.reverse();
+        reports.dedup_by_key(|report| report.shard);
+        self.shards = reports
+            .into_iter()
+            .rev()
+            .map(|report| (report.shard, report.group))
+            .collect();
+    }
+
+    /// Adds the size of each shard to the used bytes of its voters.
+    pub fn count_used_bytes(&mut self) {
+        let (ids, mut nodes): (Vec<u64>, Vec<&mut NodeSeen>) =
+            self.nodes.iter_mut().map(|(id, node)| (*id, node)).unzip();
+        for group in self.shards.values() {
+            for index in group.voters.iter().filter_map(|voter| ids.binary_search(voter).ok()) {
+                nodes[index].used_bytes += group.bytes;
+            }
+        }
+    }
+
     /// Whether a node answers.
     pub fn is_alive(&self, node: u64) -> bool {
         self.nodes.get(&node).is_some_and(|seen| seen.alive)
@@ -141,5 +186,56 @@ impl Observed {
         let group = group?;
         let leader = group.leader.filter(|leader| self.is_alive(*leader))?;
         Some((leader, group))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::planner::tests::world::World;
+    use crate::cluster::records::{Record, Recovery, Shard};
+
+    #[test]
+    fn the_newest_report_of_a_shard_counts_unless_its_epoch_was_abandoned() {
+        let mut world = World::of(3, &[""], 4, 3);
+        for number in [1, 3] {
+            let recovery = Some(Recovery { times: 1, founder: 0 });
+            world.put(&Record::Shard(Shard {
+                recovery,
+                ..Shard::new(number, 2, [1, 2, 3])
+            }));
+        }
+        let reports = [
+            (2, 1, 9, 1),
+            (0, 1, 5, 1),
+            (1, 1, 9, 1),
+            (3, 2, 1, 2),
+            (0, 1, 4, 2),
+            (2, 1, 9, 3),
+            (3, 1, 9, 3),
+        ];
+        let report = |(shard, epoch, term, leader)| {
+            let group = GroupSeen {
+                leader: Some(leader),
+                voters: [leader, 3, 4].into(),
+                bytes: 10,
+                ..GroupSeen::default()
+            };
+            ShardReport {
+                shard,
+                epoch,
+                term,
+                group,
+            }
+        };
+        let mut seen = Observed {
+            nodes: [1, 2, 3].map(|node| (node, NodeSeen::default())).into(),
+            ..Observed::default()
+        };
+        seen.set_shards(&world.cluster, reports.map(report).into());
+        seen.count_used_bytes();
+        let leaders = seen.shards.iter().map(|(shard, group)| (*shard, group.leader));
+        assert!(leaders.eq([(0, Some(1)), (2, Some(3)), (3, Some(2))]));
+        assert!(seen.nodes.values().map(|node| node.used_bytes).eq([10, 10, 30]));
     }
 }

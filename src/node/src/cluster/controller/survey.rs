@@ -1,7 +1,7 @@
 //! What this node knows of the cluster's state, from reports, gossip and the failure detector, and what it tells the others.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use generation_env::types::fitness::{DiskFault, Fitness};
 use generation_env::types::gossip::LeaderHint;
 use generation_env::types::view::CONTROLLER;
 use generation_peers::{Kind, PeerId};
-use generation_placement::cluster::{Cluster, GroupSeen, NodeSeen, Observed, Storage};
+use generation_placement::cluster::{Cluster, GroupSeen, NodeSeen, Observed, ShardReport, Storage};
 use generation_raft::replica::Replica;
 
 use super::access::PolicyState;
@@ -234,7 +234,7 @@ impl Survey {
             };
             seen.nodes.insert(node.id, node_seen);
         }
-        let mut terms = BTreeMap::new();
+        let (mut shards, mut controller_term) = (Vec::with_capacity(cluster.shard_count().into()), (0, 0));
         let mut add_report = |node, report: &Report| {
             let silent: BTreeSet<u64> = report.silent.iter().copied().collect();
             if let Some(seen) = seen.nodes.get_mut(&node) {
@@ -245,32 +245,26 @@ impl Survey {
                 seen.records = report.records;
             }
             for led in &report.led {
-                let recovered = cluster.shard(led.shard).filter(|shard| shard.recovery.is_some());
-                let newest = terms.entry(led.shard).or_insert((0, 0));
-                // The leader of an abandoned epoch or an older term may still report.
-                if recovered.is_some_and(|shard| led.epoch < shard.epoch) || (led.epoch, led.term) < *newest {
-                    continue;
-                }
-                *newest = (led.epoch, led.term);
-                let group = group_seen(node, led, &silent);
-                if led.shard == CONTROLLER {
-                    seen.controller = group;
-                } else {
-                    seen.shards.insert(led.shard, group);
+                let (shard, epoch, term, group) = (led.shard, led.epoch, led.term, group_seen(node, led, &silent));
+                if shard != CONTROLLER {
+                    shards.push(ShardReport {
+                        shard,
+                        epoch,
+                        term,
+                        group,
+                    });
+                } else if (epoch, term) >= controller_term {
+                    // The leader of an older term may still report.
+                    (controller_term, seen.controller) = ((epoch, term), group);
                 }
             }
         };
         self.reports.for_each_recent(now, &mut add_report);
         add_report(own, &own_report);
+        seen.set_shards(&cluster, shards);
         self.budgets.observe(&cluster, &mut seen);
         // Counted per group and not per report, because a former leader's report may list the shard too.
-        for group in seen.shards.values() {
-            for voter in &group.voters {
-                if let Some(holder) = seen.nodes.get_mut(voter) {
-                    holder.used_bytes += group.bytes;
-                }
-            }
-        }
+        seen.count_used_bytes();
         self.observe_stalls(&cluster, &mut seen, now);
         self.observe_storage(&mut seen, now);
         seen
