@@ -1,12 +1,14 @@
 //! Plans changes of the records on the controller's leader: periodically, and for an administrator's request.
+//!
+//! A periodic round yields between its bounded steps, and does next to nothing while its inputs stay as they are.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::fmt::Write as _;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use generation_placement::cluster::planner::{Moving, Reason, Stuck, plan};
+use generation_placement::cluster::planner::{Memo, Moving, Plan, Reason, Stuck};
 use generation_placement::cluster::preflight::Membership;
 use generation_placement::cluster::records::{Node, RecordKey, parse_key};
 use generation_placement::cluster::{Cluster, Observed, Step, preflight};
@@ -14,7 +16,7 @@ use generation_proto::Status;
 use generation_proto::cluster::{
     DRY_RUN, NodeInfo, Progress, ShardSources, Verb, decode_nodes, decode_setting, decode_shards, encode_shards,
 };
-use generation_raft::runtime::CoreInstant;
+use generation_raft::runtime::{CoreInstant, yield_now};
 use generation_redis::KeyspaceEvents;
 use openraft_rt::Instant as _;
 
@@ -27,6 +29,12 @@ use super::{addresses, databases, memory, settings};
 
 /// Interval between planning rounds.
 const PLAN_INTERVAL: Duration = Duration::from_millis(250);
+
+/// With more shards than this, a round also yields after it has observed, after it has planned, and after each move that is not admitted.
+const SHARDS_AT_ONCE: u16 = 1_024;
+
+/// For how long a large cluster answers requests for its progress from a round that had steps. Monitors ask periodically.
+const BUSY_PLAN_LIFETIME: Duration = Duration::from_secs(1);
 
 /// How long no node may report that it leads a shard before that is shown as a problem. In a transfer of leadership, the old leader's
 /// report drops the shard before the new one's has it.
@@ -41,6 +49,10 @@ pub(super) struct Planner {
     survey: Rc<Survey>,
     splitting: Rc<Splitting>,
     planned_at: Cell<Instant>,
+    /// A periodic round takes it, and leaves an empty one meanwhile.
+    memo: RefCell<Memo>,
+    /// In a large cluster: the last round's plan and its time, if it had steps and nothing was stuck.
+    busy_plan: RefCell<Option<(Instant, Plan)>>,
     placements: Placements,
 }
 
@@ -51,6 +63,8 @@ impl Planner {
             survey,
             splitting,
             planned_at: Cell::new(now),
+            memo: RefCell::default(),
+            busy_plan: RefCell::default(),
             placements: Placements::default(),
         }
     }
@@ -70,7 +84,11 @@ impl Planner {
             return;
         }
         let seen = self.survey.observe(now);
-        let planned = plan(&self.group.records.get(), &seen);
+        self.yield_if_large().await;
+        let planned = self.plan_in_steps(&seen).await;
+        self.yield_if_large().await;
+        let is_busy = self.is_large() && !planned.steps.is_empty() && planned.stuck.is_empty();
+        self.busy_plan.replace(is_busy.then(|| (now, planned.clone())));
         let is_stuck = planned
             .stuck
             .iter()
@@ -96,6 +114,7 @@ impl Planner {
                 .budgets
                 .admits(&self.group.records.get(), &step, CoreInstant::now().get())
             {
+                self.yield_if_large().await;
                 continue;
             }
             tracing::info!(step = step.text, "controller is updating a record");
@@ -104,6 +123,37 @@ impl Planner {
                 return;
             }
         }
+    }
+
+    fn is_large(&self) -> bool {
+        self.group.records.get().shard_count() > SHARDS_AT_ONCE
+    }
+
+    async fn yield_if_large(&self) {
+        if self.is_large() {
+            yield_now().await;
+        }
+    }
+
+    /// The plan for the present records. They may change between its steps, which at worst makes writes fail, because each expects the
+    /// version that it was planned for.
+    async fn plan_in_steps(&self, seen: &Observed) -> Plan {
+        let mut memo = self.memo.take();
+        let mut round = memo.begin(&self.group.records.get(), seen);
+        let planned = loop {
+            if let Some(planned) = round.step() {
+                break planned;
+            }
+            yield_now().await;
+        };
+        drop(round);
+        self.memo.replace(memo);
+        planned
+    }
+
+    /// The plan for an administrator's request, without a yield.
+    fn plan_at_once(&self, cluster: &Cluster, seen: &Observed) -> Plan {
+        self.memo.borrow_mut().begin(cluster, seen).finish()
     }
 
     /// Checks a joining node's description of itself. A node that has lost its disk may return under its id with another directory, while
@@ -182,7 +232,7 @@ impl Planner {
             }
             // The same steps as in the next round, without waiting for it.
             Verb::Rebalance => {
-                let steps = plan(&cluster, &seen).steps.into_iter();
+                let steps = self.plan_at_once(&cluster, &seen).steps.into_iter();
                 Ok(steps
                     .filter(|step| self.survey.budgets.admits(&cluster, step, CoreInstant::now().get()))
                     .collect())
@@ -233,8 +283,10 @@ impl Planner {
 
     /// What is under way, next and stuck.
     fn progress(&self, cluster: &Cluster, seen: &Observed) -> Progress {
-        // Planned afresh, so that the answer reflects the latest change.
-        let planned = plan(cluster, seen);
+        // An outdated plan with steps only makes the caller ask again. Any other answer has to reflect the latest change.
+        let is_recent = |(at, _): &(Instant, Plan)| CoreInstant::now().get() < *at + BUSY_PLAN_LIFETIME;
+        let busy = self.busy_plan.borrow().clone().filter(is_recent);
+        let planned = busy.map_or_else(|| self.plan_at_once(cluster, seen), |(_, planned)| planned);
         let under_way = planned.progress.moving.iter().map(describe_move);
         let next = planned.steps.iter().map(|step| step.text.clone());
         let (passing, stuck): (Vec<_>, Vec<_>) =
