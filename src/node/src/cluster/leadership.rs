@@ -29,19 +29,22 @@
 //!
 //! Not here: how writes are held back meanwhile (`shard::group`), and which clocks are wrong (`types::clocks`).
 
-use std::cell::{Cell, OnceCell, Ref, RefCell};
+mod placed;
+
+use std::cell::{Cell, Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use generation_engine::mutants::{Mutant, active};
 use generation_env::types::fitness::Fitness;
-use generation_env::types::view::Views;
+use generation_env::types::view::{View, Views};
 use generation_raft::replica::Replica;
 use generation_raft::runtime::Runtime;
 use generation_raft::types::ReplicaId;
 use openraft_rt::AsyncRuntime as _;
 
+use self::placed::{Placed, PlacedLeaders};
 use super::affinity::Affinity;
 use super::notices::MoveNotices;
 
@@ -126,7 +129,7 @@ struct Fit {
     /// When a node last ceased to be fit.
     missed: Option<Instant>,
     /// The preferred leader of each shard, computed once this core leads something.
-    leaders: OnceCell<Vec<Option<u64>>>,
+    leaders: RefCell<PlacedLeaders>,
 }
 
 /// A transfer in progress. Dropping it frees its permit.
@@ -155,7 +158,7 @@ impl Leadership {
                 since: now,
                 version: 0,
                 missed: None,
-                leaders: OnceCell::new(),
+                leaders: RefCell::default(),
             }),
             looked: Cell::new(None),
             format: Cell::new(0),
@@ -195,7 +198,7 @@ impl Leadership {
         let fit = self.fit.borrow();
         self.affinity.retains(shard)
             && self.may_attract(&fit, shard, self.node)
-            && self.placed_leaders(&fit).get(usize::from(shard)) != Some(&Some(self.node))
+            && self.placed_leader(&fit, shard) != Placed::On(Some(self.node))
     }
 
     /// The number of transfers that were started towards a shard's clients.
@@ -210,10 +213,13 @@ impl Leadership {
             && self.views.with(|view| view.targets(shard).contains(&node))
     }
 
-    /// The preferred leader of each shard, whatever its clients.
-    fn placed_leaders<'f>(&self, fit: &'f Fit) -> &'f [Option<u64>] {
-        fit.leaders
-            .get_or_init(|| self.views.get().leaders_in(self.format.get(), &fit.nodes))
+    /// The preferred leader of a shard, whatever its clients.
+    fn placed_leader(&self, fit: &Fit, shard: u16) -> Placed {
+        let (mut leaders, view) = (fit.leaders.borrow_mut(), self.views.get());
+        if !leaders.is_begun() {
+            leaders.update(&view, self.format.get(), &fit.nodes);
+        }
+        leaders.of(&view, shard)
     }
 
     /// Whether this node hands over all its leaderships.
@@ -265,11 +271,23 @@ impl Leadership {
     /// Re-evaluates the nodes if `news`, the count of liveness changes, or the view has changed. Call it periodically, before
     /// [`Leadership::transfer_target`].
     pub(crate) fn look(&self, now: Instant, news: u64, is_alive: impl Fn(u64) -> bool) {
-        let (view, fitness) = (self.views.get(), self.fitness.borrow());
+        let view = self.views.get();
         let looked = Some((news, view.version));
-        if self.looked.replace(looked) == looked {
-            return;
+        if self.looked.replace(looked) != looked {
+            self.find_fit(&view, now, is_alive);
         }
+        let fit = &mut *self.fit.borrow_mut();
+        let leaders = fit.leaders.get_mut();
+        // Most new views change only the load or placement of shards.
+        if leaders.is_begun() && leaders.update(&view, self.format.get(), &fit.nodes) {
+            fit.since = now;
+            self.tried.borrow_mut().clear();
+        }
+    }
+
+    /// Determines which nodes are fit.
+    fn find_fit(&self, view: &View, now: Instant, is_alive: impl Fn(u64) -> bool) {
+        let fitness = self.fitness.borrow();
         let fit = view.members.iter().filter(|(node, member)| {
             let lives = if **node == self.node {
                 !self.yields()
@@ -283,26 +301,16 @@ impl Leadership {
         let defers = self.yields() && found.iter().any(|node| fitness.is_able(*node));
         self.may_lead.set(fitness.clocks.may_lead(self.node) && !defers);
         let mut fit = self.fit.borrow_mut();
-        if fit.nodes != found || fit.version != view.version {
-            let mut leaders = OnceCell::new();
-            if fit.nodes == found
-                && let Some(known) = fit.leaders.get()
-            {
-                let newer = view.leaders_in(self.format.get(), &found);
-                if *known == newer {
-                    // Only the load or placement of shards has changed.
-                    fit.version = view.version;
-                    return;
-                }
-                leaders = newer.into();
-            }
+        if fit.nodes == found && fit.leaders.get_mut().is_begun() {
+            fit.version = view.version;
+        } else if fit.nodes != found || fit.version != view.version {
             *fit = Fit {
                 missed: if fit.nodes.is_subset(&found) {
                     fit.missed
                 } else {
                     Some(now)
                 },
-                leaders,
+                leaders: RefCell::default(),
                 nodes: found,
                 since: now,
                 version: view.version,
@@ -326,7 +334,12 @@ impl Leadership {
             *since = (term, now);
         }
         let fit = self.fit.borrow();
-        let placed = *self.placed_leaders(&fit).get(usize::from(shard))?;
+        let placed = match self.placed_leader(&fit, shard) {
+            Placed::On(node) => node,
+            // Any successor will do rather than none.
+            Placed::Pending if self.yields() => None,
+            Placed::Pending | Placed::Unpublished => return None,
+        };
         let may_attract = |node| self.may_attract(&fit, shard, node);
         let near_clients = self.affinity.preferred_leader(shard, now, may_attract);
         let home = near_clients.or(placed);
