@@ -17,6 +17,7 @@
 //!   the busy ones among them are spread; homes change for load by the planner's word alone.
 
 mod assignment;
+mod components;
 mod cores;
 mod homes;
 #[cfg(test)]
