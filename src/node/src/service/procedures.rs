@@ -512,6 +512,7 @@ fn admit(shard: u16, queue: &mut Queue, member: &mut Member, executor: &mut Exec
                 return true;
             }
             Err(refused) => refused,
+            Ok(_) if group.has_refused_adjustment(now) => Refused::Busy,
             Ok(replica) => {
                 let mut adjustment = Vec::from_iter(group.adjustment(&replica, &executor.moment.clock));
                 group.throttle(now);

@@ -77,10 +77,15 @@ impl Group {
         self.adjusts_from = (!matches!(answer, Answer::Applied { .. })).then(|| now + REFUSED_PAUSE);
     }
 
+    /// Whether an adjustment was refused a moment ago. The next would be refused as quickly, so it must wait.
+    pub(crate) fn has_refused_adjustment(&self, now: Instant) -> bool {
+        self.adjusts_from.is_some_and(|from| now < from)
+    }
+
     /// Proposes an adjustment without waiting for a write. Call it periodically, after [`Group::time`].
     pub(crate) fn adjust(&mut self, now: Instant, reading: &Reading) {
         let has_data = |replica: &Replica| replica.machine().with(|machine| machine.shard().shard_time_ms() > 0);
-        if self.adjusts_from.is_some_and(|from| now < from) {
+        if self.has_refused_adjustment(now) {
             return;
         }
         let Some(replica) = self.leading() else { return };
