@@ -207,8 +207,15 @@ impl RedisAgent {
         if let Some((_, rest)) = link.unsent.take_if(|(at, _)| *at <= now) {
             link.connection.write(sim, rest);
         }
+        let mut is_turned_away = false;
         while let Some(reply) = link.connection.reply(sim) {
             let (command, ids) = link.awaited.pop_front().expect("a node answers each command once");
+            // A node that could not store the access policy judges no token until the controller has confirmed it.
+            let is_loading = matches!(&reply, Resp::Error(error) if error.starts_with("LOADING"));
+            if is_loading && matches!(command.role, Role::Auth { .. }) {
+                is_turned_away = true;
+                break;
+            }
             let outcomes = replies::outcomes(&command, &reply, routes, (link.port, link.epoch));
             if let Some(listener) = discovery::moved(&reply) {
                 (self.moves, self.sent_to) = (true, Some(listener));
@@ -240,7 +247,7 @@ impl RedisAgent {
                 sim.wake_at(self.idle_until);
             }
         }
-        if link.connection.is_closed(sim) || (!link.awaited.is_empty() && now >= link.deadline) {
+        if is_turned_away || link.connection.is_closed(sim) || (!link.awaited.is_empty() && now >= link.deadline) {
             self.disconnect(sim, log);
             self.idle_until = self.idle_until.max(now + RECONNECT_PAUSE);
             sim.wake_at(self.idle_until);
