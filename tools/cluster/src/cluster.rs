@@ -116,6 +116,10 @@ impl<'a> Cluster<'a> {
             &replace_after,
         ];
         self.program.cluster(founder, &words.map(str::to_owned))?;
+        if cluster.auto_split != "off" {
+            let words = ["config", "set", "auto_split", &cluster.auto_split];
+            self.program.cluster(founder, &words.map(str::to_owned))?;
+        }
         if addrs.len() > 1 {
             let mut words = vec!["join".to_owned()];
             words.extend(addrs.iter().skip(1).map(SocketAddr::to_string));

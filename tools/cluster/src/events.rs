@@ -13,11 +13,11 @@ use serde::Serialize;
 
 use crate::cluster::Cluster;
 use crate::generators::{self, Generators};
-use crate::hot;
 use crate::machine::Request;
 use crate::script::{Action, Event};
 use crate::threads::sleep;
 use crate::timeline::Timeline;
+use crate::{growth, hot};
 
 /// How long the cluster may take to be whole between two nodes of a rolling restart.
 const PATIENCE: Duration = Duration::from_mins(1);
@@ -106,6 +106,7 @@ impl<'a> Player<'a> {
                 Ok(format!("started {stopped:?}, now serving"))
             }
             Action::Add(count) => self.add(*count),
+            Action::Grow(count) => growth::grow(self.cluster, || self.join(*count).map(drop)),
             Action::Drain(ids) => self.each("drain", ids),
             Action::Resume(ids) => self.each("resume", ids),
             Action::Decommission(ids) => {
@@ -151,14 +152,20 @@ impl<'a> Player<'a> {
         Ok(format!("{verb} {ids:?}: done"))
     }
 
-    /// Has nodes join, all at once, and waits until replicas are spread over them too.
-    fn add(&self, count: u64) -> Result<String, LoadError> {
+    /// Has new nodes join, all at once, and returns their ids.
+    fn join(&self, count: u64) -> Result<Vec<u64>, LoadError> {
         let new = self.cluster.nodes.enrol(count);
         let ids: Vec<u64> = new.iter().map(|plan| plan.id).collect();
         self.cluster.nodes.start(&ids)?;
         let mut words = vec!["join".to_owned()];
         words.extend(new.iter().map(|plan| plan.addr.to_string()));
         self.cluster.program.cluster(self.cluster.client(), &words)?;
+        Ok(ids)
+    }
+
+    /// Has nodes join, and waits until replicas are spread over them too.
+    fn add(&self, count: u64) -> Result<String, LoadError> {
+        let ids = self.join(count)?;
         // The controller has to hear of them first, and nothing is outstanding before it has. Who leads has a replica.
         observe::wait_until_even(self.cluster.client(), SHARED)?
             .ok_or_else(|| LoadError::Client(format!("{ids:?} did not receive their share of leaders")))?;

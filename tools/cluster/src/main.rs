@@ -18,6 +18,7 @@ mod cluster;
 mod events;
 mod fill;
 mod generators;
+mod growth;
 mod hosts;
 mod hot;
 mod keyspace;

@@ -189,6 +189,8 @@ pub(crate) struct Cluster {
     /// How long a node is dead before its replicas are made elsewhere.
     #[serde(with = "time")]
     pub(crate) replace_after: Duration,
+    /// The cluster's setting of that name.
+    pub(crate) auto_split: String,
     /// Processor time that each node may use, of a hundred of one core; 0 = as much as there is.
     pub(crate) cpu_percent: u32,
     /// Bytes of entries of a node, as its configuration has it.
@@ -328,6 +330,8 @@ pub(crate) enum Action {
     StartStopped,
     /// So many new nodes join at once.
     Add(u64),
+    /// So many new nodes join a cluster that is full, which must then hold more.
+    Grow(u64),
     /// These nodes hand their leaderships over and get no others.
     Drain(Vec<u64>),
     /// These nodes lead again.
@@ -375,6 +379,7 @@ impl std::fmt::Display for Action {
             Self::StartStopped => write!(f, "start stopped nodes"),
             Self::Add(1) => write!(f, "add a node"),
             Self::Add(nodes) => write!(f, "add {nodes} nodes"),
+            Self::Grow(nodes) => write!(f, "grow a full cluster by {nodes}"),
             Self::Drain(nodes) => write!(f, "drain {nodes:?}"),
             Self::Resume(nodes) => write!(f, "resume {nodes:?}"),
             Self::Decommission(nodes) => write!(f, "decommission {nodes:?}"),
@@ -403,6 +408,7 @@ struct Table {
     kill_zone: Option<u64>,
     start: Option<String>,
     add: Option<u64>,
+    grow: Option<u64>,
     drain: Option<Vec<u64>>,
     resume: Option<Vec<u64>>,
     decommission: Option<Vec<u64>>,
@@ -462,6 +468,7 @@ impl<'de> Deserialize<'de> for Event {
             table.kill_zone.map(Action::KillZone),
             word("start", table.start, "stopped", Action::StartStopped)?,
             table.add.map(Action::Add),
+            table.grow.map(Action::Grow),
             table.drain.map(Action::Drain),
             table.resume.map(Action::Resume),
             table.decommission.map(Action::Decommission),
@@ -483,7 +490,7 @@ impl<'de> Deserialize<'de> for Event {
             (Some(action), None) => Ok(Self { at: table.at, action }),
             _ => Err(wrong(
                 "an event needs `at` and exactly one of `kill`, `kill_percent`, `kill_zone`, `start`, `add`, `drain`, `resume`, `decommission`, `wait`, \
-                 `split`, `rolling_restart`, `freeze`, `freeze_zone`, `reconnect`, `read_hot`, `overload`, `cut_link`, `lossy_link`"
+                 `grow`, `split`, `rolling_restart`, `freeze`, `freeze_zone`, `reconnect`, `read_hot`, `overload`, `cut_link`, `lossy_link`"
                     .into(),
             )),
         }
@@ -515,6 +522,7 @@ impl Default for Cluster {
             replicas: 3,
             zones: 0,
             replace_after: Duration::from_mins(2),
+            auto_split: "off".into(),
             cpu_percent: 0,
             memory: "64MiB".into(),
             durability: "sync".into(),
@@ -567,7 +575,7 @@ impl Script {
     /// How many nodes there are at most: those of the beginning and all that join.
     pub(crate) fn all_nodes(&self) -> u64 {
         let added = self.events.iter().map(|event| match event.action {
-            Action::Add(nodes) => nodes,
+            Action::Add(nodes) | Action::Grow(nodes) => nodes,
             _ => 0,
         });
         added.fold(self.cluster.nodes, u64::saturating_add)
@@ -658,6 +666,13 @@ impl Script {
         if zones > nodes {
             return wrong("cluster.zones", format!("must be at most the number of nodes, {nodes}"));
         }
+        let auto_split = self.cluster.auto_split.as_str();
+        if !["on", "off"].contains(&auto_split) && humantime::parse_duration(auto_split).is_err() {
+            return wrong(
+                "cluster.auto_split",
+                "must be \"on\", \"off\" or a duration such as \"1s\"".into(),
+            );
+        }
         // These become text of a configuration file; what else they are the nodes themselves refuse.
         for (key, text) in [
             ("cluster.memory", &self.cluster.memory),
@@ -738,7 +753,10 @@ impl Script {
                 Action::Split(shards) if *shards <= self.cluster.shards => {
                     return event(format!("must be more than cluster.shards, {}", self.cluster.shards));
                 }
-                Action::Add(0) => return event("must add at least one node".into()),
+                Action::Add(0) | Action::Grow(0) => return event("must add at least one node".into()),
+                Action::Grow(_) if self.cluster.auto_split == "off" => {
+                    return event("needs cluster.auto_split, such as \"1s\"".into());
+                }
                 Action::Reconnect(clients) if !(1..=MAX_CLIENTS).contains(clients) => {
                     return event(format!("the number of clients must be 1 to {MAX_CLIENTS}"));
                 }
@@ -838,6 +856,7 @@ mod tests {
         );
         parse(include_str!("../failover.toml")).unwrap();
         parse(include_str!("../cache.toml")).unwrap();
+        parse(include_str!("../grow.toml")).unwrap();
     }
 
     #[test]
@@ -846,7 +865,9 @@ mod tests {
         assert_eq!(parse("").unwrap(), Script::default());
         let (settings, examples) = DEFAULT.split_once("in any order:\n").unwrap();
         let examples: Vec<&str> = examples.lines().map(|line| line.trim_start_matches("# ")).collect();
-        let zoned = settings.replace("zones = 0", "zones = 3");
+        let zoned = settings
+            .replace("zones = 0", "zones = 3")
+            .replace("= \"off\"", "= \"on\"");
         let script = parse(&format!("{zoned}\n{}", examples.join("\n").replace('#', "\n#"))).unwrap();
         let actions: Vec<String> = script.events.iter().map(|event| event.action.to_string()).collect();
         assert_eq!(
@@ -858,6 +879,7 @@ mod tests {
                 "start stopped nodes",
                 "wait until healthy",
                 "add 3 nodes",
+                "grow a full cluster by 6",
                 "drain [1]",
                 "resume [1]",
                 "decommission [1]",

@@ -390,3 +390,9 @@ fn a_hosts_directory_stays_text_and_is_left_empty_after_a_failure() {
     );
     assert_eq!(fs::read_dir(disk).unwrap().count(), 0);
 }
+
+#[test]
+fn a_full_store_grows_from_three_nodes_to_nine_by_itself() {
+    let (text, ..) = judge(include_str!("../grow.toml"), true);
+    assert!(text.contains("grew to 9 nodes"), "{text}");
+}
