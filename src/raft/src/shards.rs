@@ -13,6 +13,7 @@
 //!
 //! Not here: which replicas a core has, what clients ask of them.
 
+mod births;
 mod compaction;
 mod dormancy;
 mod legacy;
@@ -190,7 +191,7 @@ pub(crate) struct Inner {
     /// States that the start has replayed, with the replicas that are to go on with them.
     replayed: RefCell<BTreeMap<u16, (ReplicaId, StateMachine)>>,
     pub(crate) progress: StartProgress,
-    pub(crate) births: RefCell<crate::joining::birth::Births>,
+    pub(crate) births: RefCell<births::Births>,
     /// Which nodes should lead, as far as that is known.
     fit: RefCell<Option<IsFit>>,
     /// Replicas that were discarded since the start because they had diverged or were rolled back.

@@ -182,7 +182,7 @@ impl Run {
 
     fn split_some(&mut self, seen: &Observed) {
         let cluster = &self.model.cluster;
-        let propose = || growth::propose(cluster, seen, &Splits::of(cluster));
+        let propose = || growth::cuts_to_prepare(cluster, seen, &Splits::of(cluster));
         let cuts = self.timings.once("splits", propose).expect("shards can be split");
         self.apply(&Splits::of(cluster).prepare(cluster, &cuts));
         for cut in cuts {

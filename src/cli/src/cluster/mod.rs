@@ -40,6 +40,7 @@ use recover_shard::RecoverShard;
 use removal::{Decommission, Replace};
 pub use show::View;
 pub use split::advice;
+pub(crate) use split::set_automatic_splits;
 
 /// How often it is looked how far something is.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -388,7 +389,7 @@ impl Init {
         let per_core = if is_cache { CACHE_SHARDS_PER_CORE } else { 1 };
         let usual = (info.cores.saturating_mul(per_core)).saturating_mul(seeds.max(EXPECTED_NODES));
         if self.shards.is_some_and(|chosen| chosen != usual) {
-            split::keep_count(&client).await.map_err(unfinished)?;
+            set_automatic_splits(&client, false).await.map_err(unfinished)?;
         }
         Ok(client)
     }

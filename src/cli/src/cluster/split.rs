@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use generation_client::Client;
-use generation_placement::cluster::growth::advice::Capacity;
+use generation_engine::format::Feature;
+use generation_placement::cluster::growth::advice::{AUTOMATIC_SHARDS_PER_CORE, Capacity};
 use generation_placement::cluster::growth::{AUTO_SETTING, REQUEST_SETTING, Request, Wanted};
 use generation_placement::cluster::splits::{MAX_SHARDS, Splits};
 use generation_placement::cluster::{Cluster, memory};
@@ -115,11 +116,15 @@ impl Split {
     }
 }
 
-/// Turns automatic splits off in a new cluster whose shard count was chosen.
-pub(super) async fn keep_count(client: &Client) -> Result<(), Failure> {
-    if Splits::of(&records(client).await?).auto_after_ms.is_some() {
+/// Turns automatic splits on or off in a new cluster, if its format can split.
+pub(crate) async fn set_automatic_splits(client: &Client, is_on: bool) -> Result<(), Failure> {
+    let records = records(client).await?;
+    let can_split = records
+        .config()
+        .is_some_and(|config| config.supports(Feature::SplitsInPlace));
+    if can_split && Splits::of(&records).auto_after_ms.is_some() != is_on {
         let mut body = BytesMut::new();
-        encode_setting(AUTO_SETTING, "off", &mut body);
+        encode_setting(AUTO_SETTING, if is_on { "on" } else { "off" }, &mut body);
         change::send(client, None, Verb::Configure, &body).await?;
     }
     Ok(())
@@ -127,8 +132,7 @@ pub(super) async fn keep_count(client: &Client) -> Result<(), Failure> {
 
 /// Whether no split is wanted or under way.
 fn is_over(records: &Cluster) -> bool {
-    let splits = Splits::of(records);
-    splits.goal <= records.shard_count() && splits.pending(records).is_none()
+    !Splits::of(records).are_under_way(records)
 }
 
 async fn records(client: &Client) -> Result<Cluster, Failure> {
@@ -153,11 +157,17 @@ pub async fn advice(client: &Client) -> Option<String> {
 fn advise(records: &Cluster, capacity: &Capacity) -> Option<String> {
     let advice = generation_health::capacity::advice(capacity)?;
     let is_automatic = Splits::of(records).auto_after_ms.is_some();
-    Some(if is_automatic {
-        format!(
-            "{advice}; `auto_split` is on, so the cluster will do that, or `generation cluster status` will say why not"
-        )
-    } else {
-        advice
-    })
+    let nodes = records.nodes().filter(|node| node.state.keeps_replicas());
+    let most = AUTOMATIC_SHARDS_PER_CORE * nodes.map(|node| u32::from(node.cores)).sum::<u32>();
+    Some(
+        if is_automatic && capacity.advised.is_some_and(|(goal, _)| u32::from(goal) > most) {
+            format!("{advice}; `auto_split` will not go that far, because it stays within {most} shards on these cores")
+        } else if is_automatic {
+            format!(
+                "{advice}; `auto_split` is on, so the cluster will do that, or `generation cluster status` will say why not"
+            )
+        } else {
+            advice
+        },
+    )
 }

@@ -26,7 +26,7 @@ const UPGRADED: Duration = Duration::from_secs(5);
 pub(super) fn grow(
     client_config: &Path,
     addrs: &[String],
-    kept: &super::founding::Founding,
+    (kept, are_shards_chosen): (&super::founding::Founding, bool),
     settings: &[(Key, String)],
     interrupt: &Interrupt,
 ) -> Result<(), Failure> {
@@ -53,6 +53,8 @@ pub(super) fn grow(
                 ..cluster::default_founding(kept.is_cache())
             };
             found(&first, &founding).await?;
+            // The nodes' files name the count in either case.
+            cluster::set_automatic_splits(&first, !are_shards_chosen).await?;
             first
         };
         for addr in addrs {

@@ -332,7 +332,7 @@ impl Supervisor<'_> {
             growing::grow(
                 &client_config,
                 &seeds,
-                &self.founding,
+                (&self.founding, self.args.shards.is_some()),
                 &args.settings(),
                 &self.interrupt,
             )?;

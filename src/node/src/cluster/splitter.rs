@@ -144,10 +144,9 @@ impl Splitter {
         for (shard, attempt) in self.parts.signals.seeds() {
             if usize::from(shard) >= view.targets.len() {
                 // Its attempt was dropped, unless the records are older than that.
-                let dropped = self.take_seed_up_to(shard, attempt.min(view.splits.attempts));
-                dropped
-                    .into_iter()
-                    .for_each(|seed| self.parts.shards.discard_seed(seed));
+                if let Some(seed) = self.take_seed_up_to(shard, attempt.min(view.splits.attempts)) {
+                    self.parts.shards.discard_seed(seed);
+                }
             } else if (self.parts.core_of)(shard) == self.parts.cores.0 {
                 shards.insert(shard);
             }
@@ -167,7 +166,7 @@ impl Splitter {
             self.work((shard, Task::Save), async move |_| own.snapshot().await);
         } else if self.given_by(shard).is_some() || (is_prepared && !self.lacks_published_split(shard, replica)) {
             self.work((shard, Task::Prepare), async move |this| {
-                this.prepare(shard, &own).await
+                this.prepare(shard, &own).await;
             });
         }
         if replica.ownership().following.is_some() {

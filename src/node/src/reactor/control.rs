@@ -16,6 +16,7 @@ use generation_env::types::view::View;
 use generation_env::{CoreId, Env};
 use generation_peers::{PeerId, Peers};
 use generation_placement::cluster::Cluster;
+use generation_placement::cluster::splits::Splits;
 
 use super::yielding::{SharedAssessor, Yielding};
 use crate::cluster::controller::persisted;
@@ -291,7 +292,13 @@ impl Control {
         let loads: Vec<_> = led
             .map(|led| (led.shard, assignment.core(led.shard), led.load))
             .collect();
-        if let Some((shard, to)) = self.balancer.next(now, place, assignment.changes(), &loads) {
+        let views = &self.context.views;
+        let has_grown =
+            || views.with(|view| view.splits.attempts > 0 && view.cluster.as_deref().is_some_and(has_finished_splits));
+        if let Some((shard, to)) = self
+            .balancer
+            .next(now, place, assignment.changes(), (&loads, has_grown))
+        {
             tracing::info!(shard, to, "moving a shard to a core with less load");
             self.context.relocator.begin(shard, to);
         }
@@ -356,4 +363,10 @@ impl Control {
             self.hints = hints;
         }
     }
+}
+
+/// Whether a cluster splits by itself, and has no split under way.
+fn has_finished_splits(cluster: &Cluster) -> bool {
+    let splits = Splits::of(cluster);
+    splits.auto_after_ms.is_some() && !splits.are_under_way(cluster)
 }

@@ -1,9 +1,13 @@
 //! Decides which shard should move to another core of the node, by the load that its leader measures.
 //!
+//! The child of a split often starts on its parent's core. So in a cluster that has grown by itself, a core that leads nothing also gets a
+//! shard from one that leads several, whatever their load.
+//!
 //! Every core sees the same loads and runs the same rule. Only the busiest one acts, so no message is needed.
 //!
 //! # Invariants
-//! - A move is proposed only if it lowers the busiest core's load by a fifth, and has seemed so for [`STEADY`].
+//! - A move is proposed only if it lowers the busiest core's load by a fifth or gives a core its first shard, and has seemed so for
+//!   [`STEADY`].
 //! - After any move on the node, by this or by an administrator, nothing moves for [`COOLDOWN`].
 //!
 //! Not here: how a shard moves (`relocator`).
@@ -40,13 +44,14 @@ pub(crate) struct Balancer {
 }
 
 impl Balancer {
-    /// The shard that `core` should give away now, and to which core. `moves` counts the node's moves. Call it periodically.
+    /// The shard that `core` should give away now, and to which core. `moves` counts the node's moves, and `has_grown` says whether
+    /// the cluster splits by itself and has done so. Call it periodically.
     pub(crate) fn next(
         &mut self,
         now: Instant,
         (core, cores): (CoreId, CoreId),
         moves: u64,
-        loads: &[Load],
+        (loads, has_grown): (&[Load], impl FnOnce() -> bool),
     ) -> Option<(u16, CoreId)> {
         if std::mem::replace(&mut self.moves, moves) != moves {
             self.rests_until = Some(now + COOLDOWN);
@@ -56,7 +61,8 @@ impl Balancer {
             self.known.extend(load.map(|load| (shard, (load, now))));
         }
         let rests = self.rests_until.is_some_and(|until| now < until);
-        let Some(best) = self.best(core, cores, loads).filter(|_| !rests) else {
+        let first = || first_shard(core, cores, loads).filter(|_| has_grown());
+        let Some(best) = self.best(core, cores, loads).or_else(first).filter(|_| !rests) else {
             self.uneven_since = None;
             return None;
         };
@@ -88,6 +94,15 @@ impl Balancer {
     }
 }
 
+/// The last shard of `core`, if that leads the most and several, with a core that leads none.
+fn first_shard(core: CoreId, cores: CoreId, loads: &[Load]) -> Option<(u16, CoreId)> {
+    let of = |core: CoreId| loads.iter().filter(move |(_, of, _)| *of == core);
+    let empty = (0..cores).find(|core| of(*core).next().is_none())?;
+    let fullest = (0..cores).max_by_key(|core| of(*core).count())?;
+    let (shard, ..) = of(core).max().filter(|_| fullest == core && of(core).count() > 1)?;
+    Some((*shard, empty))
+}
+
 #[cfg(test)]
 mod tests {
     use generation_raft::testing::Bench;
@@ -96,9 +111,13 @@ mod tests {
 
     /// The seconds at which core 0 of three proposes a move within a minute, with the moves.
     fn moves(loads: &[Load]) -> Vec<(u64, u16, CoreId)> {
+        moves_in(loads, false)
+    }
+
+    fn moves_in(loads: &[Load], has_grown: bool) -> Vec<(u64, u16, CoreId)> {
         let (start, mut balancer) = (Bench::new().ambient().now(), Balancer::default());
         let next = |second| {
-            let (shard, to) = balancer.next(start + Duration::from_secs(second), (0, 3), 0, loads)?;
+            let (shard, to) = balancer.next(start + Duration::from_secs(second), (0, 3), 0, (loads, || has_grown))?;
             Some((second, shard, to))
         };
         (0..60).filter_map(next).collect()
@@ -113,6 +132,15 @@ mod tests {
             (1, 1, Some(4_000)),
         ];
         assert_eq!(moves(&loads), [(3, 0, 2), (36, 0, 2)]);
+    }
+
+    #[test]
+    fn in_a_grown_cluster_a_core_that_leads_nothing_gets_an_idle_shard() {
+        let crowded = [(0, 0, None), (3, 0, None), (1, 1, None)];
+        assert_eq!(moves_in(&crowded, true)[0], (3, 3, 2));
+        assert_eq!(moves_in(&crowded, false), []);
+        assert_eq!(moves_in(&crowded[1..], true), []);
+        assert_eq!(moves_in(&[&crowded[..], &[(2, 2, None)]].concat(), true), []);
     }
 
     #[test]

@@ -7,5 +7,8 @@ pub mod quotas;
 mod tests;
 mod wanted;
 
-pub use planning::{AUTO_SETTING, REQUEST_SETTING, Request, auto_at_bootstrap, begin, propose, request, set_auto};
+pub use planning::{
+    AUTO_SETTING, Proposal, REQUEST_SETTING, Request, auto_at_bootstrap, begin, cuts_to_prepare, propose, request,
+    set_auto,
+};
 pub use wanted::Wanted;

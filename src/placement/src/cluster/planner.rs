@@ -32,6 +32,7 @@
 //! Not here: carrying targets out (the shards' leaders), observing, storing.
 
 mod change;
+mod findings;
 mod memo;
 mod notes;
 mod replicas;
@@ -170,7 +171,7 @@ fn in_place_of(node: Option<u64>) -> String {
 
 /// The next changes of records.
 pub fn plan(cluster: &Cluster, seen: &Observed) -> Plan {
-    Round::new(cluster, seen, &mut memo::Findings::default(), Allowance::default()).finish()
+    Round::new(cluster, seen, &mut findings::Findings::default(), Allowance::default()).finish()
 }
 
 impl Plan {

@@ -206,6 +206,12 @@ impl Splits {
         given
     }
 
+    /// Whether a split is wanted or pending.
+    #[must_use]
+    pub fn are_under_way(&self, cluster: &Cluster) -> bool {
+        self.goal > cluster.shard_count() || self.pending(cluster).is_some()
+    }
+
     /// The shards that are being split, or are halves of the pending split.
     pub fn busy_shards(&self, cluster: &Cluster) -> impl Iterator<Item = u16> {
         let pending = self

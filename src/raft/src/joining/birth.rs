@@ -43,15 +43,6 @@ pub struct Seed {
     hold: Hold,
 }
 
-/// The children of a core that have no replica yet.
-#[derive(Debug, Default)]
-pub(crate) struct Births {
-    /// Those that have a log here, and no snapshot.
-    unsaved: BTreeMap<u16, ReplicaId>,
-    /// Those for whose attempt no seed will come.
-    forgone: BTreeMap<u16, Attempt>,
-}
-
 impl Shards {
     /// The seeds of the children that a replica has made since the last call, once they may be started.
     pub async fn take_seeds(&self, parent: &Replica) -> Vec<Seed> {
@@ -98,7 +89,7 @@ impl Shards {
                 wanted
                     .iter()
                     .filter(|shard| self.0.replicas.borrow().get(**shard).is_none()),
-            )
+            );
         });
         shards.retain(|shard| self.awaited_seed(*shard).is_some());
         shards

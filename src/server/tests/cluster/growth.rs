@@ -41,6 +41,7 @@ fn init_chooses_the_shard_count_and_joining_nodes_adopt_it() {
         // So does the watch.
         while !matches!(watch.try_next().await.unwrap(), Some(WatchEvent::Change(change)) if change.shard == 4) {}
     });
+    assert_eq!(site.run("cluster config get auto_split").trim(), "auto_split 600000ms");
     assert!(site.refusal("cluster init --shards 2", 1).contains("already belongs"));
     let load = Load::start(config.clone(), "kept");
     load.wait_for_more(100);

@@ -184,6 +184,7 @@ fn nothing_that_a_client_remembers_outlives_a_cluster_that_is_initialised_again(
     let config = site.seeds(&addrs);
     site.start(1);
     site.run("cluster init --shards 4 --timeout 30s");
+    assert_eq!(site.run("cluster config get auto_split").trim(), "auto_split off");
     block_on(async {
         let builder = Client::builder()
             .config(ClientConfig::load(&config).unwrap())

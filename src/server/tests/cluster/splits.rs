@@ -293,10 +293,13 @@ fn a_backup_has_the_shards_that_were_split_off_after_it_began() {
     // The first shard's image is being read, and the second's is not taken yet.
     let observer = |_| {
         once.call_once(|| {
-            let mut command = Command::new(&program);
-            let line = "cluster split --to 4 --wait 5m --timeout 60s".split(' ');
-            let output = command.env("GENERATION_CONFIG", &config).args(line).output();
-            assert!(output.as_ref().unwrap().status.success(), "{output:?}");
+            // One after the other, so that the second shard's child is the last.
+            for shard in [0, 1] {
+                let mut command = Command::new(&program);
+                let line = format!("cluster split {shard} --wait 5m --timeout 60s");
+                let output = command.env("GENERATION_CONFIG", &config).args(line.split(' ')).output();
+                assert!(output.as_ref().unwrap().status.success(), "{output:?}");
+            }
         });
     };
     let options = CreateOptions {
@@ -394,6 +397,8 @@ fn a_join_gives_advice_which_auto_split_follows() {
     assert_fails(&cluster, "cluster split 7", 1, "no shard 7");
     let capacity = |cluster: &Cluster| json(cluster, "cluster status").remove(0)["capacity"].take();
     assert!(capacity(&cluster)["advised_shards"].is_null());
+    let setting = run(&cluster, "cluster config get auto_split").stdout;
+    assert_eq!(String::from_utf8_lossy(&setting).trim(), "auto_split off");
 
     json(&cluster, "dev add-node --data data");
     wait_until("advice", || capacity(&cluster)["advised_shards"] == 4);
@@ -507,13 +512,4 @@ fn a_split_needs_the_nodes_of_its_shard_and_no_others() {
     });
     split(&cluster, 2);
     assert!(entries(&cluster) == stored);
-}
-
-#[test]
-fn a_cluster_splits_by_itself_unless_its_count_of_shards_was_chosen() {
-    for (options, expected) in [("--nodes 1", "10m"), ("--nodes 1 --shards 5", "off")] {
-        let setting = run(&start(options), "cluster config get auto_split").stdout;
-        let setting = String::from_utf8_lossy(&setting);
-        assert!(setting.contains(expected), "{options}: {setting}");
-    }
 }

@@ -243,7 +243,7 @@ impl Splitting {
         let (proposed, count) = {
             let cluster = self.group.records.get();
             (
-                growth::propose(&cluster, &self.survey.observe(now), known),
+                growth::cuts_to_prepare(&cluster, &self.survey.observe(now), known),
                 cluster.shard_count(),
             )
         };
@@ -286,12 +286,16 @@ impl Splitting {
 
     /// Makes the oldest split whose replicas are all prepared the pending one, or withdraws one that cannot succeed.
     async fn begin_prepared(&self, known: &Splits) {
+        if known.preparing.is_empty() {
+            return;
+        }
         let given = known.given(&self.group.records.get());
+        let seen = self.survey.observe(CoreInstant::now().get());
         for &cut in &known.preparing {
             let (parent, wait) = (cut.parent, (Wait::Preparation(cut.parent), 0));
             let targets = self.group.views.with(|view| view.targets(parent).to_vec());
             let stage = self.stages.borrow().get(&parent).cloned().unwrap_or_default();
-            if let Some(reason) = self.obstacle((parent, &targets), wait, &stage) {
+            if let Some(reason) = self.obstacle(&seen, (parent, &targets), wait, &stage) {
                 let withdraw = |cluster: &Cluster, splits: Splits| {
                     splits
                         .preparing
@@ -385,14 +389,20 @@ impl Splitting {
             Some("a replica of the shard has to move".to_owned())
         } else {
             let wait = (Wait::Attempt, pending.attempt.into());
-            self.obstacle((pending.parent, &pending.targets), wait, &self.progress.borrow())
+            let seen = self.survey.observe(CoreInstant::now().get());
+            self.obstacle(&seen, (pending.parent, &pending.targets), wait, &self.progress.borrow())
         }
     }
 
     /// Why the split of a parent on these nodes cannot succeed, if that is so.
-    fn obstacle(&self, (parent, targets): (u16, &[u64]), (wait, about): (Wait, u64), stage: &str) -> Option<String> {
-        let now = CoreInstant::now().get();
-        let (cluster, seen) = (self.group.records.get(), self.survey.observe(now));
+    fn obstacle(
+        &self,
+        seen: &Observed,
+        (parent, targets): (u16, &[u64]),
+        (wait, about): (Wait, u64),
+        stage: &str,
+    ) -> Option<String> {
+        let (cluster, now) = (self.group.records.get(), CoreInstant::now().get());
         let is_lost = |node: &&u64| {
             let is_down = seen
                 .nodes

@@ -45,6 +45,7 @@ impl HotKeys {
     pub(super) fn count(&mut self, (database, key): (u8, &[u8]), weight: u64, is_write: bool) {
         let fingerprint = fingerprint(key);
         // Most keys are new. A pass without an early exit finds that out with vector instructions.
+        #[expect(clippy::needless_bitwise_bool, reason = "a branch prevents that")]
         let may_be_known = (self.fingerprints.iter()).fold(false, |found, other| found | (*other == fingerprint));
         let mut known = self.fingerprints.iter().zip(&self.counters);
         let is_same = |(other, counter): (&u32, &Counter)| {

@@ -22,7 +22,7 @@ const SLIVER_SHARE: usize = 32;
 pub const LARGE_SHARD_BYTES: u64 = 8 << 30;
 
 /// A cluster splits by itself to at most so many shards for each core, unless its shards are large.
-const AUTOMATIC_SHARDS_PER_CORE: u32 = 2;
+pub const AUTOMATIC_SHARDS_PER_CORE: u32 = 2;
 
 /// What the cluster can hold. Sizes count each entry once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

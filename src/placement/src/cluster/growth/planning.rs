@@ -81,12 +81,66 @@ impl fmt::Display for Request {
     }
 }
 
+/// The next split.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Proposal {
+    /// What it is.
+    pub pending: Pending,
+}
+
+impl Proposal {
+    fn of(cluster: &Cluster, cut: Cut, parent: &Shard) -> Result<Self, String> {
+        let splits = Splits::of(cluster);
+        let (kept, given) = cut
+            .parts(&splits.ranges(cluster))
+            .ok_or_else(|| single_slot(cut.parent))?;
+        let pending = Pending {
+            attempt: splits.attempts + 1,
+            parent: cut.parent,
+            child: cluster.shard_count(),
+            kept,
+            given,
+            targets: parent.targets.clone(),
+            founder: None,
+            is_abandoned: false,
+            parent_epoch: parent.epoch,
+        };
+        Ok(Self { pending })
+    }
+
+    /// The step that makes it the pending split.
+    #[must_use]
+    pub fn step(&self, cluster: &Cluster) -> Step {
+        let (mut splits, cut) = (Splits::of(cluster), self.pending.cut());
+        splits.preparing.retain(|other| other.parent != cut.parent);
+        splits.cuts = [splits.published(cluster), &[cut]].concat();
+        (splits.attempts, splits.pending) = (self.pending.attempt, Some(self.pending.clone()));
+        splits.step(cluster, self.to_string())
+    }
+}
+
+impl fmt::Display for Proposal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Pending {
+            parent,
+            child,
+            given,
+            targets,
+            ..
+        } = &self.pending;
+        write!(
+            f,
+            "shard {parent} gives slots {given} to a new shard {child} on nodes {targets:?}"
+        )
+    }
+}
+
 /// The step that makes a prepared split the pending one.
 ///
 /// # Errors
 /// What it waits for, for an operator.
 pub fn begin(cluster: &Cluster, seen: &Observed, cut: Cut) -> Result<Step, String> {
-    let (mut splits, parent) = (Splits::of(cluster), cut.parent);
+    let (splits, parent) = (Splits::of(cluster), cut.parent);
     if let Some(Pending { parent, .. }) = splits.pending(cluster) {
         return Err(format!("waiting for the split of shard {parent}"));
     }
@@ -99,29 +153,31 @@ pub fn begin(cluster: &Cluster, seen: &Observed, cut: Cut) -> Result<Step, Strin
     if cluster.databases().iter().any(|database| database.is_changing) {
         return Err("the placement of a database is changing".to_owned());
     }
-    let (kept, given) = cut.parts(&splits.ranges(cluster)).ok_or_else(|| single_slot(parent))?;
-    let pending = Pending {
-        attempt: splits.attempts + 1,
-        parent,
-        child: cluster.shard_count(),
-        kept,
-        given,
-        targets: record.targets.clone(),
-        founder: None,
-        is_abandoned: false,
-        parent_epoch: record.epoch,
+    Ok(Proposal::of(cluster, cut, record)?.step(cluster))
+}
+
+/// Plans the split of the `named` shard, or else of the one that gains most among those whose nodes can take part.
+///
+/// # Errors
+/// Why it cannot be done, for an operator.
+pub fn propose(cluster: &Cluster, seen: &Observed, named: Option<u16>) -> Result<Proposal, String> {
+    let wanted = Splits {
+        goal: cluster.shard_count().saturating_add(1),
+        named,
+        pending: None,
+        preparing: Vec::new(),
+        ..Splits::of(cluster)
     };
-    splits.preparing.retain(|other| *other != cut);
-    splits.cuts = [splits.published(cluster), &[cut]].concat();
-    (splits.attempts, splits.pending) = (pending.attempt, Some(pending));
-    Ok(splits.step(cluster, describe(cluster, cut)))
+    let cuts = cuts_to_prepare(cluster, seen, &wanted)?;
+    let cut = *cuts.first().ok_or("no shard can be split")?;
+    Proposal::of(cluster, cut, check_parent(cluster, seen, &wanted, cut)?)
 }
 
 /// The splits to prepare next, as far as the wanted ones have not begun and their nodes are free. It is empty if they wait for others.
 ///
 /// # Errors
 /// Why none can be done, for an operator.
-pub fn propose(cluster: &Cluster, seen: &Observed, splits: &Splits) -> Result<Vec<Cut>, String> {
+pub fn cuts_to_prepare(cluster: &Cluster, seen: &Observed, splits: &Splits) -> Result<Vec<Cut>, String> {
     upgraded(cluster, Feature::SplitsInPlace)?;
     let (ranges, busy) = (
         splits.ranges(cluster),
@@ -193,15 +249,6 @@ fn single_slot(shard: u16) -> String {
     format!("shard {shard} has a single slot")
 }
 
-/// What a cut does if it is the next one.
-fn describe(cluster: &Cluster, cut: Cut) -> String {
-    let (parent, child) = (cut.parent, cluster.shard_count());
-    let given = cut.parts(&Splits::of(cluster).ranges(cluster));
-    let given = given.map_or_else(String::new, |(_, given)| given.to_string());
-    let targets = cluster.shard(parent).map_or(&[][..], |record| &record.targets);
-    format!("shard {parent} gives slots {given} to a new shard {child} on nodes {targets:?}")
-}
-
 /// The step that records a request, unless it changes nothing, and what will happen.
 ///
 /// # Errors
@@ -271,14 +318,7 @@ pub fn request(cluster: &Cluster, seen: &Observed, request: Request) -> Result<(
     let first = if let Some(parent) = under_way {
         format!("shard {parent} is being split")
     } else {
-        let wanted = Splits {
-            goal,
-            named,
-            pending: None,
-            ..splits.clone()
-        };
-        let first = propose(cluster, seen, &wanted)?.first().copied();
-        describe(cluster, first.ok_or("no shard can be split")?)
+        propose(cluster, seen, named)?.to_string()
     };
     let mut text = match goal - count - 1 {
         0 => first,

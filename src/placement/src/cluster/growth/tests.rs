@@ -48,7 +48,7 @@ fn splits(world: &World) -> Splits {
 
 /// Has the proposed splits prepared, and returns their parents.
 fn prepare(world: &mut World) -> Vec<u16> {
-    let cuts = propose(&world.cluster, &world.observe(), &splits(world)).unwrap();
+    let cuts = cuts_to_prepare(&world.cluster, &world.observe(), &splits(world)).unwrap();
     apply(world, &splits(world).prepare(&world.cluster, &cuts));
     cuts.iter().map(|cut| cut.parent).collect()
 }
@@ -213,7 +213,7 @@ fn a_split_needs_only_its_own_nodes_and_begins_once_its_replicas_have_settled() 
 }
 
 #[test]
-fn a_shard_that_is_being_prepared_is_not_moved_for_balance() {
+fn no_replica_is_moved_for_balance_until_the_splits_are_over() {
     let mut world = world(3, 4, "lru");
     ask(&mut world, "to 6").unwrap();
     assert_eq!(prepare(&mut world), [0, 1]);
@@ -222,8 +222,11 @@ fn a_shard_that_is_being_prepared_is_not_moved_for_balance() {
         world.files.insert(node, GIB);
     }
     world.settle();
-    let has_stayed = |shard| world.targets(RecordKey::Shard(shard)) == [1, 2, 3];
-    assert_eq!([0, 1, 2, 3].map(has_stayed), [true, true, false, false]);
+    let have_stayed = |world: &World| (0..4).all(|shard| world.targets(RecordKey::Shard(shard)) == [1, 2, 3]);
+    assert!(have_stayed(&world));
+    ask(&mut world, "cancel").unwrap();
+    world.settle();
+    assert!(!have_stayed(&world));
 }
 
 #[test]

@@ -226,9 +226,9 @@ impl<'a> Replicas<'a> {
     fn begin_balancing(&mut self, allowance: &Allowance) {
         let cluster = self.rules.cluster;
         allowance.spend(3 * self.settled.len());
-        // A move would waste what its replicas have prepared.
-        for busy in Splits::of(cluster).busy_shards(cluster) {
-            self.settled.get_mut(usize::from(busy)).map(Option::take);
+        // Until the last split, the counts of replicas are uneven although the data is not, and a move to a full node would evict.
+        if Splits::of(cluster).are_under_way(cluster) {
+            self.settled.fill(None);
         }
         self.stage = Stage::Balancing;
     }

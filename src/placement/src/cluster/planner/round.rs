@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use super::memo::Findings;
+use super::findings::Findings;
 use super::replicas::Replicas;
 use super::{Plan, Reason, notes};
 use crate::cluster::allowance::Allowance;

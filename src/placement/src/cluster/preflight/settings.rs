@@ -124,11 +124,13 @@ fn set_node_budget(cluster: &Cluster, node: u64, value: &str) -> Result<Vec<Step
         return Err(Refusal::NoNodeBudgets);
     }
     let shards = config(cluster)?.shards;
-    let each = Key::Budget.parse_after_splits(value, shards, cluster.shard_count()).map_err(|expected| Refusal::Value {
-        key: Key::Budget.name(),
-        value: value.to_owned(),
-        expected,
-    })?;
+    let each = Key::Budget
+        .parse_after_splits(value, shards, cluster.shard_count())
+        .map_err(|expected| Refusal::Value {
+            key: Key::Budget.name(),
+            value: value.to_owned(),
+            expected,
+        })?;
     let text = format!(
         "memory budget of node {node} set to {}",
         Key::Budget.display(each, shards)

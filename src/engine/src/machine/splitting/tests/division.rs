@@ -10,7 +10,7 @@ use crate::{Policy, Shard, SnapshotHead, Victim};
 fn division(attempt: Attempt, kept: Slots, given: Slots) -> Division<'static> {
     Division {
         attempt,
-        child: attempt as u16,
+        child: attempt,
         kept,
         given,
         voters: &[],

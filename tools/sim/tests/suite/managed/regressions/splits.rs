@@ -235,10 +235,13 @@ fn a_full_cluster_splits_without_an_eviction() {
 
 #[test]
 fn several_shards_are_prepared_at_once_and_a_dead_node_stops_only_its_own() {
-    let (mut sim, lanes) = cluster(53, 6, 1);
+    let (mut sim, lanes) = cluster_of(&NodeSetup { shards: 4, ..setup(1) }, 53, 4, 1);
     write_all(&mut sim, &lanes, 0);
-    let map = until(&mut sim, lanes[0], |map| shares(map).len() == 6);
-    let dead = (1..6).rev().find(|node| sim.replicas(*node).len() == 1).unwrap();
+    eventually(&mut sim, |sim| progress(sim, lanes[0]).steps.is_empty().then_some(()));
+    let map = until(&mut sim, lanes[0], |map| {
+        (1..=4).all(|node| map.shards.iter().any(|shard| shard.leader == node))
+    });
+    let dead = 3;
     let lost = map
         .shards
         .iter()
@@ -246,13 +249,13 @@ fn several_shards_are_prepared_at_once_and_a_dead_node_stops_only_its_own() {
         .unwrap();
     sim.kill(dead, Kill::Power);
     sim.run_for(Duration::from_secs(3));
-    configure(&mut sim, lanes[0], REQUEST_SETTING, "to 11");
+    configure(&mut sim, lanes[0], REQUEST_SETTING, "to 7");
     let mut most = 0;
     let cuts = eventually(&mut sim, |sim| {
         let records = records(sim, lanes[0]);
         let splits = Splits::of(&records);
         most = most.max(splits.preparing.len());
-        (records.shard_count() == 11).then(|| map_of(sim, lanes[0]).ranges)
+        (records.shard_count() == 7).then(|| map_of(sim, lanes[0]).ranges)
     });
     assert!(most > 1, "{most}");
     assert!(cuts.contains(&map.ranges[lost]), "{cuts:?}");
