@@ -93,7 +93,7 @@ impl Splitter {
             history.get_or_insert_with(|| History::new(shard, born, histories));
         });
         histories.watched_elsewhere(shard);
-        tracing::info!(shard, "the new shard has started");
+        tracing::info!(shard, "the new shard serves");
         if is_first_in_line {
             replica.campaign_at_birth().await;
         }
