@@ -48,15 +48,6 @@ impl Machine {
         self.child.take()
     }
 
-    /// Turns a copy of a parent's state into that of its child, which is to have `slots`, as a split before format 10 does.
-    pub fn follow(&mut self, attempt: Attempt, slots: Slots) {
-        self.follower_index = 0;
-        self.shard.set_ownership(Ownership {
-            following: Some((attempt, slots)),
-            ..*self.shard.ownership()
-        });
-    }
-
     /// The index in the parent's log that a child has replayed, while it follows.
     #[must_use]
     pub fn replayed_index(&self) -> Option<u64> {

@@ -54,7 +54,7 @@ impl Shard {
     /// Completes the child, and gives it the entries of the `given` slots and their part of the budget. It has all else that this shard
     /// has, and is at `index`. The shard must not be ahead of its log.
     pub(crate) fn divide(&mut self, (kept, given): (Slots, Slots), index: u64) -> Self {
-        while self.take_for_child(given) == Progress::More {}
+        while self.take_for_child(given) == Progress::More || self.store.is_mirror_behind() {}
         let mut child = *self.child.take().expect("invariant: it is complete");
         let mut departed = child.store.census().clone();
         departed.subtract(&self.store.end_mirror());

@@ -93,18 +93,30 @@ impl Store {
     /// Advances the walk in the first list from `list` on that has more, and makes that `list`. Returns the entry, and whether it is
     /// selected.
     pub(crate) fn walk_mirror(&mut self, list: &mut usize) -> Option<(Ref, bool)> {
-        let mirror = self.mirror.as_mut()?;
         loop {
-            let entry = match *mirror.passed.get(*list)? {
-                NIL => self.lists[*list].oldest,
-                passed => self.entries.header(passed).newer.get(),
-            };
+            let entry = self.after(*self.mirror.as_ref()?.passed.get(*list)?, *list);
             if entry != NIL {
+                let mirror = self.mirror.as_mut()?;
                 mirror.passed[*list] = entry;
                 let (database, key) = (self.entries.database(entry), self.entries.key(entry));
                 return Some((entry, mirror.selection.has(database, key)));
             }
             *list += 1;
+        }
+    }
+
+    /// Whether the mirror has a change to copy or an entry to meet. Packing can move an entry into a list that the walk has finished.
+    pub(crate) fn is_mirror_behind(&self) -> bool {
+        self.mirror.as_ref().is_some_and(|mirror| {
+            !mirror.changed.is_empty() || (0..LISTS).any(|list| self.after(mirror.passed[list], list) != NIL)
+        })
+    }
+
+    /// The entry of a list that the walk meets after `passed`.
+    fn after(&self, passed: Ref, list: usize) -> Ref {
+        match passed {
+            NIL => self.lists[list].oldest,
+            passed => self.entries.header(passed).newer.get(),
         }
     }
 
@@ -114,6 +126,10 @@ impl Store {
         let mut mirror = self.mirror.take().expect("invariant: the walk has met the entry");
         let (database, flags) = (self.entries.database(entry), self.entries.header(entry).flags());
         mirror.taken.add(database, flags, self.entries.cost(entry));
+        if !mirror.changed.is_empty() {
+            // The copy is current, and a noted key that this store lacks would count as deleted.
+            mirror.changed.remove(&(database, self.entries.key(entry).into()));
+        }
         self.remove(hash, entry);
         self.mirror = Some(mirror);
         self.entries.has_freed = true;

@@ -40,9 +40,14 @@ impl Log {
         log
     }
 
+    /// A copy of the parent that replays its log, as a split before format 10 made it.
     fn child() -> Self {
         let mut child = Self::filled();
-        child.machine.follow(1, UPPER);
+        child.machine.follower_index = 0;
+        child.machine.shard.set_ownership(Ownership {
+            following: Some((1, UPPER)),
+            ..*child.machine.shard.ownership()
+        });
         child.entries.clear();
         child
     }

@@ -4,6 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::atomic::{Atomic, DeletePrefix};
+use crate::databases::{Database, Rule};
 use crate::snapshot_file::payload::{decode_entry, encode_entry};
 use crate::{Policy, Shard, SnapshotHead, Victim};
 
@@ -122,6 +123,33 @@ fn both_shards_keep_the_order_of_eviction() {
             let mut rest = whole.iter();
             assert!(half.iter().all(|victim| rest.any(|other| other == victim)));
         }
+    }
+}
+
+/// A quota gives the database lists of its own. Its entries move there in steps, and also when the division packs them.
+#[test]
+fn no_entry_is_lost_while_the_entries_of_a_database_change_lists() {
+    for moved_pages in 0..4 {
+        let mut parent = Log::filled();
+        let mut rule = Rule {
+            database: Database::default(),
+            shards: 1,
+            is_closed: false,
+        };
+        for quota_bytes in [1 << 30, 0, 1 << 30].into_iter().take(1 + moved_pages % 3) {
+            (rule.database.revision, rule.database.quota_bytes) = (rule.database.revision + 1, quota_bytes);
+            parent.apply(Operation::SetDatabase(0, rule));
+            for _ in 0..moved_pages {
+                parent.machine.shard_mut().tidy();
+            }
+        }
+        let child = divide(&mut parent);
+        for key in (0..KEYS).map(|number| format!("key-{number}")) {
+            let is_upper = UPPER.contains(slot_of(key.as_bytes()));
+            assert_eq!(child.shard().peek(key.as_bytes()).is_some(), is_upper, "{key}");
+        }
+        parent.machine.check();
+        child.check();
     }
 }
 
