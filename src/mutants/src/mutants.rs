@@ -408,6 +408,8 @@ mutants! {
     ChangeNotCopied = "change-not-copied",
     /// A parent's log is purged before its child is saved.
     ParentNotHeld = "parent-not-held",
+    /// The child of a split gives up its seed while the parent moves between two cores.
+    SeedForgoneEarly = "seed-forgone-early",
     /// A replica that has skipped a division by a snapshot starts an empty child.
     ChildStartsEmpty = "child-starts-empty",
     /// The slots of a shard are checked when a write arrives, and not when it is applied.

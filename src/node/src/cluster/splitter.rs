@@ -44,6 +44,7 @@ use generation_raft::transport::Transport;
 use openraft_rt::{AsyncRuntime as _, Instant as _, Oneshot as _, OneshotSender as _};
 
 use self::message::{Ask, Reply};
+pub(crate) use self::parent::is_splitting;
 use super::quiescer::Quiescer;
 
 /// How long a reply may take. It can include a commit.

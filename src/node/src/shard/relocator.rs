@@ -48,6 +48,7 @@ use openraft_rt::{
     AsyncRuntime as _, Instant as _, Mpsc as _, MpscReceiver as _, MpscSender as _, Oneshot as _, OneshotSender as _,
 };
 
+use crate::cluster::splitter::is_splitting;
 use crate::shard::assignment::Assignment;
 
 /// Timeout of one step on the other core, whose disk may be busy with a long log.
@@ -102,7 +103,7 @@ pub enum RelocationError {
     #[error("this node has no running replica of the shard")]
     NotHere,
     /// Another change of the shard is in progress.
-    #[error("the shard is already being moved, or its replica is being added or removed; try again")]
+    #[error("the shard is already being moved or split, or its replica is being added or removed; try again")]
     Busy,
     /// No other replica can take over leadership.
     #[error("no other replica can take over leadership now; try again when all replicas are healthy")]
@@ -260,6 +261,11 @@ impl Relocator {
             core: to,
             reason: reason.to_string(),
         };
+        let views = &self.parts.placement.views;
+        let is_being_split = || views.with(|view| is_splitting(view, shard, &replica));
+        if is_being_split() {
+            return Err(RelocationError::Busy);
+        }
         pass(failpoints::COPY_BEGUN);
         let prepared = async {
             shards.mark_formed(shard).await.map_err(|error| stays(&error))?;
@@ -271,6 +277,9 @@ impl Relocator {
             self.leave(shard, &replica).await?;
             if self.parts.placement.durability == Durability::Cache && replica.machine().is_emptied() {
                 // The other core would have no file to load the state from.
+                return Err(RelocationError::Busy);
+            }
+            if is_being_split() {
                 return Err(RelocationError::Busy);
             }
             Ok(copied)

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use generation_engine::mutants::{Mutant, active};
 use generation_engine::split::{Attempt, Split};
 use generation_raft::history::History;
 use generation_raft::joining::birth::Seed;
@@ -35,7 +36,8 @@ impl Splitter {
             }
             asked = Some(CoreInstant::now());
             let is_lost = match self.ask_for_seed(shard, attempt).await {
-                Some(SeedStatus::Never) => true,
+                // Before the publication, the parent may merely be on its way to another core.
+                Some(SeedStatus::Never) => self.pending(attempt).is_none() || active(Mutant::SeedForgoneEarly),
                 Some(SeedStatus::Undecided) if self.pending(attempt).is_none() => {
                     lagging_since.get_or_insert_with(CoreInstant::now).elapsed() >= LAG_TIMEOUT
                 }

@@ -9,6 +9,7 @@ use generation_engine::slots::Slots;
 use generation_engine::split::{Attempt, Division, Split, Voter};
 use generation_engine::{Progress, Weights};
 use generation_env::types::failpoints;
+use generation_env::types::view::View;
 use generation_placement::cluster::splits::Pending;
 use generation_raft::runtime::{CoreInstant, Runtime, pass, yield_now};
 use openraft_rt::AsyncRuntime as _;
@@ -87,9 +88,7 @@ impl Splitter {
 
     pub(super) fn lacks_published_split(&self, shard: u16, replica: &Replica) -> bool {
         let views = &self.parts.placement.views;
-        let published = views.with(|view| view.splits.ranges.get(usize::from(shard)).copied());
-        let has_children = views.with(|view| view.splits.cuts.iter().any(|cut| cut.parent == shard));
-        has_children && !replica.has_ended() && published.is_some_and(|slots| replica.ownership().has(slots.end))
+        views.with(|view| lacks_published_split(view, shard, replica))
     }
 
     /// Gives the seeds that a replica has made to the cores of their shards.
@@ -210,6 +209,20 @@ impl Splitter {
             SeedStatus::Never
         }
     }
+}
+
+/// Whether a replica has to stay on its core, because it is about to make the seed of a child or that child is not saved yet.
+pub(crate) fn is_splitting(view: &View, shard: u16, replica: &Replica) -> bool {
+    let mut pending = view.splits.unpublished.iter();
+    pending.any(|pending| pending.parent == shard)
+        || lacks_published_split(view, shard, replica)
+        || replica.machine().is_tied()
+}
+
+fn lacks_published_split(view: &View, shard: u16, replica: &Replica) -> bool {
+    let published = view.splits.ranges.get(usize::from(shard));
+    let has_children = view.splits.cuts.iter().any(|cut| cut.parent == shard);
+    has_children && !replica.has_ended() && published.is_some_and(|slots| replica.ownership().has(slots.end))
 }
 
 /// A group's voters, if they are on exactly these nodes and are not changing.
