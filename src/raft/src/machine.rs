@@ -341,14 +341,22 @@ impl StateMachine {
 
     /// Has its entries counted against the node's budget, unless they are.
     pub(crate) fn claim_from(&self, core: &Rc<CoreClaims>) {
-        let reservation = || Reservation::new(core, self.with(|machine| holding_of(machine)));
-        self.0.reservation.get_or_init(reservation);
+        self.0.reservation.get_or_init(|| {
+            let holding = self.with(|machine| holding_of(machine));
+            match self.0.state.borrow_mut().lineage.claim.take() {
+                Some(claim) => Reservation::with_claim(core, claim, holding),
+                None => Reservation::new(core, holding),
+            }
+        });
     }
 
     /// Publishes what it holds, and says whether it must go on even if the node has no room.
     pub(crate) fn review_claim(&self, is_exempt: bool) {
         if let Some(reservation) = self.0.reservation.get() {
-            reservation.publish(self.with(|machine| holding_of(machine)));
+            // During a division the state lacks the entries that have gone to the child.
+            if !self.is_dividing() {
+                reservation.publish(self.with(|machine| holding_of(machine)));
+            }
             reservation.exempt(is_exempt || self.0.has_ended());
         }
     }
@@ -580,7 +588,8 @@ impl StateMachine {
         // Whoever takes an image of it finds another state here, and gives up.
         state.generation += 1;
         state.life = Life::CarriedAway;
-        self.0.reservation.get().inspect(|reservation| reservation.clear());
+        let claim = self.0.reservation.get().map(Reservation::take_claim);
+        state.lineage.claim = claim.filter(|_| !state.is_emptied);
         machine.shard_mut().snapshot_abandon();
         machine.sessions_mut().image_abandon();
         if state.is_emptied {

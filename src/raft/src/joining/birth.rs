@@ -16,6 +16,7 @@ use generation_engine::machine::{CHILD_INDEX, Machine};
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::split::Attempt;
 use generation_env::types::failpoints;
+use generation_env::types::memory::Claim;
 use openraft::storage::RaftLogStorage as _;
 
 use crate::machine::{Carried, Hold, Lineage, MachineConfig, memory};
@@ -41,6 +42,7 @@ pub struct Seed {
     members: BTreeMap<ReplicaId, Place>,
     state: Box<Machine>,
     hold: Hold,
+    claim: Option<Claim>,
 }
 
 impl Shards {
@@ -62,6 +64,7 @@ impl Shards {
                     .collect(),
                 state: offspring.state,
                 hold: offspring.hold,
+                claim: offspring.claim,
             };
             if own.is_none() {
                 self.discard_seed(seed);
@@ -206,6 +209,7 @@ impl Shards {
             members,
             state,
             hold: Hold::default(),
+            claim: None,
         };
         self.start_child(seed).await;
     }
@@ -225,6 +229,10 @@ impl Seed {
         let members = Membership::new(vec![self.members.keys().copied().collect()], self.members);
         let members = StoredMembership::new(Some(log_id), members.expect("invariant: every voter has a place"));
         self.state.draw_ids_from(none_since(self.attempt) + FIRST_VOTERS.end);
-        Carried::new(self.state, members, Lineage::of_child(self.hold, CHILD_INDEX))
+        Carried::new(
+            self.state,
+            members,
+            Lineage::of_child(self.hold, CHILD_INDEX, self.claim),
+        )
     }
 }

@@ -23,8 +23,10 @@ use generation_engine::mutants::{Mutant, active};
 use generation_engine::slots::Slots;
 use generation_engine::split::{Attempt, Division, Voter};
 use generation_env::types::failpoints;
+use generation_env::types::memory::Claim;
 use openraft_rt::AsyncRuntime as _;
 
+use super::memory::holding_of;
 use super::{BUSY, Life, Shared, State, StateMachine, memory};
 use crate::runtime::{Runtime, pass, spawn, yield_now};
 use crate::types::{Entry, Payload, Replies};
@@ -62,6 +64,7 @@ pub(crate) struct Offspring {
     pub(crate) voters: Vec<Voter>,
     pub(crate) state: Box<Machine>,
     pub(crate) hold: Hold,
+    pub(crate) claim: Option<Claim>,
 }
 
 /// A state machine's ties to its children and its parent.
@@ -79,13 +82,17 @@ pub(crate) struct Lineage {
     received_index: u64,
     /// Its hold on its parent, with the index of its first state.
     parent: Option<(Hold, u64)>,
+    /// The claim of a state that comes from a parent or another core, until its replica has started. A cache lends memory by the sum of
+    /// the claims, so a gap in them would evict.
+    pub(super) claim: Option<Claim>,
 }
 
 impl Lineage {
     /// That of a child which starts at `index`.
-    pub(crate) fn of_child(hold: Hold, index: u64) -> Self {
+    pub(crate) fn of_child(hold: Hold, index: u64, claim: Option<Claim>) -> Self {
         Self {
             parent: Some((hold, index)),
+            claim,
             ..Self::default()
         }
     }
@@ -242,6 +249,8 @@ impl StateMachine {
         let replies = self.apply_one(entry, wants_replies)?;
         let state = &mut *self.0.state.borrow_mut();
         if let Some((division, mut child)) = division_of(entry).zip(state.machine.take_child()) {
+            let (kept, given) = (holding_of(&state.machine), holding_of(&child));
+            let claim = self.0.reservation.get().map(|parent| parent.divide(kept, given));
             let (index, lineage) = (entry.log_id.index, &mut state.lineage);
             lineage.divided_at = Some(index);
             if lineage.received_index >= index {
@@ -255,6 +264,7 @@ impl StateMachine {
                     voters: division.voters().collect(),
                     state: child,
                     hold,
+                    claim,
                 });
             }
             pass(failpoints::SPLIT_COMMITTED);

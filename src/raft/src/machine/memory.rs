@@ -59,6 +59,10 @@ impl CoreClaims {
         }
     }
 
+    pub(crate) fn total_bytes(&self) -> u64 {
+        self.node.total_bytes()
+    }
+
     pub(crate) fn end_start(&self) {
         self.start.take();
     }
@@ -93,9 +97,15 @@ pub(crate) struct Reservation {
 
 impl Reservation {
     pub(crate) fn new(core: &Rc<CoreClaims>, holding: Holding) -> Self {
+        Self::with_claim(core, core.node.claim(holding), holding)
+    }
+
+    /// Goes on with the claim that a state has had while no replica ran it.
+    pub(super) fn with_claim(core: &Rc<CoreClaims>, mut claim: Claim, holding: Holding) -> Self {
+        claim.reserve(holding);
         Self {
             core: Rc::clone(core),
-            claim: RefCell::new(core.node.claim(holding)),
+            claim: RefCell::new(claim),
             granted_bytes: Cell::new(holding.bytes + Claim::STEP_BYTES),
             is_loading: Cell::new(false),
             is_exempt: Cell::new(false),
@@ -148,9 +158,18 @@ impl Reservation {
         }
     }
 
-    /// Gives up the claim of a state that has moved to another core.
-    pub(super) fn clear(&self) {
-        self.claim.borrow_mut().reserve(Holding::default());
+    /// Takes the claim out, for a state that moves to another core.
+    pub(super) fn take_claim(&self) -> Claim {
+        let claim = self.claim.replace(self.core.node.claim(Holding::default()));
+        claim.stop_waiting();
+        claim
+    }
+
+    /// Claims the memory of the child of a split, and lowers this claim to what the parent has kept.
+    pub(super) fn divide(&self, parent: Holding, child: Holding) -> Claim {
+        let claim = self.core.node.claim(child);
+        self.publish(parent);
+        claim
     }
 
     /// Leaves the entries of a replica that is dropped to its core.

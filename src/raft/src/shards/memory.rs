@@ -59,6 +59,11 @@ impl Shards {
         self.0.claims.get_or_init(|| Rc::new(CoreClaims::new(claims.clone())));
     }
 
+    /// The bytes that the replicas of all cores claim of the node's budget.
+    pub fn claimed_bytes(&self) -> u64 {
+        self.0.claims.get().map_or(0, |core| core.total_bytes())
+    }
+
     /// Says that this core has read its replicas from its disk. Followers grow only when all cores that share the budget have.
     pub fn end_start(&self) {
         if let Some(core) = self.0.claims.get() {

@@ -50,6 +50,21 @@ fn strike_at(sim: &mut Sim, node: usize, point: &str, strike: Strike) {
     });
 }
 
+fn large_bound() -> MemoryBound {
+    MemoryBound {
+        configured_bytes: Some(1 << 30),
+        ..MemoryBound::default()
+    }
+}
+
+/// It leaves a node with [`large_bound`] no memory to prepare a child.
+fn full_probe() -> MemoryProbe {
+    MemoryProbe {
+        resident_bytes: || large_bound().spare_until_bytes(0),
+        release: || (),
+    }
+}
+
 /// Waits until the node's own replicas of both shards hold the keys of [`write_all`].
 fn await_all_on(sim: &mut Sim, node: usize) {
     eventually(sim, |sim| {
@@ -155,6 +170,46 @@ fn a_parent_keeps_its_log_until_its_child_is_saved() {
     });
 }
 
+/// The child's core asks for its seed while the parent is on neither of two other cores.
+#[test]
+fn a_sole_replica_loses_nothing_if_it_moves_between_cores_around_its_split() {
+    guards_against(Mutant::SeedForgoneEarly, || {
+        for delay_ms in (0..300).step_by(15) {
+            let setup = NodeSetup { shards: 1, ..setup(3) };
+            let (mut sim, lanes) = cluster_of(&setup, 53, 1, 1);
+            write_all(&mut sim, &lanes, 0);
+            sim.set_disk_weather(0, |weather| weather.sync = Duration::from_millis(15));
+            begin_split(&mut sim, lanes[0]);
+            sim.run_for(Duration::from_millis(delay_ms));
+            sim.relocate(0, 0, 2);
+            await_split(&mut sim, lanes[0]);
+            await_all_on(&mut sim, 0);
+        }
+    });
+}
+
+/// A cache lends by what its replicas claim, so a gap in the claims would evict as much.
+#[test]
+fn the_entries_of_a_child_stay_claimed_until_it_starts() {
+    let mut setup = NodeSetup { shards: 1, ..setup(2) };
+    setup.node_limits.memory_bound = large_bound();
+    setup.node_limits.memory_probe = Some(full_probe());
+    let (mut sim, lanes) = cluster_of(&setup, 53, 1, 1);
+    write_all(&mut sim, &lanes, 0);
+    sim.run_for(Duration::from_secs(2));
+    let claimed = |sim: &Sim| sim.replicas(0)[0].claimed_bytes();
+    let before = claimed(&sim);
+    sim.set_stuck(0, 1, true);
+    begin_split(&mut sim, lanes[0]);
+    sim.until(|sim| sim.points_passed().contains_key(SPLIT_COMMITTED).then_some(()));
+    sim.run_for(Duration::from_secs(2));
+    assert!(before > 0 && claimed(&sim) >= before, "{} of {before}", claimed(&sim));
+    sim.set_stuck(0, 1, false);
+    await_all_on(&mut sim, 0);
+    sim.run_for(Duration::from_secs(2));
+    assert!(claimed(&sim) < before + before / 8, "{} of {before}", claimed(&sim));
+}
+
 #[test]
 fn a_replica_that_skips_the_division_by_a_snapshot_fetches_the_child() {
     guards_against(Mutant::ChildStartsEmpty, || {
@@ -185,20 +240,11 @@ fn a_replica_that_skips_the_division_by_a_snapshot_fetches_the_child() {
 #[test]
 fn a_full_cluster_splits_without_an_eviction() {
     const BUDGET: u64 = 1 << 20;
-    fn bound() -> MemoryBound {
-        MemoryBound {
-            configured_bytes: Some(1 << 30),
-            ..MemoryBound::default()
-        }
-    }
     guards_against(Mutant::ChildUnreserved, || {
         let mut setup = NodeSetup { shards: 1, ..setup(1) };
         setup.shard.budget_bytes = BUDGET;
-        setup.node_limits.memory_bound = bound();
-        setup.node_limits.memory_probe = Some(MemoryProbe {
-            resident_bytes: || bound().spare_until_bytes(0),
-            release: || (),
-        });
+        setup.node_limits.memory_bound = large_bound();
+        setup.node_limits.memory_probe = Some(full_probe());
         let (mut sim, lanes) = cluster_of(&setup, 53, 3, 3);
         let keys: Vec<String> = (0..12_000).map(|number| format!("key-{number}")).collect();
         let leader = map_of(&mut sim, lanes[0]).shards[0].leader as usize - 1;
