@@ -22,7 +22,7 @@ mod tests;
 pub use gauge::Gauge;
 pub(crate) use graph::Graph;
 pub use graph::{Start, Topology};
-pub use ledger::{Ledger, Order, Report, Round, Tenure, Terms};
+pub use ledger::{Draft, Ledger, Order, Report, Round, Tenure, Terms};
 
 /// A shard keeps at least this fraction of its even share, as a divisor, so that its first writes need no loan.
 pub const MIN_SHARE: u64 = 16;

@@ -139,10 +139,20 @@ impl Run {
             self.ledger.hear(report.members[0], report, now_ms);
         }
         let (cluster, ledger) = (&self.model.cluster, &mut self.ledger);
-        let round = || Some(ledger.round(&memory::topology(cluster)?, now_ms));
-        let Some(round) = self.timings.once("budgets", round) else {
+        if memory::topology(cluster).is_none() {
             return;
+        }
+        let mut under_way = None;
+        let step = |(): &mut ()| {
+            if under_way.is_none() {
+                let topology = memory::topology(cluster).expect("it is complete");
+                under_way = Some((ledger.begin(&topology, now_ms), topology));
+                return None;
+            }
+            let (draft, topology) = under_way.take_if(|(draft, _)| !draft.advance())?;
+            Some(ledger.finish(draft, &topology))
         };
+        let round = self.timings.in_steps("budgets", || (), step);
         // The controller asks before each move. This replica is there already, so no room is made.
         let node = cluster.shard(0).expect("there is a shard").targets[0];
         let admit = || memory::topology(cluster).map(|topology| ledger.admit(&topology, 0, node, now_ms));

@@ -212,7 +212,7 @@ impl Budgets {
     /// Whether another turn must follow at once.
     #[inline]
     pub(super) fn has_backlog(&self) -> bool {
-        self.has_more || self.post.has_mail() || self.shared.has_mail()
+        self.has_more || self.post.has_mail() || self.shared.has_mail() || self.coordinator.is_planning()
     }
 
     /// Handles messages, advances the shards' budgets and reports them. Returns the writes that wait no longer, to be executed in order.

@@ -11,12 +11,13 @@
 //! | 5 | the size at which the shard's victims are as old as those of the others on its nodes |
 //! | 6 | all entries and waiting writes |
 //! | 7 | what an evicting shard is about to add |
-//! | 8 | the headroom that a growing shard has, up to what keeps it from being short |
+//! | 8 | the headroom that a shard has, up to what keeps a growing one from being short, and a little for any other |
 //! | 9 | twice the entries of a shard that is short of headroom |
 //! | 10 | the present budget, so that nothing changes without need |
 //! | 11 | all that is left |
 //!
-//! Tier 8 keeps growing shards from taking headroom from each other in turn, round after round.
+//! Tier 8 keeps growing shards from taking headroom from each other in turn, round after round. It also leaves room for the first writes
+//! of a shard that has just been split off or moved, and so has not measured any.
 
 use generation_engine::settings::SHARD_BYTES;
 
@@ -34,6 +35,12 @@ const BUDGET_PER_PINNED: u64 = 8;
 
 /// Others evict for this share of a shard's protected entries beyond its waiting writes, as a divisor, so that few have to wait.
 const PROTECTED_HEADROOM: u64 = 16;
+
+/// A shard without writes keeps this share of its entries as headroom, as a divisor, unless others need it for entries.
+const IDLE_HEADROOM: u64 = 32;
+
+/// The nodes whose ages are found in one step.
+const AGES_PER_STEP: usize = 50;
 
 /// What is known of a shard.
 #[derive(Debug, Clone, Copy)]
@@ -123,7 +130,7 @@ impl Tiers {
             occupied,
             claimed,
             wanted: claimed.max(needed + growth),
-            kept: budget.min(enough + inflow),
+            kept: budget.min((enough + inflow).max(needed + needed / IDLE_HEADROOM)),
             roomy: if budget < enough { 2 * needed + inflow } else { 0 },
             present: budget,
             most,
@@ -163,29 +170,54 @@ impl Tiers {
     }
 }
 
-/// The budgets by shard. On each node they add up to at most its budget, unless what cannot be evicted exceeds that.
-pub(super) fn allocate(graph: &Graph, tiers: &[Tiers]) -> Vec<u64> {
-    let ages: Vec<u64> = (0..graph.capacities.len())
-        .map(|node| eviction_age(graph, tiers, node))
-        .collect();
-    let by_age = |shard: usize| tiers[shard].at_age(graph.least(shard, |node| ages[node]));
-    let goals: [&dyn Fn(usize) -> u64; 10] = [
-        &|shard| tiers[shard].floor,
-        &|shard| tiers[shard].largest,
-        &|shard| tiers[shard].least(),
-        &by_age,
-        &|shard| tiers[shard].claimed,
-        &|shard| tiers[shard].wanted,
-        &|shard| tiers[shard].kept,
-        &|shard| tiers[shard].roomy,
-        &|shard| tiers[shard].present,
-        &|shard| tiers[shard].most,
-    ];
-    let mut budgets: Vec<u64> = tiers.iter().map(|tiers| tiers.fixed.max(1)).collect();
-    for goal in goals {
-        graph.fill(&mut budgets, |shard| goal(shard).min(tiers[shard].most));
+/// Finds the budgets in bounded steps.
+#[derive(Debug)]
+pub(super) struct Allocation {
+    /// By node, as far as they are known.
+    ages: Vec<u64>,
+    /// The number of goals that are filled.
+    filled: usize,
+    /// By shard. In the end they add up to at most the budget of each node, unless what cannot be evicted exceeds that.
+    pub(super) budgets: Vec<u64>,
+}
+
+impl Allocation {
+    pub(super) fn new(tiers: &[Tiers]) -> Self {
+        Self {
+            ages: Vec::new(),
+            filled: 0,
+            budgets: tiers.iter().map(|tiers| tiers.fixed.max(1)).collect(),
+        }
     }
-    budgets
+
+    /// Takes a step. Returns `false` if none was left.
+    pub(super) fn advance(&mut self, graph: &Graph, tiers: &[Tiers]) -> bool {
+        let nodes = self.ages.len()..graph.capacities.len();
+        if !nodes.is_empty() {
+            let age = |node: usize| eviction_age(graph, tiers, node);
+            self.ages.extend(nodes.take(AGES_PER_STEP).map(age));
+            return true;
+        }
+        let by_age = |shard: usize| tiers[shard].at_age(graph.least(shard, |node| self.ages[node]));
+        let goals: [&dyn Fn(usize) -> u64; 10] = [
+            &|shard| tiers[shard].floor,
+            &|shard| tiers[shard].largest,
+            &|shard| tiers[shard].least(),
+            &by_age,
+            &|shard| tiers[shard].claimed,
+            &|shard| tiers[shard].wanted,
+            &|shard| tiers[shard].kept,
+            &|shard| tiers[shard].roomy,
+            &|shard| tiers[shard].present,
+            &|shard| tiers[shard].most,
+        ];
+        let Some(goal) = goals.get(self.filled) else {
+            return false;
+        };
+        graph.fill(&mut self.budgets, |shard| goal(shard).min(tiers[shard].most));
+        self.filled += 1;
+        true
+    }
 }
 
 /// The highest age of victims at which a node's shards fit it, to within a per cent.

@@ -33,6 +33,12 @@ const NOISE: u64 = 4_000;
 /// Hits make the victims of an ordinary shard younger than its turnover time, by up to about this factor.
 const IDLE_FACTOR: u64 = 2;
 
+/// Whether a shard has more of its budget free than a full one leaves unused.
+fn has_room(stats: &ShardStats) -> bool {
+    let least_bytes = (stats.budget_bytes / 64).max(2 * stats.used_bytes / stats.records.max(1));
+    stats.budget_bytes.saturating_sub(stats.used_bytes) > least_bytes
+}
+
 /// When a counter was first seen at each of some values.
 #[derive(Debug, Default)]
 struct Timeline(VecDeque<(u64, u64)>);
@@ -191,6 +197,9 @@ impl Gauge {
         let was_only_cut = inserted == 0 && stats.budget_bytes < before.budget_bytes;
         if stats.evictions > before.evictions && !is_at_max_records && !was_only_cut {
             self.evicted_at_ms = Some(now_ms);
+        } else if stats.used_bytes < before.used_bytes && has_room(stats) {
+            // Deletions or a split have made room, which other shards could not borrow from a shard that counts as evicting.
+            self.evicted_at_ms = None;
         }
     }
 }

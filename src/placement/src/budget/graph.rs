@@ -15,6 +15,8 @@ pub struct Topology {
     pub shards: Vec<Vec<u64>>,
     /// The shard whose split is not published. It may have given a part of its budget to a child that does not report yet.
     pub splitting: Option<u16>,
+    /// The parent of each shard that a split has made, in the order of those shards, which are the last ones.
+    pub parents: Vec<u16>,
     /// The shards that are being recreated empty, by number.
     pub starting: BTreeMap<u16, Start>,
 }

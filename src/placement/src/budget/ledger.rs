@@ -12,7 +12,7 @@ use generation_engine::mutants::{Mutant, active};
 use generation_engine::settings::SHARD_BYTES;
 
 use super::Usage;
-use super::allocation::{Demand, Tiers, allocate};
+use super::allocation::{Allocation, Demand, Tiers};
 use super::graph::{Graph, Topology};
 
 /// The age at which a report no longer counts, except for its ceiling.
@@ -96,6 +96,8 @@ struct Account {
     heard_ms: u64,
     /// Until it is acknowledged.
     ordered: Option<Ordered>,
+    /// A child of the shard has been published since the report was heard.
+    may_predate_split: bool,
 }
 
 /// The last order to a shard.
@@ -140,6 +142,31 @@ pub struct Ledger {
     /// By shard and node.
     reservations: BTreeMap<(u16, u64), Reservation>,
     rounds: u64,
+    /// The calls of [`Ledger::admit`].
+    admissions: u64,
+    /// That of the last round.
+    shard_count: usize,
+}
+
+/// A round that is being planned. Vectors are by shard.
+#[derive(Debug)]
+pub struct Draft {
+    graph: Graph,
+    demands: Vec<Demand>,
+    tiers: Vec<Tiers>,
+    /// Whether the shard may have any budget, because it has not reported yet or not since its split began.
+    is_unknown: Vec<bool>,
+    allocation: Allocation,
+    /// The ledger's count at the beginning.
+    admissions: u64,
+    now_ms: u64,
+}
+
+impl Draft {
+    /// Takes a bounded step. Returns `false` if none was left.
+    pub fn advance(&mut self) -> bool {
+        self.allocation.advance(&self.graph, &self.tiers)
+    }
 }
 
 impl Ledger {
@@ -166,6 +193,7 @@ impl Ledger {
             report,
             heard_ms: now_ms,
             ordered,
+            may_predate_split: false,
         };
         self.accounts.insert(account.report.shard, account);
         is_urgent
@@ -187,6 +215,7 @@ impl Ledger {
     ///
     /// A shard gets one new replica at a time, so this withdraws its request for another node, which would evict for nothing.
     pub fn admit(&mut self, topology: &Topology, shard: u16, node: u64, now_ms: u64) -> bool {
+        self.admissions += 1;
         self.reservations
             .retain(|(other, _), reservation| *other != shard || reservation.is_granted);
         let mut load = 0_u64;
@@ -218,8 +247,14 @@ impl Ledger {
         is_granted
     }
 
-    /// Plans the next orders, and counts them as given.
+    /// Plans the next orders at once, and counts them as given.
     pub fn round(&mut self, topology: &Topology, now_ms: u64) -> Round {
+        let draft = self.begin(topology, now_ms);
+        self.finish(draft, topology)
+    }
+
+    /// Begins a round that is planned in steps. No report may be heard until it is [finished](Self::finish).
+    pub fn begin(&mut self, topology: &Topology, now_ms: u64) -> Draft {
         self.rounds += 1;
         self.reservations.retain(|_, reservation| reservation.until_ms > now_ms);
         // The budget of a lost shard is lost with it. On its new nodes, others would evict to make room for that.
@@ -227,15 +262,18 @@ impl Ledger {
             let start = topology.starting.get(shard);
             start.is_none_or(|start| start.epoch <= account.report.tenure.epoch)
         });
-        let mut accounts: Vec<Option<&Account>> = vec![None; topology.shards.len()];
-        for (shard, account) in &self.accounts {
-            if let Some(place) = accounts.get_mut(usize::from(*shard)) {
-                *place = Some(account);
-            }
-        }
+        self.note_splits(topology);
+        let accounts = self.accounts(topology);
         let graph = self.graph(topology, &accounts);
         let is_split = |shard: usize| topology.splitting == Some(shard as u16) && !active(Mutant::ChildUnreserved);
+        // Such a report counts the child's entries a second time, and the node would evict for them.
+        let ceiling = |shard: usize| accounts[shard].map_or(0, Account::ceiling);
+        let is_outdated = |shard: usize| {
+            accounts[shard].is_some_and(|account| account.may_predate_split)
+                && graph.any(shard, |node| graph.load(node, ceiling) > graph.capacities[node])
+        };
         let demand = |(shard, account): (usize, Option<&Account>)| match account {
+            _ if is_outdated(shard) => Demand::Frozen(0),
             Some(account)
                 if now_ms < account.heard_ms + SILENT_MS && !graph.holders[shard].is_empty() && !is_split(shard) =>
             {
@@ -250,15 +288,36 @@ impl Ledger {
         let tier = |(shard, demand): (usize, &Demand)| Tiers::new(*demand, graph.even_share(shard));
         let tiers: Vec<Tiers> = demands.iter().enumerate().map(tier).collect();
         let is_early = self.is_early(topology, now_ms);
-        let is_unsure =
-            |held: &Vec<usize>| is_early || held.iter().any(|&shard| accounts[shard].is_none() || is_split(shard));
+        let is_unknown = |shard: usize| is_early || accounts[shard].is_none() || is_split(shard) || is_outdated(shard);
+        Draft {
+            is_unknown: (0..accounts.len()).map(is_unknown).collect(),
+            allocation: Allocation::new(&tiers),
+            graph,
+            demands,
+            tiers,
+            admissions: self.admissions,
+            now_ms,
+        }
+    }
+
+    /// Takes the remaining steps of a round for the same topology, and counts its orders as given.
+    pub fn finish(&mut self, mut draft: Draft, topology: &Topology) -> Round {
+        while draft.advance() {}
+        let (accounts, now_ms) = (self.accounts(topology), draft.now_ms);
+        // No raise may take the room that a replica has been given meanwhile.
+        let graph = if draft.admissions == self.admissions {
+            draft.graph
+        } else {
+            self.graph(topology, &accounts)
+        };
+        let is_unsure = |held: &Vec<usize>| held.iter().any(|&shard| draft.is_unknown[shard]);
         let plan = Plan {
-            goals: allocate(&graph, &tiers),
+            goals: draft.allocation.budgets,
             is_unsure: graph.held.iter().map(is_unsure).collect(),
             graph,
             accounts,
-            demands,
-            tiers,
+            demands: draft.demands,
+            tiers: draft.tiers,
         };
         let round = Round {
             orders: plan.orders(self.rounds, now_ms),
@@ -275,6 +334,28 @@ impl Ledger {
             }
         }
         round
+    }
+
+    /// Marks the parents of the shards that have been published since the last round.
+    fn note_splits(&mut self, topology: &Topology) {
+        let known = std::mem::replace(&mut self.shard_count, topology.shards.len());
+        let new = topology.shards.len().saturating_sub(known);
+        for parent in topology.parents.iter().rev().take(new) {
+            if let Some(account) = self.accounts.get_mut(parent) {
+                account.may_predate_split = true;
+            }
+        }
+    }
+
+    /// By shard.
+    fn accounts(&self, topology: &Topology) -> Vec<Option<&Account>> {
+        let mut accounts = vec![None; topology.shards.len()];
+        for (shard, account) in &self.accounts {
+            if let Some(place) = accounts.get_mut(usize::from(*shard)) {
+                *place = Some(account);
+            }
+        }
+        accounts
     }
 
     /// Whether a shard is still waited for that has not reported. Any node may hold its budget: one that it is leaving, which only its

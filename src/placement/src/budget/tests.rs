@@ -13,6 +13,7 @@ fn one_node(bytes: u64, shards: usize) -> Topology {
     Topology {
         starting: BTreeMap::new(),
         splitting: None,
+        parents: Vec::new(),
         nodes: [(1, bytes)].into(),
         shards: vec![vec![1]; shards],
     }
@@ -123,6 +124,7 @@ fn twice_the_nodes_give_twice_the_budget_and_a_small_node_limits_only_its_own_sh
     let mut topology = Topology {
         starting: BTreeMap::new(),
         splitting: None,
+        parents: Vec::new(),
         nodes: (1..=6).map(|node| (node, 8 * MIB)).collect(),
         shards: (0..8)
             .map(|shard| if shard < 4 { vec![1, 2, 3] } else { vec![4, 5, 6] })
@@ -213,6 +215,7 @@ fn a_replica_is_admitted_only_after_room_was_made() {
     let topology = Topology {
         starting: BTreeMap::new(),
         splitting: None,
+        parents: Vec::new(),
         nodes: [(1, 4 * MIB), (2, 4 * MIB)].into(),
         shards: vec![vec![1], vec![2]],
     };
@@ -325,6 +328,93 @@ fn nothing_is_lent_or_admitted_on_the_nodes_of_a_shard_whose_split_is_not_publis
 }
 
 #[test]
+fn nothing_is_evicted_if_a_child_reports_before_its_parent() {
+    let mut cluster = Obedient::new(one_node(8 * MIB, 2), vec![idle(4 * MIB, 4 * MIB); 2]);
+    cluster.settle();
+    let topology = Topology {
+        parents: vec![0],
+        ..one_node(8 * MIB, 3)
+    };
+    for shard in [2, 0] {
+        let report = Report {
+            shard,
+            acknowledged: u64::MAX,
+            usage: idle(2 * MIB, 2 * MIB),
+            ..Report::default()
+        };
+        cluster.ledger.hear(1, report, cluster.now_ms);
+        let round = cluster.ledger.round(&topology, cluster.now_ms);
+        assert_eq!((round.orders, round.terms[1].is_some()), (vec![], shard == 0));
+    }
+}
+
+#[test]
+fn a_shard_without_writes_keeps_a_little_headroom_beside_one_that_grows() {
+    let growing = Usage {
+        inflow_bytes: 1,
+        ..idle(4 * MIB, 4 * MIB - MIB / 4)
+    };
+    let mut cluster = Obedient::new(one_node(8 * MIB, 2), vec![growing, idle(4 * MIB, 4 * MIB - MIB / 4)]);
+    cluster.settle();
+    assert!(cluster.budgets()[1] > 4 * MIB - MIB / 6, "{:?}", cluster.budgets());
+}
+
+#[test]
+fn no_raise_takes_the_room_of_a_replica_that_is_admitted_during_the_round() {
+    let topology = Topology {
+        nodes: [(1, 4 * MIB), (2, 8 * MIB)].into(),
+        shards: vec![vec![1], vec![2]],
+        ..Topology::default()
+    };
+    for is_admitted in [false, true] {
+        let mut ledger = Ledger::default();
+        for shard in 0..2 {
+            let report = Report {
+                shard,
+                usage: idle(4 * MIB, MIB),
+                ..Report::default()
+            };
+            ledger.hear(1, report, 0);
+        }
+        let mut draft = ledger.begin(&topology, 0);
+        assert!(draft.advance());
+        assert!(!is_admitted || ledger.admit(&topology, 0, 2, 0));
+        assert_eq!(ledger.finish(draft, &topology).orders.is_empty(), is_admitted);
+    }
+}
+
+#[test]
+fn a_shard_stops_counting_as_evicting_once_deletions_have_made_room() {
+    let mut shard = Shard::new(ShardConfig::default());
+    let mut gauge = Gauge::default();
+    let mut apply = |shard: &mut Shard, commands: &[Command<'_>]| {
+        for command in commands {
+            shard.begin(shard.applied_index() + 1, 0);
+            shard.apply(command);
+        }
+        gauge.measure(shard, 1);
+        gauge.usage(shard, 1).is_evicting
+    };
+    let keys: Vec<[u8; 8]> = (0..100_u64).map(u64::to_be_bytes).collect();
+    let (value, condition) = (&[0; 100][..], Condition::None);
+    let puts = keys.iter().map(|key| Command::Put {
+        key,
+        value,
+        expires_at_ms: 0,
+        condition,
+    });
+    assert!(!apply(&mut shard, &puts.collect::<Vec<_>>()));
+    shard.set_budget(shard.used_bytes(), None);
+    assert!(!apply(&mut shard, &[]));
+    let mut victims = Vec::new();
+    shard.propose_victims(1, 0, &mut victims);
+    let Victim { hash, version } = victims[0];
+    assert!(apply(&mut shard, &[Command::Evict { hash, version }]));
+    let deletions = keys.iter().skip(90).map(|key| Command::Delete { key, condition });
+    assert!(!apply(&mut shard, &deletions.collect::<Vec<_>>()));
+}
+
+#[test]
 fn nothing_is_lent_beside_a_shard_that_has_never_reported() {
     let waiting = Usage {
         waiting_bytes: MIB,
@@ -340,6 +430,7 @@ fn a_new_coordinator_lends_nothing_on_a_node_that_a_silent_shard_may_be_leaving(
     let topology = Topology {
         starting: BTreeMap::new(),
         splitting: None,
+        parents: Vec::new(),
         nodes: [(1, 16 * MIB), (2, 16 * MIB)].into(),
         shards: vec![vec![1], vec![2]],
     };

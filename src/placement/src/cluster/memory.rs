@@ -70,15 +70,15 @@ pub fn budget_of(cluster: &Cluster, node: u64) -> Option<u64> {
 
 /// The budgets and the placement; `None` until every node with a replica has a recorded budget.
 pub fn topology(cluster: &Cluster) -> Option<Topology> {
+    let splits = super::splits::Splits::of(cluster);
     let topology = Topology {
         nodes: rows(cluster)
             .into_iter()
             .map(|(node, (budget, _))| (node, budget))
             .collect(),
         shards: cluster.shards().map(|shard| shard.targets.clone()).collect(),
-        splitting: super::splits::Splits::of(cluster)
-            .unpublished(cluster)
-            .map(|pending| pending.parent),
+        splitting: splits.unpublished(cluster).map(|pending| pending.parent),
+        parents: splits.published(cluster).iter().map(|cut| cut.parent).collect(),
         starting: cluster
             .shards()
             .filter(|shard| shard.is_forming())

@@ -10,12 +10,13 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Instant;
 
-use generation_placement::budget::{Order, Report, Round, Tenure, Topology};
+use generation_placement::budget::{Draft, Order, Report, Round, Tenure, Topology};
 
 use super::post::{Context, Post, REPEAT};
 use crate::cluster::budgets::message::{Ballot, Message, Notice};
 use crate::cluster::budgets::{OpenLedger, SharedBudgets};
-/// A round takes time in proportion to the shards. With more than this many, only a look begins one.
+
+/// A round takes time in proportion to the shards. With more than this many, only a look begins one, and it takes a step in each turn.
 const SHARDS_AT_ONCE: usize = 1_024;
 
 /// Rounds between two looks. Orders and reports on one node follow each other without any wait, and must not occupy its core.
@@ -32,6 +33,10 @@ struct Office {
     is_urgent: bool,
     /// Rounds since the last look.
     rounds: u32,
+    /// The round that is being planned in steps, and its input.
+    draft: Option<(Draft, Topology)>,
+    /// The reports that have arrived meanwhile, with their senders and times. A round lasts about fifteen turns.
+    deferred: Vec<(u64, Vec<Report>, Instant)>,
     /// The last round's time and input.
     planned: Option<(Instant, Option<Topology>)>,
     /// The last notice to each node, without orders.
@@ -59,19 +64,17 @@ impl Coordinator {
         confirming.is_some_and(|(result, _)| result.get().is_some())
     }
 
+    /// Whether a round has steps left.
+    #[inline]
+    pub(super) fn is_planning(&self) -> bool {
+        self.office.as_ref().is_some_and(|office| office.draft.is_some())
+    }
+
     pub(super) fn hear(&mut self, from: u64, ballot: Ballot, reports: Vec<Report>, now: Instant) {
-        let mut open = self.shared.open.borrow_mut();
-        let (Some(office), Some(open)) = (
-            self.office.as_mut().filter(|office| office.ballot == ballot),
-            &mut *open,
-        ) else {
-            return;
-        };
-        for report in reports {
-            let known = open.ledger.usage(report.shard);
-            open.has_news |=
-                report.usage.is_evicting || known.is_none_or(|known| known.used_bytes != report.usage.used_bytes);
-            office.is_urgent |= open.ledger.hear(from, report, open.now_ms(now));
+        if let Some(office) = self.office.as_mut().filter(|office| office.ballot == ballot)
+            && let Some(open) = &mut *self.shared.open.borrow_mut()
+        {
+            office.hear(open, from, reports, now);
         }
     }
 
@@ -106,6 +109,8 @@ impl Coordinator {
                 confirming: Some((confirm(cx), Vec::new())),
                 is_urgent: true,
                 rounds: 0,
+                draft: None,
+                deferred: Vec::new(),
                 planned: None,
                 notified: BTreeMap::new(),
                 fixed_bytes: None,
@@ -117,18 +122,31 @@ impl Coordinator {
             office.rounds = 0;
         }
         let is_urgent = office.is_urgent && office.rounds < ROUNDS_PER_LOOK && cx.router.shards() <= SHARDS_AT_ONCE;
-        if office.confirming.is_none()
-            && (is_urgent || is_look)
-            && let Some(open) = &mut *self.shared.open.borrow_mut()
-        {
-            office.rounds += 1;
-            office.plan(cx, post, open);
+        if let Some(open) = &mut *self.shared.open.borrow_mut() {
+            if office.draft.is_some() {
+                office.continue_round(cx, post, open);
+            } else if office.confirming.is_none() && (is_urgent || is_look) {
+                office.rounds += 1;
+                office.plan(cx, post, open);
+            }
         }
         office.send_confirmed(cx, post);
     }
 }
 
 impl Office {
+    fn hear(&mut self, open: &mut OpenLedger, from: u64, reports: Vec<Report>, now: Instant) {
+        if self.draft.is_some() {
+            return self.deferred.push((from, reports, now));
+        }
+        for report in reports {
+            let known = open.ledger.usage(report.shard);
+            open.has_news |=
+                report.usage.is_evicting || known.is_none_or(|known| known.used_bytes != report.usage.used_bytes);
+            self.is_urgent |= open.ledger.hear(from, report, open.now_ms(now));
+        }
+    }
+
     fn send_confirmed(&mut self, cx: &mut Context<'_>, post: &mut Post) {
         let Some((_, orders)) = self.confirming.take_if(|(result, _)| result.get() == Some(true)) else {
             return;
@@ -151,11 +169,41 @@ impl Office {
             return;
         }
         let now_ms = open.now_ms(now);
-        let round = topology
-            .as_ref()
-            .map_or_else(Round::default, |topology| open.ledger.round(topology, now_ms));
+        match topology {
+            Some(topology) if topology.shards.len() > SHARDS_AT_ONCE => {
+                self.draft = Some((open.ledger.begin(&topology, now_ms), topology));
+            }
+            Some(topology) => {
+                let round = open.ledger.round(&topology, now_ms);
+                self.announce(cx, post, open, Some(topology), round);
+            }
+            None => self.announce(cx, post, open, None, Round::default()),
+        }
+    }
+
+    fn continue_round(&mut self, cx: &mut Context<'_>, post: &mut Post, open: &mut OpenLedger) {
+        let Some((draft, topology)) = self.draft.take_if(|(draft, _)| !draft.advance()) else {
+            return;
+        };
+        let round = open.ledger.finish(draft, &topology);
+        self.announce(cx, post, open, Some(topology), round);
+        for (from, reports, at) in std::mem::take(&mut self.deferred) {
+            self.hear(open, from, reports, at);
+        }
+    }
+
+    /// Sends the notices of a round, and has its orders confirmed.
+    fn announce(
+        &mut self,
+        cx: &mut Context<'_>,
+        post: &mut Post,
+        open: &mut OpenLedger,
+        topology: Option<Topology>,
+        round: Round,
+    ) {
+        let now = cx.moment.now;
         // Until every shard has reported, a node that has just come up gets its notice without delay.
-        open.has_news = topology.is_none() || round.terms.contains(&None) || !round.orders.is_empty();
+        open.has_news |= topology.is_none() || round.terms.contains(&None) || !round.orders.is_empty();
         let mut notices: BTreeMap<u64, Notice> = BTreeMap::new();
         if let Some(topology) = &topology {
             for (node, bytes) in &topology.nodes {
@@ -224,6 +272,7 @@ impl Office {
         Some(Topology {
             starting: BTreeMap::new(),
             splitting: None,
+            parents: Vec::new(),
             nodes: nodes.iter().map(|node| (*node, bytes)).collect(),
             shards: vec![nodes; shards],
         })
