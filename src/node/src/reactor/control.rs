@@ -293,8 +293,7 @@ impl Control {
             .map(|led| (led.shard, assignment.core(led.shard), led.load))
             .collect();
         let views = &self.context.views;
-        let has_grown =
-            || views.with(|view| view.splits.attempts > 0 && view.cluster.as_deref().is_some_and(has_finished_splits));
+        let has_grown = || views.with(|view| view.cluster.as_deref().is_some_and(has_grown_by_itself));
         if let Some((shard, to)) = self
             .balancer
             .next(now, place, assignment.changes(), (&loads, has_grown))
@@ -365,8 +364,10 @@ impl Control {
     }
 }
 
-/// Whether a cluster splits by itself, and has no split under way.
-fn has_finished_splits(cluster: &Cluster) -> bool {
+/// Whether a cluster splits by itself, has no split under way, and may have cores that no choice of leaders gives a shard. Splits lead
+/// to that, and so do the moves of shards that have a single copy.
+fn has_grown_by_itself(cluster: &Cluster) -> bool {
     let splits = Splits::of(cluster);
-    splits.auto_after_ms.is_some() && !splits.are_under_way(cluster)
+    let has_single_copies = cluster.config().is_some_and(|config| config.replication == 1);
+    (splits.attempts > 0 || has_single_copies) && splits.auto_after_ms.is_some() && !splits.are_under_way(cluster)
 }

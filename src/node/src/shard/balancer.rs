@@ -45,7 +45,7 @@ pub(crate) struct Balancer {
 
 impl Balancer {
     /// The shard that `core` should give away now, and to which core. `moves` counts the node's moves, and `has_grown` says whether
-    /// the cluster splits by itself and has done so. Call it periodically.
+    /// a core without a shard is to get one. Call it periodically.
     pub(crate) fn next(
         &mut self,
         now: Instant,

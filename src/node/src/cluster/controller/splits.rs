@@ -19,8 +19,7 @@ use generation_placement::cluster::splits::{Cut, Pending, Splits};
 use generation_placement::cluster::{Cluster, Observed, Step};
 use generation_proto::Status;
 use generation_proto::cluster::decode_setting;
-use generation_raft::runtime::CoreInstant;
-use generation_raft::runtime::pass;
+use generation_raft::runtime::{CoreInstant, pass, yield_now};
 use openraft_rt::{Instant as _, Mutex as _};
 
 use super::group::RecordGroup;
@@ -118,6 +117,7 @@ impl Splitting {
                 Some(pending) => this.await_split(&pending).await,
                 None if is_wanted => {
                     this.prepare_more(&splits).await;
+                    yield_now().await;
                     this.begin_prepared(&splits).await;
                 }
                 None => this.consider_split(&splits).await,

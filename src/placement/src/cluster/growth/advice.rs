@@ -24,6 +24,12 @@ pub const LARGE_SHARD_BYTES: u64 = 8 << 30;
 /// A cluster splits by itself to at most so many shards for each core, unless its shards are large.
 pub const AUTOMATIC_SHARDS_PER_CORE: u32 = 2;
 
+/// Beyond [`FEW_SHARDS`], a cluster gets no more shards by itself than leave each this budget: two values of the largest size.
+pub const SMALL_SHARD_BYTES: u64 = 16 << 20;
+
+/// The count of shards that a cluster may get however little memory it has.
+pub const FEW_SHARDS: u64 = 16;
+
 /// What the cluster can hold. Sizes count each entry once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Capacity {
@@ -67,9 +73,9 @@ impl Capacity {
             as_placed(cluster, &ranges).min(ideal_bytes)
         };
         let is_enough = |bytes: u64| u128::from(bytes) * 100 >= u128::from(ideal_bytes) * ENOUGH_PERCENT;
-        // A core without a shard to lead is worth a split only if there are many of them.
+        // The count of shards that gives every core one to lead. Up to three cores are not worth a split.
         let cores: u32 = nodes.iter().map(|node| u32::from(node.cores)).sum();
-        let least = if 2 * cores >= 3 * count && cores > 3 { cores } else { 0 };
+        let least = if cores > count && cores > 3 { cores } else { 0 };
         let level = level.take_while(|shards| *shards <= MAX_SHARDS.into());
         let least = least.min(level.clone().last().unwrap_or(0));
         // A split divides no unsharded database.
@@ -99,14 +105,15 @@ pub fn lasting_nodes<'c>(cluster: &'c Cluster, seen: &Observed) -> impl Iterator
 pub fn automatic(cluster: &Cluster, seen: &Observed) -> Option<Wanted> {
     let (nodes, count): (Vec<_>, _) = (lasting_nodes(cluster, seen).collect(), cluster.shard_count());
     let most = AUTOMATIC_SHARDS_PER_CORE * nodes.iter().map(|node| u32::from(node.cores)).sum::<u32>();
-    let (founding, advised) = (cluster.config()?.shards, Capacity::of_nodes(cluster, &nodes)?.advised);
+    let (founding, capacity) = (cluster.config()?.shards, Capacity::of_nodes(cluster, &nodes)?);
+    let most = u64::from(most).min((capacity.ideal_bytes / SMALL_SHARD_BYTES).max(FEW_SHARDS));
     // Each half of an advised count has equal shards too.
-    let halves = std::iter::successors(advised.map(|(goal, _)| goal), |goal| {
+    let halves = std::iter::successors(capacity.advised.map(|(goal, _)| goal), |goal| {
         (*goal > founding).then_some(goal / 2)
     });
     let goal = halves
         .take_while(|goal| *goal > count)
-        .find(|goal| u32::from(*goal) <= most);
+        .find(|goal| u64::from(*goal) <= most);
     let large = || oversized(cluster, seen, LARGE_SHARD_BYTES).map(|shard| Wanted::Shard { shard, count });
     goal.map(Wanted::Count).or_else(large)
 }

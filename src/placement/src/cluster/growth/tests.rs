@@ -213,6 +213,20 @@ fn a_split_needs_only_its_own_nodes_and_begins_once_its_replicas_have_settled() 
 }
 
 #[test]
+fn a_shard_does_not_wait_for_those_that_are_one_slot_wider() {
+    let mut world = world(18, 6, "lru");
+    let (wide, narrow): (Vec<_>, Vec<_>) = (0..)
+        .zip(splits(&world).ranges(&world.cluster))
+        .partition(|(_, slots)| slots.count() == 2_731);
+    assert_eq!((wide.len(), narrow.len()), (4, 2));
+    for (shard, _) in wide {
+        world.kill(world.targets(RecordKey::Shard(shard))[0]);
+    }
+    ask(&mut world, "to 12").unwrap();
+    assert_eq!(prepare(&mut world), [narrow[0].0, narrow[1].0]);
+}
+
+#[test]
 fn no_replica_is_moved_for_balance_until_the_splits_are_over() {
     let mut world = world(3, 4, "lru");
     ask(&mut world, "to 6").unwrap();
@@ -244,6 +258,26 @@ fn automatic_splits_stay_within_two_shards_a_core() {
     world.replica_bytes = advice::LARGE_SHARD_BYTES + 1;
     let large = automatic(&world.cluster, &world.observe());
     assert!(matches!(large, Some(Wanted::Shard { count: 12, .. })), "{large:?}");
+}
+
+#[test]
+fn automatic_splits_give_every_core_a_shard_unless_the_shards_would_be_tiny() {
+    // The shards use all memory of three nodes, whatever their count.
+    let goal = |shards: u16, cores: u16| {
+        let mut world = world(3, shards, "lru");
+        for id in 1..=3 {
+            let node = Node {
+                cores,
+                ..world.cluster.node(id).unwrap().clone()
+            };
+            world.put(&Record::Node(node));
+        }
+        automatic(&world.cluster, &world.observe())
+    };
+    assert_eq!(goal(12, 4), None);
+    assert_eq!(goal(12, 5), Some(Wanted::Count(24)));
+    assert_eq!(goal(12, 64), Some(Wanted::Count(48)));
+    assert_eq!(goal(63, 64), None);
 }
 
 #[test]

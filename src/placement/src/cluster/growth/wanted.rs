@@ -1,5 +1,7 @@
 //! Which shards are to be split, and where.
 
+use std::cmp::Reverse;
+
 use generation_engine::databases::Database;
 use generation_engine::format::Feature;
 use generation_engine::slots::Slots;
@@ -63,16 +65,25 @@ impl Homes {
         Some(Cut::new(parent, slots, slot))
     }
 
-    /// The cut of the `named` shard, or else those of the most [urgent](Self::urgency) shards. They may be made in any order.
+    /// The cut of the `named` shard, or else those of the most [urgent](Self::urgency) shards, followed by those of shards that are one
+    /// slot narrower. They may be made in any order.
     pub(super) fn next_cuts(&self, ranges: &[Slots], named: Option<u16>) -> Vec<Cut> {
         if let Some(parent) = named {
             return Vec::from_iter(self.cut(ranges, parent));
         }
-        let most = ranges.iter().map(|slots| self.urgency(*slots)).max();
-        let urgent = (0..)
-            .zip(ranges)
-            .filter(|(_, slots)| Some(self.urgency(**slots)) == most);
-        urgent.filter_map(|(shard, _)| self.cut(ranges, shard)).collect()
+        let size = |slots: Slots| (self.urgency(slots).0, slots.count());
+        let Some((most_homes, widest)) = ranges.iter().copied().map(size).max() else {
+            return Vec::new();
+        };
+        let mut urgent: Vec<(u16, Slots)> = (0..)
+            .zip(ranges.iter().copied())
+            .filter(|(_, slots)| size(*slots) >= (most_homes, widest.saturating_sub(1)))
+            .collect();
+        urgent.sort_by_key(|(_, slots)| Reverse(self.urgency(*slots)));
+        urgent
+            .iter()
+            .filter_map(|(shard, _)| self.cut(ranges, *shard))
+            .collect()
     }
 
     /// Orders shards for splitting: those that the most unsharded databases share are the greatest, and of those the widest.

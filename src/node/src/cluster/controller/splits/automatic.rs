@@ -8,7 +8,7 @@ use std::time::Duration;
 use generation_placement::cluster::Observed;
 use generation_placement::cluster::growth::{self, Request, Wanted, advice, quotas};
 use generation_placement::cluster::splits::Splits;
-use generation_raft::runtime::CoreInstant;
+use generation_raft::runtime::{CoreInstant, yield_now};
 use openraft_rt::Instant as _;
 
 use super::super::quotas::Fit;
@@ -26,6 +26,7 @@ impl Splitting {
         }
         self.considered_at.set(now);
         let (seen, mut about) = (self.survey.observe(now), DefaultHasher::new());
+        yield_now().await;
         let wanted = {
             let cluster = self.group.records.get();
             // A node that joins, fails or returns starts the wait again.
@@ -66,7 +67,12 @@ impl Splitting {
         self.change_splits(|cluster, splits| {
             // An operator may have asked for others meanwhile.
             let is_free = splits.auto_after_ms.is_some() && splits.goal <= cluster.shard_count();
-            growth::request(cluster, seen, request).ok()?.0.filter(|_| is_free)
+            // And a node may have left while the quotas were checked.
+            let is_due = advice::automatic(cluster, &self.survey.observe(CoreInstant::now().get())) == Some(wanted);
+            growth::request(cluster, seen, request)
+                .ok()?
+                .0
+                .filter(|_| is_free && is_due)
         })
         .await;
         Ok(())
