@@ -231,6 +231,7 @@ impl Admin {
             }
             self.group.load_applied_records();
             let (changes, answer) = match question {
+                Question::Cluster(Verb::Progress) => (Vec::new(), self.planner.progress().await),
                 Question::Cluster(verb) => self.planner.changes(verb, body)?,
                 Question::ReadPolicy => (Vec::new(), access::read_policy(&self.group.records.get())?),
                 Question::WritePolicy => access::write_policy(&self.group.records.get(), body)?,

@@ -83,8 +83,7 @@ impl Planner {
         if self.group.records.get().config().is_none() || !self.begin_round(now) {
             return;
         }
-        let seen = self.survey.observe(now);
-        self.yield_if_large().await;
+        let seen = self.observe(now).await;
         let planned = self.plan_in_steps(&seen).await;
         self.yield_if_large().await;
         let is_busy = self.is_large() && !planned.steps.is_empty() && planned.stuck.is_empty();
@@ -125,6 +124,17 @@ impl Planner {
         }
     }
 
+    /// What the nodes report, by the present records. With those of an earlier version, a shard could be recreated twice.
+    async fn observe(&self, now: Instant) -> Observed {
+        let (seen, version) = (self.survey.observe(now), self.group.records.version());
+        self.yield_if_large().await;
+        if self.group.records.version() == version {
+            seen
+        } else {
+            self.survey.observe(now)
+        }
+    }
+
     fn is_large(&self) -> bool {
         self.group.records.get().shard_count() > SHARDS_AT_ONCE
     }
@@ -149,11 +159,6 @@ impl Planner {
         drop(round);
         self.memo.replace(memo);
         planned
-    }
-
-    /// The plan for an administrator's request, without a yield.
-    fn plan_at_once(&self, cluster: &Cluster, seen: &Observed) -> Plan {
-        self.memo.borrow_mut().begin(cluster, seen).finish()
     }
 
     /// Checks a joining node's description of itself. A node that has lost its disk may return under its id with another directory, while
@@ -230,9 +235,11 @@ impl Planner {
                 let with = if with == 0 { any().unwrap_or(0) } else { with };
                 preflight::replace(&cluster, &seen, dead, with)
             }
+            // A large cluster leaves it to the next round, which yields.
+            Verb::Rebalance if self.is_large() => Ok(Vec::new()),
             // The same steps as in the next round, without waiting for it.
             Verb::Rebalance => {
-                let steps = self.plan_at_once(&cluster, &seen).steps.into_iter();
+                let steps = self.memo.borrow_mut().begin(&cluster, &seen).finish().steps.into_iter();
                 Ok(steps
                     .filter(|step| self.survey.budgets.admits(&cluster, step, CoreInstant::now().get()))
                     .collect())
@@ -270,43 +277,47 @@ impl Planner {
                 settings::check_capacity(&self.group.agreement, &self.group.views.get(), name, value)?;
                 preflight::set_config(&cluster, name, value)
             }
-            Verb::Progress => {
-                let mut out = BytesMut::new();
-                self.progress(&cluster, &seen).encode(&mut out);
-                return Ok((Vec::new(), out.freeze()));
-            }
-            Verb::Describe | Verb::Records | Verb::Found | Verb::Adopt => return Err(malformed(verb)),
+            Verb::Progress | Verb::Describe | Verb::Records | Verb::Found | Verb::Adopt => return Err(malformed(verb)),
         };
         let steps = steps.map_err(|refusal| refused(refusal.to_string()))?;
         Ok((steps, Bytes::new()))
     }
 
-    /// What is under way, next and stuck.
-    fn progress(&self, cluster: &Cluster, seen: &Observed) -> Progress {
+    /// The reply that says what is under way, next and stuck.
+    pub(super) async fn progress(&self) -> Bytes {
+        let seen = self.observe(CoreInstant::now().get()).await;
+        // These are of the same records as the plan. A split that ended meanwhile would leave neither its line nor the moves that follow.
+        let mut others = self.splitting.progress(&self.group.records.get());
+        others.extend(memory::unrecorded(&self.group.records.get(), &seen));
         // An outdated plan with steps only makes the caller ask again. Any other answer has to reflect the latest change.
         let is_recent = |(at, _): &(Instant, Plan)| CoreInstant::now().get() < *at + BUSY_PLAN_LIFETIME;
         let busy = self.busy_plan.borrow().clone().filter(is_recent);
-        let planned = busy.map_or_else(|| self.plan_at_once(cluster, seen), |(_, planned)| planned);
+        let planned = match busy {
+            Some((_, planned)) => planned,
+            None => self.plan_in_steps(&seen).await,
+        };
+        let cluster = self.group.records.get();
         let under_way = planned.progress.moving.iter().map(describe_move);
         let next = planned.steps.iter().map(|step| step.text.clone());
-        let (passing, stuck): (Vec<_>, Vec<_>) =
-            planned.stuck.iter().partition(|stuck| is_passing(cluster, seen, stuck));
+        let (passing, stuck): (Vec<_>, Vec<_>) = planned
+            .stuck
+            .iter()
+            .partition(|stuck| is_passing(&cluster, &seen, stuck));
         let awaited = passing
             .iter()
             .map(|stuck| format!("{}: waiting for a node's report", stuck.about));
-        let steps = under_way
-            .chain(next)
-            .chain(awaited)
-            .chain(self.splitting.progress(cluster));
-        Progress {
+        let progress = Progress {
             leader: self.group.own.info.node,
-            steps: steps.chain(memory::unrecorded(cluster, seen)).collect(),
+            steps: under_way.chain(next).chain(awaited).chain(others).collect(),
             stuck: stuck
                 .iter()
                 .map(ToString::to_string)
                 .chain(self.splitting.hindrance())
                 .collect(),
-        }
+        };
+        let mut out = BytesMut::new();
+        progress.encode(&mut out);
+        out.freeze()
     }
 }
 
