@@ -167,10 +167,14 @@ fn judge(script: &str, passes: bool) -> (String, Value, String) {
     let count = |value: &Value| value.as_u64().unwrap();
     let failed = |part: &Value| part["failures"].as_object().unwrap().values().map(count).sum::<u64>();
     let load = &report["load"];
-    assert_eq!(
-        count(&load["sent"]) + count(&load["unsent"]),
-        count(&load["completed"]) + failed(load)
-    );
+    if script.lines().any(|line| line == "rate = 0") {
+        assert!(load.is_null(), "{load}");
+    } else {
+        assert_eq!(
+            count(&load["sent"]) + count(&load["unsent"]),
+            count(&load["completed"]) + failed(load)
+        );
+    }
     for shard in report["probes"].as_array().unwrap() {
         assert_eq!(count(&shard["sent"]), count(&shard["acknowledged"]) + failed(shard));
     }
@@ -394,5 +398,11 @@ fn a_hosts_directory_stays_text_and_is_left_empty_after_a_failure() {
 #[test]
 fn a_full_store_grows_from_three_nodes_to_nine_by_itself() {
     let (text, ..) = judge(include_str!("../grow.toml"), true);
+    assert!(text.contains("grew to 9 nodes"), "{text}");
+}
+
+#[test]
+fn a_full_cache_grows_from_three_nodes_to_nine_by_itself() {
+    let (text, ..) = judge(include_str!("../grow-cache.toml"), true);
     assert!(text.contains("grew to 9 nodes"), "{text}");
 }
