@@ -1,7 +1,7 @@
 //! Moments of a split that random faults seldom meet.
 
 use generation_engine::slots::slot_of;
-use generation_node::points::{SPLIT_COMMITTED, SPLIT_PREPARED, SPLIT_SAVED, SPLIT_STARTED};
+use generation_node::points::{COPY_WHOLE, REPLICA_GIVEN, SPLIT_COMMITTED, SPLIT_PREPARED, SPLIT_SAVED, SPLIT_STARTED};
 use generation_node::raft::replica::Replica;
 use generation_node::records::growth::REQUEST_SETTING;
 use generation_node::records::splits::Splits;
@@ -174,14 +174,24 @@ fn a_parent_keeps_its_log_until_its_child_is_saved() {
 #[test]
 fn a_sole_replica_loses_nothing_if_it_moves_between_cores_around_its_split() {
     guards_against(Mutant::SeedForgoneEarly, || {
-        for delay_ms in (0..300).step_by(15) {
+        for delay_ms in (0..200).step_by(8) {
             let setup = NodeSetup { shards: 1, ..setup(3) };
             let (mut sim, lanes) = cluster_of(&setup, 53, 1, 1);
             write_all(&mut sim, &lanes, 0);
-            sim.set_disk_weather(0, |weather| weather.sync = Duration::from_millis(15));
+            // The controller's commit takes long, so some of these moves stop the parent meanwhile.
+            sim.set_disk_weather(0, |weather| weather.sync = Duration::from_millis(10));
             begin_split(&mut sim, lanes[0]);
             sim.run_for(Duration::from_millis(delay_ms));
             sim.relocate(0, 0, 2);
+            let deadline = sim.now() + Duration::from_millis(500);
+            let passes = |sim: &mut Sim, point: &str| {
+                sim.until(|sim| (sim.points_passed().contains_key(point) || sim.now() > deadline).then_some(()));
+            };
+            passes(&mut sim, COPY_WHOLE);
+            // The removal of the parent's snapshot, which is the last step on its old core, takes a second.
+            sim.set_disk_weather(0, |weather| weather.read = Duration::from_secs(1));
+            passes(&mut sim, REPLICA_GIVEN);
+            sim.set_disk_weather(0, |weather| weather.read = Duration::from_micros(60));
             await_split(&mut sim, lanes[0]);
             await_all_on(&mut sim, 0);
         }
