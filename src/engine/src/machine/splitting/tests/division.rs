@@ -129,19 +129,30 @@ fn both_shards_keep_the_order_of_eviction() {
 /// A quota gives the database lists of its own. Its entries move there in steps, and also when the division packs them.
 #[test]
 fn no_entry_is_lost_while_the_entries_of_a_database_change_lists() {
-    for moved_pages in 0..4 {
+    for moved_pages in (1..200).step_by(11) {
         let mut parent = Log::filled();
+        for key in (0..KEYS).map(|number| format!("key-{number}")) {
+            let put = Command::Put {
+                key: key.as_bytes(),
+                value: &[7; 700],
+                expires_at_ms: 0,
+                condition: Condition::None,
+            };
+            parent.apply(put.into());
+        }
         let mut rule = Rule {
             database: Database::default(),
             shards: 1,
             is_closed: false,
         };
-        for quota_bytes in [1 << 30, 0, 1 << 30].into_iter().take(1 + moved_pages % 3) {
+        for quota_bytes in [1 << 30, 0].into_iter().take(1 + moved_pages % 2) {
             (rule.database.revision, rule.database.quota_bytes) = (rule.database.revision + 1, quota_bytes);
             parent.apply(Operation::SetDatabase(0, rule));
-            for _ in 0..moved_pages {
-                parent.machine.shard_mut().tidy();
-            }
+        }
+        for _ in 0..moved_pages {
+            // Each search for a victim moves the entries of one page.
+            parent.machine.shard_mut().propose_victims(1, 0, &mut Vec::new());
+            parent.machine.shard_mut().forget_proposals();
         }
         let child = divide(&mut parent);
         for key in (0..KEYS).map(|number| format!("key-{number}")) {
