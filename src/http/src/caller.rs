@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use generation_proto::access::Verb;
+use generation_proto::diagnostics::SHARD_LOST;
 use generation_proto::placement::Routing;
 use generation_proto::reply::ReplyError;
 use generation_proto::request::Scope;
@@ -205,7 +206,7 @@ impl Caller {
                 request.options.consistency = Consistency::Linearizable;
             }
             let mut error = ApiError::of_reply(&reply);
-            if error.code == "node_removed" {
+            if error.code == "node_removed" || reply.options.message == Some(SHARD_LOST) {
                 return Err(doubt.unwrap_or(error));
             }
             let wait = error.retry_after.unwrap_or_default().max(pause);

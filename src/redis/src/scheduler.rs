@@ -31,6 +31,7 @@ use std::collections::BinaryHeap;
 use std::time::{Duration, Instant};
 
 use generation_mutants::{Mutant, active};
+use generation_proto::diagnostics::SHARD_LOST;
 use generation_proto::map::SlotRange;
 use generation_proto::retry::Attempt;
 use generation_proto::submission::{Chunks, OwnedProcedure, Submission};
@@ -521,6 +522,8 @@ impl Scheduler {
         };
         // The reason for refusing a batch may concern only one member, so each goes on by itself.
         let may_retry = may_retry && (call.is_in_doubt || !call.is_batch);
+        // A cache fails at once instead, because the replies behind this one would wait for seconds.
+        let may_retry = may_retry && message != SHARD_LOST;
         if is_transient && may_retry && now < call.deadline {
             let backoff = (FIRST_PAUSE * (1 << call.attempts.min(10))).min(LONGEST_PAUSE);
             let asked = Duration::from_millis(reply.options.retry_after_ms.unwrap_or(0).into());

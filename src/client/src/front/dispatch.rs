@@ -137,7 +137,7 @@ impl Inner {
                 &self.budget,
                 self.random(),
             );
-            let Some(delay) = delay else {
+            let Some(delay) = delay.filter(|_| !self.is_lost(&failure.error)) else {
                 return Err(doubt.outweighs(causes.explain(failure.error)));
             };
             tracing::debug!(error = %failure.error, ?delay, "trying again");

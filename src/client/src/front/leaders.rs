@@ -48,6 +48,14 @@ impl Inner {
         leader.is_some_and(|leader| leader.node != target.node && !self.health.of(leader.node).is_in_trouble())
     }
 
+    /// Whether an error is about a shard that a cache has lost. It is not retried: the caller can load the data sooner than the shard starts.
+    pub(super) fn is_lost(&self, error: &Error) -> bool {
+        let Error::NotSent(NotSent::NoQuorum { shard }) = error else {
+            return false;
+        };
+        self.pool.is_cache() && self.read_routes().leader(*shard).is_none()
+    }
+
     /// Connects to the target of a request. `None`: it led `shard`, and another node does by now.
     pub(super) async fn connect_unless_replaced(
         &self,

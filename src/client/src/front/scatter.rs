@@ -367,6 +367,7 @@ impl<'s> Scatter<'s> {
                     // One decision for a batch: its keys fail together, and together they cost one retry.
                     if let Err(error) = &result
                         && matches!(error, Error::NotSent(_))
+                        && !self.inner.is_lost(error)
                         && let Some(again) = *wait.get_or_insert_with(|| self.again(&mut attempts, round, error))
                     {
                         delay = delay.max(Some(again));

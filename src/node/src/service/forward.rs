@@ -483,10 +483,10 @@ impl Forwarder {
         let node = candidates.find(|&node| node != 0 && !ticket.nodes.contains(&node) && is_live(node));
         let Some(node) = node.filter(|_| ticket.nodes.len() < MAX_ATTEMPTS) else {
             let is_cut_off = !shard.replicas.is_empty() && !replicas().any(is_live);
-            let refused = if is_cut_off {
-                Refused::NoQuorum
-            } else {
-                Refused::Leaderless
+            let refused = match (is_cut_off, self.context.views.cache().is_some()) {
+                (true, true) => Refused::Lost,
+                (true, false) => Refused::NoQuorum,
+                (false, _) => Refused::Leaderless,
             };
             return self.end(cx, key, |replies, shard, origin| {
                 replies.not_executed(shard, origin, refused);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use generation_env::types::origin::Origin;
-use generation_proto::diagnostics::NODE_REMOVED;
+use generation_proto::diagnostics::{NODE_REMOVED, SHARD_LOST};
 use generation_proto::overload::OVERLOADED;
 use generation_proto::{ReplyOptions, Status};
 
@@ -47,7 +47,9 @@ impl Replies {
     /// Answers for a shard that cannot take the request.
     pub(super) fn not_executed(&mut self, shard: u16, origin: Origin, refused: Refused) {
         let (status, message) = match refused {
-            Refused::Leaderless | Refused::NoQuorum if self.is_removed() => (Status::NoQuorum, NODE_REMOVED),
+            Refused::Leaderless | Refused::NoQuorum | Refused::Lost if self.is_removed() => {
+                (Status::NoQuorum, NODE_REMOVED)
+            }
             Refused::Moved(moved) => {
                 let message = if moved.leader == 0 {
                     "this node's replica of the shard has stopped: another node is the leader, or will be soon"
@@ -85,6 +87,7 @@ impl Replies {
                 Status::NoQuorum,
                 "the shard has no quorum: a majority of its replicas is unreachable",
             ),
+            Refused::Lost => (Status::NoQuorum, SHARD_LOST),
             Refused::ReadOnly => (Status::ReadOnly, DISK_FULL),
         };
         self.fail(shard, origin, status, message);

@@ -669,6 +669,10 @@ fn the_texts_that_released_gateways_compare_are_unchanged() {
         generation_proto::diagnostics::NODE_REMOVED,
         "this node was removed from the cluster: connect to one of its members"
     );
+    assert_eq!(
+        generation_proto::diagnostics::SHARD_LOST,
+        "the shard's nodes are down: the cache will start it again empty"
+    );
 }
 
 #[test]

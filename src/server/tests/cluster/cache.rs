@@ -1,6 +1,8 @@
 //! Clusters that are caches: they heal without an administrator, keep their entries through planned work, and tell clients of a loss.
 
 use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 use std::path::Path;
 use std::sync::mpsc;
 use std::time::Duration;
@@ -303,6 +305,53 @@ fn an_exactly_once_write_that_may_have_reached_a_lost_shard_is_in_doubt_and_not_
         assert_eq!(until(async || client.get("key").await.ok()).await.into_value(), None);
     });
     cluster.kill(&[owner]);
+}
+
+/// The shard stays lost, so a request that is retried outlasts the test's own timeout, which is shorter than the request's.
+#[test]
+fn requests_for_a_lost_shard_fail_without_waiting_for_their_timeout() {
+    let (cluster, owner) = one_shard(&[]);
+    let other = owner % 3 + 1;
+    administer(&cluster, "cluster config set replace_after 1h");
+    cluster.kill(&[owner]);
+    block_on(async {
+        let client = until(async || {
+            let builder = Client::builder().config(ClientConfig::load(cluster.config()).unwrap());
+            builder.timeout(HOUR).connect().await.ok()
+        })
+        .await;
+        let failures = async {
+            [
+                client.get("key").await.unwrap_err(),
+                client.put("key", "value").await.unwrap_err(),
+                client.multi_get(["key"]).await.remove(0).unwrap_err(),
+            ]
+        };
+        for error in tokio::time::timeout(PATIENCE, failures).await.unwrap() {
+            assert_eq!(error.code(), "no_quorum", "{error}");
+        }
+    });
+    let url = format!("redis://:{}@{}", cluster.token(), cluster.redis(other));
+    let mut redis = redis::Client::open(url).unwrap().get_connection().unwrap();
+    redis.set_read_timeout(Some(Duration::from_secs(9))).unwrap();
+    for command in [
+        &["GET", "key"][..],
+        &["SET", "key", "value"],
+        &["HSET", "key", "field", "1"],
+    ] {
+        let error = redis::cmd(command[0]).arg(&command[1..]).exec(&mut redis).unwrap_err();
+        assert_eq!(error.code(), Some("CLUSTERDOWN"), "{error}");
+    }
+    let mut http = TcpStream::connect(cluster.http(other).trim_start_matches("http://")).unwrap();
+    http.set_read_timeout(Some(Duration::from_secs(50))).unwrap();
+    let (token, mut reply) = (cluster.token(), String::new());
+    let head = format!("Host: localhost\r\nAuthorization: Bearer {token}\r\nConnection: close");
+    write!(http, "GET /v1/kv/key?timeout=1m HTTP/1.1\r\n{head}\r\n\r\n").unwrap();
+    http.read_to_string(&mut reply).unwrap();
+    assert!(
+        reply.starts_with("HTTP/1.1 503") && reply.contains("no_quorum"),
+        "{reply}"
+    );
 }
 
 #[test]

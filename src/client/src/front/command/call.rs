@@ -250,6 +250,7 @@ impl<'c> Call<'c> {
         let Some(delay) = retries
             .attempts
             .after(&error, redirected, elapsed, policy, &inner.budget, random)
+            .filter(|_| self.number.is_some() || !inner.is_lost(&error))
         else {
             if may_pass(&error) && self.waits_until.is_some_and(|until| Instant::now() + PATIENCE < until) {
                 sleep(jittered(PATIENCE, random)).await;

@@ -19,6 +19,8 @@ pub(crate) enum Refused {
     /// Leadership is being transferred, which takes a few round trips.
     Transferring,
     NoQuorum,
+    /// The shard is of a cache, and its nodes are down or its successor has not started yet.
+    Lost,
     /// The shard is the child of a split, and about to serve.
     Splitting,
     Busy,
@@ -91,7 +93,7 @@ impl Redirector {
             return Refused::Moved(moved);
         }
         if self.is_lost_in_cache() {
-            return Refused::NoQuorum;
+            return Refused::Lost;
         }
         let elsewhere = self
             .context
