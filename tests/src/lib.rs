@@ -3,10 +3,12 @@
 //!
 //! [`fences`] checks the dependency graph, [`imports`] the layers inside a crate, [`source`] the text of the pure crates, [`layout`] the tree and
 //! the commands that the manual promises, [`docs`] its links. Each is a function from plain values to a list of violations, so that its own unit
-//! tests can plant a violation and see it found. [`network`] is for the programs that test real nodes.
+//! tests can plant a violation and see it found. [`network`], [`clock`] and [`disk`] are for the programs that test real nodes.
 
+pub mod clock;
 #[cfg(test)]
 mod corpora;
+pub mod disk;
 pub mod docs;
 pub mod fences;
 pub mod imports;

@@ -5,12 +5,13 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use generation_sim::Dice;
+use generation_tests::clock::Clock;
+use generation_tests::disk::Disk;
 use generation_tests::network::router::{Link, Router};
 use rustix::process::Signal;
 
-use crate::disk::Disk;
 use crate::moments::Moments;
-use crate::node::{Clock, Node};
+use crate::node::Node;
 
 /// What something needs of the machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,7 +10,6 @@
 //! A seed names what is done, in which order, to whom and for how long; what it meets is as real as the machine. What the machine does not
 //! allow is left out and said; what is left is done.
 
-mod disk;
 mod incidents;
 mod moments;
 mod node;

@@ -14,10 +14,10 @@ use generation_cluster_load::files::NodePlan;
 use generation_cluster_load::limits::Limits;
 use generation_cluster_load::program::serve;
 use generation_launch::Output;
+use generation_tests::clock::Clock;
+use generation_tests::disk::Disk;
 use generation_tests::network::machine::Machine;
 use rustix::process::{Pid, Signal, kill_process};
-
-use crate::disk::Disk;
 
 /// How long a node may take to serve, and to end.
 const PATIENCE: Duration = Duration::from_mins(1);
@@ -25,28 +25,6 @@ const PATIENCE: Duration = Duration::from_mins(1);
 const HUNGER: Duration = Duration::from_secs(20);
 /// Between two looks.
 const STEP: Duration = Duration::from_millis(5);
-
-/// A wall clock that can be set for one process alone.
-#[derive(Debug, Clone)]
-pub(crate) struct Clock {
-    /// The library that tells the time instead of the system's.
-    pub(crate) library: PathBuf,
-    /// How far it is off, as that library reads it.
-    pub(crate) file: PathBuf,
-}
-
-impl Clock {
-    /// How long the library may go on telling the time it told before.
-    pub(crate) const LAG: Duration = Duration::from_secs(1);
-
-    /// Sets it so many milliseconds off.
-    pub(crate) fn set(&self, off_ms: i64) -> io::Result<()> {
-        // Moved into its place, so that nobody reads half of it.
-        let new = self.file.with_extension("new");
-        fs::write(&new, format!("{:+.3}\n", off_ms as f64 / 1e3))?;
-        fs::rename(new, &self.file)
-    }
-}
 
 /// A node.
 #[derive(Debug)]
@@ -90,14 +68,7 @@ impl Node {
         let (program, plan, clock) = (self.program.clone(), self.plan.clone(), self.clock.clone());
         let io_backend = self.io_backend.clone();
         let started = self.machine.run(move || {
-            let mut environment: Vec<(&str, &OsStr)> = clock.as_ref().map_or_else(Vec::new, |clock| {
-                vec![
-                    ("LD_PRELOAD", clock.library.as_os_str()),
-                    ("FAKETIME_TIMESTAMP_FILE", clock.file.as_os_str()),
-                    ("FAKETIME_CACHE_DURATION", OsStr::new("1")),
-                    ("FAKETIME_DONT_FAKE_MONOTONIC", OsStr::new("1")),
-                ]
-            });
+            let mut environment = clock.as_ref().map_or_else(Vec::new, Clock::environment);
             environment.push(("GENERATION_IO_BACKEND", OsStr::new(&io_backend)));
             serve(&program, &plan, &environment)
         });

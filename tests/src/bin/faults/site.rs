@@ -5,20 +5,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use generation_cluster_load::limits::{Limits, Resource};
+use generation_tests::clock::Clock;
+use generation_tests::disk::Disk;
 use generation_tests::network::machine::Machine;
 use generation_tests::network::router::Router;
 
-use crate::disk::Disk;
 use crate::incidents::{Incident, Need};
-use crate::node::Clock;
 
 /// Nodes of a cluster.
 pub(crate) const NODES: usize = 3;
 /// Bytes that a node and its files in memory may take: several times what it needs.
 const MEMORY: u64 = 1 << 30;
-/// Where Debian has the library that tells another time (package `faketime`), below a folder for each architecture.
-const LIBRARIES: &str = "/usr/lib";
-const LIBRARY: &str = "faketime/libfaketimeMT.so.1";
+/// The size of a node's disk.
+const DISK_BYTES: u64 = 512 << 20;
 
 /// The machines, and what can be done to them.
 #[derive(Debug)]
@@ -46,24 +45,20 @@ impl Ground {
                 )
             }
         };
-        if let Err(error) = Disk::new(directory.join("trial.ext4"), directory.join("trial")) {
+        if let Err(error) = Disk::new(directory.join("trial.ext4"), directory.join("trial"), DISK_BYTES) {
             refused.push((Need::Disks, error));
         }
         if let Err(error) = limits(directory) {
             refused.push((Need::Limits, error.to_string()));
         }
-        let library = std::fs::read_dir(LIBRARIES).ok().and_then(|folders| {
-            let libraries = folders.flatten().map(|folder| folder.path().join(LIBRARY));
-            libraries.into_iter().find(|library| library.exists())
-        });
-        if library.is_none() {
-            let error = format!("{LIBRARY} is not below {LIBRARIES}: install Debian's `faketime`");
-            refused.push((Need::Clocks, error));
+        let library = Clock::find_library();
+        if let Err(error) = &library {
+            refused.push((Need::Clocks, error.clone()));
         }
         Ok(Self {
             machines,
             router,
-            library,
+            library: library.ok(),
             refused,
         })
     }
@@ -86,7 +81,7 @@ impl Ground {
             return Ok(None);
         }
         let image = directory.join(format!("node-{id}.ext4"));
-        Disk::new(image, directory.join(format!("node-{id}"))).map(Some)
+        Disk::new(image, directory.join(format!("node-{id}")), DISK_BYTES).map(Some)
     }
 
     /// Limits for a node, where there are any.
@@ -105,7 +100,7 @@ impl Ground {
             return Ok(None);
         };
         let file = directory.join(format!("node-{id}.clock"));
-        let clock = Clock { library, file };
+        let clock = Clock::new(library, file);
         clock.set(0).map_err(|error| error.to_string())?;
         Ok(Some(clock))
     }

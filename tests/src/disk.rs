@@ -10,8 +10,6 @@ use std::time::{Duration, Instant};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::ioctl::{Setter, ioctl, opcode};
 
-/// Bytes of a disk, of which the file holds what was written.
-const LEN: u64 = 512 << 20;
 /// How long a file system may be in use by a process that has just died.
 const BUSY: Duration = Duration::from_secs(10);
 /// Between two attempts.
@@ -24,15 +22,16 @@ const NO_LOG_FLUSH: u32 = 2;
 
 /// A mounted disk.
 #[derive(Debug)]
-pub(crate) struct Disk {
+pub struct Disk {
     image: PathBuf,
     at: PathBuf,
+    len_bytes: u64,
 }
 
 impl Disk {
-    /// Makes one and mounts it at `at`.
-    pub(crate) fn new(image: PathBuf, at: PathBuf) -> Result<Self, String> {
-        let made = File::create(&image).and_then(|file| file.set_len(LEN));
+    /// Makes one and mounts it at `at`. The image takes only the space that is written.
+    pub fn new(image: PathBuf, at: PathBuf, len_bytes: u64) -> Result<Self, String> {
+        let made = File::create(&image).and_then(|file| file.set_len(len_bytes));
         made.and_then(|()| fs::create_dir_all(&at))
             .map_err(|error| format!("{}: {error}", image.display()))?;
         run(
@@ -40,7 +39,7 @@ impl Disk {
             &["-q", "-F", "-m", "0", "-E", "lazy_itable_init=1"],
             &image,
         )?;
-        let disk = Self { image, at };
+        let disk = Self { image, at, len_bytes };
         disk.mount()?;
         fs::remove_dir(disk.at.join("lost+found")).map_err(|error| error.to_string())?;
         Ok(disk)
@@ -51,7 +50,7 @@ impl Disk {
     }
 
     /// Cuts its power: what was not flushed is lost, and every access fails until [`Disk::restore`].
-    pub(crate) fn cut(&self) -> io::Result<()> {
+    pub fn cut(&self) -> io::Result<()> {
         let root = File::open(&self.at)?;
         // SAFETY: the code is that of a command which reads a `u32` through its pointer, as `Setter` hands it over.
         unsafe { ioctl(&root, Setter::<SHUTDOWN, u32>::new(NO_LOG_FLUSH)) }?;
@@ -59,7 +58,7 @@ impl Disk {
     }
 
     /// Mounts it again, as after a start. Nobody may use it; whoever has just died may take a moment to let it go.
-    pub(crate) fn restore(&self) -> Result<(), String> {
+    pub fn restore(&self) -> Result<(), String> {
         let began = Instant::now();
         while let Err(error) = run("umount", &[], &self.at) {
             if began.elapsed() > BUSY {
@@ -71,9 +70,9 @@ impl Disk {
     }
 
     /// Takes all the room there is left.
-    pub(crate) fn fill(&self) -> io::Result<()> {
+    pub fn fill(&self) -> io::Result<()> {
         let file = File::create(self.filler())?;
-        let (mut len, mut step) = (0, LEN);
+        let (mut len, mut step) = (0, self.len_bytes);
         while step >= 4096 {
             match fallocate(&file, FallocateFlags::empty(), len, step) {
                 Ok(()) => len += step,
@@ -85,7 +84,7 @@ impl Disk {
     }
 
     /// Gives it back.
-    pub(crate) fn empty(&self) -> io::Result<()> {
+    pub fn empty(&self) -> io::Result<()> {
         fs::remove_file(self.filler())
     }
 
