@@ -42,7 +42,9 @@ const EVENTS: [(f64, &str, Event); 11] = [
 pub(crate) struct Happened {
     pub(crate) name: &'static str,
     pub(crate) at: Duration,
-    error: Option<LoadError>,
+    /// When the cluster was whole again.
+    pub(crate) ended: Duration,
+    pub(crate) error: Option<LoadError>,
 }
 
 impl Happened {
@@ -57,12 +59,13 @@ pub(crate) fn play(site: &Site, began: Instant, duration: Duration) -> Vec<Happe
         thread::sleep(duration.mul_f64(part).saturating_sub(began.elapsed()));
         let at = began.elapsed();
         let error = event(site).and_then(|()| site.wait_until_whole()).err();
-        let took = began.elapsed().saturating_sub(at);
+        let ended = began.elapsed();
+        let took = ended.saturating_sub(at);
         let verdict = error
             .as_ref()
             .map_or_else(|| "ok".to_owned(), |error| format!("failed ({error})"));
         println!("{:5} s  {name}: {verdict} after {took:.1?}", at.as_secs());
-        Happened { name, at, error }
+        Happened { name, at, ended, error }
     };
     EVENTS.map(play).into()
 }

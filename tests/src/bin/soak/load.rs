@@ -4,6 +4,7 @@
 mod cache;
 mod commands;
 mod counters;
+mod error;
 mod leases;
 mod novelties;
 mod queue;
@@ -19,11 +20,12 @@ use generation_cluster_load::LoadError;
 use generation_cluster_load::client::{block_on, connect_patiently};
 use redis::{Connection, RedisResult, TlsCertificates};
 
-pub(crate) use self::tally::Tally;
+pub(crate) use self::error::StepError;
+pub(crate) use self::tally::{FailedStep, Tally};
 use crate::site::{NODES, Site, address};
 
 /// How long a client waits for a reply. It is above the time for which a node repeats a Redis command.
-const TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A name, and what runs until the load is over.
 type Application = (&'static str, fn(&Shared<'_>, &mut Tally));
@@ -85,7 +87,7 @@ impl Shared<'_> {
 }
 
 pub(crate) fn run((name, application): &Application, shared: &Shared<'_>) -> Tally {
-    let mut tally = Tally::new(name);
+    let mut tally = Tally::new(name, shared.began);
     application(shared, &mut tally);
     tally.finish()
 }
@@ -123,13 +125,18 @@ impl<'a> Redis<'a> {
 
     /// Does something on its connection, and counts the outcome.
     fn with<T>(&mut self, tally: &mut Tally, work: impl FnOnce(&mut Connection) -> RedisResult<T>) -> Option<T> {
+        tally.count(self.attempt(work))
+    }
+
+    /// Does something on its connection, as a part of a step that the caller counts.
+    fn attempt<T>(&mut self, work: impl FnOnce(&mut Connection) -> RedisResult<T>) -> RedisResult<T> {
         let known = self.connection.take().map(Ok);
         let outcome = known
             .unwrap_or_else(|| connect(self.site, self.node, self.database))
             .and_then(|mut connection| Ok((work(&mut connection)?, connection)));
         self.node += usize::from(outcome.is_err());
-        let (result, connection) = tally.count(outcome)?;
+        let (result, connection) = outcome?;
         self.connection = Some(connection);
-        Some(result)
+        Ok(result)
     }
 }

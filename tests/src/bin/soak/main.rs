@@ -11,22 +11,26 @@
 
 mod chart;
 mod events;
+mod failed_steps;
 mod growth;
 mod load;
 mod site;
 mod usage;
 
+use std::fs::{self, File};
+use std::io::BufWriter;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{fs, thread};
 
 use clap::Parser;
 use generation_cluster_load::LoadError;
 use generation_cluster_load::program::Program;
 
-use self::load::Shared;
+use self::failed_steps::{FailedSteps, RECOVERY};
+use self::load::{Shared, Tally};
 use self::site::{Network, Site};
 
 /// The part of the time after which nothing happens any more.
@@ -99,28 +103,32 @@ fn perform(args: &Args) -> Result<Vec<String>, LoadError> {
 }
 
 fn soak(site: &Site, duration: Duration) -> Result<Vec<String>, LoadError> {
-    let calm = duration.mul_f64(CALM_FROM)..duration;
+    let calm_length = duration.mul_f64(1.0 - CALM_FROM);
     let shared = Shared {
         site,
         began: Instant::now(),
         // Each part of the calm sees every size.
-        drift: calm.end.saturating_sub(calm.start) / growth::PARTS,
+        drift: calm_length / growth::PARTS,
         is_over: AtomicBool::new(false),
     };
     let parts_path = site.program.directory.join("memory.log");
-    let (events, samples, tallies, logged) = thread::scope(|scope| {
+    let (events, calm, samples, tallies, logged) = thread::scope(|scope| {
         let applications = load::APPLICATIONS
             .each_ref()
             .map(|application| scope.spawn(|| load::run(application, &shared)));
         let watcher = scope.spawn(|| usage::watch(&shared));
         let logger = scope.spawn(|| usage::log_memory_parts(&shared, &parts_path));
         let events = events::play(site, shared.began, duration);
-        thread::sleep(duration.saturating_sub(shared.began.elapsed()));
+        // Events that take longer than planned do not shorten the calm.
+        let calm_from = duration.mul_f64(CALM_FROM).max(shared.began.elapsed() + RECOVERY);
+        let calm = calm_from..calm_from + calm_length;
+        thread::sleep(calm.end.saturating_sub(shared.began.elapsed()));
         shared.is_over.store(true, Ordering::Relaxed);
         let tallies = applications.map(|thread| thread.join().expect("no application panics"));
         let samples = watcher.join().expect("the watcher does not panic");
         (
             events,
+            calm,
             samples,
             tallies,
             logger.join().expect("the logger does not panic"),
@@ -128,11 +136,18 @@ fn soak(site: &Site, duration: Duration) -> Result<Vec<String>, LoadError> {
     });
 
     let mut failures: Vec<String> = events.iter().filter_map(events::Happened::failure).collect();
-    println!("\n{}", load::Tally::HEADING);
+    println!("\n{}", Tally::HEADING);
     for tally in &tallies {
         println!("{tally}");
         failures.extend(tally.failures());
     }
+    let failed_steps = FailedSteps::new(&events, tallies.iter().flat_map(Tally::failed_steps));
+    print!("\n{failed_steps}");
+    failures.extend(failed_steps.failures());
+    let steps_path = site.program.directory.join("failed-steps.log");
+    let listed = File::create(&steps_path).and_then(|file| failed_steps.log(BufWriter::new(file)));
+    listed.map_err(LoadError::system(&steps_path.display().to_string()))?;
+    println!("{} lists each failed step.", steps_path.display());
     failures.extend(site.deaths());
     failures.extend(usage::over_limit(&samples, site.limit_bytes));
     let written: u64 = tallies.iter().map(|tally| tally.written_bytes).sum();

@@ -110,7 +110,7 @@ mod tests {
     #[test]
     fn an_increment_without_an_answer_may_count_or_not_and_one_with_an_answer_counts_once() {
         let is_right = |answers: &[Option<i64>]| {
-            let (mut count, mut tally) = (Count::default(), Tally::new(""));
+            let (mut count, mut tally) = (Count::default(), Tally::new("", std::time::Instant::now()));
             for answer in answers {
                 count.add(*answer, "k", &mut tally);
             }

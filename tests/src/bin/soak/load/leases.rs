@@ -12,7 +12,7 @@ const COUNTERS: u64 = 16;
 const READS: usize = 3;
 
 pub(super) fn run(shared: &Shared<'_>, tally: &mut Tally) {
-    let (mut writer, mut increments) = (Redis::new(shared.site, 1, LEASED), Tally::new(""));
+    let (mut writer, mut increments) = (Redis::new(shared.site, 1, LEASED), tally.fork());
     shared.natively(tally, 30, async |client, step, tally| {
         // It stays with a key for a while, so that the lease of its shard spans writes.
         let key = format!("leased:{}", step / 100 % COUNTERS);
@@ -30,6 +30,7 @@ pub(super) fn run(shared: &Shared<'_>, tally: &mut Tally) {
             }
         }
     });
+    tally.join(increments);
     let by_lease = block_on(async {
         let nodes = connect_patiently(&shared.site.admin_config(), TIMEOUT)
             .await?

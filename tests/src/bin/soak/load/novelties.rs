@@ -1,10 +1,9 @@
 //! Applications that never use anything twice. A node that remembers each script, channel or connection grows.
 
-use generation_cluster_load::LoadError;
 use generation_cluster_load::client::{block_on, connect as connect_natively};
 use redis::{Commands as _, RedisResult};
 
-use super::{Redis, Shared, TIMEOUT, Tally, connect};
+use super::{Redis, Shared, StepError, TIMEOUT, Tally, connect};
 use crate::site::{CACHE, QUEUES};
 
 /// Scripts that are loaded and never run, beside each that is. A node restarts with an empty script cache, which must be full again before
@@ -40,17 +39,12 @@ pub(super) fn scripts(shared: &Shared<'_>, tally: &mut Tally) {
 
 pub(super) fn channels(shared: &Shared<'_>, tally: &mut Tally) {
     let (mut subscriber, mut publisher) = (Redis::new(shared.site, 0, CACHE), Redis::new(shared.site, 1, CACHE));
-    // Only a message that arrives counts as an answer.
-    let mut publications = Tally::new("");
     for number in shared.ticks(100) {
         let channel = format!("room:{number}");
         let received = subscriber.with(tally, |connection| {
             let mut subscription = connection.as_pubsub();
             subscription.subscribe(&channel)?;
-            let sent = publisher.with(&mut publications, |connection| {
-                connection.publish::<_, _, ()>(&channel, number)
-            });
-            sent.ok_or_else(|| std::io::Error::other("PUBLISH has failed"))?;
+            publisher.attempt(|connection| connection.publish::<_, _, ()>(&channel, number))?;
             subscription.get_message()?.get_payload::<u64>()
         });
         tally.check(received.is_none_or(|received| received == number), || {
@@ -69,14 +63,15 @@ pub(super) fn redis_connections(shared: &Shared<'_>, tally: &mut Tally) {
 
 pub(super) fn native_connections(shared: &Shared<'_>, tally: &mut Tally) {
     for number in shared.ticks(1_000) {
-        tally.count(block_on(async {
+        let outcome = block_on(async {
             let client = connect_natively(&shared.site.client_config(), TIMEOUT).await?;
             let read = client.get(format!("absent:{number}")).await;
             // The others vanish, and the nodes must time them out.
             if number % 2 == 0 {
                 client.close().await;
             }
-            read.map_err(|error| LoadError::Client(error.to_string()))
-        }));
+            Ok(read.map_err(StepError::from))
+        });
+        tally.count(outcome.unwrap_or_else(|error| Err(error.into())));
     }
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -21,22 +20,22 @@ const PATIENCE: Duration = Duration::from_mins(1);
 const JOB_BYTES: usize = 200;
 
 pub(super) fn run(shared: &Shared<'_>, tally: &mut Tally) {
-    let (acknowledged, has_ended) = (Mutex::new(Vec::new()), AtomicBool::new(false));
+    // The worker's answers count: it gets no job while the producer has no answer.
+    let (mut pushes, has_ended) = (tally.fork(), AtomicBool::new(false));
+    let mut acknowledged = Vec::new();
     let done = thread::scope(|scope| {
         scope.spawn(|| {
-            // The worker's tally counts: it gets no job while the producer has no answer.
-            let (mut producer, mut tally) = (Redis::new(shared.site, 0, QUEUES), Tally::new(""));
-            let mut acknowledged = acknowledged.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut producer = Redis::new(shared.site, 0, QUEUES);
             for number in shared.ticks(40) {
                 let job = format!("{number:0JOB_BYTES$}");
-                let pushed = producer.with(&mut tally, |connection| connection.lpush::<_, _, ()>(WAITING, job));
+                let pushed = producer.with(&mut pushes, |connection| connection.lpush::<_, _, ()>(WAITING, job));
                 acknowledged.extend(pushed.map(|()| number));
             }
             has_ended.store(true, Ordering::Release);
         });
         work(shared, tally, &has_ended)
     });
-    let acknowledged = acknowledged.into_inner().unwrap_or_else(PoisonError::into_inner);
+    tally.join(pushes);
     tally.check(!acknowledged.is_empty(), || "no job was acknowledged".to_owned());
     for number in acknowledged {
         tally.check(done.contains(&number), || {

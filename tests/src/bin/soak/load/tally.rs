@@ -3,19 +3,33 @@
 use std::fmt;
 use std::time::{Duration, Instant};
 
+use super::StepError;
+
 /// An application that gets no answer for this long has stalled. A client may wait for a timeout at each node that is lost.
 const STALL: Duration = Duration::from_secs(45);
 
 /// Wrong answers that are shown.
 const SHOWN: usize = 5;
 
+/// A step that got an error, or no answer. Its times count from the start of the run.
+#[derive(Debug)]
+pub(crate) struct FailedStep {
+    pub(crate) application: &'static str,
+    /// The earliest time at which its cause may have arisen.
+    pub(crate) earliest: Duration,
+    /// When the application noticed it.
+    pub(crate) at: Duration,
+    pub(crate) error: StepError,
+}
+
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Tally {
     name: &'static str,
+    /// The start of the run.
+    began: Instant,
     answered: u64,
-    failed: u64,
-    last_error: String,
+    failed: Vec<FailedStep>,
     last_answer: Instant,
     longest_gap: Duration,
     wrong: Vec<String>,
@@ -24,14 +38,14 @@ pub(crate) struct Tally {
 }
 
 impl Tally {
-    pub(crate) const HEADING: &str = "application           answered   failed  longest gap, s  last error";
+    pub(crate) const HEADING: &str = "application           answered   failed  longest gap, s";
 
-    pub(super) fn new(name: &'static str) -> Self {
+    pub(super) fn new(name: &'static str, began: Instant) -> Self {
         Self {
             name,
+            began,
             answered: 0,
-            failed: 0,
-            last_error: String::new(),
+            failed: Vec::new(),
             last_answer: Instant::now(),
             longest_gap: Duration::ZERO,
             wrong: Vec::new(),
@@ -39,15 +53,42 @@ impl Tally {
         }
     }
 
-    pub(super) fn count<T>(&mut self, outcome: Result<T, impl fmt::Display>) -> Option<T> {
-        match &outcome {
-            Ok(_) => {
+    /// An empty tally for another thread of the same application.
+    pub(super) fn fork(&self) -> Self {
+        Self::new(self.name, self.began)
+    }
+
+    /// Takes over the failed steps of a [fork](Self::fork). Its answers do not count, so they hide no stall.
+    pub(super) fn join(&mut self, fork: Self) {
+        self.failed.extend(fork.failed);
+    }
+
+    pub(super) fn count<T>(&mut self, outcome: Result<T, impl Into<StepError>>) -> Option<T> {
+        self.count_since(Instant::now(), outcome)
+    }
+
+    /// Counts a step that finds a failure only when it looks, and has last looked at `earliest`.
+    pub(super) fn count_since<T>(&mut self, earliest: Instant, outcome: Result<T, impl Into<StepError>>) -> Option<T> {
+        match outcome {
+            Ok(answer) => {
                 self.answered += 1;
                 self.end_gap();
+                Some(answer)
             }
-            Err(error) => (self.failed, self.last_error) = (self.failed + 1, error.to_string()),
+            Err(error) => {
+                self.failed.push(FailedStep {
+                    application: self.name,
+                    earliest: earliest.duration_since(self.began),
+                    at: self.began.elapsed(),
+                    error: error.into(),
+                });
+                None
+            }
         }
-        outcome.ok()
+    }
+
+    pub(crate) fn failed_steps(&self) -> &[FailedStep] {
+        &self.failed
     }
 
     /// Fails the run unless an answer `is_right`.
@@ -76,14 +117,8 @@ impl Tally {
 
 impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            name,
-            answered,
-            failed,
-            last_error,
-            ..
-        } = self;
+        let (name, answered, failed) = (self.name, self.answered, self.failed.len());
         let gap = self.longest_gap.as_secs_f64();
-        write!(f, "{name:20}{answered:10}{failed:9}{gap:16.1}  {last_error:.100}")
+        write!(f, "{name:20}{answered:10}{failed:9}{gap:16.1}")
     }
 }
