@@ -1,8 +1,9 @@
 //! The three nodes, their machines and their files.
 
+mod network;
+
 use std::fs;
 use std::io;
-use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::process::{Child, Command};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -13,8 +14,9 @@ use generation_cluster_load::limits::{Limits, Resource};
 use generation_cluster_load::program::{NodePlan, Program, serve};
 use generation_cluster_load::{LoadError, observe};
 use generation_tests::network::machine::Machine;
-use generation_tests::network::router::Router;
 use rustix::process::{Pid, Signal, kill_process};
+
+pub(crate) use self::network::{Network, address};
 
 pub(crate) const NODES: usize = 3;
 
@@ -30,45 +32,11 @@ pub(crate) const LONG_VALUES: u8 = 5;
 /// A database that is read on leases, and does not evict.
 pub(crate) const LEASED: u8 = 6;
 
-/// Half of a round trip between two nodes.
-const DELAY_US: u64 = 500;
-
 /// How long a node may take to serve or to stop, and the cluster to be whole.
 const PATIENCE: Duration = Duration::from_mins(3);
 
 /// The directory that `setup` writes.
 const CLUSTER: &str = "soak";
-
-pub(crate) fn address(node: usize) -> Ipv4Addr {
-    Ipv4Addr::new(192, 0, 2, node as u8 + 1)
-}
-
-/// The nodes' machines.
-pub(crate) struct Network(Vec<Machine>);
-
-impl Network {
-    /// Also returns the clients' machine.
-    pub(crate) fn new() -> io::Result<(Self, Machine)> {
-        let (mut machines, mut devices) = (Vec::new(), Vec::new());
-        for address in (0..=NODES).map(address) {
-            let (machine, device) = Machine::isolated(address)?;
-            // A node's backups and HTTP routes are its own clients.
-            let loopback = machine.run(|| Command::new("ip").args(["link", "set", "lo", "up"]).status())?;
-            if !loopback.success() {
-                return Err(io::Error::other("`ip link set lo up` has failed"));
-            }
-            machines.push(machine);
-            devices.push((address, device));
-        }
-        Router::start(devices, 0)?.change(|links| {
-            for link in links[..NODES].iter_mut().flat_map(|from| &mut from[..NODES]) {
-                link.delay_us = DELAY_US;
-            }
-        });
-        let clients = machines.remove(NODES);
-        Ok((Self(machines), clients))
-    }
-}
 
 struct Node {
     machine: Machine,
