@@ -13,7 +13,12 @@ use crate::usage::{MIB, Resource, Sample};
 const SIZE: (u32, u32) = (1_100, 900);
 
 /// Distinguishable without red against green (Okabe and Ito).
-const COLOURS: [RGBColor; NODES] = [RGBColor(0, 114, 178), RGBColor(230, 159, 0), RGBColor(0, 158, 115)];
+const COLOURS: [RGBColor; NODES] = [
+    RGBColor(0, 114, 178),
+    RGBColor(230, 159, 0),
+    RGBColor(0, 158, 115),
+    RGBColor(204, 121, 167),
+];
 const MARK: RGBColor = RGBColor(130, 130, 130);
 
 pub(crate) fn draw(samples: &[Sample], events: &[Happened], limit_bytes: u64) -> Result<String, String> {
@@ -58,7 +63,7 @@ fn panel(
         .build_cartesian_2d(0.0..end, 0.0..top)?;
     let mut mesh = chart.configure_mesh();
     mesh.disable_mesh().x_desc("minutes").y_desc(resource.name()).draw()?;
-    for (event, height) in events.iter().zip([1.0, 0.95].into_iter().cycle()) {
+    for (event, height) in events.iter().zip([1.0, 0.95, 0.9].into_iter().cycle()) {
         let at = minutes(event.at);
         chart.draw_series(LineSeries::new([(at, 0.0), (at, top)], MARK.mix(0.4)))?;
         chart.draw_series([Text::new(event.name, (at, height * top), ("sans-serif", 13))])?;

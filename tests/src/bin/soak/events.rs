@@ -1,6 +1,11 @@
 //! What happens to the cluster, and when.
 
 mod backup;
+mod clock;
+mod disk;
+mod join;
+mod markers;
+mod observe;
 mod restarts;
 mod schedule;
 mod surges;
@@ -17,18 +22,21 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 type Event = fn(&Site) -> Result<(), LoadError>;
 
 /// Each with the part of the time at which it is due.
-const EVENTS: [(f64, &str, Event); 11] = [
-    (0.06, "kill 1", |site| restarts::kill(site, 0)),
-    (0.09, "reconnections", surges::reconnect),
-    (0.12, "kill 2", |site| restarts::kill(site, 1)),
+const EVENTS: [(f64, &str, Event); 14] = [
+    (0.04, "kill 1", |site| restarts::kill(site, 0)),
+    (0.07, "reconnections", surges::reconnect),
+    (0.10, "kill 2", |site| restarts::kill(site, 1)),
+    (0.13, "wrong clock 3", |site| clock::restart_ahead(site, 2, 0)),
     (0.18, "rolling restart", restarts::restart_all),
     (0.22, "overload", surges::overload),
-    (0.26, "wipe 3", |site| restarts::wipe(site, 2)),
+    (0.25, "wipe 3", |site| restarts::wipe(site, 2)),
+    (0.29, "hung disk 2", disk::hang),
     (0.33, "backup and restore", backup::back_up_and_restore),
-    (0.40, "split", split),
-    (0.44, "scheduled backup", schedule::back_up_long_values),
-    (0.48, "kill 3", |site| restarts::kill(site, 2)),
-    (0.53, "flush", flush),
+    (0.37, "split", split),
+    (0.40, "scheduled backup", schedule::back_up_long_values),
+    (0.43, "join 4", join::add_node),
+    (0.49, "kill 3", |site| restarts::kill(site, 2)),
+    (0.52, "flush", flush),
 ];
 
 /// What became of an event.
@@ -46,12 +54,13 @@ impl Happened {
     }
 }
 
-/// Carries out all events. Each is over when the cluster is whole again.
+/// Carries out all events. Each is over when the cluster is whole again, and every node leads.
 pub(crate) fn play(site: &Site, began: Instant, duration: Duration) -> Vec<Happened> {
     let play = |(part, name, event): (f64, &'static str, Event)| {
         thread::sleep(duration.mul_f64(part).saturating_sub(began.elapsed()));
         let at = began.elapsed();
-        let error = event(site).and_then(|()| site.wait_until_whole()).err();
+        let whole = event(site).and_then(|()| site.wait_until_whole());
+        let error = whole.and_then(|()| observe::every_node_leads(site)).err();
         let ended = began.elapsed();
         let took = ended.saturating_sub(at);
         let verdict = error

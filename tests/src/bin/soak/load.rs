@@ -22,7 +22,7 @@ use redis::{Connection, RedisResult, TlsCertificates};
 
 pub(crate) use self::error::StepError;
 pub(crate) use self::tally::{FailedStep, Tally};
-use crate::site::{NODES, Site, address};
+use crate::site::{Site, address};
 
 /// How long a client waits for a reply. It is above the time for which a node repeats a Redis command.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(15);
@@ -94,7 +94,7 @@ pub(crate) fn run((name, application): &Application, shared: &Shared<'_>) -> Tal
 
 /// A connection to a node's Redis port.
 pub(crate) fn connect(site: &Site, node: usize, database: u8) -> RedisResult<Connection> {
-    let url = format!("rediss://:{}@{}/{database}", site.token, address(node % NODES));
+    let url = format!("rediss://:{}@{}/{database}", site.token, address(node % site.members()));
     let certificates = TlsCertificates {
         client_tls: None,
         root_cert: Some(fs::read(site.ca())?),

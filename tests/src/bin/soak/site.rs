@@ -1,11 +1,13 @@
-//! The three nodes, their machines and their files.
+//! The nodes, their machines and their files.
 
+mod disk;
 mod network;
 
 use std::fs;
 use std::io;
 use std::path::PathBuf;
 use std::process::{Child, Command};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -13,12 +15,22 @@ use std::time::{Duration, Instant};
 use generation_cluster_load::limits::{Limits, Resource};
 use generation_cluster_load::program::{NodePlan, Program, serve};
 use generation_cluster_load::{LoadError, observe};
+use generation_tests::clock::Clock;
 use generation_tests::network::machine::Machine;
 use rustix::process::{Pid, Signal, kill_process};
 
+use self::disk::HangingDisk;
 pub(crate) use self::network::{Network, address};
 
-pub(crate) const NODES: usize = 3;
+/// The nodes that the cluster starts with, and all nodes, once one has joined.
+const FOUNDERS: usize = 3;
+pub(crate) const NODES: usize = FOUNDERS + 1;
+
+/// The cores of each node.
+pub(crate) const CORES: usize = 2;
+
+/// The node whose disk can hang.
+pub(crate) const NODE_WITH_DISK: usize = 1;
 
 /// The databases: a sharded cache, an unsharded one for queues and scripts, and a sharded one, neither of which evicts.
 pub(crate) const CACHE: u8 = 0;
@@ -31,6 +43,8 @@ pub(crate) const RESTORED: u8 = 4;
 pub(crate) const LONG_VALUES: u8 = 5;
 /// A database that is read on leases, and does not evict.
 pub(crate) const LEASED: u8 = 6;
+/// The database of the entries that an event writes first and checks afterwards.
+pub(crate) const MARKERS: u8 = 7;
 
 /// How long a node may take to serve or to stop, and the cluster to be whole.
 const PATIENCE: Duration = Duration::from_mins(3);
@@ -46,6 +60,10 @@ struct Node {
 }
 
 impl Node {
+    fn data_dir(&self) -> PathBuf {
+        self.plan.config.with_file_name("data")
+    }
+
     fn process(&self) -> MutexGuard<'_, Option<Child>> {
         self.process.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -59,7 +77,13 @@ pub(crate) struct Site {
     pub(crate) journal_bytes: u64,
     /// The token of Redis clients.
     pub(crate) token: String,
+    /// The clock of a node that is started with a wrong one.
+    pub(crate) clock: Clock,
+    /// The disk of [`NODE_WITH_DISK`].
+    pub(crate) disk: HangingDisk,
     nodes: Vec<Node>,
+    /// How many of the nodes belong to the cluster.
+    members: AtomicUsize,
     /// Nodes that have ended by themselves.
     deaths: Mutex<Vec<String>>,
 }
@@ -69,9 +93,9 @@ impl Site {
     pub(crate) fn start(network: Network, program: Program, limit_bytes: u64) -> Result<Self, LoadError> {
         // The default, for a budget of up to half of 512 MiB.
         let journal_bytes = 1 << 30;
-        let hosts: Vec<String> = (0..NODES).map(|node| address(node).to_string()).collect();
+        let hosts: Vec<String> = (0..FOUNDERS).map(|node| address(node).to_string()).collect();
         let setup = format!(
-            "setup --cluster {CLUSTER} --memory-limit {limit_bytes}B --set cores=2 --set pin=false --set data_dir=data \
+            "setup --cluster {CLUSTER} --memory-limit {limit_bytes}B --set cores={CORES} --set pin=false --set data_dir=data \
              --set journal.size={journal_bytes}B {}",
             hosts.join(" ")
         );
@@ -95,18 +119,25 @@ impl Site {
                 process: Mutex::default(),
             });
         }
+        let library = Clock::find_library().map_err(LoadError::Program)?;
+        let clock = Clock::new(library, program.directory.join("clock"));
+        let disk_bytes = 2 * journal_bytes + 4 * limit_bytes;
+        let disk = HangingDisk::new(&program.directory, &nodes[NODE_WITH_DISK].data_dir(), disk_bytes)?;
         let mut site = Self {
             program,
             limit_bytes,
             journal_bytes,
             token: String::new(),
+            clock,
+            disk,
             nodes,
+            members: AtomicUsize::new(FOUNDERS),
             deaths: Mutex::default(),
         };
-        (0..NODES).try_for_each(|node| site.start_node(node))?;
+        (0..FOUNDERS).try_for_each(|node| site.start_node(node))?;
         site.command("cluster init --join-seeds --wait 2m")?;
         site.command(&format!("database set {QUEUES} --unsharded --policy no-evict"))?;
-        for database in [SESSIONS, ARCHIVE, RESTORED, LONG_VALUES] {
+        for database in [SESSIONS, ARCHIVE, RESTORED, LONG_VALUES, MARKERS] {
             site.command(&format!("database set {database} --policy no-evict"))?;
         }
         site.command(&format!("database set {LEASED} --policy no-evict --lease on"))?;
@@ -114,6 +145,22 @@ impl Site {
         printed.trim().clone_into(&mut site.token);
         site.wait_until_whole()?;
         Ok(site)
+    }
+
+    /// The number of nodes that belong to the cluster.
+    pub(crate) fn members(&self) -> usize {
+        self.members.load(Ordering::Relaxed)
+    }
+
+    /// Adds the next node as the manual does, and waits until its replicas have caught up.
+    pub(crate) fn add_node(&self) -> Result<(), LoadError> {
+        let node = self.members();
+        let host = address(node).to_string();
+        self.program.run(&["setup", "--cluster", CLUSTER, "--add", &host])?;
+        self.start_node(node)?;
+        self.command(&format!("cluster join {host} --wait 5m"))?;
+        self.members.store(node + 1, Ordering::Relaxed);
+        Ok(())
     }
 
     /// The configuration of native clients.
@@ -130,7 +177,7 @@ impl Site {
     }
 
     pub(crate) fn data_dir(&self, node: usize) -> PathBuf {
-        self.nodes[node].plan.config.with_file_name("data")
+        self.nodes[node].data_dir()
     }
 
     /// Runs a command as the administrator, and returns what it prints. Spaces separate its words.
@@ -151,14 +198,21 @@ impl Site {
     }
 
     pub(crate) fn wait_until_whole(&self) -> Result<(), LoadError> {
-        observe::wait_until_whole(&self.admin_config(), NODES as u64, NODES as u64, PATIENCE).map(drop)
+        observe::wait_until_whole(&self.admin_config(), self.members() as u64, FOUNDERS as u64, PATIENCE).map(drop)
     }
 
     /// Starts a node, and waits until it serves.
     pub(crate) fn start_node(&self, node: usize) -> Result<(), LoadError> {
+        self.start_node_with(node, None)
+    }
+
+    /// Starts a node that reads `clock` instead of the system's, if there is one, and waits until it serves.
+    pub(crate) fn start_node_with(&self, node: usize, clock: Option<Clock>) -> Result<(), LoadError> {
         let node = &self.nodes[node];
         let (path, plan) = (self.program.path.clone(), node.plan.clone());
-        let started = node.machine.run(move || serve(&path, &plan, &[]));
+        let started = node
+            .machine
+            .run(move || serve(&path, &plan, &clock.as_ref().map_or_else(Vec::new, Clock::environment)));
         let (child, output) = started.map_err(LoadError::system("cannot start a node"))?;
         let held = node.limits.hold(child.id());
         *node.process() = Some(child);

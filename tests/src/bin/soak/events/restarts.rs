@@ -7,7 +7,7 @@ use generation_cluster_load::LoadError;
 use rustix::process::Signal;
 
 use super::TIMEOUT;
-use crate::site::{NODES, Site, address};
+use crate::site::{Site, address};
 
 /// How long a killed node stays down.
 const DOWN: Duration = Duration::from_secs(10);
@@ -19,7 +19,7 @@ pub(super) fn kill(site: &Site, node: usize) -> Result<(), LoadError> {
 }
 
 pub(super) fn restart_all(site: &Site) -> Result<(), LoadError> {
-    (0..NODES).try_for_each(|node| {
+    (0..site.members()).try_for_each(|node| {
         site.stop_node(node, Signal::TERM)?;
         site.start_node(node)?;
         site.wait_until_whole()
