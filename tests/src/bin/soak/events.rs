@@ -3,9 +3,12 @@
 mod backup;
 mod clock;
 mod disk;
+mod fill;
 mod join;
+mod losses;
 mod markers;
 mod observe;
+mod planned;
 mod restarts;
 mod schedule;
 mod surges;
@@ -15,14 +18,17 @@ use std::time::{Duration, Instant};
 
 use generation_cluster_load::LoadError;
 
+use crate::mode::Mode;
 use crate::site::{CACHE, Site};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 type Event = fn(&Site) -> Result<(), LoadError>;
 
-/// Each with the part of the time at which it is due.
-const EVENTS: [(f64, &str, Event); 14] = [
+/// Events with their names, each with the part of the time at which it is due.
+type Schedule = &'static [(f64, &'static str, Event)];
+
+const OF_STORE: Schedule = &[
     (0.04, "kill 1", |site| restarts::kill(site, 0)),
     (0.07, "reconnections", surges::reconnect),
     (0.10, "kill 2", |site| restarts::kill(site, 1)),
@@ -37,6 +43,20 @@ const EVENTS: [(f64, &str, Event); 14] = [
     (0.43, "join 4", join::add_node),
     (0.49, "kill 3", |site| restarts::kill(site, 2)),
     (0.52, "flush", flush),
+];
+
+const OF_CACHE: Schedule = &[
+    (0.04, "kill 1", |site| losses::kill(site, 0)),
+    (0.08, "rolling restart", planned::restart_all),
+    (0.13, "kill all", losses::kill_all),
+    (0.17, "join 4", planned::add_node),
+    (0.22, "fill", |site| fill::fill(site, 3)),
+    (0.27, "reconnections", surges::reconnect),
+    (0.30, "restart when full", restarts::restart_all),
+    (0.36, "pause 2", |site| losses::pause(site, 1)),
+    (0.39, "cut off 3", |site| losses::cut_off(site, 2)),
+    (0.42, "wipe 1", |site| losses::wipe(site, 0)),
+    (0.46, "refill", |site| fill::fill(site, 4)),
 ];
 
 /// What became of an event.
@@ -56,7 +76,7 @@ impl Happened {
 
 /// Carries out all events. Each is over when the cluster is whole again, and every node leads.
 pub(crate) fn play(site: &Site, began: Instant, duration: Duration) -> Vec<Happened> {
-    let play = |(part, name, event): (f64, &'static str, Event)| {
+    let play = |&(part, name, event): &(f64, &'static str, Event)| {
         thread::sleep(duration.mul_f64(part).saturating_sub(began.elapsed()));
         let at = began.elapsed();
         let whole = event(site).and_then(|()| site.wait_until_whole());
@@ -69,7 +89,11 @@ pub(crate) fn play(site: &Site, began: Instant, duration: Duration) -> Vec<Happe
         println!("{:5} s  {name}: {verdict} after {took:.1?}", at.as_secs());
         Happened { name, at, ended, error }
     };
-    EVENTS.map(play).into()
+    let schedule = match site.mode {
+        Mode::Store => OF_STORE,
+        Mode::Cache => OF_CACHE,
+    };
+    schedule.iter().map(play).collect()
 }
 
 fn split(site: &Site) -> Result<(), LoadError> {

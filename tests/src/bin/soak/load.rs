@@ -1,13 +1,14 @@
 //! The applications, each on a thread of its own. A request may fail while something happens to the cluster, and the application then goes
 //! on. What it was told must stay true.
 
-mod cache;
+pub(crate) mod cache;
 mod commands;
 mod counters;
 mod error;
 mod leases;
 mod novelties;
 mod queue;
+mod revisions;
 mod tally;
 mod watches;
 
@@ -22,6 +23,7 @@ use redis::{Connection, RedisResult, TlsCertificates};
 
 pub(crate) use self::error::StepError;
 pub(crate) use self::tally::{FailedStep, Tally};
+use crate::mode::Mode;
 use crate::site::{Site, address};
 
 /// How long a client waits for a reply. It is above the time for which a node repeats a Redis command.
@@ -30,9 +32,18 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(15);
 /// A name, and what runs until the load is over.
 type Application = (&'static str, fn(&Shared<'_>, &mut Tally));
 
-pub(crate) const APPLICATIONS: [Application; 13] = [
+/// The applications of both kinds of cluster.
+const COMMON: &[Application] = &[
     ("cache, native", cache::native),
     ("cache, Redis", cache::redis),
+    ("new scripts", novelties::scripts),
+    ("new channels", novelties::channels),
+    ("connections, Redis", novelties::redis_connections),
+    ("connections, native", novelties::native_connections),
+];
+
+/// Those that need every write to last.
+const OF_STORE: &[Application] = &[
     ("counters, native", counters::native),
     ("sessions", counters::sessions),
     ("long scripts", counters::long_scripts),
@@ -40,11 +51,19 @@ pub(crate) const APPLICATIONS: [Application; 13] = [
     ("leases", leases::run),
     ("queue", queue::run),
     ("queue, native", commands::run),
-    ("new scripts", novelties::scripts),
-    ("new channels", novelties::channels),
-    ("connections, Redis", novelties::redis_connections),
-    ("connections, native", novelties::native_connections),
 ];
+
+const OF_CACHE: &[Application] = &[
+    ("revisions, native", revisions::native),
+    ("revisions, Redis", revisions::redis),
+];
+
+pub(crate) fn applications(mode: Mode) -> impl Iterator<Item = &'static Application> {
+    COMMON.iter().chain(match mode {
+        Mode::Store => OF_STORE,
+        Mode::Cache => OF_CACHE,
+    })
+}
 
 /// What all applications know.
 pub(crate) struct Shared<'a> {

@@ -1,5 +1,5 @@
-//! An hour of production: three nodes as `generation setup` writes them serve several applications, while what happens to clusters happens
-//! to them.
+//! An hour of production: a store or a cache, as `generation setup` writes it, serves several applications through failures and
+//! maintenance.
 //!
 //! ```text
 //! load ─▶ router: MTU 1500, delay ─▶ nodes: two cores, TLS, a disk, a memory limit ◀─ events
@@ -14,6 +14,7 @@ mod events;
 mod failed_steps;
 mod growth;
 mod load;
+mod mode;
 mod site;
 mod usage;
 
@@ -31,7 +32,8 @@ use generation_cluster_load::program::Program;
 
 use self::failed_steps::{FailedSteps, RECOVERY};
 use self::load::{Shared, Tally};
-use self::site::{Network, Site};
+use self::mode::Mode;
+use self::site::{JOURNAL_BYTES, Network, Site};
 
 /// The part of the time after which nothing happens any more.
 const CALM_FROM: f64 = 0.6;
@@ -45,7 +47,7 @@ const LEAST_LAPS: f64 = 2.0;
 /// The type of a file system in memory.
 const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
 
-/// Runs three nodes under a mixed load and through failures and maintenance, and watches what they use.
+/// Runs a cluster under a mixed load and through failures and maintenance, and watches what its nodes use.
 #[derive(Debug, Parser)]
 #[command(
     name = "soak",
@@ -58,6 +60,9 @@ struct Args {
     /// Directory on a disk for the nodes' files and the chart. It must be new or empty.
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
+    /// Run a cache, as `generation setup --as-cache` writes it, instead of a store.
+    #[arg(long)]
+    as_cache: bool,
     /// Length of the run. Growth is judged from 30 minutes on.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=1_440))]
     minutes: u64,
@@ -99,7 +104,8 @@ fn perform(args: &Args) -> Result<Vec<String>, LoadError> {
     let (network, clients) =
         Network::new().map_err(LoadError::system("cannot make network namespaces, which need root"))?;
     let (duration, limit_bytes) = (Duration::from_mins(args.minutes), args.memory_limit << 20);
-    clients.run(move || soak(&Site::start(network, program, limit_bytes)?, duration))
+    let mode = if args.as_cache { Mode::Cache } else { Mode::Store };
+    clients.run(move || soak(&Site::start(mode, network, program, limit_bytes)?, duration))
 }
 
 fn soak(site: &Site, duration: Duration) -> Result<Vec<String>, LoadError> {
@@ -113,9 +119,9 @@ fn soak(site: &Site, duration: Duration) -> Result<Vec<String>, LoadError> {
     };
     let parts_path = site.program.directory.join("memory.log");
     let (events, calm, samples, tallies, logged) = thread::scope(|scope| {
-        let applications = load::APPLICATIONS
-            .each_ref()
-            .map(|application| scope.spawn(|| load::run(application, &shared)));
+        let applications: Vec<_> = load::applications(site.mode)
+            .map(|application| scope.spawn(|| load::run(application, &shared)))
+            .collect();
         let watcher = scope.spawn(|| usage::watch(&shared));
         let logger = scope.spawn(|| usage::log_memory_parts(&shared, &parts_path));
         let events = events::play(site, shared.began, duration);
@@ -124,7 +130,10 @@ fn soak(site: &Site, duration: Duration) -> Result<Vec<String>, LoadError> {
         let calm = calm_from..calm_from + calm_length;
         thread::sleep(calm.end.saturating_sub(shared.began.elapsed()));
         shared.is_over.store(true, Ordering::Relaxed);
-        let tallies = applications.map(|thread| thread.join().expect("no application panics"));
+        let ended = applications
+            .into_iter()
+            .map(|thread| thread.join().expect("no application panics"));
+        let tallies: Vec<Tally> = ended.collect();
         let samples = watcher.join().expect("the watcher does not panic");
         (
             events,
@@ -150,9 +159,16 @@ fn soak(site: &Site, duration: Duration) -> Result<Vec<String>, LoadError> {
     println!("{} lists each failed step.", steps_path.display());
     failures.extend(site.deaths());
     failures.extend(usage::over_limit(&samples, site.limit_bytes));
-    let written: u64 = tallies.iter().map(|tally| tally.written_bytes).sum();
-    let laps = written as f64 / site.journal_bytes as f64;
-    println!("\nThe values written fill a node's journals {laps:.1} times.");
+    println!();
+    if site.mode == Mode::Store {
+        let written: u64 = tallies.iter().map(|tally| tally.written_bytes).sum();
+        let laps = written as f64 / JOURNAL_BYTES as f64;
+        println!("The values written fill a node's journals {laps:.1} times.");
+        let is_light = duration >= JUDGED_FROM && laps < LEAST_LAPS;
+        failures.extend(is_light.then(|| "the load was too light to fill the journals twice".to_owned()));
+    } else {
+        failures.extend(usage::entries_on_disk(&samples));
+    }
     let trends = growth::trends(&samples, &calm);
     for trend in &trends {
         println!("{trend}");
@@ -160,7 +176,6 @@ fn soak(site: &Site, duration: Duration) -> Result<Vec<String>, LoadError> {
     if duration >= JUDGED_FROM {
         let growing = trends.iter().filter(|trend| trend.keeps_growing());
         failures.extend(growing.map(|trend| format!("it keeps growing: {trend}")));
-        failures.extend((laps < LEAST_LAPS).then(|| "the load was too light to fill the journals twice".to_owned()));
     } else {
         println!("skipped: the run is too short to judge growth");
     }

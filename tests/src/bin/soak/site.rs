@@ -16,11 +16,11 @@ use generation_cluster_load::limits::{Limits, Resource};
 use generation_cluster_load::program::{NodePlan, Program, serve};
 use generation_cluster_load::{LoadError, observe};
 use generation_tests::clock::Clock;
-use generation_tests::network::machine::Machine;
 use rustix::process::{Pid, Signal, kill_process};
 
 use self::disk::HangingDisk;
 pub(crate) use self::network::{Network, address};
+use crate::mode::Mode;
 
 /// The nodes that the cluster starts with, and all nodes, once one has joined.
 const FOUNDERS: usize = 3;
@@ -29,10 +29,13 @@ pub(crate) const NODES: usize = FOUNDERS + 1;
 /// The cores of each node.
 pub(crate) const CORES: usize = 2;
 
+/// The size of a node's journals in a store. It is the default for a budget of up to half of 512 MiB.
+pub(crate) const JOURNAL_BYTES: u64 = 1 << 30;
+
 /// The node whose disk can hang.
 pub(crate) const NODE_WITH_DISK: usize = 1;
 
-/// The databases: a sharded cache, an unsharded one for queues and scripts, and a sharded one, neither of which evicts.
+/// The databases: a sharded cache, an unsharded one for queues and scripts, and a sharded one, neither of which evicts in a store.
 pub(crate) const CACHE: u8 = 0;
 pub(crate) const QUEUES: u8 = 1;
 pub(crate) const SESSIONS: u8 = 2;
@@ -53,7 +56,6 @@ const PATIENCE: Duration = Duration::from_mins(3);
 const CLUSTER: &str = "soak";
 
 struct Node {
-    machine: Machine,
     plan: NodePlan,
     limits: Limits,
     process: Mutex<Option<Child>>,
@@ -71,16 +73,14 @@ impl Node {
 
 /// See the module. Nodes count from 0. Use it on the clients' machine.
 pub(crate) struct Site {
+    pub(crate) mode: Mode,
+    pub(crate) network: Network,
     pub(crate) program: Program,
     pub(crate) limit_bytes: u64,
-    /// The size of a node's journals.
-    pub(crate) journal_bytes: u64,
     /// The token of Redis clients.
     pub(crate) token: String,
-    /// The clock of a node that is started with a wrong one.
-    pub(crate) clock: Clock,
-    /// The disk of [`NODE_WITH_DISK`].
-    pub(crate) disk: HangingDisk,
+    /// The disk of [`NODE_WITH_DISK`]. A cache has none.
+    pub(crate) disk: Option<HangingDisk>,
     nodes: Vec<Node>,
     /// How many of the nodes belong to the cluster.
     members: AtomicUsize,
@@ -90,61 +90,68 @@ pub(crate) struct Site {
 
 impl Site {
     /// Sets the cluster up as the manual does.
-    pub(crate) fn start(network: Network, program: Program, limit_bytes: u64) -> Result<Self, LoadError> {
-        // The default, for a budget of up to half of 512 MiB.
-        let journal_bytes = 1 << 30;
+    pub(crate) fn start(mode: Mode, network: Network, program: Program, limit_bytes: u64) -> Result<Self, LoadError> {
+        let options = match mode {
+            Mode::Store => format!("--set journal.size={JOURNAL_BYTES}B"),
+            Mode::Cache => "--as-cache".to_owned(),
+        };
         let hosts: Vec<String> = (0..FOUNDERS).map(|node| address(node).to_string()).collect();
         let setup = format!(
             "setup --cluster {CLUSTER} --memory-limit {limit_bytes}B --set cores={CORES} --set pin=false --set data_dir=data \
-             --set journal.size={journal_bytes}B {}",
+             {options} {}",
             hosts.join(" ")
         );
         program.run(&setup.split(' ').collect::<Vec<_>>())?;
         let mut nodes = Vec::new();
-        for (id, machine) in (1..).zip(network.0) {
+        for (id, node) in (1..).zip(0..NODES) {
             let name = format!("generation-soak-{}-{id}", unique());
             let limits =
                 Limits::new(&name, &[Resource::Memory]).and_then(|limits| limits.memory(limit_bytes).map(|()| limits));
             let plan = NodePlan {
                 id,
-                addr: (machine.addr(), 7400).into(),
+                addr: (address(node), 7400).into(),
                 zone: 0,
                 config: program.directory.join(format!("{CLUSTER}/node-{id}/node.toml")),
                 log: program.directory.join(format!("node-{id}.log")),
             };
             nodes.push(Node {
-                machine,
                 plan,
                 limits: limits.map_err(LoadError::system("cannot make a control group"))?,
                 process: Mutex::default(),
             });
         }
-        let library = Clock::find_library().map_err(LoadError::Program)?;
-        let clock = Clock::new(library, program.directory.join("clock"));
-        let disk_bytes = 2 * journal_bytes + 4 * limit_bytes;
-        let disk = HangingDisk::new(&program.directory, &nodes[NODE_WITH_DISK].data_dir(), disk_bytes)?;
+        let (data_dir, disk_bytes) = (nodes[NODE_WITH_DISK].data_dir(), 2 * JOURNAL_BYTES + 4 * limit_bytes);
+        let disk = (mode == Mode::Store).then(|| HangingDisk::new(&program.directory, &data_dir, disk_bytes));
         let mut site = Self {
+            mode,
+            network,
             program,
             limit_bytes,
-            journal_bytes,
             token: String::new(),
-            clock,
-            disk,
+            disk: disk.transpose()?,
             nodes,
             members: AtomicUsize::new(FOUNDERS),
             deaths: Mutex::default(),
         };
         (0..FOUNDERS).try_for_each(|node| site.start_node(node))?;
         site.command("cluster init --join-seeds --wait 2m")?;
-        site.command(&format!("database set {QUEUES} --unsharded --policy no-evict"))?;
-        for database in [SESSIONS, ARCHIVE, RESTORED, LONG_VALUES, MARKERS] {
-            site.command(&format!("database set {database} --policy no-evict"))?;
-        }
-        site.command(&format!("database set {LEASED} --policy no-evict --lease on"))?;
+        site.set_databases()?;
         let printed = site.command("access token create app --role client")?;
         printed.trim().clone_into(&mut site.token);
         site.wait_until_whole()?;
         Ok(site)
+    }
+
+    fn set_databases(&self) -> Result<(), LoadError> {
+        let set = |database: u8, options: &str| self.command(&format!("database set {database} {options}")).map(drop);
+        if self.mode == Mode::Cache {
+            return set(QUEUES, "--unsharded");
+        }
+        set(QUEUES, "--unsharded --policy no-evict")?;
+        for database in [SESSIONS, ARCHIVE, RESTORED, LONG_VALUES, MARKERS] {
+            set(database, "--policy no-evict")?;
+        }
+        set(LEASED, "--policy no-evict --lease on")
     }
 
     /// The number of nodes that belong to the cluster.
@@ -198,7 +205,13 @@ impl Site {
     }
 
     pub(crate) fn wait_until_whole(&self) -> Result<(), LoadError> {
-        observe::wait_until_whole(&self.admin_config(), self.members() as u64, FOUNDERS as u64, PATIENCE).map(drop)
+        observe::wait_until_whole(
+            &self.admin_config(),
+            self.members() as u64,
+            self.mode.replicas(),
+            PATIENCE,
+        )
+        .map(drop)
     }
 
     /// Starts a node, and waits until it serves.
@@ -208,11 +221,10 @@ impl Site {
 
     /// Starts a node that reads `clock` instead of the system's, if there is one, and waits until it serves.
     pub(crate) fn start_node_with(&self, node: usize, clock: Option<Clock>) -> Result<(), LoadError> {
-        let node = &self.nodes[node];
+        let (machine, node) = (self.network.machine(node), &self.nodes[node]);
         let (path, plan) = (self.program.path.clone(), node.plan.clone());
-        let started = node
-            .machine
-            .run(move || serve(&path, &plan, &clock.as_ref().map_or_else(Vec::new, Clock::environment)));
+        let started =
+            machine.run(move || serve(&path, &plan, &clock.as_ref().map_or_else(Vec::new, Clock::environment)));
         let (child, output) = started.map_err(LoadError::system("cannot start a node"))?;
         let held = node.limits.hold(child.id());
         *node.process() = Some(child);
@@ -238,16 +250,19 @@ impl Site {
         Ok(())
     }
 
+    /// Sends a signal to a node that runs.
+    pub(crate) fn signal(&self, node: usize, signal: Signal) -> Result<(), LoadError> {
+        let pid = self.nodes[node].process().as_ref().map(Pid::from_child);
+        let send = || -> io::Result<()> { Ok(kill_process(pid.ok_or(io::ErrorKind::NotFound)?, signal)?) };
+        send().map_err(LoadError::system("cannot signal a node"))
+    }
+
     /// Appends a section to the file of a running node, and has the node read it.
     pub(crate) fn reload_with(&self, node: usize, section: &str) -> Result<(), LoadError> {
-        let node = &self.nodes[node];
-        let reload = || -> io::Result<()> {
-            let path = &node.plan.config;
-            fs::write(path, format!("{}\n{section}\n", fs::read_to_string(path)?))?;
-            let pid = node.process().as_ref().map(Pid::from_child);
-            Ok(kill_process(pid.ok_or(io::ErrorKind::NotFound)?, Signal::HUP)?)
-        };
-        reload().map_err(LoadError::system("cannot reload a node's configuration"))
+        let path = &self.nodes[node].plan.config;
+        let appended = fs::read_to_string(path).and_then(|text| fs::write(path, format!("{text}\n{section}\n")));
+        appended.map_err(LoadError::system("cannot change a node's configuration"))?;
+        self.signal(node, Signal::HUP)
     }
 
     /// Removes the data of a node that does not run.

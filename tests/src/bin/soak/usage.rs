@@ -15,6 +15,9 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// How often the nodes are asked what holds their memory.
 const PARTS_INTERVAL: Duration = Duration::from_secs(30);
 
+/// The most that the records of a cache take in a data directory. The controller's journal has up to 8 MiB.
+const RECORDS_MIB: f64 = 16.0;
+
 pub(crate) const MIB: f64 = (1 << 20) as f64;
 
 /// Something that a node uses.
@@ -100,6 +103,17 @@ fn allocated(directory: &Path) -> u64 {
         Err(_) => 0,
     };
     entries.map(size).sum()
+}
+
+/// A line if a node of a cache has had more in its data directory than the cluster's records.
+pub(crate) fn entries_on_disk(samples: &[Sample]) -> Option<String> {
+    let disk = |sample: &Sample| sample.used[Resource::Disk as usize];
+    let sample = samples.iter().find(|sample| disk(sample) > RECORDS_MIB)?;
+    Some(format!(
+        "node {} of a cache has had {:.0} MiB on its disk",
+        sample.node + 1,
+        disk(sample)
+    ))
 }
 
 /// A line for each node that has had more memory than the limit.

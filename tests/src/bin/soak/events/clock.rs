@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use generation_cluster_load::LoadError;
+use generation_tests::clock::Clock;
 use rustix::process::Signal;
 
 use super::markers::{self, Markers};
@@ -16,11 +17,13 @@ const _: () = assert!(AHEAD.as_secs() > markers::TTL.as_secs());
 /// Restarts `node` with a wrong clock, and sets that right while the node runs. In between `other` is stopped, so that every majority
 /// needs the node whose clock is wrong.
 pub(super) fn restart_ahead(site: &Site, node: usize, other: usize) -> Result<(), LoadError> {
-    let set = |off_ms| site.clock.set(off_ms).map_err(LoadError::system("cannot set a clock"));
+    let library = Clock::find_library().map_err(LoadError::Program)?;
+    let clock = Clock::new(library, site.program.directory.join("clock"));
+    let set = |off_ms| clock.set(off_ms).map_err(LoadError::system("cannot set a clock"));
     let markers = Markers::write(site, "clock")?;
     set(i64::try_from(AHEAD.as_millis()).expect("invariant: hours fit"))?;
     site.stop_node(node, Signal::TERM)?;
-    site.start_node_with(node, Some(site.clock.clone()))?;
+    site.start_node_with(node, Some(clock.clone()))?;
     let meanwhile = || {
         observe::counter_is(site, node, "node.clock_wrong", 1)?;
         site.wait_until_whole()?;

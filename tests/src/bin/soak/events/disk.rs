@@ -13,8 +13,9 @@ use crate::site::{NODE_WITH_DISK, Site};
 const HANG: Duration = Duration::from_secs(30);
 
 pub(super) fn hang(site: &Site) -> Result<(), LoadError> {
+    let disk = site.disk.as_ref().expect("invariant: only a store has this event");
     let before = Markers::write(site, "sound disk")?;
-    let during = site.disk.hang_during(|| {
+    let during = disk.hang_during(|| {
         let began = Instant::now();
         observe::others_lead(site, NODE_WITH_DISK)?;
         let during = Markers::write(site, "hung disk")?;

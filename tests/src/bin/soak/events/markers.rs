@@ -1,6 +1,7 @@
 //! Entries in all shards that an event writes first, and looks for afterwards.
 
 use std::ops::Range;
+use std::thread;
 use std::time::{Duration, Instant};
 
 use generation_client::{Client, Error, GetReply, Item};
@@ -45,6 +46,39 @@ impl<'a> Markers<'a> {
             return Err(LoadError::Client(format!("{lost} of {COUNT} entries are lost")));
         }
         self.delete(0..COUNT)
+    }
+
+    /// Replaces one half, and deletes the other.
+    pub(super) fn invalidate(&self) -> Result<(), LoadError> {
+        self.put(0..COUNT / 2, "replaced")?;
+        self.delete(COUNT / 2..COUNT)
+    }
+
+    /// Fails if the native client, or a Redis client of `node`, reads a first value. Deletes them.
+    pub(super) fn expect_invalidated(self, node: usize) -> Result<(), LoadError> {
+        let stale = self.count_unchanged_at(node)?.max(self.count_unchanged()?);
+        if stale > 0 {
+            return Err(LoadError::Client(format!(
+                "{stale} replaced or deleted values are back"
+            )));
+        }
+        self.delete(0..COUNT)
+    }
+
+    /// The number of those that have their first value for a Redis client of `node`.
+    fn count_unchanged_at(&self, node: usize) -> Result<usize, LoadError> {
+        let (mut pipeline, began) = (redis::pipe(), Instant::now());
+        for key in &self.keys {
+            pipeline.get(key);
+        }
+        loop {
+            let connection = crate::load::connect(self.site, node, MARKERS);
+            match connection.and_then(|mut connection| pipeline.query::<Vec<Option<String>>>(&mut connection)) {
+                Ok(values) => return Ok(values.iter().flatten().filter(|value| **value == self.value).count()),
+                Err(_) if began.elapsed() < TIMEOUT => thread::sleep(BACKOFF),
+                Err(error) => return Err(LoadError::Client(error.to_string())),
+            }
+        }
     }
 
     /// The number of those that still have their first value.

@@ -21,17 +21,17 @@ const REMEMBERED: usize = 10_000;
 
 /// An entry, whose value follows from this.
 #[derive(Debug, Clone, Copy)]
-struct Entry {
+pub(crate) struct Entry {
     number: u64,
     len: usize,
 }
 
 impl Entry {
-    fn key(self) -> String {
+    pub(crate) fn key(self) -> String {
         format!("cache:{}", self.number)
     }
 
-    fn value(self) -> Vec<u8> {
+    pub(crate) fn value(self) -> Vec<u8> {
         let mut value = vec![0; self.len];
         Dice::new(self.number).fill(&mut value);
         value
@@ -46,31 +46,33 @@ impl Entry {
 }
 
 /// What one client does.
-struct Traffic {
+pub(crate) struct Traffic {
     dice: Dice,
     recent: VecDeque<Entry>,
 }
 
 impl Traffic {
-    fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         Self {
             dice: Dice::new(seed),
             recent: VecDeque::new(),
         }
     }
 
-    /// The entries to write in a step, and as many to read.
+    /// The entries to write in a step. Their sizes are smallest at the `phase` 0 and 1, and largest halfway.
     #[expect(clippy::cast_sign_loss, reason = "sizes are positive")]
-    fn step(&mut self, shared: &Shared<'_>) -> (Vec<Entry>, Vec<Entry>) {
-        let phase = shared.began.elapsed().div_duration_f64(shared.drift).fract();
+    pub(crate) fn writes(&mut self, phase: f64) -> Vec<Entry> {
         let usual = (SHORTEST * (LONGEST / SHORTEST).powf(1.0 - (2.0 * phase - 1.0).abs())) as u64;
-        let mut entry = |_| Entry {
+        let entry = |_| Entry {
             number: self.dice.roll(),
             len: (usual / 2 + self.dice.below(usual)) as usize,
         };
-        let writes: Vec<Entry> = (0..STEP_WRITES.min(STEP_BYTES / usual as usize))
-            .map(&mut entry)
-            .collect();
+        (0..STEP_WRITES.min(STEP_BYTES / usual as usize)).map(entry).collect()
+    }
+
+    /// The entries to write in a step, and as many to read.
+    fn step(&mut self, shared: &Shared<'_>) -> (Vec<Entry>, Vec<Entry>) {
+        let writes = self.writes(shared.began.elapsed().div_duration_f64(shared.drift).fract());
         self.recent.extend(&writes);
         self.recent.drain(..self.recent.len().saturating_sub(REMEMBERED));
         let known = |_| self.recent[self.dice.below(self.recent.len() as u64) as usize];

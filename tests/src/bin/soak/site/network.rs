@@ -16,8 +16,11 @@ pub(crate) fn address(node: usize) -> Ipv4Addr {
     Ipv4Addr::new(192, 0, 2, node as u8 + 1)
 }
 
-/// The nodes' machines.
-pub(crate) struct Network(pub(super) Vec<Machine>);
+/// The nodes' machines, and the router between all machines.
+pub(crate) struct Network {
+    machines: Vec<Machine>,
+    router: Router,
+}
 
 impl Network {
     /// Also returns the clients' machine.
@@ -33,12 +36,26 @@ impl Network {
             machines.push(machine);
             devices.push((address, device));
         }
-        Router::start(devices, 0)?.change(|links| {
+        let router = Router::start(devices, 0)?;
+        router.change(|links| {
             for link in links[..NODES].iter_mut().flat_map(|from| &mut from[..NODES]) {
                 link.delay_us = DELAY_US;
             }
         });
         let clients = machines.remove(NODES);
-        Ok((Self(machines), clients))
+        Ok((Self { machines, router }, clients))
+    }
+
+    pub(super) fn machine(&self, node: usize) -> &Machine {
+        &self.machines[node]
+    }
+
+    /// Opens or closes the links between a node and the other nodes. Clients reach it either way.
+    pub(crate) fn connect(&self, node: usize, is_open: bool) {
+        self.router.change(|links| {
+            for other in (0..NODES).filter(|other| *other != node) {
+                (links[node][other].is_open, links[other][node].is_open) = (is_open, is_open);
+            }
+        });
     }
 }
