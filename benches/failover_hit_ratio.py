@@ -9,41 +9,20 @@ one point of hit ratio. Traces may be compressed with gzip, xz or (given the `zs
 """
 
 import argparse
-import gzip
 import http.client
 import json
-import lzma
 import signal
-import struct
-import subprocess
 import sys
 import time
 from pathlib import Path
 from typing import Any
 
+import traces
+
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 from nodes import DevCluster
 
 TIMEOUT_S = 120
-
-
-def load(path: Path, form: str) -> list[int]:
-    """The keys of a trace, in order."""
-    if path.suffix == ".zst":
-        data = subprocess.check_output(["zstd", "-dc", "--", str(path)])
-    else:
-        data = path.read_bytes()
-        data = (
-            gzip.decompress(data) if path.suffix == ".gz" else lzma.decompress(data) if path.suffix == ".xz" else data
-        )
-    if form == "u32be":
-        return [key for (key,) in struct.iter_unpack(">I", data[: len(data) // 4 * 4])]
-    fields = {"lines": 1, "sized": 3, "blocks": 4}[form]
-    split = (line.split() for line in data.splitlines())
-    rows = [[int(field) for field in row] for row in split if len(row) == fields and all(map(bytes.isdigit, row))]
-    if form == "blocks":
-        return [key for row in rows for key in range(row[0], row[0] + row[1])]
-    return [row[1 if form == "sized" else 0] for row in rows]
 
 
 class Cluster(DevCluster):
@@ -108,7 +87,7 @@ def main() -> int:
     parser.add_argument("trace", type=Path)
     parser.add_argument(
         "--format",
-        choices=["lines", "u32be", "blocks", "sized"],
+        choices=traces.FORMATS,
         default="lines",
         help="a number a line; big-endian 32-bit keys; lines of first block, count and two more; "
         "lines of time, key and size",
@@ -122,8 +101,8 @@ def main() -> int:
     parser.add_argument("--batch", type=int, default=100, help="accesses in one request (default: 100)")
     args = parser.parse_args()
     try:
-        trace = load(args.trace, args.format)[: args.limit]
-    except (OSError, EOFError, lzma.LZMAError, subprocess.CalledProcessError) as error:
+        trace = traces.load(args.trace, args.format)[: args.limit]
+    except traces.READ_ERRORS as error:
         parser.error(f"cannot read {args.trace}: {error}")
     if not trace:
         parser.error(f"{args.trace} has no accesses in the format `{args.format}`")
