@@ -1,0 +1,144 @@
+"""Prints the Markdown tables of a script from the results that benches/rounds has collected.
+
+python3 benches/reports.py deployed RESULTS
+"""
+
+import sys
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from statistics import median
+
+from results import Figure, Result, figure, grouped, is_most, ratio, read
+
+# The rates of benches/deployed at which its tables have the CPU time. Latency is at the first.
+CPU_RATES = (500, 4_000, 16_000, 64_000)
+LATENCIES = [(kind, percentile) for kind in ("get", "put") for percentile in ("p50", "p99")]
+# The peers that each set-up of Generation is divided by. The names are those of benches/stores.
+PEERS = {
+    "native": ("valkey-sync", "etcd", "valkey"),
+    "rounds": ("etcd",),
+    "redis": ("valkey-sync",),
+    "cache": ("masters-tls", "masters-plain", "memcached-tls", "memcached-plain"),
+}
+BUSY_PERCENT = 70
+
+
+def print_table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
+    print("|", " | ".join(headings), "|")
+    print("|---" * len(headings) + "|")
+    for row in rows:
+        print("|", " | ".join(row), "|")
+
+
+def print_warnings(warnings: Iterable[str]) -> None:
+    for warning in dict.fromkeys(warnings):
+        print(f"\n**Warning:** {warning}.")
+
+
+def size(value_bytes: int) -> str:
+    return f"{value_bytes} B" if value_bytes % 1000 else f"{value_bytes // 1000} kB"
+
+
+def failures(result: Result) -> list[str]:
+    """Warnings about the operations of the harness that failed."""
+    where = f"{result['name']}, {size(result['bytes'])}, round {result['round']}"
+    return [f"{where}: {count} operations failed ({kind})" for kind, count in result["runs"][0]["failures"].items()]
+
+
+def cpu_us(result: Result) -> float:
+    return float(result["runs"][0]["server_cpu"]["us_per_operation"])
+
+
+def latency_ms(store: list[Result], kind: str, percentile: str) -> Figure:
+    """The latency at the first rate, without the rounds in which it falls on a failure."""
+    return {
+        result["round"]: micros / 1000
+        for result in store
+        for part in result["runs"][0]["classes"]
+        if result["rate"] == CPU_RATES[0] and part["class"] == kind
+        if (micros := part["latency"]["with_failures"][f"{percentile}_us"]) is not None
+    }
+
+
+def sustained_cpu_us(store: list[Result], rate: int) -> Figure:
+    """The CPU time of an operation at a rate, or nothing unless the store sustained that in most rounds."""
+    rounds = [result for result in store if result["rate"] == rate and not result["saturated"]]
+    if rate != CPU_RATES[0]:
+        rounds = [result for result in rounds if result["runs"][0]["valid"]]
+    return figure(rounds, cpu_us) if is_most(rounds, store) else {}
+
+
+def busy_percent(result: Result) -> float:
+    return float(100 * result["runs"][0]["server_cpu"]["cores"] / result["cpus"])
+
+
+def is_store_limit(result: Result) -> bool:
+    """Whether the store was saturated. A generator that has no time to read replies also causes long latencies."""
+    run = result["runs"][0]
+    return bool(result["saturated"] and (busy_percent(result) > 90 or run["valid"] and run["client_busy"] < 0.95))
+
+
+def deployed_row(store: list[Result]) -> list[str]:
+    first = store[0]
+    floors_us = {"get": first["floor"]["round_trip_us"], "put": sum(first["floor"].values())}
+    row = [size(first["bytes"]), first["name"]]
+    for kind, percentile in LATENCIES:
+        if percentile == "p50":
+            row.append(f"{floors_us[kind] / 1000:.2f}" if kind in first["waits"] else "0")
+        rounds = latency_ms(store, kind, percentile)
+        row.append(f"{median(rounds.values()):.3f}" if rounds else "failed")
+    for rate in CPU_RATES:
+        if rounds := sustained_cpu_us(store, rate):
+            row.append(f"{median(rounds.values()):.1f}")
+        else:
+            saturated = [result for result in store if result["rate"] <= rate and is_store_limit(result)]
+            row.append("saturated" if is_most(saturated, store) else "")
+    return row
+
+
+def deployed_warnings(store: list[Result]) -> Iterable[str]:
+    where = f"{store[0]['name']}, {size(store[0]['bytes'])}"
+    first = [result for result in store if result["rate"] == CPU_RATES[0]]
+    for result in first:
+        yield from failures(result)
+        if result["runs"][0]["misses"]:
+            yield f"{where}: reads missed"
+    busy = median(map(busy_percent, first))
+    if busy > BUSY_PERCENT:
+        yield f"{where}: the servers used {busy:.0f} % of their CPU, so latency includes the wait for it"
+    ends = [rounds[-1] for rounds in grouped(store, "round").values() if len(rounds) > 1]
+    if is_most([end for end in ends if not is_store_limit(end)], store):
+        yield f"{where}: the curve ends at a limit of the load generator, so the store may take more"
+
+
+def deployed(results: list[Result]) -> None:
+    stores = grouped(results, "bytes", "store")
+    print_table(
+        ["value", "store and client", "read: floor, ms", "p50, ms", "p99, ms", "write: floor, ms", "p50, ms", "p99, ms"]
+        + [f"CPU an operation at {CPU_RATES[0]} a second, µs", *(f"at {rate:,}, µs" for rate in CPU_RATES[1:])],
+        map(deployed_row, stores.values()),
+    )
+    print("\nA ratio is the peer's figure over Generation's, so Generation is better above 1. It is bold if Generation")
+    print("loses in every round, and has a ~ if the rounds disagree.\n")
+    print_table(
+        ["value", "Generation", "peer", "read: p50", "p99", "write: p50", "p99"]
+        + [f"CPU at {CPU_RATES[0]} a second", *(f"at {rate:,}" for rate in CPU_RATES[1:])],
+        (
+            [size(value_bytes), ours[0]["name"].removeprefix("Generation, "), peer[0]["name"]]
+            + [ratio(latency_ms(peer, *which), latency_ms(ours, *which)) for which in LATENCIES]
+            + [ratio(sustained_cpu_us(peer, rate), sustained_cpu_us(ours, rate)) for rate in CPU_RATES]
+            for (value_bytes, store), ours in stores.items()
+            for peer in (stores[value_bytes, name] for name in PEERS.get(store, ()) if (value_bytes, name) in stores)
+        ),
+    )
+    print_warnings(warning for store in stores.values() for warning in deployed_warnings(store))
+
+
+REPORTS = {
+    "deployed": deployed,
+}
+
+if __name__ == "__main__":
+    if len(sys.argv) != 3 or sys.argv[1] not in REPORTS:
+        sys.exit(__doc__)
+    REPORTS[sys.argv[1]](read(Path(sys.argv[2])))
