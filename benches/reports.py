@@ -1,14 +1,15 @@
 """Prints the Markdown tables of a script from the results that benches/rounds has collected.
 
-python3 benches/reports.py deployed RESULTS
+python3 benches/reports.py deployed|lost-writes RESULTS
 """
 
 import sys
 from collections.abc import Iterable, Sequence
+from operator import itemgetter
 from pathlib import Path
 from statistics import median
 
-from results import Figure, Result, figure, grouped, is_most, ratio, read
+from results import Figure, Result, figure, grouped, is_most, ratio, read, spread
 
 # The rates of benches/deployed at which its tables have the CPU time. Latency is at the first.
 CPU_RATES = (500, 4_000, 16_000, 64_000)
@@ -134,8 +135,21 @@ def deployed(results: list[Result]) -> None:
     print_warnings(warning for store in stores.values() for warning in deployed_warnings(store))
 
 
+def lost_writes(results: list[Result]) -> None:
+    print_table(
+        ["fault", "store", "writes acknowledged", "of these, lost", "longest time between writes that were kept, s"],
+        (
+            [fault, name]
+            + [spread(figure(rounds, itemgetter(field))) for field in ("acknowledged", "lost")]
+            + [spread(figure(rounds, itemgetter("longest_gap_s")), ".2f")]
+            for (fault, name), rounds in grouped(results, "fault", "name").items()
+        ),
+    )
+
+
 REPORTS = {
     "deployed": deployed,
+    "lost-writes": lost_writes,
 }
 
 if __name__ == "__main__":
