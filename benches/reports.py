@@ -1,6 +1,6 @@
 """Prints the Markdown tables of a script from the results that benches/rounds has collected.
 
-python3 benches/reports.py deployed|lost-writes RESULTS
+python3 benches/reports.py deployed|lost-writes|hit-ratios RESULTS
 """
 
 import sys
@@ -147,9 +147,31 @@ def lost_writes(results: list[Result]) -> None:
     )
 
 
+def hit_percent(result: Result) -> float:
+    """A failed read is no hit."""
+    trace = result["trace"]
+    return float(100 * result["runs"][0]["hits"] / (trace["accesses"] * trace["copies"]))
+
+
+def hit_ratios(results: list[Result]) -> None:
+    rows = []
+    for caches in grouped(results, "path", "bytes").values():
+        trace, value_bytes = caches[0]["trace"], caches[0]["bytes"]
+        described = [f"`{trace['name']}`", f"{trace['accesses']:,}", size(value_bytes), str(trace["copies"])]
+        described.append(f"{100 - 100 * trace['keys'] / trace['accesses']:.1f}")
+        for (name,), rounds in grouped(caches, "name").items():
+            resident_mib = max(result["resident_kib"] for result in rounds) / 1024
+            rows.append([*described, name, spread(figure(rounds, hit_percent), ".1f"), f"{resident_mib:.0f}"])
+            described = [""] * len(described)
+    headings = ["trace", "accesses", "value", "copies", "hits without a limit, %", "cache", "hits, %"]
+    print_table([*headings, "peak resident size, MiB"], rows)
+    print_warnings(warning for result in results for warning in failures(result))
+
+
 REPORTS = {
     "deployed": deployed,
     "lost-writes": lost_writes,
+    "hit-ratios": hit_ratios,
 }
 
 if __name__ == "__main__":
