@@ -1,6 +1,6 @@
 """Prints the Markdown tables of a script from the results that benches/rounds has collected.
 
-python3 benches/reports.py deployed|lost-writes|hit-ratios RESULTS
+python3 benches/reports.py deployed|lost-writes|hit-ratios|cache-restarts RESULTS
 """
 
 import sys
@@ -168,10 +168,29 @@ def hit_ratios(results: list[Result]) -> None:
     print_warnings(warning for result in results for warning in failures(result))
 
 
+def cache_restarts(results: list[Result]) -> None:
+    columns = [
+        ("event takes, s", "event_s", ".1f"),
+        ("measured for, s", "measured_s", ".0f"),
+        ("hits, %", "hit_percent", ".1f"),
+        ("in the worst second, %", "worst_hit_percent", ".0f"),
+        ("reads that missed", "missed", ",.0f"),
+        ("reads that failed", "failed", ",.0f"),
+    ]
+    print_table(
+        ["event", "cache", *(heading for heading, _, _ in columns)],
+        (
+            [event, name, *(spread(figure(rounds, itemgetter(field)), form) for _, field, form in columns)]
+            for (event, name), rounds in sorted(grouped(results, "event", "name").items(), key=lambda row: row[0][0])
+        ),
+    )
+
+
 REPORTS = {
     "deployed": deployed,
     "lost-writes": lost_writes,
     "hit-ratios": hit_ratios,
+    "cache-restarts": cache_restarts,
 }
 
 if __name__ == "__main__":
