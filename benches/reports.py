@@ -1,6 +1,6 @@
 """Prints the Markdown tables of a script from the results that benches/rounds has collected.
 
-python3 benches/reports.py deployed|lost-writes|hit-ratios|cache-restarts RESULTS
+python3 benches/reports.py deployed|lost-writes|hit-ratios|cache-restarts|builds RESULTS
 """
 
 import sys
@@ -186,11 +186,22 @@ def cache_restarts(results: list[Result]) -> None:
     )
 
 
+def builds(results: list[Result]) -> None:
+    rows = []
+    for (name, value_bytes), runs in grouped(results, "name", "bytes").items():
+        plain, package = (figure(grouped(runs, "build")[(build,)], cpu_us) for build in ("plain", "package"))
+        medians = [f"{median(build.values()):.2f}" for build in (plain, package)]
+        rows.append([name.removeprefix("Generation, "), size(value_bytes), *medians, ratio(plain, package)])
+    print_table(["set-up", "value", "CPU an operation: `cargo install`, µs", "package, µs", "ratio"], rows)
+    print_warnings(warning for result in results for warning in failures(result))
+
+
 REPORTS = {
     "deployed": deployed,
     "lost-writes": lost_writes,
     "hit-ratios": hit_ratios,
     "cache-restarts": cache_restarts,
+    "builds": builds,
 }
 
 if __name__ == "__main__":
