@@ -107,7 +107,7 @@ impl<'a> Markers<'a> {
         range: Range<usize>,
         request: impl AsyncFn(&Client, &[String]) -> Vec<Result<T, Error>>,
     ) -> Result<Vec<T>, LoadError> {
-        block_on(async {
+        block_on(async move {
             let client = connect_patiently(&self.site.client_config(), TIMEOUT).await?;
             let (database, mut replies) = (client.in_database(MARKERS).exactly_once(), Vec::new());
             for keys in self.keys[range].chunks(BATCH) {

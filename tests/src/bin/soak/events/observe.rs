@@ -69,7 +69,7 @@ fn wait(
     holds: impl AsyncFn(&Client) -> Result<bool, Error>,
 ) -> Result<(), LoadError> {
     let began = Instant::now();
-    block_on(async {
+    block_on(async move {
         loop {
             let outcome = match connect(&site.admin_config(), ANSWER).await {
                 Ok(client) => {

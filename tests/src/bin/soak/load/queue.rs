@@ -21,21 +21,21 @@ const JOB_BYTES: usize = 200;
 
 pub(super) fn run(shared: &Shared<'_>, tally: &mut Tally) {
     // The worker's answers count: it gets no job while the producer has no answer.
-    let (mut pushes, has_ended) = (tally.fork(), AtomicBool::new(false));
+    let (mut own_tally, has_ended) = (tally.fork(), AtomicBool::new(false));
     let mut acknowledged = Vec::new();
     let done = thread::scope(|scope| {
         scope.spawn(|| {
             let mut producer = Redis::new(shared.site, 0, QUEUES);
             for number in shared.ticks(40) {
                 let job = format!("{number:0JOB_BYTES$}");
-                let pushed = producer.with(&mut pushes, |connection| connection.lpush::<_, _, ()>(WAITING, job));
+                let pushed = producer.with(&mut own_tally, |connection| connection.lpush::<_, _, ()>(WAITING, job));
                 acknowledged.extend(pushed.map(|()| number));
             }
             has_ended.store(true, Ordering::Release);
         });
         work(shared, tally, &has_ended)
     });
-    tally.join(pushes);
+    tally.join(own_tally);
     tally.check(!acknowledged.is_empty(), || "no job was acknowledged".to_owned());
     for number in acknowledged {
         tally.check(done.contains(&number), || {

@@ -132,12 +132,12 @@ pub(super) fn redis(shared: &Shared<'_>, tally: &mut Tally) {
     let mut keys = Keys::new("redis");
     for step in shared.ticks(INTERVAL_MS) {
         let values = keys.values(step);
-        let (due, mut reads, mut writes) = (keys.due(step), redis::pipe(), redis::pipe());
+        let (due, mut reads, mut changes) = (keys.due(step), redis::pipe(), redis::pipe());
         for ((key, _), value) in due.iter().zip(values) {
             reads.get(key);
             match value {
-                Some(value) => writes.set(key, value),
-                None => writes.del(key),
+                Some(value) => changes.set(key, value),
+                None => changes.del(key),
             };
         }
         let read = reader.with(tally, |connection| reads.query::<Vec<Option<Vec<u8>>>>(connection));
@@ -145,7 +145,7 @@ pub(super) fn redis(shared: &Shared<'_>, tally: &mut Tally) {
         for ((key, history), value) in due.iter_mut().zip(&read) {
             history.check_read(key, value.as_deref(), tally);
         }
-        let written = writer.with(tally, |connection| writes.exec(connection));
+        let written = writer.with(tally, |connection| changes.exec(connection));
         for ((_, history), value) in due.iter_mut().zip(values) {
             history.write(value, written.is_some());
         }
@@ -160,9 +160,9 @@ mod tests {
 
     #[test]
     fn a_read_may_miss_or_see_a_failed_write_but_not_a_replaced_or_deleted_value() {
-        let is_right = |writes: &[(Option<u64>, bool)], reads: &[Option<&str>]| {
+        let is_right = |changes: &[(Option<u64>, bool)], reads: &[Option<&str>]| {
             let (mut history, mut tally) = (History::default(), Tally::new("", std::time::Instant::now()));
-            for (value, is_acknowledged) in writes {
+            for (value, is_acknowledged) in changes {
                 history.write(*value, *is_acknowledged);
             }
             for read in reads {
