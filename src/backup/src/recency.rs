@@ -47,9 +47,16 @@ impl Scale {
     }
 
     /// A level of this scale in another. LRU knows no number of uses, so its upper half fills the main queue without any.
+    ///
+    /// S3-FIFO promotes an entry of the small queue that has two uses or more, so that outlasts an unused entry of the main queue.
     pub(crate) const fn convert(self, level: u8, into: Self) -> u8 {
         match (self, into) {
             (Self::Lru, Self::S3Fifo) => level & MAIN_QUEUE,
+            (Self::S3Fifo, Self::Lru) => match level {
+                2 | 3 => level + 1,
+                MAIN_QUEUE => 2,
+                _ => level,
+            },
             _ => level,
         }
     }
@@ -195,6 +202,11 @@ mod tests {
     fn levels_of_lru_give_no_uses_under_s3_fifo() {
         let converted = |from: Scale, into| [0, 3, 4, 7].map(|level| from.convert(level, into));
         assert_eq!(converted(Scale::Lru, Scale::S3Fifo), [0, 0, 4, 4]);
-        assert_eq!(converted(Scale::S3Fifo, Scale::Lru), [0, 3, 4, 7]);
+    }
+
+    #[test]
+    fn under_lru_an_entry_that_s3_fifo_would_promote_outlasts_an_unused_one_of_the_main_queue() {
+        let levels = [0, 1, 2, 3, 4, 5, 6, 7].map(|level| Scale::S3Fifo.convert(level, Scale::Lru));
+        assert_eq!(levels, [0, 1, 3, 4, 2, 5, 6, 7]);
     }
 }
