@@ -90,6 +90,10 @@ fn a_cache_fills_its_free_memory_and_gives_it_back_to_a_long_command_and_to_a_bu
     set.args(["cluster", "config", "set", "memory_budget", "100MiB", "--config"]);
     let output = set.arg(cluster.config()).output().unwrap();
     assert!(output.status.success(), "{output:?}");
+    // The loan ends with the node's next report, and until then it is added to the new budget.
+    wait_until("the loan to end", || {
+        stat(&cluster, 1, "node.memory_budget_bytes") == 100 * MIB
+    });
     wait_until("the budget to hold", || held(&mut connection) <= 100 * MIB);
     assert_eq!(stat(&cluster, 1, "node.memory_budget_bytes"), 100 * MIB);
 }
