@@ -186,6 +186,8 @@ class Changes(Base):
         for wire in [self.cluster.connect(node) for node in NODES]:
             self.cluster.run("cluster", "config", "set", "notify_keyspace_events", "")
             self.assertEqual(wire("CONFIG", "SET", "notify-keyspace-events", "gE"), "OK")
+            # Any node may answer, from its own records. One that knows a later token has both changes.
+            self.cluster.tenant("later", "read")
             self.assertEqual(self.cluster.run("cluster", "config", "get", "notify_keyspace_events").split()[1:], ["gE"])
 
     def test_an_application_only_adds_events(self) -> None:
@@ -300,16 +302,15 @@ class Failures(Base):
         self.addCleanup(self.cluster.stop)
         keys, wire = [f"key:{n}" for n in range(24)], self.cluster.connect()
 
-        # Each node lacks a replica of one shard.
-        def is_partly_cached() -> bool:
-            reader = self.tracking()
-            reader.send([["MGET", *keys]])
-            return 0 < sum(reply[1][0] == b"invalidate" for reply in drain(reader)[1:]) < len(keys)
+        def count_uncached(reader: Wire) -> int:
+            # Invalidations follow the replies to all commands that arrive together, so the PING waits for this one.
+            reader("MGET", *keys)
+            return sum(reply[1][0] == b"invalidate" for reply in drain(reader))
 
-        wait_until("three shards of four", is_partly_cached)
+        # Each node lacks a replica of one shard.
+        wait_until("three shards of four", lambda: 0 < count_uncached(self.tracking()) < len(keys))
         self.assertRegex(wire("CLIENT", "TRACKING", "ON", "BCAST"), "replica of each of its shards")
         reader = self.tracking()
-        reader.send([["MGET", *keys]])
-        drain(reader)
+        count_uncached(reader)
         self.cluster.signal(2, signal.SIGKILL)
         self.assertEqual(reader.read(), EVERYTHING)
