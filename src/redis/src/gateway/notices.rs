@@ -63,6 +63,8 @@ impl Gateway {
                 answer.extend((!shared.messages.hold(shard, shared.now, active, owes_write)).then_some(1));
             }
             ASK_SILENCE => {
+                // It may have published since its last tick.
+                shared.messages.note_activity(shared.counters.scripts, shared.now);
                 // A pop that is woken has its keyspace event.
                 let may_pop = shared.messages.is_labelling() && shared.counters.blocked > 0;
                 let is_idle = || !may_pop && !active.any(|id| has(id, Connection::is_writing));

@@ -65,12 +65,17 @@ impl Messages {
         self.gate.hold.tick(now, has_moved)
     }
 
+    /// Notes whether this core has published or run a script. `scripts` counts the scripts that it has started.
+    pub(crate) fn note_activity(&mut self, scripts: u64, now: Instant) {
+        self.gate.silence.note_activity(scripts + self.outbox.batches(), now);
+    }
+
     /// Keeps the promises of this core and to it current. `scripts` counts the scripts that it has started.
     pub(crate) fn renew_promises(&mut self, scripts: u64, now: Instant, host: &mut dyn Host) {
         if !self.has_notices() {
             return;
         }
-        self.gate.silence.note_activity(scripts + self.outbox.batches(), now);
+        self.note_activity(scripts, now);
         self.withdraw_if_due(host);
         let awaits_labels = self.is_labelling();
         self.promises.await_labels(awaits_labels);
