@@ -310,10 +310,22 @@ fn an_exactly_once_write_that_may_have_reached_a_lost_shard_is_in_doubt_and_not_
 /// The shard stays lost, so a request that is retried outlasts the test's own timeout, which is shorter than the request's.
 #[test]
 fn requests_for_a_lost_shard_fail_without_waiting_for_their_timeout() {
-    let (cluster, owner) = one_shard(&[]);
-    let other = owner % 3 + 1;
+    let cluster = Cluster::start(&["--as-cache", "--nodes", "3", "--shards", "1"]);
+    // Until this is set, a stall of the owner moves the shard.
     administer(&cluster, "cluster config set replace_after 1h");
+    let owner = cluster.leader(0);
+    let other = owner % 3 + 1;
+    administer(&cluster, &format!("cluster can-stop {owner}"));
     cluster.kill(&[owner]);
+    let redis_of = |id| redis::Client::open(format!("redis://:{}@{}", cluster.token(), cluster.redis(id))).unwrap();
+    // A node that has not noticed the loss yet forwards a write, which is then in doubt.
+    for id in (1..=3).filter(|id| *id != owner) {
+        wait_until("the loss to be noticed", || {
+            let read = |mut redis| redis::cmd("GET").arg("key").exec(&mut redis);
+            let reply = redis_of(id).get_connection().and_then(read);
+            reply.is_err_and(|error| error.code() == Some("CLUSTERDOWN"))
+        });
+    }
     block_on(async {
         let client = until(async || {
             let builder = Client::builder().config(ClientConfig::load(cluster.config()).unwrap());
@@ -331,8 +343,7 @@ fn requests_for_a_lost_shard_fail_without_waiting_for_their_timeout() {
             assert_eq!(error.code(), "no_quorum", "{error}");
         }
     });
-    let url = format!("redis://:{}@{}", cluster.token(), cluster.redis(other));
-    let mut redis = redis::Client::open(url).unwrap().get_connection().unwrap();
+    let mut redis = redis_of(other).get_connection().unwrap();
     redis.set_read_timeout(Some(Duration::from_secs(9))).unwrap();
     for command in [
         &["GET", "key"][..],
