@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use generation_client::{Client, Error, NotSent};
-use generation_proto::cluster::Verb;
+use generation_proto::cluster::{Progress, Verb};
 
 use crate::connection::administrative;
 use crate::{Exit, Failure};
@@ -13,18 +13,25 @@ use crate::{Exit, Failure};
 pub(super) async fn send(client: &Client, node: Option<u64>, verb: Verb, body: &[u8]) -> Result<Bytes, Failure> {
     if !verb.is_of_node() {
         // A node keeps trying to reach the controller after the client's timeout, so the change itself would end in doubt.
-        let probe = client.ask_cluster(node, Verb::Progress, &[]).await;
-        if let Err(failure) = probe.map_err(administrative)
-            && failure.exit == Exit::Unavailable
-        {
+        reach_controller(client, node).await?;
+    }
+    client.ask_cluster(node, verb, body).await.map_err(unanswered)
+}
+
+/// Fails if `node`, or any node, cannot reach the controller. Returns the controller's leader, if the node names it.
+pub(super) async fn reach_controller(client: &Client, node: Option<u64>) -> Result<Option<u64>, Failure> {
+    let probe = client.ask_cluster(node, Verb::Progress, &[]).await;
+    match probe.map_err(administrative) {
+        Err(failure) if failure.exit == Exit::Unavailable => {
             let message = format!(
                 "the controller does not respond ({}), and the change was not sent; see `generation cluster status`",
                 failure.message
             );
-            return Err(Failure { message, ..failure });
+            Err(Failure { message, ..failure })
         }
+        Err(_) => Ok(None),
+        Ok(body) => Ok(Progress::decode(&body).map(|progress| progress.leader)),
     }
-    client.ask_cluster(node, verb, body).await.map_err(unanswered)
 }
 
 /// The failure of a request that changes something.

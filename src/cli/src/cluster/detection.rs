@@ -71,6 +71,8 @@ pub(super) const MAY_BE_RESTARTING: &str = "may be restarting";
 pub(super) const MAY_ELECT: &str = "may still elect";
 /// A shard whose last leader has not given up yet.
 pub(super) const LED: &str = "needs no recovery";
+/// A shard with a node that counts as down, as one does for a moment after a stall.
+pub(super) const NEEDS_ITS_NODES: &str = "needs all its nodes";
 
 #[cfg(test)]
 mod tests {

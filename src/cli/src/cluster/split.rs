@@ -12,6 +12,7 @@ use generation_placement::cluster::{Cluster, memory};
 use generation_proto::cluster::{Verb, encode_setting};
 use serde_json::json;
 
+use super::detection::{Detection, NEEDS_ITS_NODES};
 use super::{Connection, Exit, Failure, Globals, PAUSE, View, ask, block_on, change, done, show, wait_aloud};
 
 /// Looks at the records after a join, until the new nodes' budgets are in them.
@@ -56,18 +57,24 @@ impl Split {
     pub(super) fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
         let (plan, goal, reached, is_idle) = block_on(async {
             let client = self.connection.connect().await?;
-            let before = records(&client).await?;
+            let before = newest_records(&client).await?;
             let count = before.shard_count();
             let (wanted, goal) = match (self.shard, self.to) {
                 (Some(shard), _) => (Wanted::Shard { shard, count }, count + 1),
                 (_, Some(goal)) => (Wanted::Count(goal), goal),
                 _ => (Wanted::Cancel, count),
             };
-            let plan = self.send(&client, wanted).await?;
+            let detection = Detection::begin(self.wait);
+            let plan = loop {
+                match self.send(&client, wanted).await {
+                    Ok(plan) => break plan,
+                    Err(failure) => detection.wait_out(failure, &[NEEDS_ITS_NODES]).await?,
+                }
+            };
             let reached = if self.wait.is_zero() {
                 None
             } else {
-                Some(self.finish(globals, &client, goal).await?)
+                Some(self.finish(globals, &client, goal, detection.left()).await?)
             };
             client.close().await;
             Ok((plan, goal, reached, goal == count && is_over(&before)))
@@ -96,13 +103,13 @@ impl Split {
     }
 
     /// Waits until no split is wanted or under way, and returns the count of shards.
-    async fn finish(&self, globals: &Globals, client: &Client, goal: u16) -> Result<u16, Failure> {
+    async fn finish(&self, globals: &Globals, client: &Client, goal: u16, wait: Duration) -> Result<u16, Failure> {
         let outcome = std::cell::RefCell::new((0, None));
         let is_done = |view: &View| {
             outcome.replace((view.records().shard_count(), view.split_failure()));
             is_over(view.records()) && view.is_settled_where_up()
         };
-        wait_aloud(globals, client, self.wait, is_done, View::splitting).await?;
+        wait_aloud(globals, client, wait, is_done, View::splitting).await?;
         match outcome.into_inner() {
             (count, _) if count >= goal => Ok(count),
             (count, reason) => {
@@ -137,6 +144,15 @@ fn is_over(records: &Cluster) -> bool {
 
 async fn records(client: &Client) -> Result<Cluster, Failure> {
     Cluster::decode(&ask(client, Verb::Records, &[]).await?).map_err(show::unreadable)
+}
+
+/// The records of the controller's leader if the client reaches it, because another node may lack the last split.
+async fn newest_records(client: &Client) -> Result<Cluster, Failure> {
+    let leader = change::reach_controller(client, None).await?;
+    match show::records_of(client, leader.into_iter()).await {
+        Ok((_, records)) => Ok(records),
+        Err(_) => records(client).await,
+    }
 }
 
 /// What to do about nodes that the shards cannot use, if there are any.

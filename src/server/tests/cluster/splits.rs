@@ -513,3 +513,23 @@ fn a_split_needs_the_nodes_of_its_shard_and_no_others() {
     split(&cluster, 2);
     assert!(entries(&cluster) == stored);
 }
+
+#[test]
+fn a_split_that_may_wait_outlasts_a_short_absence_of_a_node() {
+    let mut cluster = start("--nodes 3 --shards 1");
+    cluster.kill(&[3]);
+    wait_until("a refusal", || {
+        let refusal = run(&cluster, "cluster split --to 2 --dry-run").stderr;
+        String::from_utf8_lossy(&refusal).contains("node 3 is down")
+    });
+    let mut command = cluster.command();
+    command.env("GENERATION_CONFIG", cluster.config());
+    let mut splitting = command
+        .args("cluster split --to 2 --wait 5m".split(' '))
+        .spawn()
+        .unwrap();
+    std::thread::sleep(Duration::from_secs(1));
+    assert_eq!(splitting.try_wait().unwrap(), None);
+    cluster.restart_well(3);
+    assert!(splitting.wait().unwrap().success());
+}
