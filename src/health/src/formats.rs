@@ -17,7 +17,7 @@ const ADDITIONS: [&str; (NEWEST - FIRST) as usize] = [
     "long scripts, keyspace events, denials",
     "functions, long values, fields that expire, followed databases",
     "leases",
-    "the hand-over of the whole eviction order",
+    "splits in place, the hand-over of the whole eviction order",
 ];
 
 /// The field `format` of a status.

@@ -88,7 +88,7 @@ pub struct Args {
     /// Number of cores per node.
     #[arg(long, value_name = "C", default_value_t = 1)]
     cores: u16,
-    /// Number of shards [default: one per core of all nodes; a single node with a disk counts as three]
+    /// Number of shards [default: one per core of all nodes, or two in a cache; a single node with a disk counts as three]
     #[arg(long, value_name = "S", value_parser = clap::value_parser!(u16).range(1..=generation_proto::limits::MAX_SHARDS as i64))]
     shards: Option<u16>,
     /// Memory budget for entries, per node.
