@@ -51,14 +51,15 @@ def cpu_us(result: Result) -> float:
 
 
 def latency_ms(store: list[Result], kind: str, percentile: str) -> Figure:
-    """The latency at the first rate, without the rounds in which it falls on a failure."""
-    return {
+    """The latency at the first rate, without the rounds in which it falls on a failure. Most rounds must remain."""
+    rounds = {
         result["round"]: micros / 1000
         for result in store
         for part in result["runs"][0]["classes"]
         if result["rate"] == CPU_RATES[0] and part["class"] == kind
         if (micros := part["latency"]["with_failures"][f"{percentile}_us"]) is not None
     }
+    return rounds if 2 * len(rounds) > len(grouped(store, "round")) else {}
 
 
 def sustained_cpu_us(store: list[Result], rate: int) -> Figure:
@@ -104,6 +105,12 @@ def deployed_warnings(store: list[Result]) -> Iterable[str]:
         yield from failures(result)
         if result["runs"][0]["misses"]:
             yield f"{where}: reads missed"
+    for result in store:
+        if result["rate"] != CPU_RATES[0] and not result["saturated"]:
+            yield from (f"{warning} at {result['rate']:,} a second" for warning in failures(result))
+    valid = grouped([result for result in store if result["runs"][0]["valid"]], "rate").values()
+    if len(grouped(store, "rate")) > 1 and sum(is_most(rounds, store) for rounds in valid) < 2:
+        yield f"{where}: the chart leaves it out, because it has fewer than two valid rates"
     busy = median(map(busy_percent, first))
     if busy > BUSY_PERCENT:
         yield f"{where}: the servers used {busy:.0f} % of their CPU, so latency includes the wait for it"

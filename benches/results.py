@@ -42,11 +42,12 @@ def spread(values: Figure, form: str = ",.0f") -> str:
 def ratio(dividend: Figure, divisor: Figure) -> str:
     """The quotient of the medians, with the range of the rounds' quotients. It is bold if those are all below 1.
 
-    It is empty if the figures have no round in common.
+    Only the rounds that both figures have count. It is empty unless those are most of their rounds.
     """
-    quotients = [dividend[number] / divisor[number] for number in dividend.keys() & divisor.keys()]
-    if not quotients:
+    common = dividend.keys() & divisor.keys()
+    if 2 * len(common) <= len(dividend.keys() | divisor.keys()):
         return ""
-    text = f"{median(dividend.values()) / median(divisor.values()):.2f}"
+    quotients = [dividend[number] / divisor[number] for number in common]
+    text = f"{median(dividend[number] for number in common) / median(divisor[number] for number in common):.2f}"
     low, high = min(quotients), max(quotients)
     return (f"**{text}**" if high < 1 else text) + f" ({low:.2f} to {high:.2f})" + (" ~" if low <= 1 <= high else "")
