@@ -156,6 +156,17 @@ impl Entries {
         }
     }
 
+    /// [`View::stored`] without the rest of the view.
+    #[inline]
+    pub(crate) fn stored(&self, entry: Ref) -> &[u8] {
+        let cell = self.arena.cell(entry);
+        let header = entry::header(cell);
+        if header.in_extent() {
+            return self.view(entry).stored();
+        }
+        &cell[header.body_start() + header.key_len()..][..header.value_len()]
+    }
+
     #[inline]
     pub(crate) fn key(&self, entry: Ref) -> &[u8] {
         let cell = self.arena.cell(entry);

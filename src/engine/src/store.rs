@@ -695,11 +695,10 @@ impl Store {
             self.census.remove(self.entries.database(entry), flags, old_cost);
         }
         if cost != old_cost {
-            let account = self.account_of(entry);
+            let list = (!self.is_offered(entry)).then(|| self.list_of(entry));
+            let account = list.map_or(GIVEN_UP, |list| list.min(PINS));
             self.bytes[account] = self.bytes[account] - old_cost + cost;
-            if account == PINS
-                && let Some(own) = self.list_of(entry).checked_sub(OWN)
-            {
+            if let Some(own) = list.and_then(|list| list.checked_sub(OWN)) {
                 self.own.bytes[own] = self.own.bytes[own] - old_cost + cost;
             }
             if !has_lifetime {
@@ -830,7 +829,9 @@ impl Store {
             Policy::Lru | Policy::NoEvict
                 if self.tracked != 0 && self.tracked >> self.entries.database(entry) & 1 == 1 =>
             {
-                self.touch_tracked(entry);
+                if !self.was_used_last(entry) {
+                    self.touch_tracked(entry);
+                }
             }
             Policy::Lru => {
                 if self.lists[FIRST].newest == entry {

@@ -41,9 +41,9 @@ impl Store {
         self.preserve(entry);
         let Some(tree) = self.entries.take_tree(entry) else {
             let buffer = std::mem::take(&mut self.entries.scrap.buffer);
-            return Collection::packed_in(self.entries.view(entry).stored(), buffer);
+            return Collection::packed_in(self.entries.stored(entry), buffer);
         };
-        Collection::of_stored(self.entries.view(entry).stored(), Some(tree))
+        Collection::of_stored(self.entries.stored(entry), Some(tree))
     }
 
     #[inline]

@@ -170,6 +170,14 @@ impl Store {
         }
     }
 
+    /// Whether another use of an entry would change nothing. A write uses its key twice: when it opens it, and when it stores it.
+    #[inline]
+    pub(super) fn was_used_last(&self, entry: Ref) -> bool {
+        let header = self.entries.header(entry);
+        // Ages count every use, and a walk may be at the entry.
+        header.newer.get() == NIL && header.stamp() == self.age.generation && self.tracked != u16::MAX
+    }
+
     /// Counts an entry as used under LRU, while ages or walks follow the entries.
     #[inline(never)]
     pub(super) fn touch_tracked(&mut self, entry: Ref) {
