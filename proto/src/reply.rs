@@ -48,7 +48,7 @@ pub struct ReplyMeta {
     pub version: u64,
     /// Log index of the shard that the reply reflects; with shard and epoch it is a session token. 0 where no shard answered.
     pub index: u64,
-    /// The node's wall clock, in milliseconds since the Unix epoch.
+    /// The node's time, in milliseconds since the Unix epoch. It is the wall clock, unless the other nodes contradict that.
     pub server_time_ms: u64,
     /// Epoch of the node's map. A client with an older one asks for the map.
     pub map_epoch: u32,
