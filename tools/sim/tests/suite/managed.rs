@@ -6,6 +6,7 @@ mod cache;
 mod cores;
 mod disks;
 mod load;
+mod moves;
 mod recovery;
 mod regressions;
 mod rollback;

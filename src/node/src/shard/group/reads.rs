@@ -209,10 +209,19 @@ impl Group {
         Readiness::Later
     }
 
-    /// Whether this is a follower that would keep a read waiting, because its disk is faulty or it is far behind.
+    /// Whether this is a follower that would keep a read waiting: its disk is faulty, it is far behind, or it is about to be removed.
     pub(crate) fn cannot_catch_up(&self, replica: &Replica) -> bool {
-        (self.context.leadership.fitness().disk.is_some() || replica.is_lagging())
+        (self.context.leadership.fitness().disk.is_some() || replica.is_lagging() || self.is_placed_elsewhere())
             && self.redirector.is_led_elsewhere(replica)
+    }
+
+    /// Whether the shard's record no longer names this node. The leader then removes this replica, and sends it no more entries from
+    /// that moment on. The replica itself learns of its removal only later.
+    fn is_placed_elsewhere(&self) -> bool {
+        self.context.views.with(|view| {
+            let targets = view.targets(self.shard);
+            !targets.is_empty() && !targets.contains(&self.context.node)
+        })
     }
 
     /// Whether a majority of the replicas is unreachable, so that no leader can be asked.
