@@ -138,13 +138,17 @@ impl<'a> Order<'a> {
                 && !entry.is_pinned
                 && entry.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms)
             {
+                let into = Scale::of(self.policy);
+                let converted = scale.convert(level, into);
+                // The conversion into LRU reorders levels. The one into S3-FIFO only merges them, so the source's level says more.
+                let rank = if into == Scale::Lru { converted } else { level };
                 let ranked = RankedKey {
                     database,
-                    level: scale.convert(level, Scale::of(self.policy)),
+                    level: converted,
                     key: &entry.key,
                 };
                 let shard = table.shard_of_slot(placement.slot_of(database, &entry.key));
-                spool.push(shard, level, ranked)?;
+                spool.push(shard, rank, ranked)?;
             }
         }
         Ok(())

@@ -282,7 +282,14 @@ fn the_order_reaches_other_shards_and_another_policy_and_its_damage_fails_no_res
     let directory = tempfile::tempdir().unwrap();
     let to = directory.path().display();
     let mut source = start_with_policy("1", "s3-fifo");
-    let hot = populate(&source, "a");
+    // A tenth of the hot keys are in the small queue. The older, unused entries keep the node from promoting them before the backup.
+    // The hot keys are still among the 500 oldest entries, which is how many the target evicts.
+    let hot = keys("hot", 200);
+    with_client(&source, async |client| {
+        for some in [&keys("older", 250), &hot, &keys("newer", 1_350)] {
+            fill(client, some).await;
+        }
+    });
     for _ in 0..3 {
         read_all(&source, &hot);
     }
