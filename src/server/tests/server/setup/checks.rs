@@ -177,27 +177,50 @@ fn a_short_resource_is_named_with_its_remedy() {
     }
 }
 
+/// A node of four cores that may lock `limit_kib`. `options` are those of `setpriv`.
+fn with_locked_memory(site: &Site, limit_kib: u32, options: &str, backend: &str) -> Command {
+    // The limit does not bind a process that has the capability.
+    let without = if rustix::process::geteuid().is_root() {
+        format!("setpriv --bounding-set -ipc_lock --inh-caps -ipc_lock {options}")
+    } else {
+        String::new()
+    };
+    let script = format!("ulimit -l {limit_kib} && exec {without} \"$0\" {SERVE} --cores 4");
+    let mut limited = Command::new("sh");
+    limited.args(["-c", &script, BINARY]);
+    limited.env("GENERATION_IO_BACKEND", backend).current_dir(site.path(""));
+    limited
+}
+
+/// Some kernels count every ring against the limit, so that four cores cannot fit. Only that refusal may keep the node from io_uring.
 #[test]
-fn several_cores_need_no_more_locked_memory_than_one() {
+fn the_node_asks_no_more_locked_memory_for_several_cores_than_for_one() {
     if !crate::backends::has_io_uring() {
         return;
     }
     let site = Site::new(1, "");
-    // The limit does not bind a process that has the capability.
-    let is_root = rustix::process::geteuid().is_root();
-    let without = if is_root {
-        "setpriv --bounding-set -ipc_lock --inh-caps -ipc_lock"
-    } else {
-        ""
-    };
-    let mut limited = Command::new("sh");
-    limited.args([
-        "-c",
-        &format!("ulimit -l 512 && exec {without} \"$0\" {SERVE} --cores 4"),
-        BINARY,
-    ]);
-    limited.env("GENERATION_IO_BACKEND", "io_uring");
-    site.launch(limited.current_dir(site.path("")), "log");
+    let log = site
+        .launch(&mut with_locked_memory(&site, 512, "", "auto"), "log")
+        .errors();
+    let backend = log.lines().find_map(|line| line.split_once("I/O backend: ")).unwrap().1;
+    let is_refused_by_kernel = backend.contains("(os error 12)") && backend.contains("ulimit -l");
+    assert!(backend.starts_with("io_uring") || is_refused_by_kernel, "{backend}");
+}
+
+#[test]
+fn the_locked_memory_that_the_manual_names_for_each_core_suffices() {
+    if !crate::backends::has_io_uring() {
+        return;
+    }
+    // The kernel adds up the locked memory of all processes with one real user id, which would include the nodes of other tests.
+    let user = format!("--ruid={}", 1_000_000 + std::process::id());
+    let probe = Command::new("setpriv").args([&user, "true"]).output();
+    if !rustix::process::geteuid().is_root() || !probe.is_ok_and(|probe| probe.status.success()) {
+        generation_testkit::skip("only root can give a node a user id of its own");
+        return;
+    }
+    let site = Site::new(1, "");
+    site.launch(&mut with_locked_memory(&site, 4 * 384, &user, "io_uring"), "log");
 }
 
 #[test]
