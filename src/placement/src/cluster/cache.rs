@@ -18,6 +18,9 @@ use super::view::Cluster;
 /// The default of [`Config::replace_after_ms`] in a cache.
 pub const REPLACE_AFTER_MS: u64 = 1_000;
 
+/// For how many leases a cache waits for a majority of its nodes before it gives up their entries.
+const MAJORITY_WAIT_LEASES: u64 = 10;
+
 /// Why a cache refuses a policy that protects entries from eviction.
 pub const MUST_EVICT: &str = "a cache may lose any entry, so it cannot protect entries from eviction: keep such data in a cluster that is not a cache";
 
@@ -49,6 +52,22 @@ pub(super) fn evacuating(cluster: &Cluster, seen: &Observed) -> BTreeSet<u64> {
         .nodes()
         .filter(|node| node.state == NodeState::Draining || seen.is_stopping(node.id));
     nodes.map(|node| node.id).collect()
+}
+
+/// The dead nodes that do not count when the planner looks for a majority of the nodes. A store has none.
+///
+/// In a cache that majority only keeps a controller that is briefly cut off from emptying most shards. So it does not wait for a node that
+/// has no shard, nor for long for any other.
+pub(super) fn unawaited(cluster: &Cluster, seen: &Observed) -> BTreeSet<u64> {
+    let Some(lease) = lease(cluster) else {
+        return BTreeSet::new();
+    };
+    let wait_ms = MAJORITY_WAIT_LEASES * lease.as_millis() as u64;
+    let holders: BTreeSet<u64> = cluster.shards().flat_map(|shard| &shard.targets).copied().collect();
+    let dead = seen.nodes.iter().filter(|(_, seen)| !seen.alive);
+    dead.filter(|(node, seen)| seen.dead_for_ms >= wait_ms || !holders.contains(node))
+        .map(|(node, _)| *node)
+        .collect()
 }
 
 /// Why a shard is to be recreated now, if it is.

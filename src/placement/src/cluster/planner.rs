@@ -25,7 +25,7 @@
 //! - **Leaders follow load one exchange a node at a time**, within what is fair by numbers, and only where it brings more than noise could: see
 //!   [`next_level`] for what counts as a change.
 //!
-//! The lost shards of a [cache] are recreated empty, by other rules than these.
+//! The lost shards of a [cache] are recreated empty, by other rules than these. A cache also waits only briefly for a majority of nodes.
 //!
 //! A dead node is never declared gone: it may come back, and then holds what targets say. Only an operator has a node leave.
 //!

@@ -8,11 +8,11 @@ use super::replicas::Replicas;
 use super::{Plan, Reason, notes};
 use crate::cluster::allowance::Allowance;
 use crate::cluster::leaders::HomeChoice;
-use crate::cluster::memory;
 use crate::cluster::observed::Observed;
 use crate::cluster::preflight::heal;
 use crate::cluster::records::{Config, Node, NodeState, RecordKey, key_of};
 use crate::cluster::view::Cluster;
+use crate::cluster::{cache, memory};
 
 /// Units of an [`Allowance`] for encoding and describing one change of a record.
 const CHANGE_UNITS: usize = 50;
@@ -170,9 +170,14 @@ fn check<'c>(cluster: &'c Cluster, seen: &Observed, plan: &mut Plan) -> Option<&
         plan.stuck(RecordKey::Config, Reason::NotFounded);
         return None;
     };
-    let nodes: Vec<&Node> = cluster.nodes().filter(|node| node.state != NodeState::Gone).collect();
-    let (alive, nodes) = (nodes.iter().filter(|node| seen.is_alive(node.id)).count(), nodes.len());
-    if 2 * alive <= nodes {
+    let members: Vec<&Node> = cluster.nodes().filter(|node| node.state != NodeState::Gone).collect();
+    let alive = members.iter().filter(|node| seen.is_alive(node.id)).count();
+    let nodes = members.len();
+    let awaited = || {
+        let unawaited = cache::unawaited(cluster, seen);
+        members.iter().filter(|node| !unawaited.contains(&node.id)).count()
+    };
+    if 2 * alive <= nodes && 2 * alive <= awaited() {
         plan.stuck(RecordKey::Config, Reason::NoMajority { alive, nodes });
         return None;
     }

@@ -253,6 +253,54 @@ fn a_stop_waits_out_a_brief_suspicion_of_the_other_nodes() {
     assert_all(&mut sim, &lanes[..2], 0);
 }
 
+/// Adds a node that leads a shard and is no member of the controller.
+fn add_fourth_node(sim: &mut Sim, lanes: &mut Vec<Lane>) {
+    let node = sim.node(&of_cache(1));
+    lanes.push(admin(sim, node));
+    join(sim, lanes[0], lanes[3]);
+    until(sim, lanes[0], |map| shares(map).get(&4) == Some(&(1, 1)));
+    sim.run_for(Duration::from_secs(2));
+}
+
+#[test]
+fn a_stop_moves_its_shards_although_half_of_the_nodes_have_stopped() {
+    let (mut sim, mut lanes) = cache(12, 1, 1);
+    add_fourth_node(&mut sim, &mut lanes);
+    write_all(&mut sim, &lanes, 0);
+    for node in [3, 0, 1] {
+        let began = sim.now();
+        sim.stop(node);
+        sim.until(|sim| sim.has_stopped(node).then_some(()));
+        assert!(sim.now() < began + Duration::from_secs(10), "node {node}");
+        sim.kill(node, Kill::Process);
+        sim.run_for(Duration::from_secs(2));
+    }
+    // The controller needs a second member.
+    restart(&mut sim, &mut lanes, 1);
+    assert_all(&mut sim, &lanes, 2);
+}
+
+#[test]
+fn the_shards_of_half_of_the_nodes_start_empty_after_ten_leases() {
+    let (mut sim, mut lanes) = cache(13, 1, 1);
+    add_fourth_node(&mut sim, &mut lanes);
+    let key = key_on(&mut sim, lanes[0], 3);
+    put(&mut sim, lanes[3], &key, b"old");
+    let halves = [[0, 1], [2, 3]].map(|half| half.map(Host::Node));
+    sim.partition(&halves[0], &halves[1]);
+    let statuses = |sim: &mut Sim| [0, 1].map(|at| status(&call(sim, lanes[at], Operation::Get { key: &key })));
+    sim.run_for(Duration::from_secs(19));
+    assert_eq!(statuses(&mut sim), [Status::NoQuorum; 2]);
+    sim.run_for(Duration::from_secs(1) + HEALED);
+    assert!(statuses(&mut sim).contains(&Status::NotFound));
+    write_among(&mut sim, &lanes[..2], &key, b"new");
+    sim.heal();
+    sim.run_for(HEALED);
+    // The unused connections have timed out.
+    let lanes: Vec<Lane> = (0..4).map(|node| admin(&mut sim, node)).collect();
+    assert_eq!(read(&mut sim, &lanes, 3, &key).unwrap(), b"new");
+}
+
 #[test]
 fn a_group_of_one_keeps_no_log_and_writes_nothing_to_its_disk() {
     let (mut sim, lanes) = cache(10, 1, 1);
