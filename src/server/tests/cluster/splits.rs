@@ -1,6 +1,7 @@
 //! Shards that are split in real clusters, under their clients and through failures.
 
 mod quotas;
+mod watches;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;

@@ -1,0 +1,46 @@
+//! Watches of single keys, which follow their keys through two generations of shards and to a new node.
+
+use super::*;
+
+const WATCHES: usize = 200;
+
+/// Increments a watched counter until `is_over`, and requires an event for each count.
+async fn count(client: &Client, key: String, mut watch: WatchStream, is_over: impl Fn() -> bool) {
+    let mut rounds_after = 0;
+    while rounds_after < 2 {
+        rounds_after += usize::from(is_over());
+        let written = client.incr(&key, 1).await.unwrap().counter;
+        let event = tokio::time::timeout(PATIENCE, watch.try_next()).await;
+        let Ok(Ok(Some(WatchEvent::Change(change)))) = event else {
+            panic!("{key}, count {written}: {event:?}")
+        };
+        assert_eq!(change.value, written.to_string(), "{change:?}");
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+}
+
+#[test]
+fn watches_of_keys_hear_every_change_once_while_a_cluster_grows() {
+    let cluster = start("--nodes 3 --cores 2 --shards 2");
+    std::thread::scope(|scope| {
+        block_on(async {
+            let client = connect(&cluster.config()).await.exactly_once();
+            let watch = async |number| {
+                let key = format!("key:{number}");
+                let watch = client.watch_key(&key).patience(PATIENCE).start().await.unwrap();
+                (key, watch)
+            };
+            let watches = join_all((0..WATCHES).map(watch)).await;
+            let grower = scope.spawn(|| {
+                split(&cluster, 8);
+                json(&cluster, "dev add-node --data data");
+                json(&cluster, "cluster rebalance --wait 5m --timeout 60s");
+            });
+            let counts = watches
+                .into_iter()
+                .map(|(key, watch)| count(&client, key, watch, || grower.is_finished()));
+            join_all(counts).await;
+            assert_eq!(client.known_map().shards.len(), 8);
+        });
+    });
+}
