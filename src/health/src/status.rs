@@ -328,13 +328,19 @@ impl Status {
         if map.epoch == 0 {
             return format!("{text}PROBLEM: {NOT_INITIALISED}\n");
         }
+        // The log indexes of a cache follow the clock, so they are long.
+        let indexes = views
+            .iter()
+            .flat_map(|view| &view.replicas)
+            .filter_map(|replica| replica.applied);
+        let width = indexes.max().unwrap_or(0).to_string().len().max(9);
         let _ = writeln!(
             text,
-            "{:>5}  {:>6}  {:>4}  {:>9}  {:>10}  {:>9}  lag",
+            "{:>5}  {:>6}  {:>4}  {:>width$}  {:>10}  {:>width$}  lag",
             "shard", "leader", "term", "applied", "journal", "snapshot"
         );
         for (id, view) in views.iter().enumerate() {
-            let _ = writeln!(text, "{id:>5}  {}", view.line());
+            let _ = writeln!(text, "{id:>5}  {}", view.line(width));
         }
         text.extend(self.formats().as_ref().map(Formats::text));
         text.extend(capacity::of(&self.survey).as_ref().map(capacity::text));
@@ -394,7 +400,7 @@ impl ShardView {
     }
 
     /// The shard on one line: the leader's figures, or the first replica's that has any, and everybody's lag.
-    fn line(&self) -> String {
+    fn line(&self, index_width: usize) -> String {
         let or_dash = |number: Option<String>| number.unwrap_or_else(|| "-".to_owned());
         let count = |number: Option<u64>| or_dash(number.map(|number| number.to_string()));
         let leads = |replica: &&ReplicaView| Some(replica.node) == self.leader && replica.applied.is_some();
@@ -407,7 +413,7 @@ impl ShardView {
         });
         let lags: Vec<String> = lags.collect();
         format!(
-            "{:>6}  {:>4}  {:>9}  {:>10}  {:>9}  {}",
+            "{:>6}  {:>4}  {:>index_width$}  {:>10}  {:>index_width$}  {}",
             or_dash(self.leader.map(|leader| leader.to_string())),
             self.term,
             count(shown.and_then(|replica| replica.applied)),
@@ -454,7 +460,7 @@ mod tests {
             zones: Zones::default(),
         };
         let view = status.shard_view(0, &shard);
-        assert!(view.line().ends_with("  node 1: -, node 2: - (learner), node 3: -"));
+        assert!(view.line(9).ends_with("  node 1: -, node 2: - (learner), node 3: -"));
         assert!(view.replicas.iter().map(|replica| replica.id).eq([1, 4, 5]));
     }
 }
