@@ -68,7 +68,7 @@ pub struct Args {
     #[command(subcommand)]
     command: Option<DevCommand>,
     /// Stand in for a Redis server: every database is unsharded and does not evict, and there is one shard for each core of a
-    /// node. Without it, the databases are sharded caches.
+    /// node. Without it, the databases are sharded, and evict when they are full.
     #[arg(long)]
     as_redis: bool,
     /// Be a cache, for data that can be loaded again: one copy of each entry and none on a disk. A failure may turn an entry into a
@@ -584,11 +584,11 @@ fn announcement(
         redis_advice = match url.filter(|_| founding.as_redis) {
             Some(url) if args.as_redis => format!("The application's URL: {url}"),
             Some(url) => format!(
-                "This directory was created with --as-redis, and its databases keep their settings. For a sharded cache, choose another \
+                "This directory was created with --as-redis, and its databases keep their settings. For sharded databases, choose another \
                  with --data.\nThe application's URL: {url}"
             ),
             None if args.as_cache => "This is a cache: a failure may turn an entry into a miss.".to_owned(),
-            None => "By default the databases are sharded caches, which evict. For queues, or in place of a Redis server, use --as-redis."
+            None => "By default the databases are sharded, and evict when they are full. For queues, or in place of a Redis server, use --as-redis."
                 .to_owned(),
         },
     )

@@ -18,7 +18,7 @@ pub(super) const URL_FILE: &str = "redis-url";
 #[command(next_help_heading = "Redis applications")]
 pub(super) struct Options {
     /// Stand in for a Redis server: every database is unsharded and does not evict, there is one shard for each core of a node, and
-    /// the application gets a password. Without it, the databases are sharded caches.
+    /// the application gets a password. Without it, the databases are sharded, and evict when they are full.
     #[arg(long, conflicts_with_all = ["add", "no_redis"])]
     pub(super) as_redis: bool,
     /// Keep the application's password, which is the one line of this file, or for `-` of standard input. A weak one is refused.
@@ -171,7 +171,7 @@ impl<'a> Application<'a> {
             let _ = match quota {
                 Some(quota) => writeln!(
                     text,
-                    "\n3. Prepare a database for queues. The others are sharded caches, which --as-redis would change.\n\n   \
+                    "\n3. Prepare a database for queues. The others are sharded and evict, which --as-redis would change.\n\n   \
                      generation database set 1 --unsharded --policy no-evict --quota {quota}"
                 ),
                 None => writeln!(text, "\n3. Connect Redis clients, if there are any.\n"),
