@@ -63,7 +63,11 @@ impl Store {
     pub(crate) fn set_lists(&mut self, listed: u16, volatile: u16, evictable: u16) {
         let both = |low: u16, high: u16| u32::from(low) | u32::from(high) << VOLATILE_SHIFT;
         let wanted = both(listed, volatile);
-        self.own.evictable = evictable;
+        self.own.evictable = if active(Mutant::ProtectedEvicted) {
+            u16::MAX
+        } else {
+            evictable
+        };
         if wanted == self.own.wanted {
             return self.update_tracking();
         }
@@ -270,8 +274,7 @@ impl Store {
     /// Whether an entry's database lets it be evicted.
     #[inline]
     pub(super) fn may_evict(&self, entry: Ref) -> bool {
-        (self.own.evictable >> self.entries.database(entry) & 1 == 1 && !self.is_lasting(entry, self.own.wanted))
-            || active(Mutant::ProtectedEvicted)
+        self.own.evictable >> self.entries.database(entry) & 1 == 1 && !self.is_lasting(entry, self.own.wanted)
     }
 
     /// The databases' lists that have a victim to give.
