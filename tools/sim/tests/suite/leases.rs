@@ -175,24 +175,25 @@ fn a_read_on_the_lease_sees_no_older_state_than_the_block_before_it() {
 
 #[test]
 fn a_leader_that_is_cut_off_is_replaced_as_soon_as_without_leases_and_reads_no_more() {
-    guards_against(Mutant::LeaseClockEarly, || {
-        let (mut cluster, leader, followers) = leased();
-        isolate(&mut cluster.sim, leader);
-        assert!(overwrite(&mut cluster, followers) < 450 * MS);
-        assert_ne!(status(&cluster.call(leader, GET)), Status::Ok);
-    });
+    let (mut cluster, leader, followers) = leased();
+    isolate(&mut cluster.sim, leader);
+    assert!(overwrite(&mut cluster, followers) < 450 * MS);
+    assert_ne!(status(&cluster.call(leader, GET)), Status::Ok);
 }
 
 #[test]
 fn a_leader_that_was_suspended_does_not_trust_its_lease() {
-    guards_against(Mutant::LeaseWithoutMargin, || {
+    let script = || {
         let (mut cluster, leader, followers) = leased();
         cluster.sim.freeze(leader, true);
         isolate(&mut cluster.sim, leader);
         overwrite(&mut cluster, followers);
         cluster.sim.thaw(leader);
         assert_ne!(status(&cluster.call(leader, GET)), Status::Ok);
-    });
+    };
+    guards_against(Mutant::LeaseWithoutMargin, script);
+    // Only a leader that has not run can have an old reading of the clock: any other has tried to renew its lease since.
+    fails_with(Mutant::LeaseClockEarly, script);
 }
 
 #[test]
