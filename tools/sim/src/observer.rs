@@ -27,6 +27,15 @@ impl ReplicaState {
         *self == Self { at, ..other.clone() }
     }
 
+    /// Whether it is a later state of its shard than `known`.
+    fn supersedes(&self, known: &Self) -> bool {
+        let rank = |state: &Self| (state.epoch, state.applied, state.leads);
+        // A shard's only copy goes on from an earlier entry if its disk was rolled back.
+        let has_restarted = (self.node, self.epoch) == (known.node, known.epoch) && self.start > known.start;
+        let has_replayed = self.leads && self.applied >= self.committed;
+        rank(known) <= rank(self) || (has_restarted && has_replayed && known.members.len() == 1)
+    }
+
     fn note(&self, clients: &mut dyn Clients) {
         let (at, node, shard, epoch) = (self.at.as_nanos() as u64, self.node as u32, self.shard, self.epoch);
         clients.note(Event::Replica {
@@ -67,7 +76,7 @@ impl ReplicaState {
 pub(crate) struct Observer {
     next: Duration,
     seen: BTreeMap<(usize, u16), ReplicaState>,
-    /// By shard: the state that has applied the most.
+    /// By shard: its latest state.
     newest: BTreeMap<u16, ReplicaState>,
     /// By node: the sum of its shards' budgets that was noted last.
     allotted: BTreeMap<usize, u64>,
@@ -188,12 +197,7 @@ impl Observer {
         if seen.ownership.following.is_some() || (seen.shard >= self.founding && seen.applied == 0) {
             return;
         }
-        let rank = |seen: &ReplicaState| (seen.epoch, seen.applied, seen.leads);
-        if self
-            .newest
-            .get(&seen.shard)
-            .is_none_or(|known| rank(known) <= rank(&seen))
-        {
+        if self.newest.get(&seen.shard).is_none_or(|known| seen.supersedes(known)) {
             self.newest.insert(seen.shard, seen.clone());
         }
         // Or it died before it had said anything of what it knows.
@@ -293,4 +297,48 @@ pub(crate) fn is_alone(sim: &Sim, plan: &Plan, node: usize) -> bool {
     }
     let is_apart = |other: usize| sim.is_up(other) && shards(other).is_disjoint(&own);
     !own.is_empty() && (0..plan.nodes).all(|other| other == node || is_apart(other))
+}
+
+#[cfg(test)]
+mod tests {
+    use generation_engine::split::Ownership;
+
+    use super::*;
+
+    fn leader(start: u32, applied: u64, members: &[u64]) -> ReplicaState {
+        ReplicaState {
+            at: Duration::ZERO,
+            node: 0,
+            start,
+            shard: 0,
+            epoch: 1,
+            replica: 1,
+            term: 1,
+            core: 0,
+            leads: true,
+            committed: applied,
+            applied,
+            time_ms: 1,
+            is_ahead: false,
+            snapshot: None,
+            hash: 0,
+            used: 0,
+            budget: 0,
+            members: members.to_vec(),
+            is_forming: false,
+            ownership: Ownership::default(),
+        }
+    }
+
+    #[test]
+    fn only_a_restarted_sole_copy_takes_its_shard_back_to_an_earlier_entry() {
+        assert!(leader(2, 5, &[1]).supersedes(&leader(1, 9, &[1])));
+        assert!(!leader(1, 5, &[1]).supersedes(&leader(1, 9, &[1])));
+        assert!(!leader(2, 5, &[1]).supersedes(&leader(1, 9, &[1, 2, 3])));
+        let replaying = ReplicaState {
+            committed: 9,
+            ..leader(2, 5, &[1])
+        };
+        assert!(!replaying.supersedes(&leader(1, 9, &[1])));
+    }
 }

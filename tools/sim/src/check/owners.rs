@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use generation_engine::slots::{SLOTS, slot_of};
 
 use super::Report;
-use crate::history::{Event, History, Op, Operation, Outcome, Owned, database_of};
+use crate::history::{Event, History, Op, Operation, Outcome, Owned, Reply, database_of};
 
 /// How much later than a change of owner its event may be, in nanoseconds.
 const LAG: u64 = 50_000_000;
@@ -52,6 +52,18 @@ impl<'h> Owners<'h> {
             .take_while(|(at, _)| *at <= operation.answered().saturating_add(LAG));
         let owner = |(_, shards): &(u64, &[Owned])| Some(shards.iter().find(|owned| has(owned, key))?.shard);
         owner(&self.changes[first]).filter(|shard| later.map(owner).all(|other| other == Some(*shard)))
+    }
+
+    /// The shard that executed a write. A child answers the retry of one from its parent's session, with the parent's version.
+    pub(super) fn writer(&self, key: &str, reply: &Reply) -> u16 {
+        let all = self.changes.iter().flat_map(|(_, shards)| *shards);
+        let had_key = all.filter(|owned| self.knows(key) && owned.shard <= reply.shard && has(owned, key));
+        let began_before = |owned: &&Owned| owned.born <= reply.version >> 16;
+        let is_inherited = had_key
+            .clone()
+            .any(|owned| owned.shard == reply.shard && !began_before(&owned));
+        let earlier = had_key.filter(began_before).map(|owned| owned.shard).max();
+        earlier.filter(|_| is_inherited).unwrap_or(reply.shard)
     }
 
     /// When a shard was first seen without a key, and its index then.

@@ -7,6 +7,7 @@
 //!   told too. What has a time to live may be found gone before that was told.
 
 use super::Report;
+use super::owners::Owners;
 use super::spans::{Span, spans};
 use super::versions::candidates;
 use crate::history::{History, Op, Operation, Reply, Told};
@@ -20,7 +21,7 @@ pub(super) fn check(history: &History, report: &mut Report) {
     if spans.is_empty() {
         return;
     }
-    let operations = history.operations();
+    let (operations, owners) = (history.operations(), Owners::of(history));
     for operation in &operations {
         let (Some(key), Some(reply)) = (operation.op.key(), operation.reply()) else {
             continue;
@@ -35,13 +36,13 @@ pub(super) fn check(history: &History, report: &mut Report) {
                 "operation {id}, watcher {watcher}: nothing was told of its write of `{key}`"
             ));
         }
-        let era = resets.era(reply.shard, reply.epoch);
-        for span in spans
-            .get(&reply.shard)
-            .into_iter()
-            .flatten()
-            .filter(|span| span.era == era)
-        {
+        let shard = if operation.op.is_write() {
+            owners.writer(key, reply)
+        } else {
+            reply.shard
+        };
+        let era = resets.era(shard, reply.epoch);
+        for span in spans.get(&shard).into_iter().flatten().filter(|span| span.era == era) {
             report.judged();
             let wrong = if operation.op.is_write() {
                 write(span, operation, key, reply)
