@@ -109,6 +109,15 @@ impl Pool {
         index.is_some_and(|index| self.connections[index].is_relayed && self.connections[index].greeted)
     }
 
+    /// Whether the failure detector's connection to a node is a direct one. What arrives through a relay is then no sign of life: it would
+    /// hide that the link has broken, and only a suspicion closes the direct connections.
+    pub(super) fn is_monitored_directly(&self, node: usize) -> bool {
+        let link = self.nodes[node].first_link;
+        let index = self.preferred(link).and_then(|key| self.connections.index_of(key));
+        let is_direct = |index: usize| !self.connections[index].is_relayed && self.connections[index].greeted;
+        self.is_monitoring(link) && index.is_some_and(is_direct)
+    }
+
     pub(crate) fn call(
         &mut self,
         to: PeerId,

@@ -120,7 +120,7 @@ impl Exchange {
         let (is_datagram, lane) = (lane.is_none(), lane.unwrap_or(PROMPT));
         let limits = &self.pool.config.limits;
         let connection = &mut self.pool.connections[index];
-        let (key, node) = (connection.key, connection.node);
+        let (key, node, is_relayed) = (connection.key, connection.node, connection.is_relayed);
         let is_hello = message.class == Class::Control && message.kind == control::HELLO;
         let greeted = connection.lanes[lane].as_ref().is_some_and(|lane| lane.greeted);
         if is_hello == greeted {
@@ -132,7 +132,7 @@ impl Exchange {
                 self.greeted(driver, index, link);
                 self.monitor.ask_time(&mut self.pool, now_ms, key, link);
             }
-            self.monitor.heard(&mut self.pool, driver, node, false);
+            self.monitor.heard(&mut self.pool, driver, (node, is_relayed), false);
             return Ok(());
         }
         connection.last_used = self.pool.now;
@@ -205,7 +205,8 @@ impl Exchange {
                 .monitor
                 .control(&mut self.pool, now_ms, key, node, message.kind, &message.payload),
         }
-        self.monitor.heard(&mut self.pool, driver, node, !is_control);
+        self.monitor
+            .heard(&mut self.pool, driver, (node, is_relayed), !is_control);
         Ok(())
     }
 }

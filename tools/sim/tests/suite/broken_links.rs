@@ -86,6 +86,66 @@ fn a_repaired_link_is_used_again_without_a_failed_request() {
     assert_eq!((relayed(&mut cluster), relay(&mut cluster, 0, 1)), (after, 0));
 }
 
+/// Writes without a pause at node 0, which forwards what it does not lead. So its calls to node 2 are nearly always in flight.
+fn keep_busy(cluster: &mut Cluster, is_over: impl Fn(&mut Cluster) -> bool) {
+    let keys: Vec<_> = (0..cluster.setup.shards).map(|shard| cluster.key(shard, 0)).collect();
+    let lane = cluster.lane(0);
+    while !is_over(cluster) {
+        for key in &keys {
+            let put = Operation::Put { key, value: b"" };
+            send(&mut cluster.sim, lane, put, RequestOptions::default());
+        }
+        cluster.sim.run_for(Duration::from_millis(10));
+    }
+}
+
+fn keep_busy_for(cluster: &mut Cluster, seconds: u64) {
+    let end = cluster.sim.now() + Duration::from_secs(seconds);
+    keep_busy(cluster, |cluster| cluster.sim.now() >= end);
+}
+
+/// A busy cluster at the moment at which cores 0 of nodes 0 and 2 use their repaired link again.
+fn just_repaired(cores: u16) -> Cluster {
+    let setup = NodeSetup {
+        cores,
+        shards: 4,
+        nodes: 3,
+        forwards: true,
+        replication: Some(replication(4 << 20, 4, 4 << 20)),
+        ..NodeSetup::default()
+    };
+    let mut cluster = Cluster::new(1, setup);
+    cluster
+        .sim
+        .set_weather(|weather| weather.delay = Duration::from_millis(10));
+    sever(&mut cluster, 0, 2);
+    keep_busy_for(&mut cluster, 4);
+    assert_eq!(relay(&mut cluster, 2, 0), 2);
+    cluster.sim.heal();
+    keep_busy(&mut cluster, |cluster| relay(cluster, 2, 0) == 0);
+    cluster
+}
+
+#[test]
+fn the_relay_is_released_although_the_repaired_link_is_busy() {
+    let mut cluster = just_repaired(1);
+    keep_busy_for(&mut cluster, 3);
+    let before = cluster.stat(1, "core.0.peer.1.relayed_bytes").unwrap();
+    keep_busy_for(&mut cluster, 2);
+    assert_eq!(cluster.stat(1, "core.0.peer.1.relayed_bytes"), Some(before));
+}
+
+/// The relayed connections of the first cut are still open at the second.
+#[test]
+fn a_link_that_is_cut_again_right_after_its_repair_is_relayed_again() {
+    let mut cluster = just_repaired(2);
+    sever(&mut cluster, 0, 2);
+    keep_busy_for(&mut cluster, 4);
+    assert_eq!(relay(&mut cluster, 2, 0), 2);
+    cluster.pass(1);
+    assert!(all_serve(&mut cluster));
+}
+
 #[test]
 fn a_node_that_starts_behind_a_cut_link_finds_a_relay() {
     let mut cluster = cluster(3, 1, true);

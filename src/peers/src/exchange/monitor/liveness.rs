@@ -128,11 +128,20 @@ impl Monitor {
     ///
     /// The cores of a node stop one after the other. If the last of them made it count as up again, it would be given leaderships and
     /// replicas that it takes with it.
-    pub(in crate::exchange) fn heard(&mut self, pool: &mut Pool, driver: &mut Driver, node: usize, is_traffic: bool) {
+    pub(in crate::exchange) fn heard(
+        &mut self,
+        pool: &mut Pool,
+        driver: &mut Driver,
+        (node, is_relayed): (usize, bool),
+        is_traffic: bool,
+    ) {
         if pool.nodes[node].is_removed() || pool.nodes[node].is_ending() {
             return;
         }
         pool.nodes[node].heard_at = Some(pool.now);
+        if is_relayed && pool.is_monitored_directly(node) {
+            return;
+        }
         if self.detector().is_some_and(|detector| detector.heard(node, is_traffic)) {
             self.set_alive(pool, driver, node, true);
         }

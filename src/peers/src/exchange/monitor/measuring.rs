@@ -12,6 +12,7 @@ use generation_proto::peer::control;
 use generation_quic::Driver;
 
 use super::Monitor;
+use crate::exchange::connections::Connection;
 use crate::exchange::nodes::Distance;
 use crate::exchange::pool::Pool;
 
@@ -28,7 +29,7 @@ impl Monitor {
                 continue;
             };
             if connection.greeted && path.stream_frames > connection.counted.stream_frames {
-                heard.push(connection.node);
+                heard.push((connection.node, connection.is_relayed));
                 (connection.heard_at, connection.pinged_at) = (pool.now, None);
             }
             // The node may have been down when the first packets were sent.
@@ -41,8 +42,10 @@ impl Monitor {
         let Some(detector) = self.detector() else {
             return;
         };
-        for node in heard {
-            detector.still_heard(node);
+        for (node, is_relayed) in heard {
+            if !(is_relayed && pool.is_monitored_directly(node)) {
+                detector.still_heard(node);
+            }
         }
         for node in 0..pool.nodes.len() {
             if pool.nodes[node].is_near() && pool.nodes[node].is_alive() {
@@ -83,6 +86,10 @@ impl Monitor {
 
     /// Call it after the connections were measured.
     pub(in crate::exchange) fn check_unmonitored(&mut self, pool: &mut Pool, now_ms: u64, driver: &mut Driver) {
+        // A link's calls may all be on a newer connection. Pings would then keep the older one from being closed as unused.
+        let has_calls = |connection: &Connection| {
+            connection.link.is_some_and(|link| pool.links[link].calls > 0) && pool.calls.any_on(connection.key)
+        };
         let suspects: Vec<usize> = pool
             .connections
             .iter()
@@ -90,8 +97,7 @@ impl Monitor {
                 (connection.is_relayed || !pool.nodes[connection.node].is_near())
                     && connection.greeted
                     && connection.heard_at + pool.config.limits.suspect_after <= pool.now
-                    && (connection.pinged_at.is_some()
-                        || connection.link.is_some_and(|link| pool.links[link].calls > 0))
+                    && (connection.pinged_at.is_some() || has_calls(connection))
             })
             .map(|(index, _)| index)
             .collect();
