@@ -73,6 +73,8 @@ fn rankings(entry: &Surveyed<'_>) -> impl Iterator<Item = (Ranking, u64)> + use<
 pub(super) struct LargeKeys {
     /// Each is in the order of their sizes, largest first.
     rankings: BTreeMap<Ranking, Vec<Candidate>>,
+    /// No candidate is due before this.
+    next_recheck: Option<Instant>,
     /// The keys of long writes, with the length of their values.
     written: Vec<(Suspect, u64)>,
     edited: Vec<Suspect>,
@@ -166,6 +168,14 @@ impl LargeKeys {
 
     pub(super) fn tick(&mut self, now: Instant, shards: &mut LocalShards, active: &[u16]) {
         self.look_up_suspects(now, shards);
+        if self.next_recheck.is_none_or(|next| next <= now) {
+            self.recheck(now, shards);
+        }
+        self.scan(now, shards, active);
+    }
+
+    /// Looks up the candidates that are due, and drops those that are gone.
+    fn recheck(&mut self, now: Instant, shards: &mut LocalShards) {
         let (mut has_shrunk, stale) = (false, now.checked_sub(RECHECK));
         for (own, kept) in &mut self.rankings {
             kept.retain_mut(|known| {
@@ -183,7 +193,8 @@ impl LargeKeys {
             // What was too small before may count now.
             self.scanned.clear();
         }
-        self.scan(now, shards, active);
+        let oldest = self.rankings.values().flatten().map(|known| known.checked).min();
+        self.next_recheck = Some(oldest.unwrap_or(now) + RECHECK);
     }
 
     /// Continues the scan, or tries the next shard.
