@@ -33,8 +33,11 @@ pub const LEASES: u8 = 9;
 /// Format 10, which adds what caches need.
 pub const CACHES: u8 = 10;
 
+/// Format 11, which adds pinned streams among other [features](Feature::format).
+pub const PINS: u8 = 11;
+
 /// The newest format that this release supports.
-pub const NEWEST: u8 = CACHES;
+pub const NEWEST: u8 = PINS;
 
 /// Something that a node may write or send only once all nodes understand it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

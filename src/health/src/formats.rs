@@ -18,6 +18,7 @@ const ADDITIONS: [&str; (NEWEST - FIRST) as usize] = [
     "functions, long values, fields that expire, followed databases",
     "leases",
     "splits in place, the hand-over of the whole eviction order",
+    "queues that are never evicted",
 ];
 
 /// The field `format` of a status.
