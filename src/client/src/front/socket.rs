@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 
-use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
+use quinn::udp::{BATCH_SIZE, RecvMeta, Transmit, UdpSocketState};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
@@ -141,9 +141,17 @@ impl AsyncUdpSocket for Socket {
     ) -> Poll<io::Result<usize>> {
         loop {
             ready!(self.udp.poll_recv_ready(cx))?;
-            let receive = || self.state.recv((&self.udp).into(), buffers, meta);
+            let mut count = 0;
             // An error is an empty socket, or the ICMP error of an earlier datagram.
-            if let Ok(count) = self.udp.try_io(Interest::READABLE, receive) {
+            let _ = self.udp.try_io(Interest::READABLE, || {
+                count = self.state.recv((&self.udp).into(), buffers, meta)?;
+                if (1..buffers.len().min(BATCH_SIZE)).contains(&count) {
+                    // A short batch has emptied the socket. This makes tokio wait for the next datagram, without another receive.
+                    return Err(io::ErrorKind::WouldBlock.into());
+                }
+                Ok(())
+            });
+            if count > 0 {
                 return Poll::Ready(Ok(count));
             }
         }
