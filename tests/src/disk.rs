@@ -4,9 +4,11 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use generation_testkit::write_cache::WriteThrough;
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::ioctl::{Setter, ioctl, opcode};
 
@@ -26,6 +28,7 @@ pub struct Disk {
     image: PathBuf,
     at: PathBuf,
     len_bytes: u64,
+    write_through: Mutex<Option<WriteThrough>>,
 }
 
 impl Disk {
@@ -39,7 +42,12 @@ impl Disk {
             &["-q", "-F", "-m", "0", "-E", "lazy_itable_init=1"],
             &image,
         )?;
-        let disk = Self { image, at, len_bytes };
+        let disk = Self {
+            image,
+            at,
+            len_bytes,
+            write_through: Mutex::new(None),
+        };
         disk.mount()?;
         fs::remove_dir(disk.at.join("lost+found")).map_err(|error| error.to_string())?;
         Ok(disk)
@@ -47,6 +55,21 @@ impl Disk {
 
     fn mount(&self) -> Result<(), String> {
         run("mount", &["-o", "loop", &self.image.to_string_lossy()], &self.at)
+    }
+
+    /// Gives it a write-through cache, also after each [`Disk::restore`]. A node then makes its writes durable without a flush.
+    pub fn write_through(&self) -> io::Result<()> {
+        self.replace_write_through(Some(WriteThrough::new(&self.at)?));
+        Ok(())
+    }
+
+    /// Returns whether the cache was write-through.
+    fn replace_write_through(&self, new: Option<WriteThrough>) -> bool {
+        let mut setting = self
+            .write_through
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner);
+        std::mem::replace(&mut *setting, new).is_some()
     }
 
     /// Cuts its power: what was not flushed is lost, and every access fails until [`Disk::restore`].
@@ -60,13 +83,19 @@ impl Disk {
     /// Mounts it again, as after a start. Nobody may use it; whoever has just died may take a moment to let it go.
     pub fn restore(&self) -> Result<(), String> {
         let began = Instant::now();
+        // The next mount may get another loop device.
+        let was_write_through = self.replace_write_through(None);
         while let Err(error) = run("umount", &[], &self.at) {
             if began.elapsed() > BUSY {
                 return Err(error);
             }
             thread::sleep(STEP);
         }
-        self.mount()
+        self.mount()?;
+        if was_write_through {
+            self.write_through().map_err(|error| error.to_string())?;
+        }
+        Ok(())
     }
 
     /// Takes all the room there is left.
@@ -95,6 +124,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
+        self.replace_write_through(None);
         // Lazily, so that it goes even while somebody is in there.
         let _ = Command::new("umount").arg("-l").arg(&self.at).output();
     }

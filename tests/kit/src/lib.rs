@@ -17,6 +17,7 @@ mod server;
 pub mod site;
 mod skips;
 mod waiting;
+pub mod write_cache;
 
 pub use process::Process;
 pub use program::{binary, generation, scratch_directory};

@@ -20,7 +20,8 @@ use generation_node::env::defer;
 use generation_node::env::disk::{BLOCK_BYTES, Blocks, Directory, File, Open, OpenFile, ReadBytes, Reading};
 use rustix::fs::{OFlags, fcntl_setfl, fstat, fstatfs, statvfs};
 
-use super::files::{Files, is_open_once};
+use super::files::{Files, Syncing, is_open_once};
+use super::write_cache;
 
 /// Longest write in one piece, in bytes.
 const PIECE_BYTES: usize = 4 << 20;
@@ -36,6 +37,8 @@ const RELEASE_BYTES: u64 = 1 << 20;
 pub struct CoreDisk {
     files: Files,
     root: Rc<Path>,
+    /// Whether the disk needs a flush of its write cache to make a write durable.
+    needs_flush: bool,
 }
 
 impl std::fmt::Debug for CoreDisk {
@@ -54,6 +57,7 @@ impl CoreDisk {
         let root = std::path::absolute(root)?;
         Ok(Self {
             files,
+            needs_flush: write_cache::needs_flush(&root),
             root: root.into(),
         })
     }
@@ -63,6 +67,7 @@ impl CoreDisk {
         Some(Self {
             files: self.files.clone(),
             root: self.root.parent()?.into(),
+            needs_flush: self.needs_flush,
         })
     }
 
@@ -159,10 +164,17 @@ impl Directory for CoreDisk {
         // A file system in memory has no way past the cache, and says so.
         let _ = fcntl_setfl(&file, OFlags::DIRECT);
         let file_system = fstatfs(&file).map(|stat| stat.f_type);
+        let writes_in_place = matches!(file_system, Ok(libc::EXT4_SUPER_MAGIC | libc::XFS_SUPER_MAGIC));
+        let syncing = match (self.needs_flush, writes_in_place) {
+            (false, _) => Syncing::ByFlag,
+            (true, true) => Syncing::Linked,
+            (true, false) => Syncing::Afterwards,
+        };
         Ok(File::new(CoreFile {
             files: self.files.clone(),
             is_in_memory: file_system == Ok(libc::TMPFS_MAGIC),
-            writes_in_place: matches!(file_system, Ok(libc::EXT4_SUPER_MAGIC | libc::XFS_SUPER_MAGIC)),
+            writes_in_place,
+            syncing,
             file: Some(Arc::new(file)),
         }))
     }
@@ -206,6 +218,7 @@ pub struct CoreFile {
     is_in_memory: bool,
     /// It is on ext4 or XFS. A file system that copies on write allocates anew for each write.
     writes_in_place: bool,
+    syncing: Syncing,
     /// `None` only while this is dropped.
     file: Option<Arc<OwnedFd>>,
 }
@@ -300,7 +313,7 @@ impl OpenFile for CoreFile {
         self.files.buffer(len)
     }
 
-    /// One operation instead of two: each costs a lone write a wake-up of the core, and of another thread.
+    /// One completion instead of two, where that is possible: each costs a lone write a wake-up of the core, and of another thread.
     async fn write_blocks(&self, offset: u64, blocks: Blocks, written: fn()) -> io::Result<()> {
         let writing = async {
             if blocks.is_empty() || blocks.len() > PIECE_BYTES || !offset.is_multiple_of(BLOCK_BYTES as u64) {
@@ -370,7 +383,8 @@ impl CoreFile {
             let count = rustix::io::retry_on_intr(|| rustix::io::pwrite(self.file(), &buffer, offset))?;
             (count, buffer)
         } else {
-            self.files.write(self.file(), buffer, offset, is_durable).await?
+            let syncing = is_durable.then_some(self.syncing);
+            self.files.write(self.file(), buffer, offset, syncing).await?
         };
         // What goes on from the middle of a block cannot bypass the page cache.
         if count == 0 || !count.is_multiple_of(BLOCK_BYTES) {

@@ -33,6 +33,19 @@ const SPARE_BYTES: usize = 1 << 20;
 /// The permissions of a new file.
 const MODE: u32 = 0o600;
 
+/// How a write is made durable. File threads treat all ways alike, because their calls block anyway.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Syncing {
+    /// The write has the flag `RWF_DSYNC`. It is for disks that need no flush. On any other, the kernel would leave the flush to a worker
+    /// on the processor that takes the disk's interrupt, where it waits behind whatever runs there.
+    ByFlag,
+    /// A sync is linked to the write, and only one of the two reports its result. That is 0 for the sync, so the file system must be one
+    /// that never writes 0 bytes without an error.
+    Linked,
+    /// A sync is started when the write has completed.
+    Afterwards,
+}
+
 #[derive(Clone)]
 enum Driver {
     Ring(Ring),
@@ -107,17 +120,18 @@ impl Files {
         }
     }
 
-    /// Writes a buffer, and makes it durable before this returns if that `is_durable`. Returns how many bytes, and the buffer.
+    /// Writes a buffer, or its first part. With `syncing`, all that was written is durable when this returns. Returns the number of bytes
+    /// written, and the buffer.
     pub(super) async fn write(
         &self,
         file: &Arc<OwnedFd>,
         buffer: Blocks,
         offset: u64,
-        is_durable: bool,
+        syncing: Option<Syncing>,
     ) -> io::Result<(usize, Blocks)> {
         match &self.driver {
-            Driver::Ring(ring) => ring.write(file, buffer, offset, is_durable).await,
-            Driver::Threads(threads) => threads.write(file, buffer, offset, is_durable).await,
+            Driver::Ring(ring) => ring.write(file, buffer, offset, syncing).await,
+            Driver::Threads(threads) => threads.write(file, buffer, offset, syncing.is_some()).await,
         }
     }
 

@@ -21,6 +21,7 @@ mod tcp;
 mod timers;
 mod turns;
 mod wake;
+mod write_cache;
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};

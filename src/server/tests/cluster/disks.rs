@@ -8,6 +8,7 @@ use std::process::Command;
 
 use generation_client::{Client, Error, NotSent};
 use generation_testkit::skip;
+use generation_testkit::write_cache::WriteThrough;
 use serde_json::Value;
 
 use crate::directories::with_small_journal;
@@ -17,6 +18,7 @@ use crate::processes::{Cluster, PATIENCE, Serving, wait_until};
 /// A mounted file system; unmounted with this value.
 pub(crate) struct Mounted {
     at: PathBuf,
+    write_through: Option<WriteThrough>,
 }
 
 impl Mounted {
@@ -25,7 +27,10 @@ impl Mounted {
         fs::create_dir_all(at).unwrap();
         let mount = Command::new("mount").args(arguments).arg(at).output();
         match mount {
-            Ok(output) if output.status.success() => Some(Self { at: at.to_owned() }),
+            Ok(output) if output.status.success() => Some(Self {
+                at: at.to_owned(),
+                write_through: None,
+            }),
             Ok(output) => {
                 let reason = String::from_utf8_lossy(&output.stderr).into_owned();
                 assert!(
@@ -64,6 +69,7 @@ impl Mounted {
 
 impl Drop for Mounted {
     fn drop(&mut self) {
+        self.write_through = None;
         // Lazily: a process that dies may still have files open.
         let _ = Command::new("umount").arg("-l").arg(&self.at).output();
     }
@@ -220,6 +226,17 @@ fn a_node_whose_disk_is_full_leads_nothing_says_so_and_leads_again_when_there_is
 #[test]
 fn a_node_whose_disk_fails_leads_nothing_says_so_and_comes_back_with_the_disk() {
     fails(|memory, node| Some(vec![Mounted::ext4(&memory.join("image"), 1 << 30, node)?]));
+}
+
+/// On such a disk a write is made durable by a flag, and not by a sync of its own.
+#[test]
+fn a_node_whose_write_through_disk_fails_does_the_same() {
+    fails(|memory, node| {
+        let mut disk = Mounted::ext4(&memory.join("image"), 1 << 30, node)?;
+        let set = WriteThrough::new(node).inspect_err(|error| skip(&format!("no write-through disk: {error}")));
+        disk.write_through = Some(set.ok()?);
+        Some(vec![disk])
+    });
 }
 
 /// The disk is a file in the cache of a file system whose own disk takes no more: every write to it succeeds, and the sync that should make it

@@ -81,7 +81,14 @@ impl Ground {
             return Ok(None);
         }
         let image = directory.join(format!("node-{id}.ext4"));
-        Disk::new(image, directory.join(format!("node-{id}")), DISK_BYTES).map(Some)
+        let disk = Disk::new(image, directory.join(format!("node-{id}")), DISK_BYTES)?;
+        // The power cuts of one run meet both ways in which a write is made durable.
+        if id == 2
+            && let Err(error) = disk.write_through()
+        {
+            println!("skipped: a disk with a write-through cache: {error}");
+        }
+        Ok(Some(disk))
     }
 
     /// Limits for a node, where there are any.

@@ -4,6 +4,8 @@
 //! - **What the kernel reads and writes outlives the operation.** Buffers, paths and files belong to the operation's record until its
 //!   completion was seen, even if nobody waits any more; a ring that is dropped with operations under way leaks them.
 //! - An operation is submitted when it is asked for.
+//! - An operation has one completion. That of a write with a linked sync is the sync's if the write was whole. A write that fails or is
+//!   short cancels the sync, and the completion is its own.
 //! - **The core never runs the file system's code.** Every operation goes to one of the kernel's workers. Otherwise the kernel would first
 //!   try it on this thread, and even a direct write can wait there: ext4 updates the file's timestamps in its own journal.
 
@@ -21,7 +23,7 @@ use generation_node::env::disk::Blocks;
 use io_uring::{IoUring, opcode, squeue, types};
 use slab::Slab;
 
-use super::threads;
+use super::{Syncing, threads};
 
 /// Operations submitted and not completed that the kernel takes without waiting.
 const ENTRIES: u32 = 128;
@@ -60,15 +62,22 @@ enum State {
     Done(i32),
     /// Nobody waits.
     Abandoned,
+    /// The kernel has taken a write without its linked sync, so the two are not ordered. The operation has failed, and its record stays
+    /// for ever, because no completion shows when the write has ended.
+    Unlinked,
 }
 
 struct Operation {
     state: State,
     held: Held,
+    /// The value of `Inner::pushed` before its second entry was pushed, if it has one.
+    linked_at: Option<u64>,
 }
 
 struct Inner {
     ring: IoUring,
+    /// The number of entries that were ever pushed to the submission queue.
+    pushed: u64,
     operations: Slab<Operation>,
     /// Of whom something has completed, and who has not been woken yet.
     woken: Vec<Waker>,
@@ -94,6 +103,7 @@ impl Ring {
         Ok(Self {
             inner: Rc::new(RefCell::new(Inner {
                 ring,
+                pushed: 0,
                 operations: Slab::new(),
                 woken: Vec::new(),
             })),
@@ -151,18 +161,42 @@ impl Ring {
         file: &Arc<OwnedFd>,
         buffer: Blocks,
         offset: u64,
-        is_durable: bool,
+        syncing: Option<Syncing>,
     ) -> io::Result<(usize, Blocks)> {
-        let (at, len) = (buffer.as_ptr(), buffer.len() as u32);
-        let flags = if is_durable { libc::RWF_DSYNC } else { 0 };
-        let entry = opcode::Write::new(types::Fd(file.as_raw_fd()), at, len)
-            .offset(offset)
-            .rw_flags(flags);
+        let descriptor = types::Fd(file.as_raw_fd());
+        let len = buffer.len();
+        let flags = if syncing == Some(Syncing::ByFlag) {
+            libc::RWF_DSYNC
+        } else {
+            0
+        };
+        let write = opcode::Write::new(descriptor, buffer.as_ptr(), len as u32).offset(offset);
+        let write = write.rw_flags(flags).build().flags(squeue::Flags::ASYNC);
         let held = Held {
             buffer,
             ..Held::of(file)
         };
-        let (count, held) = self.run(&entry.build(), held).await?;
+        // Linux 5.17 has added the flag that skips a completion.
+        let is_linked =
+            syncing == Some(Syncing::Linked) && self.inner.borrow().ring.params().is_feature_skip_cqe_on_success();
+        let (count, held) = if is_linked {
+            let write = write.flags(squeue::Flags::IO_LINK | squeue::Flags::SKIP_SUCCESS);
+            let sync = opcode::Fsync::new(descriptor)
+                .flags(types::FsyncFlags::DATASYNC)
+                .build();
+            match self
+                .run_entries([write, sync.flags(squeue::Flags::ASYNC)], held)
+                .await?
+            {
+                (0, held) => return Ok((len, held.buffer)),
+                short => short,
+            }
+        } else {
+            self.run_entries([write], held).await?
+        };
+        if matches!(syncing, Some(Syncing::Linked | Syncing::Afterwards)) {
+            self.sync(file, true).await?;
+        }
         Ok((count.cast_unsigned() as usize, held.buffer))
     }
 
@@ -233,17 +267,22 @@ impl Ring {
         })?;
         let reader = Arc::new(OwnedFd::from(reader));
         let entry = opcode::PollAdd::new(types::Fd(reader.as_raw_fd()), libc::POLLIN as u32);
-        self.run_as_it_is(&entry.build(), Held::of(&reader)).await?;
+        self.run_entries([entry.build()], Held::of(&reader)).await?;
         receiver.try_recv().map_err(io::Error::other)?
     }
 
     /// Runs an operation to its end, on one of the kernel's workers. What it points to must be in `held`.
     fn run(&self, entry: &squeue::Entry, held: Held) -> impl Future<Output = io::Result<(i32, Held)>> + use<> {
-        self.run_as_it_is(&entry.clone().flags(squeue::Flags::ASYNC), held)
+        self.run_entries([entry.clone().flags(squeue::Flags::ASYNC)], held)
     }
 
-    fn run_as_it_is(&self, entry: &squeue::Entry, held: Held) -> impl Future<Output = io::Result<(i32, Held)>> + use<> {
-        let submitted = self.inner.borrow_mut().submit(entry, held);
+    /// Runs an operation of one entry, or of two linked ones that have one completion.
+    fn run_entries<const N: usize>(
+        &self,
+        entries: [squeue::Entry; N],
+        held: Held,
+    ) -> impl Future<Output = io::Result<(i32, Held)>> + use<N> {
+        let submitted = self.inner.borrow_mut().submit(entries, held);
         let mut waiting = submitted.map(|key| Waiting {
             ring: self.clone(),
             key: Some(key),
@@ -255,19 +294,33 @@ impl Ring {
     }
 }
 
+impl Operation {
+    /// Notes that nobody waits for it any more. Returns the earlier state.
+    fn abandon(&mut self) -> State {
+        match self.state {
+            State::Unlinked => State::Unlinked,
+            _ => std::mem::replace(&mut self.state, State::Abandoned),
+        }
+    }
+}
+
 impl Inner {
-    fn submit(&mut self, entry: &squeue::Entry, held: Held) -> io::Result<usize> {
-        let state = State::Waiting(None);
-        let key = self.operations.insert(Operation { state, held });
-        let entry = entry.clone().user_data(key as u64);
-        // SAFETY: buffers and paths the entry points to lie on the heap and belong to `held`, as the file does; all stay in the slab,
-        // where nothing moves or changes them, until the entry's completion was seen, or for ever.
-        while unsafe { self.ring.submission().push(&entry) }.is_err() {
+    fn submit<const N: usize>(&mut self, entries: [squeue::Entry; N], held: Held) -> io::Result<usize> {
+        let key = self.operations.insert(Operation {
+            state: State::Waiting(None),
+            held,
+            linked_at: (N > 1).then_some(self.pushed + 1),
+        });
+        let entries = entries.map(|entry| entry.user_data(key as u64));
+        // SAFETY: buffers and paths the entries point to lie on the heap and belong to `held`, as the file does; all stay in the slab,
+        // where nothing moves or changes them, until the operation's completion was seen, or for ever.
+        while unsafe { self.ring.submission().push_multiple(&entries) }.is_err() {
             self.flush()?;
             self.reap();
         }
+        self.pushed += N as u64;
         if let Err(error) = self.flush() {
-            self.operations[key].state = State::Abandoned;
+            self.operations[key].abandon();
             return Err(error);
         }
         self.reap();
@@ -276,9 +329,27 @@ impl Inner {
 
     /// Hands the kernel what it was not given yet. What it does not take now it is offered again.
     fn flush(&mut self) -> io::Result<()> {
-        match self.ring.submit() {
+        let submitted = self.ring.submit();
+        if self.is_behind() {
+            self.fail_unlinked();
+        }
+        match submitted {
             Err(error) if !matches!(error.raw_os_error(), Some(libc::EINTR | libc::EBUSY | libc::EAGAIN)) => Err(error),
             _ => Ok(()),
+        }
+    }
+
+    /// Fails the operation of which the kernel has taken only the first entry, if there is one. It ends a link with each submission.
+    #[cold]
+    fn fail_unlinked(&mut self) {
+        let taken = self.pushed - self.ring.submission().len() as u64;
+        for (_, operation) in &mut self.operations {
+            // An operation that is not pushed yet has a position beyond all that are.
+            if operation.linked_at == Some(taken)
+                && let State::Waiting(waker) = std::mem::replace(&mut operation.state, State::Unlinked)
+            {
+                self.woken.extend(waker);
+            }
         }
     }
 
@@ -295,6 +366,7 @@ impl Inner {
             };
             match std::mem::replace(&mut operation.state, State::Done(completion.result())) {
                 State::Waiting(waker) => self.woken.extend(waker),
+                State::Unlinked => operation.state = State::Unlinked,
                 State::Abandoned | State::Done(_) => {
                     self.operations.remove(key);
                 }
@@ -329,6 +401,11 @@ impl Waiting {
             .expect("invariant: an operation is not polled after it has ended");
         let mut inner = self.ring.inner.borrow_mut();
         let operation = &mut inner.operations[key];
+        if matches!(operation.state, State::Unlinked) {
+            return Poll::Ready(Err(io::Error::other(
+                "the kernel had no memory for a write and its sync",
+            )));
+        }
         let State::Done(result) = operation.state else {
             let before = std::mem::replace(&mut operation.state, State::Waiting(Some(waker.clone())));
             drop(inner);
@@ -349,12 +426,89 @@ impl Drop for Waiting {
     fn drop(&mut self) {
         let Some(key) = self.key else { return };
         let mut inner = self.ring.inner.borrow_mut();
-        let operation = &mut inner.operations[key];
-        let before = std::mem::replace(&mut operation.state, State::Abandoned);
+        let before = inner.operations[key].abandon();
         if matches!(before, State::Done(_)) {
             inner.operations.remove(key);
         }
         drop(inner);
         drop(before);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read as _;
+    use std::pin::pin;
+    use std::task::Context;
+
+    use generation_node::env::disk::BLOCK_BYTES;
+    use generation_testkit::skip;
+    use rustix::event::{PollFd, PollFlags, poll};
+    use rustix::fs::{OFlags, fcntl_setfl};
+
+    use super::*;
+
+    fn ring() -> Option<Ring> {
+        Ring::new()
+            .inspect_err(|error| skip(&format!("no io_uring: {error}")))
+            .ok()
+    }
+
+    /// Writes `len` bytes. Returns the count or the error's number, and how many entries were submitted.
+    fn write(ring: &Ring, file: OwnedFd, len: usize, syncing: Syncing) -> (Result<usize, i32>, u64) {
+        let file = Arc::new(file);
+        let mut buffer = Blocks::default();
+        buffer.resize(len);
+        let before = ring.inner.borrow().pushed;
+        let mut writing = pin!(ring.write(&file, buffer, 0, Some(syncing)));
+        let result = loop {
+            if let Poll::Ready(result) = writing.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+                break result;
+            }
+            let _ = poll(&mut [PollFd::from_borrowed_fd(ring.descriptor(), PollFlags::IN)], None);
+            ring.advance();
+        };
+        assert!(ring.inner.borrow().operations.is_empty());
+        let result = result
+            .map(|(count, _)| count)
+            .map_err(|error| error.raw_os_error().unwrap());
+        (result, ring.inner.borrow().pushed - before)
+    }
+
+    #[test]
+    fn a_whole_write_has_one_sync() {
+        let Some(ring) = ring() else { return };
+        for (syncing, entries) in [(Syncing::ByFlag, 1), (Syncing::Linked, 2), (Syncing::Afterwards, 2)] {
+            let file = tempfile::tempfile().unwrap();
+            let written = write(&ring, file.try_clone().unwrap().into(), 2 * BLOCK_BYTES, syncing);
+            assert_eq!(written, (Ok(2 * BLOCK_BYTES), entries), "{syncing:?}");
+            assert_eq!(file.metadata().unwrap().len(), 2 * BLOCK_BYTES as u64);
+        }
+    }
+
+    /// A pipe takes writes up to its capacity, and refuses every sync.
+    #[test]
+    fn neither_a_whole_write_nor_a_short_one_succeeds_without_its_sync() {
+        let Some(ring) = ring() else { return };
+        for syncing in [Syncing::Linked, Syncing::Afterwards] {
+            for len in [BLOCK_BYTES, 4 << 20] {
+                let (mut reader, writer) = io::pipe().unwrap();
+                fcntl_setfl(&writer, OFlags::NONBLOCK).unwrap();
+                let (result, _) = write(&ring, writer.into(), len, syncing);
+                assert_eq!(result, Err(libc::EINVAL), "{syncing:?}, {len} bytes");
+                let count = reader.read(&mut vec![0; len]).unwrap();
+                assert_eq!(count < len, len > BLOCK_BYTES, "only the long write is short");
+            }
+        }
+    }
+
+    #[test]
+    fn a_failed_write_reports_its_own_error() {
+        let Some(ring) = ring() else { return };
+        for syncing in [Syncing::ByFlag, Syncing::Linked, Syncing::Afterwards] {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            let read_only = std::fs::File::open(file.path()).unwrap();
+            assert_eq!(write(&ring, read_only.into(), BLOCK_BYTES, syncing).0, Err(libc::EBADF));
+        }
     }
 }

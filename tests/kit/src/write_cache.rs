@@ -1,0 +1,33 @@
+//! Declares the write cache of a loop device, which decides how a node on it makes its journal's writes durable.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+/// While it lives, a loop device has a write-through cache. The kernel would keep that setting for the device's next user.
+#[derive(Debug)]
+pub struct WriteThrough {
+    setting: PathBuf,
+}
+
+impl WriteThrough {
+    /// Changes the loop device that is mounted at `mount_point`.
+    pub fn new(mount_point: &Path) -> io::Result<Self> {
+        let device = fs::metadata(mount_point)?.dev();
+        let major = rustix::fs::major(device);
+        let minor = rustix::fs::minor(device);
+        let device = PathBuf::from(format!("/sys/dev/block/{major}:{minor}"));
+        if !device.join("loop").exists() {
+            return Err(io::Error::other(format!("{} is no loop device", device.display())));
+        }
+        let setting = device.join("queue/write_cache");
+        fs::write(&setting, "write through")?;
+        Ok(Self { setting })
+    }
+}
+
+impl Drop for WriteThrough {
+    fn drop(&mut self) {
+        let _ = fs::write(&self.setting, "write back");
+    }
+}
