@@ -9,7 +9,8 @@
 //!
 //! # Two indexes
 //! The [`Shard`]'s index, which versions and session tokens are made from, is the log index plus an offset. The offset is 0 until a
-//! restore raises it, which puts versions above another cluster's without a change to the log.
+//! restore raises it, which puts versions above another cluster's without a change to the log. It also grows by one for each entry that
+//! the only replica of a cache's shard applies [without a log](Machine::keep_log_index).
 //!
 //! # State format
 //! What a snapshot needs beside entries and sessions ([`Machine::head`]), little-endian:
@@ -258,6 +259,15 @@ impl Machine {
     /// By how much the shard's index is ahead of the log's.
     pub const fn index_offset(&self) -> u64 {
         self.index_offset
+    }
+
+    /// Declares that no log has the entries which were applied since the log index was `log_index`, by adding them to the index offset.
+    /// Returns their number.
+    #[inline]
+    pub fn keep_log_index(&mut self, log_index: u64) -> u64 {
+        let entries = self.log_index() - log_index;
+        self.index_offset += entries;
+        entries
     }
 
     /// The log index of the last entry applied.

@@ -14,6 +14,9 @@ impl Version {
     /// The largest log index a version can hold.
     pub const MAX_INDEX: u64 = (1 << 48) - 1;
 
+    /// The rate at which the [clock's index](Version::clock_index) grows.
+    pub const INDEXES_PER_MS: u64 = 64;
+
     /// The version of the command at `position` of the log entry `index`.
     ///
     /// # Panics
@@ -27,18 +30,22 @@ impl Version {
     /// lost group can have issued.
     ///
     /// The index follows the wall clock: 64 for every millisecond since 2020. It is therefore high enough if the lost group
-    /// averaged fewer than 64,000 log entries a second, and `unix_ms` is not behind the clock that dated its own restart. If the
+    /// averaged fewer than 64,000 log entries a second, as every shard of a cache does, and `unix_ms` is not behind the clock that dated its own restart. If the
     /// clock is wrong, the result is still 262,144 above `known_index`, the highest index that the caller has seen.
     pub fn recovery_index(unix_ms: u64, known_index: u64) -> u64 {
-        /// 2020-01-01T00:00:00Z.
-        const ORIGIN_MS: u64 = 1_577_836_800_000;
-        const ENTRIES_PER_MS: u64 = 64;
         /// About four seconds of the clock, which overtakes it before a shard can be declared lost again.
         const MARGIN: u64 = 1 << 18;
-        let by_clock = unix_ms.saturating_sub(ORIGIN_MS).saturating_mul(ENTRIES_PER_MS);
+        Self::clock_index(unix_ms).max(known_index.saturating_add(MARGIN))
+    }
+
+    /// The index that corresponds to a wall-clock time: [`Version::INDEXES_PER_MS`] for every millisecond since 2020.
+    #[inline]
+    pub fn clock_index(unix_ms: u64) -> u64 {
+        /// 2020-01-01T00:00:00Z.
+        const ORIGIN_MS: u64 = 1_577_836_800_000;
+        let index = unix_ms.saturating_sub(ORIGIN_MS).saturating_mul(Self::INDEXES_PER_MS);
         // A clock set beyond 2089 must not use up the index space.
-        let by_clock = by_clock.min(Self::MAX_INDEX / 2);
-        by_clock.max(known_index.saturating_add(MARGIN))
+        index.min(Self::MAX_INDEX / 2)
     }
 
     /// The log index.

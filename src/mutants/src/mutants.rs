@@ -366,6 +366,12 @@ mutants! {
     LostShardKept = "lost-shard-kept",
     /// A lost shard of a cache starts at the same version every time.
     CacheVersionsRestart = "cache-versions-restart",
+    /// The only voter of a cache's shard writes without a log while a new replica joins.
+    UnloggedDuringMove = "unlogged-during-move",
+    /// The index of a cache's shard overtakes the clock, so that a loss of the shard would repeat its versions.
+    IndexUnpaced = "index-unpaced",
+    /// Writes that skip the log are not recorded for watchers.
+    UnloggedUnwatched = "unlogged-unwatched",
     /// A node of a cache stops without moving its shards to other nodes.
     StopUnevacuated = "stop-unevacuated",
     /// A node enforces an access policy only once its disk has stored it.

@@ -16,5 +16,6 @@ pub(crate) mod redistribution;
 pub(crate) mod relocator;
 pub(crate) mod standalone;
 pub(crate) mod timing;
+pub(crate) mod unlogged;
 pub(crate) mod upkeep;
 pub(crate) mod writer;

@@ -47,6 +47,11 @@ impl Samples {
         self.0.push_back(sample);
     }
 
+    #[inline]
+    pub(crate) fn clear(&mut self) {
+        self.0.clear();
+    }
+
     pub(crate) fn at(&self, index: u64) -> Option<Sample> {
         let place = index.checked_sub(self.0.front()?.log_id.index)?;
         self.0.get(usize::try_from(place).ok()?).copied()

@@ -74,8 +74,8 @@ pub use generation_engine::journal::identity::{Identity, IdentityError};
 pub(crate) use memory::URGENT_FILL;
 pub(crate) use open::{has_segments, inspect};
 pub use paths::IDENTITY;
-pub(crate) use store::LogObserver;
 pub use store::LogStore;
+pub(crate) use store::{LogBounds, LogObserver};
 
 use generation_engine::journal::{LogId as DiskLogId, Vote as DiskVote};
 

@@ -26,6 +26,7 @@ mod executed;
 mod image;
 mod live;
 pub(crate) mod memory;
+mod unlogged;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};

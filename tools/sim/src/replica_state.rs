@@ -45,11 +45,15 @@ impl ReplicaState {
         let (memory, time_ms) = replica
             .machine()
             .with(|machine| (machine.shard().stats(), machine.shard().shard_time_ms()));
-        // The versions of a shard that was split off are ahead of its log.
+        // The versions of a shard that was split off, or that has written without a log, are ahead of its log.
         let (ownership, offset) = replica
             .machine()
             .with(|machine| (*machine.shard().ownership(), machine.index_offset()));
-        let offset = if ownership.born > 0 { offset } else { 0 };
+        let offset = if ownership.born > 0 || replica.is_in_cache() {
+            offset
+        } else {
+            0
+        };
         Self {
             at,
             node,

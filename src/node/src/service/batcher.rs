@@ -32,7 +32,7 @@ pub(super) struct Batch<'t> {
     pub(super) keys: Vec<&'t [u8]>,
     pub(super) hashes: Vec<u64>,
     pub(super) readers: Vec<Reader>,
-    /// Writes to database 0 outside sessions. Only a standalone shard, which applies them at once, has their hashes.
+    /// Writes to database 0 outside sessions. Only a shard that applies them at once has their hashes.
     pub(super) writes: Vec<(Waiter<Origin>, Command<'t>)>,
     pub(super) write_hashes: Vec<u64>,
     /// All other writes and log operations, in arrival order.

@@ -34,6 +34,7 @@ use crate::cluster::databases::KnownDatabases;
 use crate::shard::group::{Group, Token};
 use crate::shard::local::Member;
 use crate::shard::proposer::Answer;
+use crate::shard::unlogged::Results;
 
 /// The reason for refusing an operation that has met a collection.
 const NOT_A_STRING: &str = generation_proto::txn::Outcome::WrongType.message();
@@ -45,8 +46,9 @@ pub(super) struct Scratch {
     query: Vec<u8>,
     /// A paged string in one piece.
     joined: Vec<u8>,
-    /// Empty between uses: a proposer's answers, and the lookups of confirmed reads.
+    /// Empty between uses: a proposer's answers, the results of unlogged writes, and the lookups of confirmed reads.
     answers: Vec<(Token, Answer)>,
+    results: Results,
     keys: Vec<&'static [u8]>,
     readers: Vec<Reader>,
     /// Lookups that met an entry past its time: place in the batch, and version.
@@ -93,13 +95,14 @@ impl Executor<'_> {
             Member::Standalone(standalone) => self.execute_standalone(shard, standalone, batch),
             Member::Group(group) => self.metered(group, |this, group| {
                 if !batch.writes.is_empty() || !batch.operations.is_empty() {
-                    group.throttle(this.moment.now);
                     this.propose(shard, group, batch);
                 }
                 if batch.has_reads() {
                     this.start_reads(shard, group, batch);
                 }
-                this.settle(shard, group);
+                if !group.is_idle() || !group.proposer.is_quiet() {
+                    this.settle(shard, group);
+                }
             }),
         }
     }

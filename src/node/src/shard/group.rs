@@ -91,6 +91,12 @@ pub(crate) enum Token {
     Expired(Box<Read>),
 }
 
+impl From<Origin> for Token {
+    fn from(origin: Origin) -> Self {
+        Self::Write(origin)
+    }
+}
+
 impl Token {
     /// Who waits for it.
     pub(crate) fn origin(&self) -> Option<Origin> {
@@ -124,8 +130,6 @@ pub(crate) struct Group {
     watched: Option<ReplicaId>,
     quorum_loss: QuorumLoss,
     pub(crate) clock: ShardClock,
-    /// The replica's index offset when proposals were last answered. It outlives a replica that leaves.
-    pub(crate) index_offset: u64,
     /// Whether it is in the list of groups with waiting requests.
     pub(crate) is_occupied: bool,
     /// When samples of the reads served here are sent.
@@ -166,7 +170,6 @@ impl Group {
             watched: None,
             quorum_loss: QuorumLoss::default(),
             clock: ShardClock::default(),
-            index_offset: 0,
             is_occupied: false,
             samples: SampleSchedule::default(),
             meter: Meter::default(),

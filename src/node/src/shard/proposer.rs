@@ -19,11 +19,15 @@
 //! - A configuration change is proposed after the evictions that it needs, and nothing else is executed until it has been applied.
 //! - A write that the journal would reject is refused before any part of it is proposed.
 //! - A leader without a current lease confirms its leadership before it proposes.
+//! - The only replica of a cache's shard commits its entries [without proposing them](only_copy). In any cache, entries are
+//!   [paced](pace) so that the shard's index stays behind the clock.
 //!
 //! This module does not know who sent a write or what a token means, and does not decide whether this replica should receive writes.
 
 mod admission;
 mod flights;
+mod only_copy;
+mod pace;
 #[cfg(test)]
 mod tests;
 
@@ -44,6 +48,8 @@ use openraft_rt::AsyncRuntime as _;
 use self::admission::Admission;
 pub(crate) use self::admission::BULK_BYTES;
 use self::flights::{Answers, Flights};
+pub(crate) use self::only_copy::TurnWrites;
+use self::pace::IndexPace;
 pub use super::beat::PIPELINE;
 use super::beat::{Beat, Traffic};
 use super::entry::{self, expiry};
@@ -75,7 +81,7 @@ pub struct Write<'a, K> {
 pub enum Answer {
     /// It was applied, by the entry at this index.
     Applied {
-        /// The entry's log index.
+        /// The shard's index of that entry: its log index plus the index offset.
         index: u64,
         /// The operation's reply.
         reply: Reply,
@@ -135,6 +141,7 @@ pub struct Proposer<K> {
     flights: Flights<K>,
     answers: Answers<K>,
     admission: Admission,
+    pace: IndexPace,
     /// The leader of the open entry.
     leader: Option<LeaderId>,
     /// Has the format that its entries may use. Without it they use none but what their operations need.
@@ -165,6 +172,7 @@ impl<K> Proposer<K> {
             flights: Flights::new(timeout),
             answers: Answers::default(),
             admission: Admission::default(),
+            pace: IndexPace::default(),
             leader: None,
             agreement: None,
             procedures: Procedures::None,
@@ -201,6 +209,18 @@ impl<K> Proposer<K> {
     /// Unanswered entries, whether proposed or being batched.
     pub fn in_flight(&self) -> usize {
         self.flights.len() + self.writer.len()
+    }
+
+    /// Whether it has nothing to propose, to wait for or to answer.
+    #[inline]
+    pub(crate) fn is_quiet(&self) -> bool {
+        self.in_flight() == 0 && self.answers.is_empty() && self.retry_at.is_none() && !self.held
+    }
+
+    /// Records a reading of the wall clock, in Unix milliseconds, for the [pace] of a cache's entries.
+    #[inline]
+    pub(crate) fn set_wall_clock(&mut self, wall_ms: u64) {
+        self.pace.set_wall_clock(wall_ms);
     }
 
     /// Unanswered entries that were proposed.
@@ -356,6 +376,7 @@ impl<K> Proposer<K> {
         each: impl FnMut(K, Answer),
     ) {
         let mishaps = self.flights.mishaps;
+        self.flights.read_index_offset(replica);
         if let Some((proposed, answered)) = self.flights.land(now, &mut self.admission, &mut self.answers) {
             self.writer
                 .follow_commit(now, self.admission.commit_time, self.admission.entry_bytes());
@@ -476,12 +497,19 @@ impl<K> Proposer<K> {
             return;
         };
         self.follows_control = false;
-        if open.is_needed() {
+        if open.is_needed() && self.flights.is_empty() && cx.replica.may_skip_log() {
+            self.pace.count_entry(cx.now);
+            Flights::commit_unlogged(cx, open, &mut self.admission, &mut self.answers);
+            self.writer
+                .follow_commit(cx.now, self.admission.commit_time, self.admission.entry_bytes());
+            (cx.wake)();
+        } else if open.is_needed() {
+            self.pace.count_entry(cx.now);
             self.flights.send_executed(cx, leader, open);
             self.flights.count_batched(batched);
             self.beat.strike(Traffic::Writes, cx.now);
         } else {
-            let index = cx.replica.machine().with(|machine| machine.executed_index());
+            let index = cx.replica.machine().with(|machine| machine.shard().current_index());
             self.answers.read(open.landings, index, leader.term);
             (cx.wake)();
         }
@@ -549,6 +577,13 @@ impl<K> Proposer<K> {
         if self.evicts_at.is_some_and(|at| now < at) {
             self.retry_at = self.evicts_at;
             return None;
+        }
+        if replica.is_in_cache() {
+            let index = replica.machine().with(|machine| machine.shard().current_index());
+            self.retry_at = self.pace.waits_until(index, now);
+            if self.retry_at.is_some() {
+                return None;
+            }
         }
         // A batch with another behind it is full, and gains nothing by waiting.
         // Nor does a cache's group of one, whose entries cost no message and no sync.

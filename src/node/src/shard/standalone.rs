@@ -6,24 +6,24 @@
 //! # Invariants
 //! - Each entry has the next index, and is stamped with the node's clock unless shard time is ahead of that. Writes that do not fit in an
 //!   entry continue in the next one.
-//! - While no procedure is running, no entry can be rolled back and no write has to wait for a lock. Writes are then applied directly,
-//!   without being encoded and without an undo log. Only a write that needs more [evictions](super::evictions) than one entry allows goes
-//!   to the backlog, together with the writes after it.
+//! - While no procedure is running, no entry can be rolled back and no write has to wait for a lock. Writes are then
+//!   [applied at once](super::unlogged).
 
 use std::time::Instant;
 
-use generation_engine::batch::{MAX_OPERATIONS, Operation};
+use generation_engine::batch::Operation;
 use generation_engine::machine::{Machine, Reply};
 use generation_engine::session::SessionLimits;
-use generation_engine::{Command, Outcome, Shard, ShardConfig, SweepBudget, Version};
+use generation_engine::{Command, Shard, ShardConfig, SweepBudget, Version};
 use generation_env::types::origin::Origin;
 use generation_env::types::time::{Reading, ShardClock, ShardTime};
 use generation_raft::history::History;
 
 use super::allotment::Allotment;
-use super::entry::{self, Written, expiry};
+use super::entry::{self, expiry};
 use super::group::Token;
 use super::group::withheld::Withheld;
+use super::unlogged::{self, Results, Unlogged};
 use super::writer::{LOCK_TIMEOUT, Landing, Page, Waiter, Writer};
 
 /// The state of a standalone shard, with its waiting writes and the replies that have not been collected yet.
@@ -33,11 +33,10 @@ pub(crate) struct Standalone {
     /// Recent changes, while the shard is watched.
     history: Option<History>,
     writer: Writer<Token>,
-    entries: u64,
     /// Whether this turn has already done its share of evictions, so that the next [`Standalone::flush`] executes no entry.
     has_evicted: bool,
-    /// The results that have not been collected yet. `None` means that the write was not executed.
-    replies: Vec<(Origin, Option<Reply>)>,
+    /// The results that have not been collected yet.
+    replies: Results,
     clock: ShardClock,
     pub(crate) allotment: Allotment,
     pub(crate) withheld: Withheld,
@@ -52,7 +51,6 @@ impl Standalone {
             machine,
             history: None,
             writer: Writer::new(LOCK_TIMEOUT),
-            entries: 0,
             has_evicted: false,
             replies: Vec::new(),
             clock: ShardClock::default(),
@@ -97,13 +95,13 @@ impl Standalone {
 
     /// Log entries applied since the start.
     pub(crate) fn entries(&self) -> u64 {
-        self.entries
+        self.machine.log_index()
     }
 
     /// Whether no procedure is under way, and no request waits for one or for evictions.
     #[inline]
     pub(crate) fn is_idle(&self) -> bool {
-        self.writer.len() == 0 && !self.shard().has_lock() && self.withheld.is_empty() && !self.writer.has_excess()
+        self.writer.is_idle(&self.machine) && self.withheld.is_empty()
     }
 
     /// Whether writes wait for evictions, of which each [`Standalone::flush`] makes one step.
@@ -127,21 +125,7 @@ impl Standalone {
         if !self.is_idle() {
             return self.write(times, batch.drain(..).map(|write| (Some(write.0), write.1.into())));
         }
-        self.begin(times.1);
-        let mut entry = self.writer.unlogged(&mut self.machine, self.history.as_mut());
-        let commands = batch.iter().map(|(_, command)| (0, command));
-        let fits = !entry.shard().may_make_room() || entry.make_room(&commands);
-        if !fits || entry.history.is_some() || entry.shard().positions() + batch.len() > MAX_OPERATIONS {
-            return self.execute(times, batch.drain(..).map(|write| (Some(write.0), write.1.into())));
-        }
-        let (replies, commands) = (&mut self.replies, batch.iter().map(|(_, command)| *command));
-        replies.reserve(batch.len());
-        self.machine
-            .shard_mut()
-            .apply_batch_hashed(commands, hashes, |place, outcome| {
-                replies.push((batch[place].0.token, Some(Reply::Outcome(outcome))));
-            });
-        batch.clear();
+        self.apply(times, |entry| entry.apply_commands(batch, hashes));
     }
 
     /// Executes operations of any kind, or has them wait for a procedure.
@@ -151,27 +135,12 @@ impl Standalone {
         writes: impl Iterator<Item = (Option<Waiter<Origin>>, Operation<'o>)>,
     ) {
         if self.is_idle() {
-            self.begin(now_ms);
-            return self.execute((now, now_ms), writes);
+            return self.apply((now, now_ms), |entry| entry.apply(writes));
         }
-        self.enqueue(now, writes);
+        self.unlogged(now, now_ms).enqueue(writes);
         self.writer.push_time(now);
         if !self.is_evicting() {
             self.flush(now, now_ms);
-        }
-    }
-
-    /// Adds writes to the backlog, and refuses those for which it has no room.
-    fn enqueue<'o>(&mut self, now: Instant, writes: impl Iterator<Item = (Option<Waiter<Origin>>, Operation<'o>)>) {
-        for (origin, operation) in writes {
-            if self.writer.is_full()
-                || self
-                    .writer
-                    .push(now, origin.map(|waiter| waiter.map(Token::Write)), &operation)
-                    .is_err()
-            {
-                self.replies.extend(origin.map(|waiter| (waiter.token, None)));
-            }
         }
     }
 
@@ -193,10 +162,10 @@ impl Standalone {
         if applied == budget_bytes || self.writer.is_open() {
             return;
         }
-        self.begin(now_ms);
-        let mut entry = self.writer.unlogged(&mut self.machine, self.history.as_mut());
+        let mut entry = self.unlogged(now, now_ms);
+        entry.begin();
         entry.trim(applied.saturating_sub(budget_bytes));
-        self.execute((now, now_ms), [(None, Operation::Configure(configuration))].into_iter());
+        entry.apply([(None, Operation::Configure(configuration))].into_iter());
     }
 
     /// One bounded step of the expiry sweep.
@@ -244,9 +213,7 @@ impl Standalone {
             return;
         };
         if open.is_needed() {
-            self.machine.commit_entry();
-            self.entries += 1;
-            self.show();
+            unlogged::commit(&mut self.machine, self.history.as_mut());
         }
         let replies = open.landings.into_iter();
         self.replies
@@ -282,56 +249,33 @@ impl Standalone {
         }
     }
 
-    /// Begins an entry that cannot be rolled back.
+    /// Begins an entry that cannot be rolled back, and lets `work` execute writes in it.
     #[inline]
-    fn begin(&mut self, now_ms: u64) {
-        let shard = self.machine.shard_mut();
-        shard.begin(shard.current_index() + 1, now_ms);
-        self.writer.begin_unlogged();
-        self.entries += 1;
+    fn apply(&mut self, times: (Instant, u64), work: impl FnOnce(&mut Unlogged<'_, Token>)) {
+        let mut entry = self.unlogged(times.0, times.1);
+        entry.begin();
+        work(&mut entry);
+        self.has_evicted |= self.is_evicting();
     }
 
-    /// Executes writes in the entry that has been begun.
-    fn execute<'o>(
-        &mut self,
-        (now, now_ms): (Instant, u64),
-        mut writes: impl Iterator<Item = (Option<Waiter<Origin>>, Operation<'o>)>,
-    ) {
-        while let Some((origin, operation)) = writes.next() {
-            let reply = loop {
-                match self
-                    .writer
-                    .unlogged(&mut self.machine, self.history.as_mut())
-                    .write(&operation)
-                {
-                    Written::Done(_, reply) => break Some(reply),
-                    Written::Dropped => break Some(Reply::Outcome(Outcome::NotFound)),
-                    Written::Locked => break None,
-                    Written::Full if self.writer.is_evicting() && !operation.is_control() => {
-                        self.enqueue(now, std::iter::once((origin, operation)).chain(writes));
-                        self.writer.reserve_entry();
-                        self.has_evicted = self.is_evicting();
-                        return self.show();
-                    }
-                    Written::Full => self.begin(now_ms),
-                }
-            };
-            self.replies.extend(origin.map(|waiter| (waiter.token, reply)));
-        }
-        self.show();
-    }
-
-    fn show(&mut self) {
-        if let Some(history) = &mut self.history {
-            history.follow(&self.machine);
+    #[inline]
+    fn unlogged(&mut self, now: Instant, now_ms: u64) -> Unlogged<'_, Token> {
+        Unlogged {
+            machine: &mut self.machine,
+            history: self.history.as_mut(),
+            writer: &mut self.writer,
+            results: &mut self.replies,
+            now,
+            now_ms,
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use generation_engine::batch::MAX_OPERATIONS;
     use generation_engine::session::SessionWrite;
-    use generation_engine::{Condition, Policy};
+    use generation_engine::{Condition, Outcome, Policy};
     use generation_env::types::time::test_origin;
 
     use super::*;

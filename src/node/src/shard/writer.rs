@@ -258,6 +258,12 @@ impl<K> Writer<K> {
         self.open.is_some()
     }
 
+    /// Whether no write waits, no procedure is under way, and no evictions are left over.
+    #[inline]
+    pub(super) fn is_idle(&self, machine: &Machine) -> bool {
+        self.len() == 0 && !machine.shard().has_lock() && !self.has_excess()
+    }
+
     /// Whether the backlog is too large to accept more writes.
     pub(super) fn is_full(&self) -> bool {
         self.len_bytes.get() >= BACKLOG_BYTES
@@ -421,7 +427,7 @@ impl<K> Writer<K> {
             history,
             batch: None,
             evictions: &mut self.evictions,
-            may_evict: true,
+            may_evict: self.may_evict,
         }
     }
 

@@ -60,6 +60,15 @@ impl Debug for LogStore {
     }
 }
 
+/// The indexes between which a log has entries.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct LogBounds {
+    /// The last entry that was purged.
+    pub(crate) purged: Option<u64>,
+    /// The last entry that was appended, whether or not it was purged.
+    pub(crate) last: Option<u64>,
+}
+
 impl LogStore {
     pub(super) fn new(journal: Journal, shard: u32) -> Self {
         let observer = None;
@@ -183,6 +192,19 @@ impl LogStore {
             entry.is_some_and(|entry| matches!(&entry.payload, Payload::Normal(own) if own.is_same(commands)))
         };
         (last, commands.is_none_or(has))
+    }
+
+    /// The bounds of the log.
+    #[inline]
+    pub(crate) fn bounds(&self) -> LogBounds {
+        let state = self.journal.0.state.borrow();
+        state
+            .logs
+            .get(self.shard)
+            .map_or_else(LogBounds::default, |log| LogBounds {
+                purged: log.purged.map(|purged| purged.index),
+                last: log.last.map(|last| last.index),
+            })
     }
 
     /// `Err` with what was promised to another leader.

@@ -71,6 +71,16 @@ impl Replica {
         vote.filter(|_| takes_entries).map(|vote| vote.leader_id).ok_or(last)
     }
 
+    /// Whether this is the only replica of a cache's shard, and may apply its next entry
+    /// [without the log](crate::machine::StateMachine::write_unlogged).
+    #[inline]
+    pub fn may_skip_log(&self) -> bool {
+        let has_no_proposal = |applied: LogId| self.0.proposals.open_in(applied.leader_id.term) == 0;
+        self.is_in_cache()
+            && self.0.machine.is_only_state(self.0.log.bounds())
+            && self.reads_alone().is_some_and(has_no_proposal)
+    }
+
     fn send<F: Future>(
         &self,
         term: u64,

@@ -187,9 +187,15 @@ impl Replica {
             .get(&metrics.membership_config, &metrics.committed_membership_config)
     }
 
+    /// Whether it is a replica of a cache's shard.
+    #[inline]
+    pub fn is_in_cache(&self) -> bool {
+        self.0.machine.disk().is_volatile()
+    }
+
     /// Whether it is the only member of a cache's group, and so commits an entry as soon as it has appended it.
     pub fn is_only_copy_in_cache(&self) -> bool {
-        self.0.machine.disk().is_volatile() && self.members().all.len() == 1
+        self.is_in_cache() && self.members().all.len() == 1
     }
 
     /// The log index of the effective membership.

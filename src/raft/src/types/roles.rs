@@ -47,6 +47,12 @@ impl Membership {
         Rules::new(voters, places).ok().map(Self::of)
     }
 
+    /// Whether it has one replica, counting learners.
+    #[inline]
+    pub(crate) fn has_one_member(&self) -> bool {
+        self.members.len() == 1
+    }
+
     fn of(rules: Rules) -> Self {
         let members = rules.node_ids().filter_map(|id| {
             let node = RaftMembership::get_node(&rules, &id)?;

@@ -37,6 +37,15 @@ impl Executor<'_> {
         self.replies.reply(origin, &meta, &ReplyOptions::message(&reason), body);
     }
 
+    /// Answers a write that `state` has just applied without a log, or has not executed if there is no `reply`.
+    #[inline]
+    pub(super) fn answer_unlogged(&mut self, shard: u16, origin: Origin, reply: Option<Reply>, state: &Shard) {
+        match reply {
+            Some(reply) => self.answer_write((shard, state.applied_index()), origin, reply, state),
+            None => self.replies.behind_procedure(origin),
+        }
+    }
+
     /// Answers a write of a shard whose state is at hand.
     #[inline]
     pub(super) fn answer_write(&mut self, (shard, index): (u16, u64), origin: Origin, reply: Reply, state: &Shard) {

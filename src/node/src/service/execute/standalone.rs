@@ -67,10 +67,7 @@ impl Executor<'_> {
 
     #[inline]
     fn answer_writes(&mut self, shard: u16, standalone: &mut Standalone) {
-        standalone.drain(|state, origin, reply| match reply {
-            Some(reply) => self.answer_write((shard, state.applied_index()), origin, reply, state),
-            None => self.replies.behind_procedure(origin),
-        });
+        standalone.drain(|state, origin, reply| self.answer_unlogged(shard, origin, reply, state));
     }
 
     /// Serves reads beside a procedure that is under way.

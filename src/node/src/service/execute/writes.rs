@@ -6,6 +6,8 @@
 //!   the others in the shard's proposer.
 //! - `settle` collects the proposer's results in a later turn, and translates each into a reply of the protocol.
 //!
+//! The only replica of a cache's shard needs no log, and usually answers in the first half.
+//!
 //! A failed write is reported in one of two ways. It is *not executed* if it certainly had no effect, so that the client may send it again
 //! anywhere. It is *in doubt* if its entry was proposed and may still commit.
 
@@ -23,8 +25,8 @@ use super::lookups::Freshness;
 use super::{Executor, NOT_A_STRING};
 use crate::service::batcher::Batch;
 use crate::service::replies::Replies;
-use crate::shard::group::{Executed, Group, Refused, Token};
-use crate::shard::proposer::{Answer, BULK_BYTES, Context};
+use crate::shard::group::{Executed, Group, Refused, Replica, Token};
+use crate::shard::proposer::{Answer, BULK_BYTES, Context, TurnWrites};
 use crate::shard::writer::Waiter;
 
 impl Executor<'_> {
@@ -43,6 +45,11 @@ impl Executor<'_> {
         };
         let count = batch.writes.len() + batch.operations.len();
         let adjustment = group.adjustment(replica, &self.moment.clock);
+        if adjustment.is_none() && replica.is_in_cache() && self.write_unlogged(shard, group, replica, batch) {
+            self.stats.writes += count as u64;
+            return;
+        }
+        group.throttle(now);
         group
             .proposer
             .expect_writes(replica, now, count + usize::from(adjustment.is_some()));
@@ -74,6 +81,32 @@ impl Executor<'_> {
             now_ms,
             wake,
         });
+    }
+
+    /// Executes and answers the writes of a batch, if their shard needs no log for them. Returns whether it has.
+    fn write_unlogged(&mut self, shard: u16, group: &mut Group, replica: &Replica, batch: &mut Batch<'_>) -> bool {
+        let cx = Context {
+            replica,
+            now: self.moment.now,
+            now_ms: self.time.now_ms,
+            wake: &group.wake(),
+        };
+        let writes = TurnWrites {
+            commands: &mut batch.writes,
+            hashes: &mut batch.write_hashes,
+            operations: &mut batch.operations,
+        };
+        if !group.proposer.apply_unlogged(&cx, writes, &mut self.scratch.results) {
+            return false;
+        }
+        let mut results = std::mem::take(&mut self.scratch.results);
+        replica.machine().with(|machine| {
+            for (origin, reply) in results.drain(..) {
+                self.answer_unlogged(shard, origin, reply, machine.shard());
+            }
+        });
+        self.scratch.results = results;
+        true
     }
 
     /// Queues the writes for which the proposer has room, and refuses the rest. A `throttled` shard accepts [`BULK_BYTES`] per turn.
@@ -114,7 +147,6 @@ impl Executor<'_> {
             group.proposer.yield_to_reads(group.withheld.awaits_commit());
             group.proposer.drain(&replica, now, now_ms, &wake, note);
             group.advance_transfer(&replica);
-            group.index_offset = replica.machine().with(|machine| machine.index_offset());
         } else {
             group.proposer.abandon(now, note);
             for read in group.stranded() {
@@ -135,7 +167,7 @@ impl Executor<'_> {
             && let Some(replica) = group.replica()
             && let Token::Write(origin) = token
         {
-            let place = (shard, index + group.index_offset);
+            let place = (shard, *index);
             let machine = replica.machine();
             return machine.with(|machine| self.answer_write(place, origin, reply.clone(), machine.shard()));
         }
@@ -152,9 +184,8 @@ impl Executor<'_> {
         };
         let now = self.moment.now;
         match answer {
-            Answer::Applied { index, reply } => self.applied(shard, index + group.index_offset, origin, reply),
+            Answer::Applied { index, reply } => self.applied(shard, index, origin, reply),
             Answer::Read { index, term, reply } => {
-                let index = index + group.index_offset;
                 self.confirm_procedure(shard, group, origin, Executed { index, term, reply });
             }
             Answer::NotProposed(_) => {

@@ -27,6 +27,7 @@ impl Group {
             .map(|replica| replica.machine().with(|machine| machine.head()));
         let (applied_ms, offset_ms) = head.map_or((0, 0), |head| (head.time_ms, head.clock_offset_ms));
         let time = self.clock.read(reading, applied_ms, offset_ms);
+        self.proposer.set_wall_clock(reading.wall_ms);
         if !reading.is_compared() && self.needs_other_clocks(reading) {
             return self.clock.wait(applied_ms);
         }

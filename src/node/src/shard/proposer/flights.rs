@@ -10,7 +10,7 @@ use generation_engine::machine::Reply;
 use generation_engine::mutants::{Mutant, active};
 use generation_env::types::failpoints;
 use generation_env::types::queue::TakeFront as _;
-use generation_raft::replica::Outcome;
+use generation_raft::replica::{Outcome, Replica};
 use generation_raft::runtime::pass;
 use generation_raft::types::{LeaderId, LogId, Replies};
 
@@ -18,6 +18,7 @@ use super::admission::{Admission, Commit};
 use super::{Answer, Context};
 use crate::shard::beat::InFlight;
 use crate::shard::timing::Landed;
+use crate::shard::unlogged;
 use crate::shard::writer::{Arrival, Gathered, Landing, Open, Queueing};
 
 /// An entry that was proposed.
@@ -58,6 +59,11 @@ impl<K> Default for Answers<K> {
 impl<K> Answers<K> {
     pub(super) fn landed(&self) -> &[Landed] {
         &self.landed
+    }
+
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.tokens.is_empty()
     }
 
     pub(super) fn push(&mut self, token: K, answer: Answer) {
@@ -114,6 +120,8 @@ pub(super) struct Flights<K> {
     /// Unprocessed outcomes, by the number of their entry.
     outcomes: Rc<RefCell<VecDeque<(u64, Outcome)>>>,
     timeout: Duration,
+    /// The replica's index offset when it was last read. It outlives a replica that leaves.
+    index_offset: u64,
     /// Executed entries that have not landed where they were executed.
     pub(super) mishaps: u64,
 }
@@ -125,6 +133,7 @@ impl<K> Flights<K> {
             next: 0,
             outcomes: Rc::default(),
             timeout,
+            index_offset: 0,
             mishaps: 0,
         }
     }
@@ -166,6 +175,36 @@ impl<K> Flights<K> {
         deadline
     }
 
+    /// Reads the offset that turns the log indexes of entries into the shard's indexes, which answers carry.
+    #[inline]
+    pub(super) fn read_index_offset(&mut self, replica: &Replica) {
+        self.index_offset = replica.machine().with(|machine| machine.index_offset());
+    }
+
+    /// Commits and answers the entry that has just been closed, at a replica that [may skip its log](Replica::may_skip_log).
+    pub(super) fn commit_unlogged(
+        cx: &Context<'_>,
+        open: Open<K>,
+        admission: &mut Admission,
+        answers: &mut Answers<K>,
+    ) {
+        let index = cx.replica.machine().write_unlogged(|machine, history| {
+            unlogged::commit(machine, history);
+            machine.shard().applied_index()
+        });
+        let commit = Commit {
+            len_bytes: open.batch.len_bytes(),
+            writes: open.landings.len(),
+            ahead_bytes: 0,
+            queued: open.queued,
+            proposed: cx.now,
+        };
+        admission.observe(cx.now, commit);
+        answers.note(open.landings.len(), open.arrival, Some(cx.now));
+        let answer = |Landing { token, reply, .. }| (token, Answer::Applied { index, reply });
+        answers.tokens.extend(open.landings.into_iter().map(answer));
+    }
+
     /// Proposes the entry that has just been closed.
     pub(super) fn send_executed(&mut self, cx: &Context<'_>, leader: LeaderId, mut open: Open<K>) {
         let time_ms = if active(Mutant::TimeBackwards) {
@@ -186,13 +225,7 @@ impl<K> Flights<K> {
         }
         let len_bytes = bytes.len();
         cx.replica.propose_executed(bytes, leader, self.done(cx));
-        self.add(
-            cx.now,
-            (Some(index), len_bytes),
-            open.landings,
-            open.arrival,
-            open.queued,
-        );
+        self.add(cx, (Some(index), len_bytes), open.landings, open.arrival, open.queued);
     }
 
     /// Notes that the last entry answers so many more requests than it has landings.
@@ -214,7 +247,7 @@ impl<K> Flights<K> {
             reply: Reply::Outdated,
         });
         self.add(
-            cx.now,
+            cx,
             (None, len_bytes),
             landings.collect(),
             control.arrival,
@@ -253,7 +286,7 @@ impl<K> Flights<K> {
                         proposed: flight.proposed,
                     };
                     admission.observe(now, commit);
-                    flight.land(log_id.index, &replies, answers);
+                    flight.land(log_id.index, self.index_offset, &replies, answers);
                 }
                 Outcome::NotProposed(leader) => self.fail(flight, &Answer::NotProposed(leader), answers),
                 Outcome::InDoubt => self.fail(flight, &Answer::InDoubt, answers),
@@ -286,7 +319,7 @@ impl<K> Flights<K> {
 
     fn add(
         &mut self,
-        now: Instant,
+        cx: &Context<'_>,
         (index, len_bytes): (Option<u64>, usize),
         landings: Vec<Landing<K>>,
         arrival: Arrival,
@@ -301,16 +334,17 @@ impl<K> Flights<K> {
             arrival,
             ahead_bytes: self.len_bytes(),
             queued,
-            proposed: now,
+            proposed: cx.now,
         });
+        self.read_index_offset(cx.replica);
         self.next += 1;
         pass(failpoints::ENTRY_PROPOSED);
     }
 }
 
 impl<K> Flight<K> {
-    /// Answers an entry that was applied at `index`. Only if it was not executed there does it need the `replies` of that.
-    fn land(self, index: u64, replies: &Replies, answers: &mut Answers<K>) {
+    /// Answers an entry that was applied at the log index `index`. Only if it was not executed there does it need the `replies` of that.
+    fn land(self, index: u64, index_offset: u64, replies: &Replies, answers: &mut Answers<K>) {
         answers.note(self.landings.len(), self.arrival, Some(self.proposed));
         if let Some(landed) = answers.landing.last_mut() {
             landed.applied = replies.applying.map(|(began, ended)| (index, began, ended));
@@ -326,6 +360,7 @@ impl<K> Flight<K> {
                 Some(ordinal) => replies.replies.get(ordinal as usize).cloned(),
                 None => Some(Reply::Outdated),
             };
+            let index = index + index_offset;
             let answer = reply.map_or(Answer::InDoubt, |reply| Answer::Applied { index, reply });
             (landing.token, answer)
         }));

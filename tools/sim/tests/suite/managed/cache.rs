@@ -1,5 +1,7 @@
 //! Clusters that are caches: a failure may turn an entry into a miss, but never brings back an old value, and planned work loses nothing.
 
+mod unlogged;
+
 use generation_node::Policy;
 use generation_node::records::cache::REPLACE_AFTER_MS;
 use generation_sim::Host;
