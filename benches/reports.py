@@ -1,6 +1,6 @@
 """Prints the Markdown tables of a script from the results that benches/rounds has collected.
 
-python3 benches/reports.py deployed|lost-writes|hit-ratios|cache-restarts|builds RESULTS
+python3 benches/reports.py deployed|lost-writes|hit-ratios|cache-restarts|builds|callers RESULTS
 """
 
 import sys
@@ -22,6 +22,8 @@ PEERS = {
     "cache": ("masters-tls", "masters-plain", "memcached-tls", "memcached-plain"),
 }
 BUSY_PERCENT = 70
+# The stores of benches/callers.
+CALLERS = ("cache", "masters-tls")
 
 
 def print_table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
@@ -203,12 +205,22 @@ def builds(results: list[Result]) -> None:
     print_warnings(warning for result in results for warning in failures(result))
 
 
+def callers(results: list[Result]) -> None:
+    rows = []
+    for (threads, tasks), runs in grouped(results, "threads", "tasks").items():
+        ours, theirs = (figure(grouped(runs, "store")[(name,)], itemgetter("cpu_us")) for name in CALLERS)
+        medians = [f"{median(client.values()):.1f}" for client in (ours, theirs)]
+        rows.append([str(threads), str(tasks), *medians, ratio(theirs, ours)])
+    print_table(["threads", "tasks", "CPU for a GET: generation-client, µs", "redis-rs, µs", "ratio"], rows)
+
+
 REPORTS = {
     "deployed": deployed,
     "lost-writes": lost_writes,
     "hit-ratios": hit_ratios,
     "cache-restarts": cache_restarts,
     "builds": builds,
+    "callers": callers,
 }
 
 if __name__ == "__main__":
