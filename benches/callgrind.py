@@ -6,6 +6,8 @@ from pathlib import Path
 
 # Callgrind counts every byte of a repeated string instruction.
 PLAIN_COPIES = ":".join(f"glibc.cpu.x86_rep_{name}_threshold={1 << 30}" for name in ("movsb", "stosb"))
+# As in slow_clock.c.
+SLOWDOWN = 32
 
 
 def prepare(program: str, directory: Path) -> list[str]:

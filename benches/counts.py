@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
-"""Counts the instructions that Redis commands cost.
+"""Counts the instructions that requests cost.
 
     benches/counts.py                       on a leader and a follower; fails above the ceilings
     benches/counts.py commands [NAME...]    on one node in memory and on Valkey; fails above three times Valkey's count,
                                             unless docs/design/command-costs.md explains the command
     benches/counts.py native                an HSET of the Rust client; fails above 1.3 times one over RESP with TLS
+    benches/counts.py lone                  a cache that is idle or gets lone requests; fails above the ceilings
 
 The servers run under callgrind, with a clock that is slowed as much, so a busy machine changes the counts little.
 Periodic work is included, so with a small part of a core they can exceed their ceilings.
@@ -26,6 +27,7 @@ from nodes import GENERATION, TOKEN, StaticCluster, ask, bound
 
 from callgrind import prepare, take_instructions
 from command_sweep import sweep
+from lone_requests import count_lone
 from native_commands import compare
 
 VALUE = "v" * 100
@@ -109,6 +111,8 @@ def main() -> int:
             verdicts = sweep([name.upper() for name in names])
         case ["native"]:
             verdicts = compare()
+        case ["lone"]:
+            verdicts = count_lone()
         case _:
             print(__doc__, file=sys.stderr)
             return 2

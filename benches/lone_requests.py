@@ -1,0 +1,104 @@
+"""Counts what a cache of three nodes costs when requests come alone: idle, at light loads, and in closed loops."""
+
+import json
+import subprocess
+import time
+from contextlib import ExitStack
+from pathlib import Path
+from shutil import rmtree
+from typing import NamedTuple
+
+from nodes import GENERATION, Workspace, bound, read_ready
+
+from callgrind import SLOWDOWN, prepare, take_instructions
+
+IDLE_SECONDS = 1
+IDLE_CEILING = 9_000_000
+IDLE_WAKE_UPS_CEILING = 220
+
+
+class Row(NamedTuple):
+    name: str
+    options: str
+    seconds: int
+    ceiling: int
+
+
+# The harness runs in real time, so its rates are divided by the slowdown of the nodes' clock.
+ROWS = [
+    Row("90/10, 500/s", f"--mix get=90,put=10 --rate {500 // SLOWDOWN}", SLOWDOWN, 60_000),
+    Row("90/10, 4,000/s", f"--mix get=90,put=10 --rate {4_000 // SLOWDOWN}", SLOWDOWN // 2, 40_000),
+    Row("GET 1x1", "--mix get --closed --connections 1 --depth 1", 4, 40_000),
+    Row("PUT 1x1", "--mix put --closed --connections 1 --depth 1", 4, 40_000),
+    Row("PUT 50x1", "--mix put --closed --connections 50 --depth 1", 4, 40_000),
+    Row("PUT 8x32", "--mix put --closed --connections 8 --depth 32", 4, 9_000),
+]
+
+
+class Cache(Workspace):
+    """The three nodes of `setup --as-cache`, with one core each. They end with `stack`."""
+
+    def __init__(self, stack: ExitStack, is_counted: bool) -> None:
+        super().__init__("/dev/shm")
+        stack.callback(rmtree, self.directory)
+        with bound() as one, bound() as two, bound() as three:
+            addresses = [f"127.0.0.1:{free.getsockname()[1]}" for free in (one, two, three)]
+        settings = [word for setting in ("cores=1", "pin=false", "data_dir=data") for word in ("--set", setting)]
+        self.run("setup", "--cluster", "cache", "--as-cache", "--memory", "64MiB", *settings, *addresses)
+        program = prepare(GENERATION, self.directory) if is_counted else [GENERATION]
+        nodes = [self.serve(stack, program, f"cache/node-{id}/node.toml") for id in (1, 2, 3)]
+        for node in nodes:
+            read_ready(node)
+        self.pids = [node.pid for node in nodes]
+        self.run("cluster", "init", "--join-seeds", "--wait", "10m", "--config", "cache/admin/client.toml")
+
+    def instructions(self) -> int:
+        """Those of all nodes since the last call."""
+        return sum(take_instructions(pid, self.directory) for pid in self.pids)
+
+    def wake_ups(self) -> int:
+        """How often the threads of all nodes have slept."""
+        statuses = (status.read_text() for pid in self.pids for status in Path(f"/proc/{pid}/task").glob("*/status"))
+        return sum(int(status.split("\nvoluntary_ctxt_switches:")[1].split()[0]) for status in statuses)
+
+    def load(self, options: str, seconds: int) -> tuple[int, int]:
+        """Runs the harness, and returns the instructions and the operations."""
+        command = [f"{GENERATION}-bench", "run", "--target", "generation-client", *options.split()]
+        command += f"--config cache/client/client.toml --keys 128 --park --warmup 0 --seconds {seconds}".split()
+        report = self.directory / "run.json"
+        report.unlink(missing_ok=True)
+        self.instructions()
+        # A run on a busy machine is invalid for its times, which do not matter here.
+        ended = subprocess.run([*command, "--json", report], cwd=self.directory, capture_output=True, check=False)
+        assert report.exists(), ended.stderr
+        (run,) = json.loads(report.read_text())["runs"]
+        assert run["completed"] and not any(run["failures"].values()), run["failures"]
+        return self.instructions(), int(run["completed"])
+
+
+def judge(name: str, unit: str, seen: float, ceiling: int) -> bool:
+    print(f"{name:18}{unit:14}{seen:12,.0f}{ceiling:12,}{'  too many' if seen > ceiling else ''}", flush=True)
+    return seen <= ceiling
+
+
+def count_lone() -> list[bool]:
+    """Prints the rows, and returns whether each is within its ceiling."""
+    print(f"{'':32}{'measured':>12}{'ceiling':>12}")
+    with ExitStack() as stack:
+        cache = Cache(stack, is_counted=False)
+        # Gossip slows down once nothing changes.
+        time.sleep(10)
+        before = cache.wake_ups()
+        time.sleep(5)
+        verdicts = [judge("an idle second", "wake-ups", (cache.wake_ups() - before) / 5, IDLE_WAKE_UPS_CEILING)]
+    with ExitStack() as stack:
+        cache = Cache(stack, is_counted=True)
+        # A shard skips its log a second after its first write.
+        cache.load("--mix put --rate 10", 2 * SLOWDOWN)
+        for row in ROWS:
+            # The difference of two runs leaves out the handshakes.
+            short, long = cache.load(row.options, 1), cache.load(row.options, 1 + row.seconds)
+            verdicts.append(judge(row.name, "instructions", (long[0] - short[0]) / (long[1] - short[1]), row.ceiling))
+        time.sleep(IDLE_SECONDS * SLOWDOWN)
+        verdicts.append(judge("an idle second", "instructions", cache.instructions() / IDLE_SECONDS, IDLE_CEILING))
+    return verdicts
