@@ -59,13 +59,13 @@ impl Source {
     /// Its access policy, unless that is the default.
     pub fn policy(&self) -> Result<Option<Policy>, Error> {
         let policy = match self {
-            Self::Backup(destination, manifest) => {
+            Self::Backup(reader, manifest) => {
                 let section = manifest.sections.get(ACCESS_SECTION);
                 let policy = section.map(|section| serde_json::from_value(section.data.clone()));
                 policy.transpose().map_err(|error| {
                     Error::Usage(format!(
                         "cannot read the access policy in {} ({error}): use the release that wrote it, or a newer one",
-                        destination.part(&manifest.id, None)
+                        reader.part(None)
                     ))
                 })?
             }

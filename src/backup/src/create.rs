@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::num::NonZeroU64;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::{StreamExt as _, stream};
@@ -19,14 +19,17 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::cluster::{Clock, RETRY_PAUSE, Shard, named};
-use crate::destination::{Destination, Upload};
+use crate::destination::Destination;
+use crate::destination::common::blocking;
 use crate::download::Download;
+use crate::encryption::Recipients;
 use crate::entry::count_keys;
 use crate::manifest::{Contents, Image, KeyCounts, Manifest, Section};
 use crate::origin::{self, Origin};
 use crate::progress::{Limiter, Observer, Progress, Stage};
 use crate::recency::{self, Recency, Summary};
 use crate::restore::settings;
+use crate::storage::Writer;
 use crate::survey::Survey;
 use crate::{BackupId, Error, Item, access, dating, libraries};
 
@@ -43,12 +46,14 @@ const KEEP_ALIVE: Duration = Duration::from_secs(5);
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How a backup is taken.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct CreateOptions {
     /// The most bytes a second that are read from the cluster.
     pub rate: Option<NonZeroU64>,
     /// How long a shard may be unavailable before the backup fails.
     pub patience: Duration,
+    /// The file of public keys to which the backup is encrypted. It is read for each backup, which fails if it cannot be used.
+    pub recipients_file: Option<PathBuf>,
 }
 
 /// Takes a backup of `client`'s cluster. After an error the backup is not complete, and is removed if the destination answers.
@@ -69,7 +74,7 @@ pub async fn create(
         is_scheduled: false,
         spool_directory: None,
     };
-    take(client, destination, &subject, options, observer).await
+    take(client, destination, &subject, &options, observer).await
 }
 
 /// The backup that is to be taken, and what is known of its cluster.
@@ -89,11 +94,13 @@ pub(crate) async fn take(
     client: &Client,
     destination: &dyn Destination,
     subject: &Subject<'_>,
-    options: CreateOptions,
+    options: &CreateOptions,
     observer: Observer<'_>,
 ) -> Result<Manifest, Error> {
     let Subject { id, shards, survey, .. } = subject;
-    let upload = destination.begin(id).await?;
+    let path = options.recipients_file.clone();
+    let recipients = blocking(move || path.as_deref().map(Recipients::read).transpose()).await?;
+    let upload = Writer::begin(destination, id, recipients).await?;
     let mut copier = Copier {
         client,
         survey,
@@ -132,7 +139,7 @@ pub(crate) async fn take(
 struct Copier<'a> {
     client: &'a Client,
     survey: &'a Survey,
-    options: CreateOptions,
+    options: &'a CreateOptions,
     observer: Observer<'a>,
     spool_directory: Option<&'a Path>,
     limiter: Limiter,
@@ -167,7 +174,7 @@ enum Failure {
 }
 
 impl Copier<'_> {
-    async fn run(&mut self, mut upload: Box<dyn Upload>, subject: &Subject<'_>) -> Result<Manifest, Error> {
+    async fn run(&mut self, mut upload: Writer, subject: &Subject<'_>) -> Result<Manifest, Error> {
         let shards = subject.shards;
         let count = shards.len() as u16;
         let mut images = Vec::new();
@@ -175,12 +182,12 @@ impl Copier<'_> {
             if self.options.rate.is_none() {
                 self.start(shard..count.min(shard + 1 + LOOK_AHEAD)).await;
             }
-            images.push(self.copy(&mut *upload, shard).await?);
+            images.push(self.copy(&mut upload, shard).await?);
         }
         // Shards were split before their images were taken.
         while self.lacks_slots() {
             let shard = images.len() as u16;
-            images.push(self.copy(&mut *upload, shard).await?);
+            images.push(self.copy(&mut upload, shard).await?);
         }
         let policy = access::section(self.client, self.options.patience).await?;
         let origin = Origin::new(shards, self.survey, subject.is_scheduled);
@@ -203,8 +210,7 @@ impl Copier<'_> {
                 .chain(recency::section(&self.recency))
                 .collect(),
         };
-        upload.commit(manifest.encode()).await?;
-        Ok(manifest)
+        upload.commit(manifest).await
     }
 
     fn lacks_slots(&self) -> bool {
@@ -234,7 +240,7 @@ impl Copier<'_> {
     }
 
     /// Copies a shard from the first replica that delivers it whole.
-    async fn copy(&mut self, upload: &mut dyn Upload, shard: u16) -> Result<Image, Error> {
+    async fn copy(&mut self, upload: &mut Writer, shard: u16) -> Result<Image, Error> {
         let mut failing_since = None;
         let mut problems = BTreeMap::new();
         loop {
@@ -276,7 +282,7 @@ impl Copier<'_> {
 
     async fn copy_from(
         &mut self,
-        upload: &mut dyn Upload,
+        upload: &mut Writer,
         shard: u16,
         mut download: Download,
         timeout: Duration,
@@ -327,7 +333,7 @@ impl Copier<'_> {
     }
 
     /// Stores a shard's recency levels. They are optional, so a failure only leaves them out.
-    async fn store_recency(&mut self, upload: &mut dyn Upload, shard: u16, recency: Recency) {
+    async fn store_recency(&mut self, upload: &mut Writer, shard: u16, recency: Recency) {
         let summary = recency.summary();
         match upload.write_recency(shard, recency.into_bytes()).await {
             Ok(()) => self.recency.extend([(shard, summary)]),

@@ -3,19 +3,22 @@
 //! A destination stores, for each backup, the entries of each shard, optionally their recency levels, and a manifest. It interprets
 //! neither the levels nor the manifest. A backup is complete exactly when its manifest is stored, and that happens atomically, after all
 //! entries are durable. Every call fails after a stated time without progress, and holds a bounded amount of memory.
+//!
+//! An encrypted backup has numbered *files* in place of entries and levels, which a destination does not interpret either.
 
 mod address;
-mod common;
+pub(crate) mod common;
 mod directory;
 mod postgres;
 mod s3;
-mod shard_file;
+pub(crate) mod shard_file;
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 
@@ -28,6 +31,9 @@ pub type Batches<'a> = BoxStream<'a, Result<Vec<Entry>, Error>>;
 
 /// A shard's entries, of which the long ones need not be in memory.
 pub type Items<'a> = BoxStream<'a, Result<Item, Error>>;
+
+/// A file's bytes, in pieces of any length.
+pub type Chunks<'a> = BoxStream<'a, Result<Bytes, Error>>;
 
 /// A backup that a destination has, whole or in part.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,7 +59,10 @@ pub trait Destination: Display + Send + Sync {
     /// The entries of a shard of a complete backup, in the order in which they were written.
     async fn read(&self, id: &BackupId, shard: u16) -> Result<Batches<'static>, Error>;
 
-    /// What messages call the place of a shard's entries, or of the manifest for `None`: a path, an object or a table.
+    /// The bytes that [`Upload::write_file`] was given for a complete backup, or [`Error::Corrupt`] if there are none.
+    async fn read_file(&self, id: &BackupId, number: u16) -> Result<Chunks<'static>, Error>;
+
+    /// What messages call the place of a shard's entries or of a file, or of the manifest for `None`: a path, an object or a table.
     fn part(&self, id: &BackupId, shard: Option<u16>) -> String;
 
     /// The bytes that [`Upload::write_recency`] was given for a shard of a complete backup, or [`Error::Corrupt`] if there are none.
@@ -92,6 +101,10 @@ pub trait Upload: Send {
 
     /// Stores a shard's recency levels, of at most [`MAX_RECENCY_LEN`] bytes. After an error the backup can go on without them.
     async fn write_recency(&mut self, shard: u16, levels: Vec<u8>) -> Result<(), Error>;
+
+    /// Stores a file of an encrypted backup, from pieces of a few mebibytes at most. After an error, also of `chunks`, the file can be
+    /// written again or left out.
+    async fn write_file(&mut self, number: u16, chunks: Chunks<'_>) -> Result<(), Error>;
 
     /// Stores the manifest, which is UTF-8 JSON, and so completes the backup. It fails if the backup was removed meanwhile.
     async fn commit(self: Box<Self>, manifest: Vec<u8>) -> Result<(), Error>;

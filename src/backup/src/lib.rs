@@ -4,7 +4,7 @@
 //! create    replica ─▶ download ─▶ snapshot ─▶ destination, then the manifest
 //! restore   destination or data_directory ─▶ source ─▶ checks ─▶ puts
 //! ```
-//! [`catalog`] lists and prunes backups, and [`schedule`] takes them at an interval.
+//! [`catalog`] lists and prunes backups, and [`schedule`] takes them at an interval. [`encryption`] is optional.
 //!
 //! Memory does not grow with the data: entries pass through in batches of about a mebibyte. A longer value passes through
 //! a [`Spool`]. The recency levels of the shards that are being read take half a byte for each key, up to a limit.
@@ -20,6 +20,7 @@ pub mod databases;
 mod dating;
 pub mod destination;
 mod download;
+pub mod encryption;
 mod entry;
 mod error;
 mod incarnation;
@@ -37,6 +38,7 @@ mod snapshot;
 mod source;
 mod spool;
 mod staging;
+mod storage;
 mod survey;
 mod unfinished;
 
@@ -52,6 +54,7 @@ pub use long_strings::{LongOptions, put_long, takes_long_values};
 pub use manifest::Manifest;
 pub use progress::{Observer, Progress, Stage};
 pub use restore::{Existing, OneDatabase, RestoreError, RestoreOptions, Restored, occupied_databases, restore};
-pub use source::Source;
+pub use source::{Source, verify_without_key};
 pub use spool::Spool;
 pub use staging::Staging;
+pub use storage::Reader;

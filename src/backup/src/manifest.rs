@@ -5,8 +5,9 @@
 //! {"format":1,"crc32c":"89abcdef","backup":{…}}
 //! ```
 //! `crc32c` covers the bytes of `backup` as they stand, which is a [`Manifest`]. A later release may add fields, which this one ignores,
-//! and [`Section`]s, which this one refuses if they are required. `format` changes only when entries are stored differently. It is 3 if
-//! the backup has collections, 2 if any entry is pinned or in a database other than 0, and else 1.
+//! and [`Section`]s, which this one refuses if they are required. `format` changes only when entries are stored differently. It is 4 if
+//! the backup is [encrypted](crate::encryption), 3 if it has collections, 2 if any entry is pinned or in a database other than 0, and
+//! else 1.
 
 use std::collections::BTreeMap;
 use std::hash::Hasher as _;
@@ -33,13 +34,28 @@ pub(crate) const COLLECTIONS_SECTION: &str = "collections";
 const EXPIRING_FIELDS_SECTION: &str = "expiring_fields";
 
 /// The name of the section that holds the [`KeyCounts`].
-const KEYS_SECTION: &str = "keys";
+pub(crate) const KEYS_SECTION: &str = "keys";
+
+/// The name of the section that lists the files of an encrypted backup.
+pub(crate) const CIPHERTEXT_SECTION: &str = "ciphertext";
+
+/// The name of the section that holds the whole manifest of an encrypted backup.
+pub(crate) const ENCRYPTED_MANIFEST_SECTION: &str = "encrypted_manifest";
+
+/// The required sections that this release knows.
+const KNOWN_SECTIONS: [&str; 5] = [
+    ACCESS_SECTION,
+    FUNCTIONS_SECTION,
+    EXPIRING_FIELDS_SECTION,
+    CIPHERTEXT_SECTION,
+    ENCRYPTED_MANIFEST_SECTION,
+];
 
 /// The number of keys of each database.
 pub(crate) type KeyCounts = [u64; generation_engine::DATABASES as usize];
 
 /// The newest format that this release reads and writes.
-pub const FORMAT: u64 = 3;
+pub const FORMAT: u64 = 4;
 
 /// The description of a complete backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,7 +109,7 @@ pub struct Contents {
     #[serde(default, skip_serializing_if = "is_zero")]
     pub extended: u64,
     /// The sum of their 128-bit SipHash-1-3 with a key of zeros, each over u32 key length, u16 database, u16 1 if pinned, u64 version, u64
-    /// expiry or 0, the key and the value.
+    /// expiry or 0, the key and the value. It is 0 in the readable manifest of an encrypted backup.
     #[serde(with = "hexadecimal")]
     pub checksum: u128,
 }
@@ -147,6 +163,11 @@ impl Manifest {
             .to_string()
     }
 
+    /// Whether its entries can be read only with a secret key.
+    pub fn is_encrypted(&self) -> bool {
+        self.sections.contains_key(CIPHERTEXT_SECTION)
+    }
+
     /// Whether a schedule took it.
     pub fn is_scheduled(&self) -> bool {
         self.origin().scheduled
@@ -185,6 +206,9 @@ impl Manifest {
 
     /// The oldest format that holds its entries.
     fn format(&self) -> u64 {
+        if self.is_encrypted() {
+            return 4;
+        }
         if self.collections() > 0 {
             return 3;
         }
@@ -192,13 +216,11 @@ impl Manifest {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let format = self.format();
         let backup = serde_json::to_string_pretty(self).expect("invariant: all keys are strings");
-        let crc32c = crc32c::crc32c(backup.as_bytes());
-        format!("{{\"format\":{format},\"crc32c\":\"{crc32c:08x}\",\"backup\":{backup}}}\n").into_bytes()
+        enveloped(self.format(), &backup)
     }
 
-    fn decode(bytes: &[u8], id: &BackupId, part: &str) -> Result<Self, Error> {
+    pub(crate) fn decode(bytes: &[u8], id: &BackupId, part: &str) -> Result<Self, Error> {
         let corrupt = |problem: String| Error::Corrupt {
             part: part.to_owned(),
             problem,
@@ -222,13 +244,17 @@ impl Manifest {
         if envelope.format != manifest.format() {
             return Err(corrupt(format!("its entries are not of format {}", envelope.format)));
         }
+        // The checksum does not cover the white space around `backup`.
+        if manifest.is_encrypted() && bytes != enveloped(envelope.format, backup) {
+            return Err(corrupt("it has been changed".to_owned()));
+        }
         if manifest.id != *id {
             return Err(corrupt(format!("it belongs to backup {}", manifest.id)));
         }
         if !(1..=generation_proto::limits::MAX_SHARDS).contains(&manifest.shards.len()) {
             return Err(corrupt(format!("it lists {} shards", manifest.shards.len())));
         }
-        let is_known = |name: &str| [ACCESS_SECTION, FUNCTIONS_SECTION, EXPIRING_FIELDS_SECTION].contains(&name);
+        let is_known = |name: &str| KNOWN_SECTIONS.contains(&name);
         let mut unknown = manifest.sections.iter().filter(|(name, _)| !is_known(name));
         match unknown.find(|(_, section)| section.required) {
             Some((name, _)) => Err(newer(format!("has a section {name:?} that this release does not know"))),
@@ -265,6 +291,11 @@ impl Contents {
         self.bytes += entry.len_bytes();
         self.extended += u64::from(entry.is_extended());
     }
+}
+
+fn enveloped(format: u64, backup: &str) -> Vec<u8> {
+    let crc32c = crc32c::crc32c(backup.as_bytes());
+    format!("{{\"format\":{format},\"crc32c\":\"{crc32c:08x}\",\"backup\":{backup}}}\n").into_bytes()
 }
 
 /// The hash of an entry, which more bytes of its value may follow.

@@ -12,9 +12,9 @@ use generation_engine::{Policy, SnapshotEntry};
 use generation_proto::backup::order::HOTTEST;
 use serde::{Deserialize, Serialize};
 
-use crate::destination::{Destination, MAX_RECENCY_LEN};
+use crate::destination::MAX_RECENCY_LEN;
 use crate::manifest::Section;
-use crate::{Error, Manifest};
+use crate::{Error, Manifest, Reader};
 
 const SECTION: &str = "recency";
 
@@ -88,11 +88,7 @@ impl Recency {
     }
 
     /// Reads and checks the levels of a shard of a backup. `None`: the backup has none that this release knows.
-    pub(crate) async fn load(
-        destination: &dyn Destination,
-        manifest: &Manifest,
-        shard: u16,
-    ) -> Result<Option<Self>, Error> {
+    pub(crate) async fn load(reader: &Reader, manifest: &Manifest, shard: u16) -> Result<Option<Self>, Error> {
         let section = manifest.sections.get(SECTION);
         let summary = section.and_then(|section| Summary::deserialize(section.data.get(shard.to_string())?).ok());
         let Some(summary) = summary else {
@@ -101,13 +97,13 @@ impl Recency {
         let recency = Self {
             scale: summary.policy,
             keys: summary.keys,
-            packed: destination.recency(&manifest.id, shard).await?,
+            packed: reader.recency(shard).await?,
         };
         if recency.summary() == summary && recency.packed.len() == summary.keys.div_ceil(2) {
             return Ok(Some(recency));
         }
         Err(Error::Corrupt {
-            part: destination.recency_part(&manifest.id, shard),
+            part: reader.recency_part(shard),
             problem: "it does not match the manifest's checksum".to_owned(),
         })
     }
@@ -184,7 +180,8 @@ mod tests {
         upload.commit(manifest.encode()).await.unwrap();
 
         let manifest = Manifest::load(&*place, &manifest.id).await.unwrap();
-        let load = |shard| Recency::load(&*place, &manifest, shard);
+        let (reader, manifest) = Reader::open(place.clone(), manifest, None).unwrap();
+        let load = |shard| Recency::load(&reader, &manifest, shard);
         assert_eq!(load(0).await.unwrap(), None);
         let loaded = load(1).await.unwrap().unwrap();
         assert_eq!(loaded.scale(), Scale::S3Fifo);

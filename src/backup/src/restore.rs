@@ -176,6 +176,7 @@ pub async fn restore(
     if resumed.is_none() && options.existing == Existing::Refuse {
         require_empty(client, options).await?;
     }
+    source.verify_encrypted_recency().await?;
     let policy = Plan::new(client, source, options.policy_choice(), options.patience).await?;
     let mut shards = source.shards();
     shards.retain(|shard| resumed.as_ref().is_none_or(|resumed| !resumed.done.contains(shard)));

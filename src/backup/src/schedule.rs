@@ -26,7 +26,7 @@ use crate::dating::{self, Dates, ScheduleClock};
 use crate::destination::Destination;
 use crate::origin::Origin;
 use crate::survey::Survey;
-use crate::{BackupId, CreateOptions, Error, Incarnation, Manifest, Source};
+use crate::{BackupId, CreateOptions, Error, Incarnation, Manifest, verify_without_key};
 
 /// How often a node checks whether it has to take over, unless the interval is shorter.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -236,9 +236,10 @@ impl Schedule {
             is_scheduled: true,
             spool_directory: Some(&self.spool_directory),
         };
-        let manifest = create::take(client, &*self.destination, &subject, self.options, &|_| ()).await?;
+        let manifest = create::take(client, &*self.destination, &subject, &self.options, &|_| ()).await?;
         let id = subject.id;
-        tracing::info!(%id, entries = manifest.entries(), destination = %self.destination, "backup finished");
+        let (entries, encrypted) = (manifest.entries(), manifest.is_encrypted());
+        tracing::info!(%id, entries, encrypted, destination = %self.destination, "backup finished");
         self.state
             .update(|report| (report.last_good, report.failures) = (Some(id.clone()), Some(0)));
         all.push(Listed {
@@ -267,8 +268,7 @@ impl Schedule {
         let expired = self.expired(cluster, all, pruning).await?;
         // A damaged backup must not take the place of the last good one.
         if let Some(newest) = cluster.backups(all).pop().filter(|_| !expired.is_empty()) {
-            let newest = Source::Backup(Arc::clone(&self.destination), newest.clone());
-            newest.verify(&|_| ()).await?;
+            verify_without_key(&self.destination, newest, &|_| ()).await?;
         }
         self.remove(&expired).await?;
         all.retain(|listed| !expired.contains(&listed.id));

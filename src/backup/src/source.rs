@@ -9,27 +9,78 @@ use generation_engine::settings::Settings;
 
 use crate::cluster::named;
 use crate::destination::{Batches, Destination};
+use crate::encryption::{Ciphertext, Identities};
 use crate::entry::{Sequence, count_keys};
 use crate::manifest::Contents;
 use crate::progress::{Observer, Progress, Stage};
 use crate::recency::Recency;
-use crate::{DataDirectory, Entry, Error, Manifest};
+use crate::{DataDirectory, Entry, Error, Manifest, Reader};
 
 /// Entries by shard. It displays as a name that tells it from every other source.
 pub enum Source {
-    /// A complete backup.
-    Backup(Arc<dyn Destination>, Manifest),
+    /// A complete backup, with its whole manifest.
+    Backup(Reader, Manifest),
     /// A node's snapshots.
     Snapshots(DataDirectory),
 }
 
+/// Checks that a backup can be restored, as far as that is possible without a key. Of an encrypted one it checks the ciphertext.
+pub async fn verify_without_key(
+    destination: &Arc<dyn Destination>,
+    manifest: &Manifest,
+    observer: Observer<'_>,
+) -> Result<(), Error> {
+    if !manifest.is_encrypted() {
+        let source = Source::backup(Arc::clone(destination), manifest.clone(), None)?;
+        return source.verify(observer).await.map(drop);
+    }
+    let ciphertext = Ciphertext::of(&**destination, manifest)?;
+    let mut progress = Progress {
+        stage: Stage::Verifying,
+        entries: 0,
+        total: manifest.entries(),
+    };
+    for number in ciphertext.numbers() {
+        let mut chunks = ciphertext.read(&**destination, &manifest.id, number).await?;
+        while chunks.try_next().await?.is_some() {}
+        let image = manifest.shards.get(usize::from(number));
+        progress.entries += image.map_or(0, |image| image.contents.entries);
+        observer(progress);
+    }
+    Ok(())
+}
+
 impl Source {
-    /// Reads all entries, and checks their checksums. Returns their number.
+    /// The backup of a manifest. If it is encrypted, one of `identities` must fit.
+    pub fn backup(
+        destination: Arc<dyn Destination>,
+        manifest: Manifest,
+        identities: Option<&Identities>,
+    ) -> Result<Self, Error> {
+        let (reader, manifest) = Reader::open(destination, manifest, identities)?;
+        Ok(Self::Backup(reader, manifest))
+    }
+
+    /// Whether it is an encrypted backup.
+    pub fn is_encrypted(&self) -> bool {
+        matches!(self, Self::Backup(_, manifest) if manifest.is_encrypted())
+    }
+
+    /// Checks the recency levels if the backup is encrypted, because such a backup is refused for a change of any byte.
+    pub(crate) async fn verify_encrypted_recency(&self) -> Result<(), Error> {
+        if self.is_encrypted() {
+            self.verify_recency().await?;
+        }
+        Ok(())
+    }
+
+    /// Reads all that a restore needs, and checks its checksums. Returns the number of entries.
     pub async fn verify(&self, observer: Observer<'_>) -> Result<u64, Error> {
+        self.verify_encrypted_recency().await?;
         self.scan(&self.shards(), observer, async |_| Ok(())).await
     }
 
-    /// Checks the recency levels of a backup. A restore succeeds without them, so [`Source::verify`] leaves them out.
+    /// Checks the recency levels of a backup. [`Source::verify`] leaves them out unless the backup is encrypted.
     pub async fn verify_recency(&self) -> Result<(), Error> {
         if matches!(self, Self::Backup(..)) {
             for shard in self.shards() {
@@ -42,7 +93,7 @@ impl Source {
     /// The recency levels of a shard's keys, if it has any.
     pub(crate) async fn recency(&self, shard: u16) -> Result<Option<Recency>, Error> {
         match self {
-            Self::Backup(destination, manifest) => Recency::load(&**destination, manifest, shard).await,
+            Self::Backup(reader, manifest) => Recency::load(reader, manifest, shard).await,
             Self::Snapshots(directory) => directory.snapshots[&shard].recency().await,
         }
     }
@@ -107,14 +158,14 @@ impl Source {
 
     /// A shard's entries. The stream ends with an error unless they are those that were backed up.
     pub(crate) async fn read(&self, shard: u16) -> Result<Batches<'static>, Error> {
-        let (destination, manifest) = match self {
-            Self::Backup(destination, manifest) => (destination, manifest),
+        let (reader, manifest) = match self {
+            Self::Backup(reader, manifest) => (reader, manifest),
             Self::Snapshots(directory) => return directory.snapshots[&shard].read().await,
         };
         let expected = manifest.shards[usize::from(shard)].contents;
-        let part = destination.part(&manifest.id, Some(shard));
+        let part = reader.part(Some(shard));
         let state = (
-            destination.read(&manifest.id, shard).await?,
+            reader.read(shard).await?,
             Contents::default(),
             Sequence::default(),
             part,
@@ -149,3 +200,6 @@ impl fmt::Display for Source {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

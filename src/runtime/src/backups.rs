@@ -66,6 +66,7 @@ impl Backups {
             options: CreateOptions {
                 rate: backup.bytes_per_s(),
                 patience: UNAVAILABLE_TIMEOUT,
+                recipients_file: backup.recipients_file.clone(),
             },
             spool_directory: self.data_dir.clone(),
             state: State::default(),

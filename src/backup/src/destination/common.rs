@@ -11,7 +11,7 @@ use crate::{BackupId, Entry, Error};
 pub(super) type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// The encoded length of a batch of entries, unless it is one longer entry.
-pub(super) const BATCH_LEN: usize = 1 << 20;
+pub(crate) const BATCH_LEN: usize = 1 << 20;
 
 /// The longest manifest that is written or read.
 pub(super) const MAX_MANIFEST_LEN: usize = 64 << 20;
@@ -34,7 +34,7 @@ pub(super) fn file_name(shard: Option<u16>) -> String {
 
 /// The number under which [`file_name`] names a shard's recency levels. No shard has it, and releases up to 0.6.0 remove only files with
 /// such names.
-pub(super) const fn recency_file(shard: u16) -> u16 {
+pub(crate) const fn recency_file(shard: u16) -> u16 {
     FIRST_RECENCY_FILE.saturating_add(shard)
 }
 
@@ -80,7 +80,7 @@ pub(super) fn check_manifest(manifest: &[u8]) -> Result<(), Error> {
 }
 
 /// Starts `work` on the blocking pool now, not when the future is first polled. A panic in it is a panic of the caller.
-pub(super) fn blocking<T, F>(work: F) -> impl Future<Output = Result<T, Error>> + Send
+pub(crate) fn blocking<T, F>(work: F) -> impl Future<Output = Result<T, Error>> + Send
 where
     T: Send + 'static,
     F: FnOnce() -> Result<T, Error> + Send + 'static,
@@ -113,14 +113,14 @@ pub(super) fn with_causes(error: &dyn std::error::Error) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-pub(super) fn corrupt(part: impl Display, problem: impl Into<String>) -> Error {
+pub(crate) fn corrupt(part: impl Display, problem: impl Into<String>) -> Error {
     Error::Corrupt {
         part: part.to_string(),
         problem: problem.into(),
     }
 }
 
-pub(super) fn too_long(part: impl Display, limit_bytes: usize) -> Error {
+pub(crate) fn too_long(part: impl Display, limit_bytes: usize) -> Error {
     corrupt(part, format!("it is longer than {limit_bytes} bytes"))
 }
 

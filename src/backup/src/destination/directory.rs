@@ -21,8 +21,7 @@ use super::common::{
     BATCH_LEN, MAX_MANIFEST_LEN, MAX_RECENCY_LEN, already_exists, blocking, check_manifest, corrupt, file_name,
     is_file_name, no_such_backup, recency_file, removed_meanwhile, too_long,
 };
-use super::shard_file::{self, Chunks};
-use super::{Batches, Destination, Items, Stored, Upload};
+use super::{Batches, Chunks, Destination, Items, Stored, Upload, shard_file};
 use crate::{BackupId, Error};
 
 /// How long one step on the file system may take. A network file system can hang for ever.
@@ -197,8 +196,13 @@ impl Destination for Directory {
     }
 
     async fn read(&self, id: &BackupId, shard: u16) -> Result<Batches<'static>, Error> {
+        let chunks = self.read_file(id, shard).await?;
+        shard_file::decode(self.part(id, Some(shard)), id, shard, chunks).await
+    }
+
+    async fn read_file(&self, id: &BackupId, number: u16) -> Result<Chunks<'static>, Error> {
         let owned_id = id.clone();
-        let (file, path) = self.run(move |this| this.open(&owned_id, Some(shard))).await?;
+        let (file, path) = self.run(move |this| this.open(&owned_id, Some(number))).await?;
         let chunks = stream::try_unfold((self.clone(), file, path), |(this, file, path)| async move {
             this.run(move |this| {
                 let chunk = read_up_to(&file, BATCH_LEN).map_err(failed("read", &path))?;
@@ -206,7 +210,7 @@ impl Destination for Directory {
             })
             .await
         });
-        shard_file::decode(self.part(id, Some(shard)), id, shard, chunks.boxed()).await
+        Ok(chunks.boxed())
     }
 
     fn part(&self, id: &BackupId, shard: Option<u16>) -> String {
@@ -245,7 +249,7 @@ struct DirectoryUpload {
 
 impl DirectoryUpload {
     /// Writes and syncs a new file.
-    async fn write_file(&self, path: &Path, mut chunks: Chunks<'_>) -> Result<(), Error> {
+    async fn write_new(&self, path: &Path, mut chunks: Chunks<'_>) -> Result<(), Error> {
         let directory = &self.directory;
         let path = Arc::<Path>::from(path);
         let created = Arc::clone(&path);
@@ -308,11 +312,16 @@ impl DirectoryUpload {
 #[async_trait]
 impl Upload for DirectoryUpload {
     async fn write_items(&mut self, shard: u16, entries: Items<'_>) -> Result<(), Error> {
-        let path = self.directory.partial(&self.id).join(file_name(Some(shard)));
-        let temporary = path.with_file_name(file_name(Some(shard)) + TEMPORARY_SUFFIX);
+        let chunks = shard_file::encode(&self.id, shard, entries);
+        self.write_file(shard, chunks).await
+    }
+
+    async fn write_file(&mut self, number: u16, chunks: Chunks<'_>) -> Result<(), Error> {
+        let path = self.directory.partial(&self.id).join(file_name(Some(number)));
+        let temporary = path.with_file_name(file_name(Some(number)) + TEMPORARY_SUFFIX);
         let mut source_failed = false;
-        let chunks = shard_file::encode(&self.id, shard, entries).inspect_err(|_| source_failed = true);
-        let result = self.write_file(&temporary, chunks.boxed()).await;
+        let chunks = chunks.inspect_err(|_| source_failed = true);
+        let result = self.write_new(&temporary, chunks.boxed()).await;
         let keep = result.is_ok();
         let finish = self.directory.run(move |_| {
             if keep {
@@ -323,7 +332,7 @@ impl Upload for DirectoryUpload {
         });
         match result.and(finish.await) {
             Ok(()) => {
-                self.written.insert(shard);
+                self.written.insert(number);
                 Ok(())
             }
             Err(error) if source_failed => Err(error),
@@ -334,7 +343,7 @@ impl Upload for DirectoryUpload {
     async fn write_recency(&mut self, shard: u16, levels: Vec<u8>) -> Result<(), Error> {
         let name = file_name(Some(recency_file(shard)));
         let path = self.directory.partial(&self.id).join(name);
-        let written = self.write_file(&path, stream::iter([Ok(levels.into())]).boxed()).await;
+        let written = self.write_new(&path, stream::iter([Ok(levels.into())]).boxed()).await;
         written.map_err(|error| Self::explain(&self.directory, &self.id, error))
     }
 

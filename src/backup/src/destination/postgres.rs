@@ -3,6 +3,9 @@
 //! A backup's entries are copied into a table of its own, one transaction a shard. One last transaction stores the manifest and
 //! attaches that table as a partition of `entries`, so a query sees all of a backup or nothing. Removal drops the table.
 //!
+//! The files of an encrypted backup lie in such a table too, in pieces, with a file's number in place of a shard's. That table is never
+//! attached, and the views skip the backups that the table `encrypted` lists.
+//!
 //! Every transaction that changes a backup locks its row of `backups` first, so they cannot deadlock. No connection is kept between
 //! calls, except by an upload, which opens a new one after any failure.
 
@@ -18,7 +21,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use futures_util::StreamExt;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 
@@ -29,8 +32,8 @@ use super::common::{
     Env, MAX_MANIFEST_LEN, MAX_RECENCY_LEN, already_exists, check_manifest, corrupt, no_such_backup, removed_meanwhile,
     too_long,
 };
-use super::{Batches, Destination, Items, Stored, Upload};
-use crate::{BackupId, Error};
+use super::{Batches, Chunks, Destination, Items, Stored, Upload};
+use crate::{BackupId, Error, Item};
 
 /// A schema in a database.
 #[derive(Clone)]
@@ -85,6 +88,7 @@ impl Destination for Postgres {
             session: Some(session),
             attempted: BTreeSet::new(),
             written: BTreeMap::new(),
+            is_encrypted: false,
         }))
     }
 
@@ -158,6 +162,15 @@ impl Destination for Postgres {
             result => result.map_err(|error| session.failed(&error))?,
         };
         Ok(rows::read(session, messages, part, count).boxed())
+    }
+
+    async fn read_file(&self, id: &BackupId, number: u16) -> Result<Chunks<'static>, Error> {
+        let (batches, part) = (self.read(id, number).await?, self.part(id, Some(number)));
+        let entries = batches.map_ok(|batch| stream::iter(batch).map(Ok::<_, Error>));
+        let pieces = entries
+            .try_flatten()
+            .map(move |entry| rows::piece_of(entry?).ok_or_else(|| corrupt(&part, "a row is not a piece of a file")));
+        Ok(pieces.boxed())
     }
 
     fn part(&self, id: &BackupId, shard: Option<u16>) -> String {
@@ -247,6 +260,8 @@ struct PostgresUpload {
     attempted: BTreeSet<u16>,
     /// The number of entries of each shard that was stored.
     written: BTreeMap<u16, i64>,
+    /// Whether the table `encrypted` lists it.
+    is_encrypted: bool,
 }
 
 impl PostgresUpload {
@@ -295,6 +310,18 @@ impl Upload for PostgresUpload {
         self.written.insert(shard, count);
         self.session = Some(session);
         Ok(())
+    }
+
+    async fn write_file(&mut self, number: u16, chunks: Chunks<'_>) -> Result<(), Error> {
+        if !self.is_encrypted {
+            let session = self.transaction().await?;
+            self.place.schema.mark_encrypted(&session, &self.id).await?;
+            session.commit().await?;
+            self.session = Some(session);
+            self.is_encrypted = true;
+        }
+        let entries = chunks.map_ok(|piece| Item::Batch(vec![rows::entry_of(piece)]));
+        self.write_items(number, entries.boxed()).await
     }
 
     async fn write_recency(&mut self, shard: u16, levels: Vec<u8>) -> Result<(), Error> {
@@ -348,7 +375,9 @@ impl Upload for PostgresUpload {
         session
             .query(&update, &[(&id.as_str(), Type::TEXT), (&manifest, Type::TEXT)])
             .await?;
-        session.execute(&schema.attach_partition(id)).await?;
+        if !self.is_encrypted {
+            session.execute(&schema.attach_partition(id)).await?;
+        }
         session.commit().await
     }
 }

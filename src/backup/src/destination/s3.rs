@@ -24,8 +24,7 @@ use super::common::{
     Env, MAX_MANIFEST_LEN, MAX_RECENCY_LEN, already_exists, check_manifest, corrupt, file_name, is_file_name, joined,
     no_such_backup, recency_file, removed_meanwhile, too_long,
 };
-use super::shard_file::{self, Chunks};
-use super::{Batches, Destination, Items, Stored, Upload};
+use super::{Batches, Chunks, Destination, Items, Stored, Upload, shard_file};
 use crate::{BackupId, Error};
 
 /// The empty object that exists from a backup's start to its removal.
@@ -193,10 +192,15 @@ impl Destination for S3 {
     }
 
     async fn read(&self, id: &BackupId, shard: u16) -> Result<Batches<'static>, Error> {
-        let (path, part) = (self.path(id, &file_name(Some(shard))), self.part(id, Some(shard)));
+        let chunks = self.read_file(id, shard).await?;
+        shard_file::decode(self.part(id, Some(shard)), id, shard, chunks).await
+    }
+
+    async fn read_file(&self, id: &BackupId, number: u16) -> Result<Chunks<'static>, Error> {
+        let (path, part) = (self.path(id, &file_name(Some(number))), self.part(id, Some(number)));
         let (_, len) = tokio::try_join!(self.manifest_len(id), self.len(&path))?;
         let len = len.ok_or_else(|| corrupt(&part, "the object is missing"))?;
-        shard_file::decode(part, id, shard, self.download(path, len)).await
+        Ok(self.download(path, len))
     }
 
     fn part(&self, id: &BackupId, shard: Option<u16>) -> String {
@@ -262,8 +266,12 @@ impl S3Upload {
 #[async_trait]
 impl Upload for S3Upload {
     async fn write_items(&mut self, shard: u16, entries: Items<'_>) -> Result<(), Error> {
-        let name = file_name(Some(shard));
         let chunks = shard_file::encode(&self.id, shard, entries);
+        self.write_file(shard, chunks).await
+    }
+
+    async fn write_file(&mut self, number: u16, chunks: Chunks<'_>) -> Result<(), Error> {
+        let name = file_name(Some(number));
         let len = writer::write(&self.place, &self.place.path(&self.id, &name), chunks).await?;
         self.written.insert(name, len);
         Ok(())

@@ -1,4 +1,4 @@
-//! The file that holds one shard's entries, in a directory and in S3. Integers are little-endian.
+//! The file that holds one shard's entries, in a directory, in S3 and within an encrypted backup. Integers are little-endian.
 //!
 //! ```text
 //! header   magic "GENSHARD" | format u32 | backup id, 25 bytes | shard u16 | chain u32
@@ -19,16 +19,12 @@ use std::future::ready;
 use std::io::Write as _;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use futures_util::stream::{self, BoxStream};
-use futures_util::{StreamExt, TryStreamExt};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use generation_proto::limits::{MAX_KEY_LEN, MAX_VALUE_LEN};
 
 use super::common::{BATCH_LEN, blocking, check_entry, corrupt, is_consistent};
-use super::{Batches, Items};
+use super::{Batches, Chunks, Items};
 use crate::{BackupId, Entry, Error, Item, LongEntry};
-
-/// A file's bytes, in pieces of any length.
-pub(super) type Chunks<'a> = BoxStream<'a, Result<Bytes, Error>>;
 
 const MAGIC: &[u8] = b"GENSHARD";
 const FORMAT: u32 = 1;
@@ -50,7 +46,7 @@ const BLOCKS_IN_FLIGHT: usize = 2;
 const _: () = assert!(MAX_RAW_LEN < u32::MAX as usize / 2 && MAX_KEY_LEN <= u16::MAX as usize);
 
 /// Turns entries into a file. After an error, the stream must not be polled again.
-pub(super) fn encode<'a>(id: &BackupId, shard: u16, entries: Items<'a>) -> Chunks<'a> {
+pub(crate) fn encode<'a>(id: &BackupId, shard: u16, entries: Items<'a>) -> Chunks<'a> {
     let mut totals = Totals::default();
     let header = totals.seal(
         [
@@ -77,7 +73,7 @@ pub(super) fn encode<'a>(id: &BackupId, shard: u16, entries: Items<'a>) -> Chunk
 }
 
 /// Checks the header of the file that messages call `part`, and returns its entries, a block at a time.
-pub(super) async fn decode(
+pub(crate) async fn decode(
     part: String,
     id: &BackupId,
     shard: u16,

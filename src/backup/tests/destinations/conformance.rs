@@ -5,7 +5,7 @@ use generation_backup::destination::Destination;
 use generation_backup::{Entry, Error, Item, LongEntry, Spool, catalog};
 
 use crate::support::{
-    MANIFEST, assert_fails, assert_holds, batches, entries, entry, id, is_complete, noise, read, store,
+    MANIFEST, assert_fails, assert_holds, batches, entries, entry, id, is_complete, noise, read, read_file, store,
 };
 
 /// Checks a destination that was never written to, and leaves it without backups.
@@ -14,6 +14,7 @@ pub(crate) async fn check(place: &dyn Destination) {
     entries_come_back_as_written(place).await;
     spooled_values_come_back_whole_and_in_their_place(place).await;
     recency_levels_come_back_and_go_with_their_backup(place).await;
+    files_come_back_as_last_written(place).await;
     a_failed_shard_can_be_written_again(place).await;
     a_cancelled_shard_can_be_written_again(place).await;
     a_dropped_upload_is_never_complete(place).await;
@@ -146,6 +147,25 @@ async fn entries_come_back_as_written(place: &dyn Destination) {
     let first = place.read(&id, u16::MAX).await.unwrap().next().await;
     assert_eq!(first.unwrap().unwrap().len(), 1);
     place.remove(&id).await.unwrap();
+}
+
+async fn files_come_back_as_last_written(place: &dyn Destination) {
+    let (id, piece) = (id(0), noise(1).remove(0).value);
+    let pieces = |count| stream::repeat(piece.clone()).take(count).map(Ok);
+    let mut upload = place.begin(&id).await.unwrap();
+    for number in [0, 1] {
+        let failing = pieces(2).chain(stream::iter([Err(Error::NotFound("the source".to_owned()))]));
+        assert_fails!(upload.write_file(number, failing.boxed()).await, NotFound, "the source");
+    }
+    for (number, count) in [(0, 9), (50_000, 1)] {
+        upload.write_file(number, pieces(count).boxed()).await.unwrap();
+    }
+    upload.commit(MANIFEST.to_vec()).await.unwrap();
+    assert!(read_file(place, &id, 0).await.unwrap() == piece.repeat(9));
+    assert!(read_file(place, &id, 50_000).await.unwrap() == piece);
+    assert_fails!(read_file(place, &id, 1).await, Corrupt, &place.part(&id, Some(1)));
+    place.remove(&id).await.unwrap();
+    assert_fails!(read_file(place, &id, 0).await, NotFound);
 }
 
 async fn a_failed_shard_can_be_written_again(place: &dyn Destination) {

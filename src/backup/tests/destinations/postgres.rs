@@ -12,7 +12,8 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 
 use crate::conformance;
 use crate::support::{
-    MANIFEST, assert_fails, assert_holds, batches, entries, entry, id, is_complete, noise, open, read, store,
+    MANIFEST, assert_fails, assert_holds, batches, entries, entry, id, is_complete, noise, open, read, read_file,
+    store, store_file,
 };
 
 fn on_socket() -> Postgres {
@@ -63,6 +64,7 @@ async fn a_pooler_in_transaction_mode_is_left_no_statements() {
 async fn the_tables_serve_psql_and_are_checked() {
     let server = on_socket();
     the_view_shows_the_newest_complete_backup(&server).await;
+    the_views_leave_out_encrypted_backups(&server).await;
     changed_tables_are_damage(&server).await;
     the_schema_is_created_once_and_versioned(&server).await;
     a_prepared_schema_is_enough(&server).await;
@@ -129,6 +131,22 @@ async fn the_view_shows_the_newest_complete_backup(server: &Postgres) {
     assert_eq!(server.psql("SELECT count(*) FROM generation.entries"), "4");
     place.remove(&newest).await.unwrap();
     assert_eq!(server.psql(select), "old|\\x|7|");
+}
+
+async fn the_views_leave_out_encrypted_backups(server: &Postgres) {
+    let place = open(&server.socket_url("schema=mixed"), &[]).unwrap();
+    let (plain, encrypted) = (id(0), id(1));
+    store(&*place, &plain, &[entry("k", "0")]).await;
+    store_file(&*place, &encrypted, "ciphertext").await;
+    for view in ["latest", "latest_all", "entries"] {
+        assert_eq!(server.psql(&format!("SELECT backup FROM mixed.{view}")), plain.as_str());
+    }
+    assert_eq!(read_file(&*place, &encrypted, 0).await.unwrap(), b"ciphertext");
+    let table = encrypted.as_str().replace(['.', '-'], "_");
+    server.psql(&format!("UPDATE mixed.entries_{table} SET version = 1"));
+    assert_fails!(read_file(&*place, &encrypted, 0).await, Corrupt);
+    place.remove(&encrypted).await.unwrap();
+    assert_eq!(server.psql("SELECT count(*) FROM mixed.encrypted"), "0");
 }
 
 async fn changed_tables_are_damage(server: &Postgres) {

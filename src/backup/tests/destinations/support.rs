@@ -81,6 +81,18 @@ pub(crate) async fn store(place: &dyn Destination, id: &BackupId, entries: &[Ent
     upload.commit(MANIFEST.to_vec()).await.unwrap();
 }
 
+/// Stores a complete backup with one file, number 0.
+pub(crate) async fn store_file(place: &dyn Destination, id: &BackupId, bytes: &'static str) {
+    let mut upload = place.begin(id).await.unwrap();
+    let chunks = stream::iter([Ok(bytes.into())]).boxed();
+    upload.write_file(0, chunks).await.unwrap();
+    upload.commit(MANIFEST.to_vec()).await.unwrap();
+}
+
+pub(crate) async fn read_file(place: &dyn Destination, id: &BackupId, number: u16) -> Result<Vec<u8>, Error> {
+    place.read_file(id, number).await?.map_ok(Vec::from).try_concat().await
+}
+
 pub(crate) async fn read(place: &dyn Destination, id: &BackupId, shard: u16) -> Result<Vec<Entry>, Error> {
     place.read(id, shard).await?.try_concat().await
 }

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use generation_backup::catalog::{self, Listed, Retention, State};
 use generation_backup::destination::Destination;
-use generation_backup::{BackupId, Error, Incarnation, Manifest, Source, destination};
+use generation_backup::{BackupId, Error, Incarnation, Manifest, Source, destination, verify_without_key};
 use serde_json::{Value, json};
 
-use super::{Address, Bar, Choice, id_of, iec, now_ms, print, timestamp};
+use super::keys::IdentityFile;
+use super::{Address, Bar, Choice, Found, id_of, iec, now_ms, print, timestamp};
 use crate::{Exit, Failure, Globals, serve};
 
 #[derive(Debug, clap::Args)]
@@ -26,6 +27,8 @@ pub(super) struct Verify {
     /// The backup to verify, instead of the newest complete one.
     #[arg(long)]
     id: Option<BackupId>,
+    #[command(flatten)]
+    identity: IdentityFile,
 }
 
 #[derive(Debug, clap::Args)]
@@ -89,6 +92,8 @@ pub(super) fn describe(manifest: &Manifest) -> Value {
         "shards": manifest.shards.len(),
         "settings": manifest.settings,
         "scheduled": manifest.is_scheduled(),
+        "encrypted": manifest.is_encrypted(),
+        "recipients": manifest.recipients(),
     })
 }
 
@@ -125,6 +130,9 @@ impl List {
                     if incarnations.len() > 1 {
                         text = format!("{text}, incarnation {}", numbers[id]);
                     }
+                    if manifest.is_encrypted() {
+                        text.push_str("  (encrypted)");
+                    }
                     let mut json = describe(manifest);
                     json["incarnation"] = numbers[id].into();
                     (json, text)
@@ -151,46 +159,73 @@ impl List {
 
 impl Verify {
     pub(super) async fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
-        let (source, missing) = self
-            .address
-            .source(Choice::of(self.id.as_ref(), Choice::Newest))
-            .await?;
-        let entries = verify(&source).await?;
-        source.verify_recency().await.map_err(|error| match error {
-            Error::Corrupt { part, problem } => Error::Corrupt {
-                part,
-                problem: format!("{problem}. The entries are intact: a restore loses only their eviction order"),
-            },
-            other => other,
-        })?;
-        if !missing.is_empty() {
-            eprintln!("warning: shards {missing:?} have no snapshot");
-        }
-        if let (None, Source::Backup(destination, _)) = (&self.id, &source) {
-            let count = Incarnation::all(&catalog::list(&**destination).await?).len();
+        let identities = self.identity.read()?;
+        let found = self.address.find(Choice::of(self.id.as_ref(), Choice::Newest)).await?;
+        let destination = match &found {
+            Found::Backup(destination, _) => Some(Arc::clone(destination)),
+            Found::Snapshots(..) => None,
+        };
+        let (json, text) = match found {
+            Found::Backup(destination, manifest) if manifest.is_encrypted() && identities.is_none() => {
+                verify(&destination, &manifest).await?;
+                let (id, cluster, entries) = (&manifest.id, manifest.cluster_label(), manifest.entries());
+                let text = format!(
+                    "verified the ciphertext of backup {id} of cluster {cluster}; --identity-file also checks its {entries} entries"
+                );
+                let json = json!({ "id": id, "ok": true, "entries": entries, "encrypted": true, "decrypted": false });
+                (json, text)
+            }
+            found => {
+                let (source, missing) = found.open(identities.as_ref())?;
+                let entries = verify_entries(&source).await?;
+                if !missing.is_empty() {
+                    eprintln!("warning: shards {missing:?} have no snapshot");
+                }
+                if let Some(warning) = self.identity.warning(&source) {
+                    eprintln!("warning: {warning}");
+                }
+                let (id, encrypted) = (id_of(&source), source.is_encrypted());
+                let json =
+                    json!({ "id": id, "ok": true, "entries": entries, "encrypted": encrypted, "decrypted": encrypted });
+                (json, format!("verified {source}: {entries} entries"))
+            }
+        };
+        if let (None, Some(destination)) = (&self.id, destination) {
+            let count = Incarnation::all(&catalog::list(&*destination).await?).len();
             if count > 1 {
                 eprintln!(
                     "warning: {destination} has backups of {count} clusters or incarnations; verify the others with --id"
                 );
             }
         }
-        let json = json!({ "id": id_of(&source), "ok": true, "entries": entries });
-        print(globals, &json, &format!("verified {source}: {entries} entries"))
+        print(globals, &json, &text)
     }
 }
 
-async fn verify(source: &Source) -> Result<u64, Failure> {
+/// Checks the entries and their eviction order, and returns their number.
+async fn verify_entries(source: &Source) -> Result<u64, Failure> {
     let bar = Bar::default();
-    Ok(source.verify(&|progress| bar.show(progress)).await?)
+    let entries = source.verify(&|progress| bar.show(progress)).await?;
+    source.verify_recency().await.map_err(|error| match error {
+        Error::Corrupt { part, problem } => Error::Corrupt {
+            part,
+            problem: format!("{problem}. The entries are intact: a restore loses only their eviction order"),
+        },
+        other => other,
+    })?;
+    Ok(entries)
+}
+
+/// Checks a backup as far as that needs no key.
+async fn verify(destination: &Arc<dyn Destination>, manifest: &Manifest) -> Result<(), Failure> {
+    let bar = Bar::default();
+    Ok(verify_without_key(destination, manifest, &|progress| bar.show(progress)).await?)
 }
 
 /// Verifies `backups` from the newest, until one passes.
 async fn any_is_intact(destination: &Arc<dyn Destination>, backups: &[&Manifest]) -> bool {
     for &manifest in backups.iter().rev() {
-        if verify(&Source::Backup(Arc::clone(destination), manifest.clone()))
-            .await
-            .is_ok()
-        {
+        if verify(destination, manifest).await.is_ok() {
             return true;
         }
     }
@@ -225,7 +260,7 @@ impl Prune {
             .iter()
             .filter(|series| self.id.is_none() && series.iter().any(is_surplus));
         for &newest in shortened.filter_map(|series| series.last()) {
-            let verified = verify(&Source::Backup(destination.clone(), newest.clone())).await;
+            let verified = verify(&destination, newest).await;
             verified.map_err(|mut failure| {
                 failure.message = format!("{}; nothing was removed", failure.message);
                 failure

@@ -1,15 +1,18 @@
 //! `generation backup`: creates, lists, verifies, restores, protects and prunes backups.
 
 mod inventory;
+mod keys;
 mod restore;
 
 use std::num::NonZeroU64;
-use std::path::Path;
-use std::sync::Mutex;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
-use generation_backup::{BackupId, CreateOptions, DataDirectory, Error, Source, Stage, catalog, destination};
+use generation_backup::destination::Destination;
+use generation_backup::encryption::Identities;
+use generation_backup::{BackupId, CreateOptions, DataDirectory, Error, Manifest, Source, Stage, catalog, destination};
 use generation_client::Client;
 use generation_engine::journal::identity::Identity;
 use generation_host::config::MIN_BACKUP_RATE;
@@ -25,6 +28,7 @@ use super::{Exit, Failure, Globals, State, serve};
 #[command(after_help = "Examples:\n  \
     generation backup create /var/backups/generation\n  \
     generation backup create postgres://backup@db.example.com/ops --rate 20MiB\n  \
+    generation backup create s3://bucket/generation --recipients-file backup.key.pub\n  \
     generation backup list s3://bucket/generation\n  \
     generation backup restore /var/backups/generation --prefix user: --merge\n  \
     generation backup prune /var/backups/generation --keep 7\n\n\
@@ -57,9 +61,11 @@ enum Command {
     Protect(inventory::Protection),
     /// Release a protected backup, so that it can be pruned again.
     Unprotect(inventory::Protection),
+    /// Generate a pair of keys for encrypted backups.
+    Keygen(keys::Keygen),
 }
 
-/// The argument of every subcommand. It may hold a password, so it is never shown.
+/// The destination of a subcommand. It may hold a password, so it is never shown.
 #[derive(clap::Args)]
 struct Address {
     /// A directory, `postgres://…` or `s3://BUCKET/PREFIX`.
@@ -83,6 +89,24 @@ impl<'a> Choice<'a> {
     }
 }
 
+/// What an [`Address`] holds.
+enum Found {
+    /// The chosen backup.
+    Backup(Arc<dyn Destination>, Manifest),
+    /// A data directory's snapshots, and the shards that have none.
+    Snapshots(DataDirectory, Vec<u16>),
+}
+
+impl Found {
+    /// Its entries, and the shards that are missing.
+    fn open(self, identities: Option<&Identities>) -> Result<(Source, Vec<u16>), Failure> {
+        Ok(match self {
+            Self::Backup(destination, manifest) => (Source::backup(destination, manifest, identities)?, Vec::new()),
+            Self::Snapshots(directory, missing) => (Source::Snapshots(directory), missing),
+        })
+    }
+}
+
 /// Options of the subcommands that move data.
 #[derive(Debug, clap::Args)]
 struct Transfer {
@@ -100,6 +124,9 @@ struct Transfer {
 struct Create {
     #[command(flatten)]
     address: Address,
+    /// Encrypt the backup to the public keys in this file, one on a line.
+    #[arg(long, value_name = "FILE")]
+    recipients_file: Option<PathBuf>,
     #[command(flatten)]
     transfer: Transfer,
 }
@@ -111,6 +138,8 @@ struct ShowPolicy {
     /// The backup, instead of the newest complete one. Needed if there are several clusters or incarnations.
     #[arg(long)]
     id: Option<BackupId>,
+    #[command(flatten)]
+    identity: keys::IdentityFile,
 }
 
 /// Runs `generation backup`.
@@ -125,6 +154,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
             Command::Prune(prune) => prune.run(globals).await,
             Command::Protect(protection) => protection.set(true, globals).await,
             Command::Unprotect(protection) => protection.set(false, globals).await,
+            Command::Keygen(keygen) => keygen.run(globals),
         }
     })
 }
@@ -136,6 +166,7 @@ impl Create {
         let options = CreateOptions {
             rate: self.transfer.rate,
             patience: self.transfer.wait,
+            recipients_file: self.recipients_file.clone(),
         };
         let (start, bar) = (Instant::now(), Bar::default());
         let created = generation_backup::create(&client, &*destination, options, &|progress| bar.show(progress)).await;
@@ -143,7 +174,8 @@ impl Create {
         client.close().await;
         let manifest = created?;
         let text = format!(
-            "created backup {} in {destination}: {} entries, {}, {} shards, in {:.1} s",
+            "created {}backup {} in {destination}: {} entries, {}, {} shards, in {:.1} s",
+            if manifest.is_encrypted() { "encrypted " } else { "" },
             manifest.id,
             manifest.entries(),
             iec(manifest.bytes()),
@@ -156,10 +188,9 @@ impl Create {
 
 impl ShowPolicy {
     async fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
-        let (source, _) = self
-            .address
-            .source(Choice::of(self.id.as_ref(), Choice::Unambiguous(None)))
-            .await?;
+        let identities = self.identity.read()?;
+        let choice = Choice::of(self.id.as_ref(), Choice::Unambiguous(None));
+        let (source, _) = self.address.find(choice).await?.open(identities.as_ref())?;
         let policy = source.policy()?.unwrap_or_default();
         print(
             globals,
@@ -181,8 +212,8 @@ impl Address {
         (!self.destination.contains("://") && !path.exists()).then_some(": the directory does not exist")
     }
 
-    /// The chosen backup; or, if this is a data directory, its snapshots and the shards that have none.
-    async fn source(&self, choice: Choice<'_>) -> Result<(Source, Vec<u16>), Failure> {
+    /// The chosen backup; or, if this is a data directory, its snapshots.
+    async fn find(&self, choice: Choice<'_>) -> Result<Found, Failure> {
         let path = Path::new(&self.destination);
         let cores = DataDirectory::cores(path);
         if cores.is_empty() || matches!(choice, Choice::Named(_)) {
@@ -201,7 +232,7 @@ impl Address {
                 }
                 (chosen, _) => chosen?,
             };
-            return Ok((Source::Backup(destination, manifest), Vec::new()));
+            return Ok(Found::Backup(destination, manifest));
         }
         let directory = DataDirectory::open(path)?;
         let identity =
@@ -219,7 +250,7 @@ impl Address {
         let missing = missing
             .filter(|shard| !directory.shards().any(|found| found == *shard))
             .collect();
-        Ok((Source::Snapshots(directory), missing))
+        Ok(Found::Snapshots(directory, missing))
     }
 }
 

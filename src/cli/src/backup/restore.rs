@@ -12,6 +12,7 @@ use generation_backup::{
 use generation_proto::keyspace::DATABASES;
 use serde_json::{Value, json};
 
+use super::keys::IdentityFile;
 use super::{Address, Bar, Choice, Transfer, id_of, print};
 use crate::connection::Connection;
 use crate::{Exit, Failure, Globals, State};
@@ -30,6 +31,8 @@ pub(super) struct Restore {
     /// The backup to restore, instead of the newest complete one. Among several clusters', the default is this cluster's own.
     #[arg(long)]
     id: Option<BackupId>,
+    #[command(flatten)]
+    identity: IdentityFile,
     /// Restore only keys that start with this prefix.
     #[arg(long)]
     prefix: Option<OsString>,
@@ -70,10 +73,12 @@ pub(super) struct Restore {
 
 impl Restore {
     pub(super) async fn run(&self, connection: &Connection, globals: &Globals) -> Result<Exit, Failure> {
+        let identities = self.identity.read()?;
         let config = connection.config()?;
         let client = self.transfer.bulk.connect(connection).await?;
         let own = Choice::Unambiguous(Some((&client, self.transfer.wait)));
-        let (source, missing) = self.address.source(Choice::of(self.id.as_ref(), own)).await?;
+        let found = self.address.find(Choice::of(self.id.as_ref(), own)).await?;
+        let (source, missing) = found.open(identities.as_ref())?;
         if !missing.is_empty() && !self.allow_missing_shards {
             return Err(Failure::usage(format!(
                 "shards {missing:?} have no snapshot in this data directory: they are on other nodes, or only in the \
@@ -132,6 +137,7 @@ impl Restore {
             format!("`{name}` is {cluster} in this cluster and {backup} in the backup; {rule}")
         };
         let mut warnings: Vec<String> = restored.differing_settings.iter().map(differs).collect();
+        warnings.extend(self.identity.warning(source));
         if restored.evicts {
             warnings.push("the entries do not all fit: the cluster evicts some".to_owned());
         }

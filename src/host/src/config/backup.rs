@@ -1,13 +1,14 @@
 //! `[backup]`: the backups that the cluster takes by itself.
 
 use std::num::{NonZeroU64, NonZeroUsize};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytesize::ByteSize;
 use generation_backup::catalog::Retention;
 use generation_backup::destination::{self, Destination};
+use generation_backup::encryption::Recipients;
 use rustix::fs::Access;
 use serde::Deserialize;
 
@@ -39,6 +40,8 @@ pub struct Backup {
     pub keep_before_flush: Duration,
     /// The most bytes a second that are read from the cluster.
     pub rate: Option<ByteSize>,
+    /// The file of public keys to which backups are encrypted; `None` = they are not.
+    pub recipients_file: Option<PathBuf>,
 }
 
 impl Default for Backup {
@@ -52,12 +55,13 @@ impl Default for Backup {
             keep_weekly: 0,
             keep_before_flush: Duration::from_hours(7 * 24),
             rate: None,
+            recipients_file: None,
         }
     }
 }
 
 impl Backup {
-    /// Checks the values, and returns the destination if there is one. It is not contacted.
+    /// Checks the values and the public keys, and returns the destination if there is one. It is not contacted.
     pub fn open(&self) -> Result<Option<Arc<dyn Destination>>, ConfigError> {
         if !(Duration::from_secs(1)..=Duration::from_hours(366 * 24)).contains(&self.interval) {
             return wrong("backup.interval", "must be \"1s\" to \"366d\"");
@@ -77,6 +81,9 @@ impl Backup {
             .is_some_and(|address| address.starts_with('~'))
         {
             return wrong("backup.destination", "`~` is not expanded; write the whole path");
+        }
+        if let Some(Err(error)) = self.recipients_file.as_deref().map(Recipients::read) {
+            return wrong("backup.recipients_file", error.to_string());
         }
         let opened = self.destination.as_deref().map(destination::open).transpose();
         opened.or_else(|error| wrong("backup.destination", error.to_string()))
@@ -130,8 +137,11 @@ impl Backup {
         NonZeroU64::new(self.rate?.as_u64())
     }
 
-    /// Makes a relative directory relative to `base`.
+    /// Makes relative paths relative to `base`.
     pub(super) fn resolve(&mut self, base: &Path) {
+        if let Some(path) = &mut self.recipients_file {
+            *path = base.join(&*path);
+        }
         // A mistyped URL stays as it is, to be refused: as a path it would pass, with its password.
         let is_directory = |address: &&mut String| {
             !address.contains("://")
@@ -178,6 +188,32 @@ mod tests {
         }
         let config = Config::parse(Path::new("node.toml"), &format!("[backup]\ndestination = {address}"));
         assert!(!format!("{:?}", config.unwrap()).contains("hunter2"));
+    }
+
+    #[test]
+    fn a_node_takes_only_public_keys_and_shows_no_secret_one() {
+        let root = tempfile::tempdir().unwrap();
+        generation_backup::encryption::generate_key(&root.path().join("key")).unwrap();
+        let text = std::fs::read_to_string(root.path().join("key")).unwrap();
+        let secret = text.lines().last().unwrap();
+        let open = |line: String| -> Result<_, ConfigError> {
+            let path = root.path().join("node.toml");
+            std::fs::write(&path, format!("[backup]\ndestination = \"backups\"\n{line}")).unwrap();
+            let sources = crate::config::Sources::read(&path)?;
+            let config = sources.config()?;
+            assert!(!format!("{config:?}{}", sources.effective_file()).contains(secret));
+            config.backup.open().map(drop)
+        };
+        open("recipients_file = \"key.pub\"".to_owned()).unwrap();
+        for (key, value, cause) in [
+            ("recipients_file", "key", "holds a secret key"),
+            ("recipients_file", "missing", "backup.recipients_file"),
+            ("recipients_file", secret, "in place of the path"),
+            ("keep", secret, "must not have the secret key"),
+        ] {
+            let error = open(format!("{key} = {value:?}")).unwrap_err().to_string();
+            assert!(error.contains(cause) && !error.contains(secret), "{error}");
+        }
     }
 
     #[test]

@@ -137,6 +137,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "keep_weekly",
             "keep_before_flush",
             "rate",
+            "recipients_file",
         ],
     ),
     ("monitoring", &["slow_request", "otlp_endpoint", "trace_ratio"]),
@@ -324,6 +325,9 @@ pub(super) fn message(error: &toml::de::Error) -> String {
     // A message quotes the value, and a backup destination under the wrong key may hold a password.
     if error.message().contains("://") || error.message().contains("password=") {
         "a URL does not belong here; an address is \"HOST:PORT\", and a backup destination is `destination = \"…\"` under [backup]".to_owned()
+    } else if generation_backup::encryption::holds_secret_key(error.message()) {
+        "a node must not have the secret key of backups; `backup.recipients_file` names a file with the public key"
+            .to_owned()
     } else {
         let message = error.message().split_whitespace().collect::<Vec<_>>().join(" ");
         // That is all that the library for sizes says.

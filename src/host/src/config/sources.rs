@@ -276,7 +276,7 @@ fn without_secret(key: &str, value: &Value) -> Value {
     };
     let is_secret_key = ["password", "secret", "token"].iter().any(|word| key.contains(word));
     match text.split_once("://") {
-        _ if is_secret_key => "(hidden)".into(),
+        _ if is_secret_key || generation_backup::encryption::holds_secret_key(text) => "(hidden)".into(),
         Some((scheme, rest)) if rest.contains(['@', '=']) && !scheme.contains('=') => {
             format!("{scheme}://(hidden)").into()
         }

@@ -306,6 +306,7 @@ fn a_backup_has_the_shards_that_were_split_off_after_it_began() {
     let options = CreateOptions {
         rate: NonZeroU64::new(1 << 30),
         patience: 10 * PATIENCE,
+        recipients_file: None,
     };
     let to = destination::open(cluster.data().join("backups").to_str().unwrap()).unwrap();
     let manifest = block_on(async { create(&connect(&config).await, &*to, options, &observer).await.unwrap() });

@@ -42,6 +42,24 @@ const MAX_ENTRY_LEN: u64 = 1_000_000_000;
 /// What a row counts for in a batch, beside its key and value.
 const ROW_OVERHEAD: usize = 80;
 
+/// The entry whose row holds a piece of a file.
+pub(super) const fn entry_of(piece: Bytes) -> Entry {
+    Entry {
+        key: Bytes::from_static(b"age"),
+        value: piece,
+        version: 0,
+        expires_at_ms: None,
+        database: 0,
+        is_pinned: false,
+    }
+}
+
+/// The inverse of [`entry_of`].
+pub(super) fn piece_of(mut entry: Entry) -> Option<Bytes> {
+    let piece = std::mem::take(&mut entry.value);
+    (entry == entry_of(Bytes::new())).then_some(piece)
+}
+
 /// Copies a shard's entries into `table`, and returns their number.
 pub(super) async fn write(session: &Session, table: &str, shard: u16, mut entries: Items<'_>) -> Result<i64, Error> {
     let copy = format!("COPY {table} ({WRITE_COLUMNS}) FROM STDIN (FORMAT binary)");

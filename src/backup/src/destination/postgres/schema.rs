@@ -83,6 +83,22 @@ impl Schema {
         )
     }
 
+    /// Hides a backup from the views. The first call creates the table for that, whose foreign key lets every release remove the backup.
+    pub(super) async fn mark_encrypted(&self, session: &Session, id: &BackupId) -> Result<(), Error> {
+        if !self.has_table(session, "encrypted").await? {
+            let create = format!(
+                r#"SELECT pg_advisory_xact_lock({CREATION_LOCK});
+                CREATE TABLE IF NOT EXISTS {self}.encrypted (
+                    backup text COLLATE "C" PRIMARY KEY REFERENCES {self}.backups ON DELETE CASCADE
+                )"#
+            );
+            session.execute(&create).await?;
+            self.create_views(session).await?;
+        }
+        let insert = format!("INSERT INTO {self}.encrypted VALUES ('{id}') ON CONFLICT DO NOTHING");
+        session.execute(&insert).await
+    }
+
     /// Whether `entries` has the columns for databases and pins.
     pub(super) async fn is_extended(&self, session: &Session) -> Result<bool, Error> {
         self.has_column(session, "entries", "database").await
@@ -119,7 +135,7 @@ impl Schema {
             session.execute(&self.extension()).await?;
         }
         if !self.has_column(session, "latest_all", "type").await? {
-            session.execute(&self.views()).await?;
+            self.create_views(session).await?;
         }
         session.commit().await
     }
@@ -182,9 +198,14 @@ impl Schema {
     }
 
     /// Creates the views, or adds what an older release's lack. A collection has one row, that of its [first part](crate::Entry).
-    fn views(&self) -> String {
+    async fn create_views(&self, session: &Session) -> Result<(), Error> {
         let (part, kinds) = (Entry::PART, Kind::ALL.map(Kind::name).join(","));
-        format!(
+        let unencrypted = if self.has_table(session, "encrypted").await? {
+            format!("id NOT IN (SELECT backup FROM {self}.encrypted)")
+        } else {
+            "true".to_owned()
+        };
+        let create = format!(
             "CREATE OR REPLACE VIEW {self}.latest_all AS
                 SELECT coalesce(database, 0) % {part} AS database, key, CASE WHEN database >= {part} THEN NULL ELSE value END AS value, version,
                     CASE WHEN expires_at_ms > {MAX_TIMESTAMP_MS} THEN timestamptz 'infinity'
@@ -193,11 +214,12 @@ impl Schema {
                     expires_at_ms, coalesce(pinned, false) AS pinned, shard, backup,
                     CASE WHEN database >= {part} THEN ('{{{kinds}}}'::text[])[get_byte(value, 0)] ELSE 'string' END AS type
                 FROM {self}.entries
-                WHERE backup = (SELECT max(id) FROM {self}.backups WHERE manifest IS NOT NULL)
+                WHERE backup = (SELECT max(id) FROM {self}.backups WHERE manifest IS NOT NULL AND {unencrypted})
                     AND (coalesce(database, 0) < {part} OR substr(value, 3, 4) = decode('00000000', 'hex'));
             CREATE OR REPLACE VIEW {self}.latest AS
                 SELECT key, value, version, expires_at, expires_at_ms, shard, backup, type FROM {self}.latest_all WHERE database = 0"
-        )
+        );
+        session.execute(&create).await
     }
 }
 

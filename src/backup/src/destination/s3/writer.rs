@@ -9,7 +9,7 @@ use object_store::{ObjectStoreExt, WriteMultipart};
 
 use super::S3;
 use crate::Error;
-use crate::destination::shard_file::Chunks;
+use crate::destination::Chunks;
 
 /// The length of every part but the last. Some servers insist that they are equal.
 const PART_LEN: usize = 8 << 20;

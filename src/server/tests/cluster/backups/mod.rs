@@ -1,5 +1,6 @@
 //! `generation backup` against real clusters. The destinations themselves are tested in `generation-backup`.
 
+mod encryption;
 mod incarnations;
 mod interruptions;
 mod policies;

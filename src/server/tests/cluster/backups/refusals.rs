@@ -40,7 +40,7 @@ fn a_damaged_or_newer_backup_is_named_and_changes_nothing() {
         }),
         ("shard-00001.gbk", 7, |path| fs::remove_file(path).unwrap()),
         ("manifest.json", 7, |path| flip(path, 100)),
-        ("manifest.json", 2, |path| fs::write(path, "{\"format\":4}").unwrap()),
+        ("manifest.json", 2, |path| fs::write(path, "{\"format\":5}").unwrap()),
     ];
     for (name, code, damage) in damages {
         let path = directory.path().join(&ids[2]).join(name);
