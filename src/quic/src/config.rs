@@ -11,8 +11,9 @@ use quinn_proto::{
 };
 use rand::rngs::StdRng;
 
+use crate::ack_delay::DelayingServer;
 use crate::cid::CoreCids;
-use crate::congestion::{LimitedCubicFactory, UNACKNOWLEDGED_PACKETS};
+use crate::congestion::{FlightSignals, LimitedCubicFactory, UNACKNOWLEDGED_PACKETS};
 use crate::tls::ServerCrypto;
 
 /// Smallest UDP payload every path carries (RFC 9000, section 14).
@@ -161,15 +162,31 @@ pub(crate) fn endpoint(config: &DriverConfig, rng: &Arc<Mutex<StdRng>>) -> Arc<E
     Arc::new(endpoint)
 }
 
-pub(crate) fn server(
+/// The settings for accepted connections, by [`Profile`], as `transports` is.
+pub(crate) fn servers(
     crypto: &ServerCrypto,
+    config: &DriverConfig,
+    transports: &[Arc<TransportConfig>; 4],
+    clock: &Arc<UnixTime>,
+) -> [Arc<ServerConfig>; 4] {
+    Profile::each(|profile| {
+        let mut tls: Arc<dyn quinn_proto::crypto::ServerConfig> = Arc::clone(&crypto.0) as _;
+        if !profile.wide {
+            tls = Arc::new(DelayingServer(tls));
+        }
+        server(tls, config, &transports[profile.index()], clock)
+    })
+}
+
+fn server(
+    tls: Arc<dyn quinn_proto::crypto::ServerConfig>,
     config: &DriverConfig,
     transport: &Arc<TransportConfig>,
     clock: &Arc<UnixTime>,
 ) -> Arc<ServerConfig> {
     let token_key =
         ring::hkdf::Salt::new(ring::hkdf::HKDF_SHA256, b"generation address validation").extract(&config.secret);
-    let mut server = ServerConfig::new(Arc::clone(&crypto.0) as _, Arc::new(token_key));
+    let mut server = ServerConfig::new(tls, Arc::new(token_key));
     server.transport_config(Arc::clone(transport));
     server.time_source(Arc::clone(clock) as _);
     server.migration(config.limits.migration);
@@ -185,7 +202,8 @@ pub(crate) fn server(
 }
 
 /// The transport's settings for connections of a profile.
-pub(crate) fn transport(limits: &Limits, mtu_discovery: bool, profile: Profile) -> Arc<TransportConfig> {
+pub(crate) fn transport(config: &DriverConfig, profile: Profile, signals: &Arc<FlightSignals>) -> Arc<TransportConfig> {
+    let limits = &config.limits;
     let mut transport = TransportConfig::default();
     let idle = IdleTimeout::try_from(limits.idle_timeout).expect("an idle timeout of at most 2^62 ms");
     transport
@@ -207,7 +225,7 @@ pub(crate) fn transport(limits: &Limits, mtu_discovery: bool, profile: Profile) 
         // There is no path to probe.
         mtu = largest;
         transport.initial_mtu(mtu);
-    } else if mtu_discovery {
+    } else if config.mtu_discovery {
         mtu = limits.probed_udp_payload.clamp(MIN_MTU, largest);
         let mut discovery = MtuDiscoveryConfig::default();
         discovery.upper_bound(mtu);
@@ -216,13 +234,17 @@ pub(crate) fn transport(limits: &Limits, mtu_discovery: bool, profile: Profile) 
     // A window of less than two packets lets nothing out at all.
     let mut congestion = CubicConfig::default();
     congestion.initial_window(INITIAL_WINDOW_PACKETS * u64::from(mtu));
-    transport.congestion_controller_factory(Arc::new(LimitedCubicFactory(Arc::new(congestion))));
-    // A client's send window may be narrowed to one packet of the loopback's size, which would then wait for the receiver's timer.
-    if profile.wide || !profile.loopback {
-        let mut frequency = AckFrequencyConfig::default();
-        frequency.ack_eliciting_threshold(UNACKNOWLEDGED_PACKETS.into());
-        transport.ack_frequency_config(Some(frequency));
+    transport.congestion_controller_factory(Arc::new(LimitedCubicFactory {
+        cubic: Arc::new(congestion),
+        signals: Arc::clone(signals),
+    }));
+    let mut frequency = AckFrequencyConfig::default();
+    frequency.ack_eliciting_threshold(UNACKNOWLEDGED_PACKETS.into());
+    if !profile.wide {
+        // A client that delays its acknowledgements must report a gap at once.
+        frequency.reordering_threshold(VarInt::from_u32(1));
     }
+    transport.ack_frequency_config(Some(frequency));
     if profile.wide {
         transport.datagram_receive_buffer_size(Some(DATAGRAM_BYTES));
         transport.datagram_send_buffer_size(DATAGRAM_BYTES);

@@ -14,6 +14,7 @@
 
 use std::any::Any;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use quinn_proto::RttEstimator;
@@ -41,14 +42,44 @@ const MAX_QUEUE_DELAY: Duration = Duration::from_millis(50);
 /// The minimum round trip is that of the last one or two such periods, so that a longer route does not count as a queue for ever.
 const BASE_PERIOD: Duration = Duration::from_mins(1);
 
+/// What a driver and the controller of the connection that it is calling tell each other. quinn-proto gives no access to a controller.
+/// Only the driver's thread uses it.
+#[derive(Debug, Default)]
+pub(crate) struct FlightSignals {
+    is_flight_empty: AtomicBool,
+    is_probing: AtomicBool,
+}
+
+impl FlightSignals {
+    /// Runs `receive`. Returns whether it processed an acknowledgement that left nothing in flight.
+    #[inline]
+    pub(crate) fn empties_flight(&self, receive: impl FnOnce()) -> bool {
+        self.is_flight_empty.store(false, Relaxed);
+        receive();
+        self.is_flight_empty.load(Relaxed)
+    }
+
+    /// Runs `send` with room for one more packet, however full the congestion window is.
+    pub(crate) fn probe<T>(&self, send: impl FnOnce() -> T) -> T {
+        self.is_probing.store(true, Relaxed);
+        let result = send();
+        self.is_probing.store(false, Relaxed);
+        result
+    }
+}
+
 /// Makes [`LimitedCubic`] controllers.
-#[derive(Debug)]
-pub(crate) struct LimitedCubicFactory(pub(crate) Arc<CubicConfig>);
+#[derive(Debug, Default)]
+pub(crate) struct LimitedCubicFactory {
+    pub(crate) cubic: Arc<CubicConfig>,
+    pub(crate) signals: Arc<FlightSignals>,
+}
 
 impl ControllerFactory for LimitedCubicFactory {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
         Box::new(LimitedCubic {
-            cubic: Cubic::new(Arc::clone(&self.0), now, current_mtu),
+            cubic: Cubic::new(Arc::clone(&self.cubic), now, current_mtu),
+            signals: Arc::clone(&self.signals),
             mtu: current_mtu,
             answered_at: None,
             was_short: false,
@@ -62,6 +93,7 @@ impl ControllerFactory for LimitedCubicFactory {
 #[derive(Debug, Clone)]
 struct LimitedCubic {
     cubic: Cubic,
+    signals: Arc<FlightSignals>,
     mtu: u16,
     /// When the first acknowledgement came.
     answered_at: Option<Instant>,
@@ -94,6 +126,7 @@ impl Controller for LimitedCubic {
     fn on_end_acks(&mut self, now: Instant, in_flight: u64, _app_limited: bool, _largest_acked: Option<u64>) {
         self.answered_at.get_or_insert(now);
         self.in_flight_bytes = in_flight;
+        self.signals.is_flight_empty.store(in_flight == 0, Relaxed);
     }
 
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
@@ -124,7 +157,12 @@ impl Controller for LimitedCubic {
     }
 
     fn window(&self) -> u64 {
-        self.cubic.window().max(MIN_WINDOW_PACKETS * u64::from(self.mtu))
+        let mtu = u64::from(self.mtu);
+        let window = self.cubic.window().max(MIN_WINDOW_PACKETS * mtu);
+        if self.signals.is_probing.load(Relaxed) {
+            return window.max(self.in_flight_bytes + mtu + 1);
+        }
+        window
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
@@ -149,7 +187,7 @@ mod tests {
     fn only_a_loss_after_the_first_answer_shrinks_the_window() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let mut controller = Arc::new(LimitedCubicFactory(Arc::default())).build(start, 1_200);
+        let mut controller = Arc::new(LimitedCubicFactory::default()).build(start, 1_200);
         let initial = controller.window();
         controller.on_end_acks(at(2), 0, false, Some(1));
         controller.on_congestion_event(at(2), at(1), false, 1_200);

@@ -14,9 +14,10 @@ use quinn_proto::{
 use rand::rngs::StdRng;
 use rustls::pki_types::CertificateDer;
 
+use crate::ack_requests::{AckRequests, Ping, Sent};
 use crate::cid;
 use crate::config::{self, DriverConfig, Limits, MAX_GSO_BATCH_BYTES, Profile, UnixTime, WIDE_WINDOW_BYTES};
-use crate::congestion::SHORT_PACKET_BYTES;
+use crate::congestion::{FlightSignals, SHORT_PACKET_BYTES};
 use crate::error::{CloseReason, ConnectError, Misrouted, StreamError};
 use crate::gso::{GsoBatches, Transmit};
 use crate::handshakes::{Attempt, Backlog, Handshake, Handshakes};
@@ -169,6 +170,72 @@ struct Record {
     drained: bool,
     /// A datagram or stream data was queued, and no timer has fired since.
     has_new_data: bool,
+    /// Set if the other side is a client, which delays its acknowledgements.
+    ack_requests: Option<AckRequests>,
+}
+
+impl Record {
+    /// Notes how a write has ended. Returns whether there may be something to send.
+    #[inline]
+    fn note_write(&mut self, bytes: usize, is_blocked: bool) -> bool {
+        self.has_new_data |= bytes > 0;
+        if is_blocked && let Some(requests) = &mut self.ack_requests {
+            requests.note_blocked(bytes);
+        }
+        bytes > 0 || is_blocked
+    }
+
+    /// Has what is queued acknowledged without delay.
+    fn request_ack(&mut self) {
+        self.has_new_data = true;
+        self.ack_requests.iter_mut().for_each(AckRequests::request);
+    }
+
+    /// The next packet of a request for an acknowledgement, if one is under way and may be sent.
+    #[cold]
+    fn poll_ping(
+        &mut self,
+        now: Instant,
+        signals: &FlightSignals,
+        buffer: &mut Vec<u8>,
+    ) -> Option<quinn_proto::Transmit> {
+        let requests = self.ack_requests.as_mut()?;
+        while let Some(ping) = requests.next_ping(now, self.connection.rtt()) {
+            self.connection.ping();
+            let mut send = || self.connection.poll_transmit(now, 1, buffer);
+            let transmit = match ping {
+                Ping::Ordinary => send(),
+                Ping::Probe => signals.probe(send),
+            };
+            if transmit.is_some() {
+                return transmit;
+            }
+        }
+        None
+    }
+
+    #[inline]
+    fn has_pings(&self) -> bool {
+        self.ack_requests.as_ref().is_some_and(AckRequests::has_pings)
+    }
+
+    /// Notes what `poll_transmit` has returned. Returns whether the connection is known to have nothing more to send.
+    #[inline]
+    fn note_transmit(&mut self, transmit: &quinn_proto::Transmit, now: Instant) -> bool {
+        let has_new_data = std::mem::take(&mut self.has_new_data);
+        let is_one_packet = transmit.segment_size.is_none();
+        let is_short = is_one_packet && transmit.size < SHORT_PACKET_BYTES;
+        if let Some(requests) = self.ack_requests.as_mut().filter(|_| self.connected && !self.over) {
+            let sent = match (has_new_data, is_one_packet, is_short) {
+                (true, true, _) => Sent::Packet,
+                (false, _, true) => Sent::Other,
+                _ => Sent::Data,
+            };
+            requests.note_sent(sent, now, || self.connection.rtt());
+        }
+        // A packet that is half empty has taken all there is. Asking again would cost a third as much as making it.
+        has_new_data && is_short && !self.has_pings()
+    }
 }
 
 /// One core's QUIC. See the crate's documentation.
@@ -192,6 +259,7 @@ pub struct Driver {
     transports: [Arc<TransportConfig>; 4],
     servers: Option<[Arc<ServerConfig>; 4]>,
     clock: Arc<UnixTime>,
+    signals: Arc<FlightSignals>,
     rng: Arc<Mutex<StdRng>>,
     connections: usize,
     handshakes: Handshakes,
@@ -223,13 +291,13 @@ impl Driver {
             config.cores
         );
         let rng = cid::generator(config.seed);
-        let transports = Profile::each(|profile| config::transport(&config.limits, config.mtu_discovery, profile));
+        let signals = Arc::default();
+        let transports = Profile::each(|profile| config::transport(&config, profile, &signals));
         let clock = Arc::new(UnixTime::default());
-        let servers = config.server.as_ref().map(|crypto| {
-            transports
-                .each_ref()
-                .map(|transport| config::server(crypto, &config, transport, &clock))
-        });
+        let servers = config
+            .server
+            .as_ref()
+            .map(|crypto| config::servers(crypto, &config, &transports, &clock));
         let first = servers.as_ref().map(|[network, ..]| Arc::clone(network));
         let endpoint = Endpoint::new(config::endpoint(&config, &rng), first, config.mtu_discovery, None);
         Self {
@@ -246,6 +314,7 @@ impl Driver {
             transports,
             servers,
             clock,
+            signals,
             rng,
             connections: 0,
             handshakes: Handshakes::default(),
@@ -257,16 +326,14 @@ impl Driver {
     }
 
     /// Tells the wall clock, for the age of address validation tokens. Once a turn is plenty.
+    #[inline]
     pub fn set_unix_ms(&mut self, unix_ms: u64) {
         self.clock.set_ms(unix_ms);
     }
 
     /// Replaces the TLS configuration of connections accepted from now on (renewed certificates).
     pub fn set_server_crypto(&mut self, crypto: ServerCrypto) {
-        let servers = self
-            .transports
-            .each_ref()
-            .map(|transport| config::server(&crypto, &self.config, transport, &self.clock));
+        let servers = config::servers(&crypto, &self.config, &self.transports, &self.clock);
         self.endpoint.set_server_config(Some(Arc::clone(&servers[0])));
         self.config.server = Some(crypto);
         self.servers = Some(servers);
@@ -309,7 +376,11 @@ impl Driver {
         ) {
             Some(DatagramEvent::ConnectionEvent(handle, event)) => {
                 if let Some(record) = self.records.get_mut(handle.0).and_then(Option::as_mut) {
-                    record.connection.handle_event(event);
+                    if self.signals.empties_flight(|| record.connection.handle_event(event))
+                        && let Some(requests) = &mut record.ack_requests
+                    {
+                        requests.note_acknowledged();
+                    }
                     self.touch(handle.0 as u32);
                 }
             }
@@ -322,6 +393,7 @@ impl Driver {
     }
 
     /// When [`handle_timeout`](Self::handle_timeout) is due, at the latest.
+    #[inline]
     pub fn next_timeout(&self) -> Option<Instant> {
         self.backlog.next_turn().or_else(|| self.timers.next())
     }
@@ -344,8 +416,12 @@ impl Driver {
             } else if record.connection.poll_timeout().is_some_and(|at| at <= now) {
                 record.has_new_data = false;
                 record.connection.handle_timeout(now);
-            } else {
-                // The heap held an earlier deadline of this connection.
+            } else if !record
+                .ack_requests
+                .as_mut()
+                .is_some_and(|requests| requests.handle_timeout(now))
+            {
+                // A datagram of this turn has moved the deadline.
                 self.rearm(index);
                 continue;
             }
@@ -442,7 +518,7 @@ impl Driver {
                 quinn_proto::ConnectError::InvalidRemoteAddress(address) => ConnectError::InvalidAddress(address),
                 other => ConnectError::Refused(other.to_string()),
             })?;
-        Ok(self.insert(now, handle, connection, None))
+        Ok(self.insert(now, handle, connection, None, None))
     }
 
     /// Opens a bidirectional stream, unless the peer allows no more at present ([`Event::Available`] will say when).
@@ -485,7 +561,15 @@ impl Driver {
             }
         };
         // Flow control credit that became due travels with this turn's flush.
-        if chunks.finalize().should_transmit() {
+        let has_credit = chunks.finalize().should_transmit();
+        if let Some(requests) = &mut record.ack_requests {
+            if left < limit {
+                requests.note_read();
+            }
+            // A client may wait for it as for a reply.
+            record.has_new_data |= has_credit;
+        }
+        if has_credit {
             self.mark_dirty(key.index);
         }
         outcome
@@ -511,8 +595,7 @@ impl Driver {
                 Err(error) => blocked = write_error(&error)?,
             }
         }
-        record.has_new_data |= bytes > 0;
-        if bytes > 0 || blocked {
+        if record.note_write(bytes, blocked) {
             self.mark_dirty(key.index);
         }
         Ok(Written {
@@ -532,8 +615,7 @@ impl Driver {
                 Err(error) => blocked = write_error(&error)?,
             }
         }
-        record.has_new_data |= bytes > 0;
-        if bytes > 0 || blocked {
+        if record.note_write(bytes, blocked) {
             self.mark_dirty(key.index);
         }
         Ok(Written {
@@ -574,11 +656,18 @@ impl Driver {
         None
     }
 
+    /// Whether [`poll_datagram`](Self::poll_datagram) may have one.
+    #[inline]
+    pub fn has_datagrams(&self) -> bool {
+        !self.with_datagrams.is_empty()
+    }
+
     /// Ends the sending side of a stream after what was written. [`Event::Finished`] follows when all has arrived.
     pub fn finish(&mut self, key: ConnectionKey, stream: StreamId) -> Result<(), StreamError> {
         let record = self.record(key).ok_or(StreamError::ConnectionClosed)?;
         match record.connection.send_stream(stream).finish() {
             Ok(()) => {
+                record.request_ack();
                 self.mark_dirty(key.index);
                 Ok(())
             }
@@ -596,6 +685,7 @@ impl Driver {
                 .reset(VarInt::from_u32(code))
                 .is_ok()
         {
+            record.request_ack();
             self.mark_dirty(key.index);
         }
     }
@@ -667,6 +757,7 @@ impl Driver {
     }
 
     /// Whether some connection may have something to send.
+    #[inline]
     pub fn has_transmits(&self) -> bool {
         !self.dirty.is_empty() || !self.responses.is_empty() || !self.batches.is_empty()
     }
@@ -696,11 +787,14 @@ impl Driver {
             }
             let fitting = MAX_GSO_BATCH_BYTES / usize::from(record.connection.current_mtu());
             let max_datagrams = self.config.limits.max_train.clamp(1, fitting.max(1));
-            if let Some(transmit) = record.connection.poll_transmit(now, max_datagrams, buffer) {
+            let mut transmit = record.connection.poll_transmit(now, max_datagrams, buffer);
+            let is_done = transmit.as_ref().is_some_and(|sent| record.note_transmit(sent, now));
+            if transmit.is_none() && record.has_pings() {
+                transmit = record.poll_ping(now, &self.signals, buffer);
+            }
+            if let Some(transmit) = transmit {
                 buffer.truncate(transmit.size);
-                // A packet that is half empty has taken all there is. Asking again would cost a third as much as making it.
-                let is_short = transmit.size < SHORT_PACKET_BYTES && transmit.segment_size.is_none();
-                if std::mem::take(&mut record.has_new_data) && is_short {
+                if is_done {
                     record.dirty = false;
                     self.rearm(index);
                 } else {
@@ -840,7 +934,8 @@ impl Driver {
             match self.endpoint.accept(incoming, now, buffer, server) {
                 Ok((handle, connection)) => {
                     self.stats.accepted += 1;
-                    self.insert(now, handle, connection, Some(place));
+                    let ack_requests = (!profile.wide).then(AckRequests::default);
+                    self.insert(now, handle, connection, Some(place), ack_requests);
                 }
                 Err(error) => {
                     self.stats.ignored += 1;
@@ -859,6 +954,7 @@ impl Driver {
         handle: ConnectionHandle,
         connection: Connection,
         handshake: Option<Handshake>,
+        ack_requests: Option<AckRequests>,
     ) -> ConnectionKey {
         debug_assert_eq!(connection.side() == Side::Server, handshake.is_some());
         let index = u32::try_from(handle.0).expect("invariant: fewer connections than 2^32");
@@ -879,6 +975,7 @@ impl Driver {
             closing: None,
             drained: false,
             has_new_data: false,
+            ack_requests,
         }));
         self.touch(index);
         ConnectionKey {
@@ -950,15 +1047,13 @@ impl Driver {
         let Some(record) = self.records[index as usize].as_mut() else {
             return;
         };
-        let timeout = record.connection.poll_timeout();
-        let at = match (timeout, record.handshake_deadline) {
-            (Some(a), Some(b)) => Some(a.min(b)),
-            (a, b) => a.or(b),
-        };
-        match at {
-            Some(at) => self.timers.follow(index, at),
-            None => self.timers.disarm(index),
+        let mut at = record.connection.poll_timeout();
+        let request = record.ack_requests.as_ref().and_then(AckRequests::deadline);
+        // A connection requests acknowledgements only after its handshake.
+        if let Some(other) = record.handshake_deadline.or(request) {
+            at = Some(at.map_or(other, |at| at.min(other)));
         }
+        self.timers.set(index, at);
     }
 
     fn respond(&mut self, transmit: &quinn_proto::Transmit, buffer: &mut Vec<u8>) {

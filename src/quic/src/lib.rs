@@ -20,6 +20,8 @@
 //! This crate has no sockets, clocks or tasks, and does not interpret stream data. Its randomness comes from the seed in [`DriverConfig`],
 //! except for TLS key shares, which come from the TLS provider.
 
+mod ack_delay;
+mod ack_requests;
 pub mod cid;
 mod config;
 mod congestion;

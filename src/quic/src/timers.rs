@@ -1,15 +1,11 @@
 //! One timer per connection, all of a core in one binary heap.
 //!
-//! A connection's deadline moves with every packet, almost always to later. So the heap is allowed to hold a deadline that is
-//! too early: it is corrected when it comes up. Each connection has at most one entry, whose place is kept, so an earlier
-//! deadline moves it up instead of adding a second one and the heap never holds garbage.
+//! Each timer has at most one entry, whose place is kept. A new deadline moves that entry, so the heap never holds an outdated one that
+//! would wake the core for nothing.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 const ABSENT: u32 = u32::MAX;
-
-/// A deadline that moves later by more than this is that of a connection which has become idle.
-const IDLE_STEP: Duration = Duration::from_secs(1);
 
 /// At most one deadline for each timer, which is a small number of the caller's.
 #[derive(Debug, Default)]
@@ -21,14 +17,14 @@ pub struct Timers {
 }
 
 impl Timers {
-    /// The earliest deadline held, which may be earlier than its connection's real one.
+    /// The earliest deadline.
     #[inline]
     pub fn next(&self) -> Option<Instant> {
         self.heap.first().map(|&(at, _)| at)
     }
 
     /// Makes sure that `timer` comes up at `at` or before.
-    pub(crate) fn arm(&mut self, timer: u32, at: Instant) {
+    pub fn arm(&mut self, timer: u32, at: Instant) {
         if self.places.len() <= timer as usize {
             self.places.resize(timer as usize + 1, ABSENT);
         }
@@ -44,16 +40,7 @@ impl Timers {
         }
     }
 
-    /// Like [`Timers::arm`], but exact for a connection that has become idle, whose old deadline would wake its core for nothing.
-    pub(crate) fn follow(&mut self, timer: u32, at: Instant) {
-        let place = self.places.get(timer as usize);
-        let held = place.and_then(|place| self.heap.get(*place as usize));
-        if held.is_none_or(|&(held, _)| at < held || held + IDLE_STEP < at) {
-            self.set(timer, Some(at));
-        }
-    }
-
-    /// Sets or removes the deadline of `timer`, exactly.
+    /// Sets or removes the deadline of `timer`.
     pub fn set(&mut self, timer: u32, at: Option<Instant>) {
         let place = self.places.get(timer as usize).filter(|place| **place != ABSENT);
         match (at, place.map(|place| *place as usize)) {

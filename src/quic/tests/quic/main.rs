@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "a test's clock has to begin somewhere")]
 
+mod acknowledgements;
 mod admission;
 mod common;
 mod driver;

@@ -177,6 +177,11 @@ impl Net {
 
     /// Lets every driver send, then moves to the next moment at which something happens. `false`: nothing ever will.
     pub fn step(&mut self) -> bool {
+        self.step_until(None)
+    }
+
+    /// A step that moves the clock no further than `end`.
+    pub fn step_until(&mut self, end: Option<Instant>) -> bool {
         let mut buffer = Vec::new();
         for from in 0..self.nodes.len() {
             loop {
@@ -207,7 +212,7 @@ impl Net {
         }
         let timeouts = self.nodes.iter().filter_map(|node| node.driver.next_timeout());
         let arrival = self.in_flight.keys().next().map(|&(at, _)| at);
-        let Some(next) = timeouts.chain(arrival).min() else {
+        let Some(next) = timeouts.chain(arrival).chain(end).min() else {
             return false;
         };
         self.now = self.now.max(next);
