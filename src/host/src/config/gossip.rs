@@ -18,7 +18,7 @@ pub struct Gossip {
     pub listen: Option<SocketAddr>,
     /// What other nodes are told instead.
     pub advertise: Option<SocketAddr>,
-    /// How often it gossips.
+    /// How often it gossips while there is news.
     #[serde(deserialize_with = "super::duration")]
     pub interval: Duration,
     /// Nodes to begin with, beside those of `[cluster]`.

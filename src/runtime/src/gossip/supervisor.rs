@@ -2,8 +2,12 @@
 //!
 //! A message that makes chitchat panic, a socket that breaks: the start ends, is counted and said, and the next one begins under a higher
 //! generation with everything this node has told so far. What is known of other nodes stays meanwhile.
+//!
+//! chitchat's own rounds are slow ([`quiet_interval`]): they carry the heartbeats while nothing changes. A node that has news, its own or
+//! another's, adds [`NEWS_ROUNDS`] at the configured interval.
 
 use std::collections::BTreeSet;
+use std::hash::{BuildHasher as _, RandomState};
 use std::net::{SocketAddr, UdpSocket};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
@@ -23,8 +27,16 @@ use super::view::{Named, View};
 use super::{Settings, Shared};
 use crate::net::port;
 
-/// How often the key file is looked at.
-const KEY_FILE_EVERY: Duration = Duration::from_secs(1);
+/// How often the key file and the seeds are looked at.
+const CHORES_EVERY: Duration = Duration::from_secs(1);
+
+/// While nothing changes, the rounds are this many intervals apart, and at most [`MAX_QUIET_INTERVAL`].
+const QUIET_FACTOR: u32 = 5;
+const MAX_QUIET_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Rounds at the configured interval that follow news, and the nodes that each asks. They reach far more than 1,000 nodes.
+const NEWS_ROUNDS: u32 = 8;
+const FAN_OUT: usize = 3;
 
 /// First wait before gossip is started again; it doubles up to [`MAX_WAIT`], and begins anew after a start that lasted [`STABLE`].
 const MIN_WAIT: Duration = Duration::from_millis(100);
@@ -34,8 +46,9 @@ const STABLE: Duration = Duration::from_secs(30);
 /// Rounds without a heartbeat, as the others' come in the mean, after which a node is taken for dead.
 const PHI: f64 = 8.0;
 
-/// Heartbeats the detector's mean is taken of.
-const SAMPLES: usize = 200;
+/// Heartbeats the detector's mean is taken of. chitchat adds five of the quiet interval, so the quick heartbeats that come with news can at
+/// most halve the mean, and nobody is taken for dead when the rounds slow down.
+const SAMPLES: usize = 5;
 
 /// How long a dead node stays in chitchat's state. For half of that it is in every digest, so that starts of a node that follow each other
 /// add up.
@@ -44,7 +57,7 @@ const DEAD_GRACE: Duration = Duration::from_mins(2);
 /// Rounds at the beginning of a start in which nobody is declared dead: the others have to be heard first.
 const BEGINNING_ROUNDS: u32 = 30;
 
-/// Rounds between two looks for seeds that are not heard of, where anybody is.
+/// Rounds between two looks for seeds that are not heard of, where anybody is. They are no more frequent than [`CHORES_EVERY`].
 const SEED_ROUNDS: u32 = 10;
 
 /// How a start has ended.
@@ -133,11 +146,17 @@ impl Drop for Closing {
     }
 }
 
+/// The time between two rounds while nothing changes.
+fn quiet_interval(interval: Duration) -> Duration {
+    (interval * QUIET_FACTOR).min(MAX_QUIET_INTERVAL).max(interval)
+}
+
 fn chitchat_config(shared: &Shared, settings: &Settings, start: Start) -> ChitchatConfig {
+    let interval = quiet_interval(settings.interval);
     ChitchatConfig {
         chitchat_id: ChitchatId::new(start.node.to_string(), start.generation, shared.advertise),
         cluster_id: settings.cluster.clone(),
-        gossip_interval: settings.interval,
+        gossip_interval: interval,
         // The transport's socket is bound; what it needs to know is where answers go.
         listen_addr: shared.advertise,
         // Ours to look for.
@@ -145,8 +164,8 @@ fn chitchat_config(shared: &Shared, settings: &Settings, start: Start) -> Chitch
         failure_detector_config: FailureDetectorConfig {
             phi_threshold: PHI,
             sampling_window_size: SAMPLES,
-            max_interval: settings.interval * BEGINNING_ROUNDS,
-            initial_interval: settings.interval,
+            max_interval: interval * BEGINNING_ROUNDS,
+            initial_interval: interval,
             dead_node_grace_period: DEAD_GRACE,
         },
         // Nothing is ever deleted.
@@ -197,13 +216,17 @@ async fn session(
     }
     let mut terminated = pin!(handle.termination_watcher());
     let mut rounds = tokio::time::interval(settings.interval);
-    let mut key_file = tokio::time::interval(KEY_FILE_EVERY);
-    for interval in [&mut rounds, &mut key_file] {
+    let mut chores = tokio::time::interval(CHORES_EVERY);
+    for interval in [&mut rounds, &mut chores] {
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     }
-    let (mut round, mut rota) = (0_u32, Rota::default());
+    let mut beginning = pin!(tokio::time::sleep(settings.interval * BEGINNING_ROUNDS));
+    let mut is_beginning = true;
+    let mut news_rounds = NEWS_ROUNDS;
+    let (mut rota, mut seed_due) = (Rota::default(), Instant::now());
     let mut heard = BTreeSet::new();
     loop {
+        let is_alone = heard.is_empty() && !all_seeds(shared, &found).is_empty();
         tokio::select! {
             result = &mut terminated => {
                 let why = result.err().map_or_else(|| "chitchat has stopped".to_owned(), |error| format!("{error:#}"));
@@ -222,6 +245,7 @@ async fn session(
             }
             Some((node, key, value)) = told.recv() => match node {
                 Some(node) => {
+                    news_rounds = NEWS_ROUNDS;
                     let event = view.told(node, &key, &value);
                     shared.record(event);
                 }
@@ -229,29 +253,63 @@ async fn session(
             },
             changed = live.changed() => {
                 if changed.is_ok() {
-                    heard = look(&handle, view, shared, round <= BEGINNING_ROUNDS).await;
+                    heard = look(&handle, view, shared, is_beginning).await;
                 }
             }
             // The addresses that were found are looked at in the next round.
             _ = found.changed(), if !settings.seeds.is_empty() => {}
-            _ = rounds.tick() => {
-                round = round.saturating_add(1);
-                if round == BEGINNING_ROUNDS + 1 {
-                    // From now on who is not alive is dead, whether anything changes or not.
-                    heard = look(&handle, view, shared, false).await;
+            () = &mut beginning, if is_beginning => {
+                // From here on who is not alive is dead, whether anything changes or not.
+                is_beginning = false;
+                heard = look(&handle, view, shared, false).await;
+            }
+            _ = rounds.tick(), if news_rounds > 0 || is_alone => {
+                if is_alone {
+                    ask_seed(&handle, &mut rota, &all_seeds(shared, &found), &heard);
                 }
-                if heard.is_empty() || round.is_multiple_of(SEED_ROUNDS) {
-                    let mut seeds = shared.seeds();
-                    seeds.extend(found.borrow().iter());
-                    seeds.retain(|seed| *seed != shared.advertise);
-                    if let Some(seed) = rota.next(&seeds, &heard) {
-                        // It has ended if this fails, which is seen above.
-                        let _ = handle.gossip(seed);
-                    }
+                if news_rounds > 0 {
+                    news_rounds -= 1;
+                    spread_news(&handle).await;
                 }
             }
-            _ = key_file.tick() => read_keys(keys, shared),
+            _ = chores.tick() => {
+                read_keys(keys, shared);
+                if seed_due <= Instant::now() {
+                    seed_due = Instant::now() + settings.interval * SEED_ROUNDS;
+                    ask_seed(&handle, &mut rota, &all_seeds(shared, &found), &heard);
+                }
+            }
         }
+    }
+}
+
+/// The seeds that the node knows itself, and those that were found by name.
+fn all_seeds(shared: &Shared, found: &watch::Receiver<Vec<SocketAddr>>) -> Vec<SocketAddr> {
+    let mut seeds = shared.seeds();
+    seeds.extend(found.borrow().iter());
+    seeds.retain(|seed| *seed != shared.advertise);
+    seeds
+}
+
+/// Gossips with the next seed that is not heard of.
+fn ask_seed(handle: &ChitchatHandle, rota: &mut Rota, seeds: &[SocketAddr], heard: &BTreeSet<SocketAddr>) {
+    if let Some(seed) = rota.next(seeds, heard) {
+        // If this fails chitchat has ended, which the session sees.
+        let _ = handle.gossip(seed);
+    }
+}
+
+/// Gossips with a few nodes, chosen at random among those that are not taken for dead.
+async fn spread_news(handle: &ChitchatHandle) {
+    let chitchat = handle.chitchat();
+    let chitchat = chitchat.lock().await;
+    let excluded: BTreeSet<_> = chitchat.dead_nodes().chain([chitchat.self_chitchat_id()]).collect();
+    let others = chitchat.node_states().keys().filter(|id| !excluded.contains(id));
+    let mut addresses: Vec<_> = others.map(|id| id.gossip_advertise_addr).collect();
+    let order = RandomState::new();
+    addresses.sort_by_cached_key(|address| order.hash_one(address));
+    for address in addresses.into_iter().take(FAN_OUT) {
+        let _ = handle.gossip(address);
     }
 }
 

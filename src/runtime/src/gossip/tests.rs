@@ -239,6 +239,27 @@ fn thirty_nodes_hear_each_other() {
 }
 
 #[test]
+fn gossip_slows_down_without_news_and_nobody_is_taken_for_dead() {
+    const INTERVAL: Duration = Duration::from_millis(100);
+    let keys = Keys::new(&[1]);
+    let mut nodes = cluster(3, &keys, INTERVAL);
+    converge(&mut nodes, 1);
+    // In a round each node sends two datagrams to each other, and answers one of each.
+    let per_round = 3 * 2 * 3;
+    let sent = |nodes: &[Node]| -> u64 { nodes.iter().map(|node| node.gossip.stats().sent_datagrams()).sum() };
+    wait_until("ten intervals take at most three rounds", || {
+        let before = sent(&nodes);
+        thread::sleep(INTERVAL * 10);
+        assert!(nodes.iter_mut().all(|node| node.living() == 2));
+        sent(&nodes) - before <= 3 * per_round
+    });
+    for node in &nodes {
+        node.tell(leads(node.id, 2));
+    }
+    converge(&mut nodes, 2);
+}
+
+#[test]
 fn a_node_that_ends_is_seen_dead_and_comes_back_under_a_higher_generation() {
     let keys = Keys::new(&[1]);
     let mut nodes = cluster(3, &keys, Duration::from_millis(50));
