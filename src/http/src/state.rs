@@ -31,6 +31,9 @@ const ROUTES_LIFETIME: Duration = Duration::from_secs(1);
 /// Polling interval of a request that waits for the node's start.
 const START_POLL: Duration = Duration::from_millis(20);
 
+/// How long the node's own client is kept unused. Its connections wake this thread and every node.
+const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+
 /// The server's limits. `docs/http.md` explains them.
 #[derive(Debug, Clone)]
 pub struct Config {
@@ -144,7 +147,8 @@ struct Shared {
     local: Mutex<Option<Arc<Pipe>>>,
     /// The map, and when its refresh last began.
     routes: Mutex<Option<(Arc<Routes>, Instant)>>,
-    client: tokio::sync::Mutex<Option<Client>>,
+    /// The node's own client, and when it was last asked for.
+    client: tokio::sync::Mutex<Option<(Client, Instant)>>,
     /// The latest survey, and when it began.
     status: tokio::sync::Mutex<Option<(Instant, Surveyed)>>,
 }
@@ -219,11 +223,27 @@ impl AppState {
     /// A native client of the whole cluster, with the node's own permissions. Authorize the caller before you use it for them.
     pub async fn client(&self) -> Result<Client, ApiError> {
         let mut cached = self.0.client.lock().await;
-        if let Some(client) = &*cached {
+        if let Some((client, used)) = &mut *cached {
+            *used = Instant::now();
             return Ok(client.clone());
         }
         let client = self.0.backend.client().connect().await?;
-        Ok(cached.insert(client).clone())
+        *cached = Some((client.clone(), Instant::now()));
+        tokio::spawn(self.clone().drop_idle_client());
+        Ok(client)
+    }
+
+    /// Drops the node's own client once it has been unused for [`CLIENT_IDLE_TIMEOUT`].
+    async fn drop_idle_client(self) {
+        loop {
+            let mut cached = self.0.client.lock().await;
+            cached.take_if(|(_, used)| used.elapsed() >= CLIENT_IDLE_TIMEOUT);
+            let Some(used) = cached.as_ref().map(|(_, used)| *used) else {
+                return;
+            };
+            drop(cached);
+            tokio::time::sleep_until(used + CLIENT_IDLE_TIMEOUT).await;
+        }
     }
 
     /// The document of `generation status --json`. Concurrent calls share one survey. Authorize the caller first.

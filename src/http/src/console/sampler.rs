@@ -1,7 +1,8 @@
 //! The one task of a node that observes the cluster, however many consoles are open.
 //!
 //! Each round asks every node. If every node did that all the time, the work would grow with the square of the cluster. So a large
-//! cluster is observed only on demand, and a small one also slowly in between, to have a history when somebody looks.
+//! cluster is observed only on demand, and a small one also slowly for a while afterwards, to have a history when somebody looks again.
+//! A node that nobody looks at observes nothing, so that its threads sleep.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +19,9 @@ const INTERVAL_PER_NODE: Duration = Duration::from_millis(50);
 const MIN_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The time between rounds without demand, and the largest cluster that gets them.
+/// The time between rounds without demand, how long after the last demand they go on, and the largest cluster that gets them.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+const IDLE_DURATION: Duration = Duration::from_hours(1);
 const MAX_IDLE_NODES: usize = 10;
 
 /// How long a request waits for a round. It covers the longest interval and a round with dead nodes.
@@ -73,10 +75,11 @@ impl Sampler {
 
     async fn run(self: Arc<Self>, state: AppState) {
         let (mut monitor, mut nodes, mut began) = (Monitor::default(), 0, Instant::now());
+        let mut idle_until = began;
         loop {
             tokio::select! {
-                () = self.demand.notified() => {}
-                () = sleep_until(began + IDLE_INTERVAL), if nodes <= MAX_IDLE_NODES => {}
+                () = self.demand.notified() => idle_until = Instant::now() + IDLE_DURATION,
+                () = sleep_until(began + IDLE_INTERVAL), if nodes <= MAX_IDLE_NODES && began < idle_until => {}
             }
             began = Instant::now();
             let result;
