@@ -3,9 +3,9 @@
 //! | what | how | cost |
 //! |---|---|---|
 //! | outcomes | every reply, where it enters a client's channel | one increment |
-//! | latencies, hot keys | a weighted [sample](sampler) of the requests, from arrival to reply | about 250 samples a second |
+//! | latencies, hot keys | a weighted [sample](sampler) of the requests, from arrival to reply | at most about 250 samples a second |
 //! | slow requests | every log entry, `ReadIndex` round, procedure, forwarded request and turn | a comparison each |
-//! | large keys | long writes, a sample of the procedures, and a slow scan | 128 entries a tick |
+//! | large keys | long writes, a sample of the procedures, and a slow scan | 32 to 128 entries a tick |
 //! | spans | requests with a sampled trace context | none unless enabled |
 //!
 //! # Invariants

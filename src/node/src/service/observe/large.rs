@@ -2,8 +2,8 @@
 //! length, each kind apart, so that other keys hide no queue.
 //!
 //! The key of a long write or of a sampled procedure is a *suspect*, which the next tick or report looks up. A slow scan finds the rest:
-//! short values, and what was replicated or restored. It rests while a shard is unchanged. Candidates are looked up before they are
-//! reported, so a deleted entry is never shown.
+//! short values, and what was replicated or restored. It rests while a shard is unchanged, and is slower while nobody asks for reports.
+//! Candidates are looked up before they are reported, so a deleted entry is never shown.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,8 +33,10 @@ const SUSPECTS: usize = 64;
 /// The shortest value whose write is noted. Searching the suspects costs little beside copying that much.
 const LONG_BYTES: usize = 4 << 10;
 
-/// Entries scanned in a tick, on average.
-const SCANNED: usize = 128;
+/// Entries scanned in a tick, on average, and the same for [`ATTENTION`] after a report.
+const SCANNED: usize = 32;
+const SCANNED_AFTER_REPORT: usize = 128;
+const ATTENTION: Duration = Duration::from_mins(10);
 
 /// How often a candidate is looked up, and so how long its write may take to be applied.
 const RECHECK: Duration = Duration::from_secs(5);
@@ -85,6 +87,7 @@ pub(super) struct LargeKeys {
     ahead: usize,
     /// By shard: its applied index when its last scan began.
     scanned: BTreeMap<u16, u64>,
+    reported_at: Option<Instant>,
 }
 
 impl LargeKeys {
@@ -202,8 +205,10 @@ impl LargeKeys {
     /// The engine hashes and sorts a whole segment of its index, however few of its entries are visited. So a step visits all of them, and
     /// the following ticks are skipped to keep the average rate.
     fn scan(&mut self, checked: Instant, shards: &mut LocalShards, active: &[u16]) {
-        self.ahead = self.ahead.saturating_sub(SCANNED);
-        if self.ahead >= SCANNED {
+        let is_asked = self.reported_at.is_some_and(|at| checked < at + ATTENTION);
+        let allowance = if is_asked { SCANNED_AFTER_REPORT } else { SCANNED };
+        self.ahead = self.ahead.saturating_sub(allowance);
+        if self.ahead >= allowance {
             return;
         }
         if self.cursor.is_none() {
@@ -235,6 +240,7 @@ impl LargeKeys {
 
     /// Appends the first of each ranking, then the second, and so on.
     pub(super) fn encode(&mut self, now: Instant, shards: &mut LocalShards, out: &mut BytesMut) {
+        self.reported_at = Some(now);
         self.look_up_suspects(now, shards);
         let at = |place| {
             self.rankings

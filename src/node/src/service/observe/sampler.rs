@@ -1,13 +1,18 @@
 //! Chooses the requests to sample, by a countdown whose length follows the load.
 //!
-//! Under a light load every request is a sample. Under a heavy one the gaps are random, so that no pattern of requests hides in them, and
-//! a sample weighs as much as the mean gap.
+//! While a tick has only a few requests, every one is a sample. With more, the gaps are random, so that no pattern of requests hides in
+//! them, and a sample weighs as much as the mean gap. A sample costs a tenth of a lone request, so the gap soon reaches [`CHEAP_GAP`].
 
 /// Samples that a tick aims at.
 const PER_TICK: u64 = 25;
 
 /// Samples within one tick after which the gaps double, for a load that rises suddenly.
 const BURST: u32 = 50;
+
+/// The gap from which the cost of sampling is negligible. Below it, a tick aims at [`FEW_PER_TICK`] samples, and the gaps double after
+/// twice as many.
+const CHEAP_GAP: u32 = 8;
+const FEW_PER_TICK: u32 = 4;
 
 const MAX_GAP: u32 = 1 << 20;
 
@@ -48,7 +53,8 @@ impl Sampler {
         let sample = (from + self.skip, self.gap);
         self.seen += self.skip as u64 + 1;
         self.taken += 1;
-        if self.taken.is_multiple_of(BURST) {
+        let burst = if self.gap < CHEAP_GAP { 2 * FEW_PER_TICK } else { BURST };
+        if self.taken.is_multiple_of(burst) {
             self.gap = (self.gap * 2).min(MAX_GAP);
         }
         self.skip = self.below(2 * self.gap - 1) as usize;
@@ -57,7 +63,8 @@ impl Sampler {
 
     /// Sets the gap by the last tick's load.
     pub(super) fn tick(&mut self) {
-        self.gap = (self.seen / PER_TICK).clamp(1, MAX_GAP.into()) as u32;
+        let least = (self.seen / u64::from(FEW_PER_TICK)).clamp(1, CHEAP_GAP.into());
+        self.gap = (self.seen / PER_TICK).clamp(least, MAX_GAP.into()) as u32;
         self.skip = self.below(self.gap) as usize;
         (self.seen, self.taken) = (0, 0);
     }
@@ -91,7 +98,7 @@ mod tests {
     #[test]
     fn samples_are_few_and_weigh_as_much_as_all_requests() {
         let mut sampler = Sampler::new(0);
-        assert_eq!(tick(&mut sampler, 2), (20, 20));
+        assert_eq!(sampler.next(0, 1), Some((0, 1)));
         let (count, weights) = tick(&mut sampler, 10_000);
         assert!(count < 600 && weights.abs_diff(100_000) < 20_000, "{count} {weights}");
         let steady: Vec<_> = (0..50).map(|_| tick(&mut sampler, 10_000)).collect();
@@ -99,6 +106,16 @@ mod tests {
         let weights: u64 = steady.iter().map(|(_, weights)| weights).sum();
         assert!(weights.abs_diff(5_000_000) < 300_000, "{weights}");
         tick(&mut sampler, 0);
-        assert_eq!(tick(&mut sampler, 2), (20, 20));
+        assert!((0..8).all(|place| sampler.next(place, 8) == Some((place, 1))));
+    }
+
+    #[test]
+    fn a_light_load_has_one_sample_in_eight_requests() {
+        let mut sampler = Sampler::new(0);
+        assert!(tick(&mut sampler, 4).0 < 24);
+        let ticks: Vec<_> = (0..200).map(|_| tick(&mut sampler, 4)).collect();
+        let count: u64 = ticks.iter().map(|(count, _)| count).sum();
+        let weights: u64 = ticks.iter().map(|(_, weights)| weights).sum();
+        assert!(count.abs_diff(1_000) < 100 && weights == 8 * count, "{count} {weights}");
     }
 }
