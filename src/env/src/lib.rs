@@ -144,6 +144,11 @@ pub trait Environment: 'static {
     /// Polls a [park](Env::park). `is_resumed`: the previous call was for the same park, and left it pending.
     fn poll_park(&self, context: &mut Context<'_>, deadline: Option<Instant>, is_resumed: bool) -> Poll<()>;
 
+    /// Whether nothing but datagrams ended the last [park](Env::park): no message, TCP event, wake-up or stop. It says so only once.
+    fn woke_for_datagrams(&self) -> bool {
+        false
+    }
+
     /// Releases what a pending park holds. It is not polled again.
     fn cancel_park(&self) {}
 

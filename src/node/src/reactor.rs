@@ -4,6 +4,9 @@
 //! receive ─▶ step ─▶ execute ─▶ step ─▶ reply ─▶ journal ─▶ flush
 //! ```
 //!
+//! Most wake-ups of a cache with one copy are for native requests that need nothing else. Such a *short turn* ([`Core::short_turn`]) visits
+//! only the QUIC front end and the service, and goes on as a whole one if a request has left work for any other part.
+//!
 //! # Invariants
 //! - A stage without work costs a few comparisons, and idle shards and connections cost nothing.
 //! - Every stage is bounded. What it leaves over makes the next turn follow without a park.
@@ -14,15 +17,17 @@ mod peer_handler;
 mod socket;
 mod startup;
 mod stop;
+mod ticker;
 mod yielding;
 
 use std::pin::pin;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures_util::future::LocalBoxFuture;
 use generation_engine::format::Feature;
 use generation_proto::close_code;
+use generation_quic::Event;
 use generation_redis::procedure::Runner;
 
 use self::control::Control;
@@ -32,7 +37,7 @@ pub use self::startup::StartError;
 use generation_env::types::config::{CoreConfig, NodeLimits};
 use generation_env::types::memory::Pool;
 use generation_env::types::mesh::{Agreed, MeshMessage};
-use generation_env::types::time::{NodeClock, Reading, Verdict};
+use generation_env::types::time::{NodeClock, Reading, Verdict, earlier};
 use generation_env::{CoreId, Env};
 use generation_peers::{Peers, Routed};
 use generation_raft::runtime::{Tasks, spawn, within};
@@ -40,6 +45,7 @@ use generation_raft::shards::Shards;
 
 use self::startup::{Groups, open_groups};
 use self::stop::Stop;
+use self::ticker::{Pace, Ticker};
 use crate::frontend::bridge::Pipes;
 use crate::frontend::quic::{self, Connections};
 use crate::frontend::recovery::MoveRecovery;
@@ -131,12 +137,25 @@ pub struct Core {
     /// With the caps of the parts that draw on it. `None` where the process is not measured.
     pool: Option<Box<(Pool, NodeLimits)>>,
     clock: NodeClock,
-    tick_interval: Duration,
-    next_tick: Instant,
+    ticker: Ticker,
+    /// Until when turns may be short: no part but those that they visit has anything to do before then, unless input arrives for it.
+    short_until: Option<Instant>,
     messages: Vec<(CoreId, MeshMessage)>,
     stop: Stop,
     tasks: Tasks,
     is_cache: bool,
+    /// The cluster was a cache with one copy at the last tick.
+    has_one_copy: bool,
+}
+
+/// What the beginning of a turn has found.
+#[derive(Clone, Copy)]
+struct Input {
+    moment: Moment,
+    /// More waits than the turn has taken.
+    has_more: bool,
+    /// Nothing has arrived but datagrams of clients.
+    is_of_clients: bool,
 }
 
 impl Core {
@@ -217,12 +236,13 @@ impl Core {
             }),
             peers,
             clock: NodeClock::new(env.core() == 0),
-            tick_interval: config.node_limits.sweep_interval,
-            next_tick: env.now() + config.node_limits.sweep_interval,
+            ticker: Ticker::new(config.node_limits.sweep_interval, env.now()),
+            short_until: None,
             messages: Vec::new(),
             stop: Stop::new(config, env.cores()),
             tasks,
             is_cache: config.is_cache(),
+            has_one_copy: false,
             env,
         };
         if let Some(control) = &core.control {
@@ -239,9 +259,11 @@ impl Core {
     async fn turns(mut self: Box<Self>) {
         while !self.stop.is_done(&self.service, || self.env.now()) {
             if self.turn() || (self.stop.owes_farewell() && self.say_farewell()) {
+                self.short_until = None;
                 self.env.yield_now().await;
             } else {
-                let park = pin!(self.env.park(Some(self.next_deadline())));
+                let deadline = self.next_deadline();
+                let park = pin!(self.env.park(Some(deadline)));
                 self.tasks.until_work(park).await;
             }
         }
@@ -275,7 +297,17 @@ impl Core {
     /// One turn. Returns whether there is more to do at once.
     fn turn(&mut self) -> bool {
         // Datagrams and messages of other cores. Peers' requests become tasks, and their replies wake the tasks that wait for them.
-        let (mut moment, has_input) = self.receive();
+        let input = self.receive();
+        if let Some(more) = self.short_turn(&input) {
+            return more;
+        }
+        self.short_until = None;
+        let mut moment = input.moment;
+        if let Some(control) = &self.control {
+            control.context().views.set_unix_ms(moment.clock.wall_ms);
+        }
+        let driver = &mut self.socket.driver;
+        let has_input = self.peers.receive(moment.now, moment.clock.system_ms, driver) || input.has_more;
         // Frames that have become durable are acknowledged. Followers append, and leaders commit and apply.
         if self.tasks.has_writes() {
             self.tasks.write();
@@ -305,8 +337,9 @@ impl Core {
             self.tasks.step();
         }
         more |= self.flush(moment);
-        if let Some(control) = &self.control {
-            control.context().beat.count_turn(moment.now, || self.env.now());
+        self.count_turn(moment.now);
+        if self.ticker.next_round().is_some() {
+            self.check_calm();
         }
         if has_input || self.has_requests() {
             return true;
@@ -315,8 +348,50 @@ impl Core {
         more || self.tasks.has_work() || self.service.has_backlog()
     }
 
-    /// Takes in datagrams, other cores' messages and other nodes'. Returns the time of the turn, and whether there is more.
-    fn receive(&mut self) -> (Moment, bool) {
+    /// Serves the native clients, if nothing else is due. Returns whether there is more to do at once, or `None` if a whole turn must follow.
+    #[inline]
+    fn short_turn(&mut self, input: &Input) -> Option<bool> {
+        let (moment, now) = (input.moment, input.moment.now);
+        if self.short_until.is_none_or(|until| until <= now)
+            || !input.is_of_clients
+            || input.has_more
+            || self.tasks.has_work()
+            || self.clock.awaits_verdict()
+        {
+            return None;
+        }
+        self.service.begin(moment);
+        self.connections.read(context!(self, now));
+        self.service.turn(moment);
+        self.service.balance(moment);
+        if self.tasks.has_work() || self.service.has_work_beyond_quic() {
+            return None;
+        }
+        self.enforce_limits(now);
+        self.connections.write(context!(self, now));
+        if self.service.has_notices() || self.service.has_announcements() {
+            return None;
+        }
+        self.service.flush_mesh(&self.env);
+        let more = self.transmit(now);
+        self.count_turn(now);
+        if self.connections.has_readable() {
+            return Some(true);
+        }
+        self.service.note_caught_up();
+        Some(more || self.service.has_backlog())
+    }
+
+    #[inline]
+    fn count_turn(&self, began: Instant) {
+        if let Some(control) = &self.control {
+            control.context().beat.count_turn(began, || self.env.now());
+        }
+    }
+
+    /// Takes in datagrams and other cores' messages, and reads the time of the turn.
+    fn receive(&mut self) -> Input {
+        let mut is_of_clients = self.env.woke_for_datagrams();
         let mut more = self.socket.fetch(&self.env, self.service.stats());
         more |= self.env.mesh_receive(MESSAGES_PER_TURN, &mut self.messages) == MESSAGES_PER_TURN;
         // No message of this turn was sent after this reading, on which the followers' leases rely.
@@ -328,22 +403,29 @@ impl Core {
         self.socket.driver.set_unix_ms(now_ms);
         self.socket.receive(&self.env, now, self.service.stats());
         if !self.messages.is_empty() {
+            is_of_clients = false;
             self.receive_mesh(now);
         }
         if self.socket.driver.next_timeout().is_some_and(|at| at <= now) {
             self.socket.driver.handle_timeout(now);
         }
         while let Some((key, event)) = self.socket.driver.poll_event() {
-            match self.peers.event(now, &mut self.socket.driver, key, &event) {
+            let routed = self.peers.event(now, &mut self.socket.driver, key, &event);
+            // The counters follow a new or closed connection in a whole turn.
+            is_of_clients &= matches!((&routed, &event), (Routed::Other, Event::Readable(_)));
+            match routed {
                 Routed::Peer => {}
                 Routed::Early => self.service.stats().connections_unauthorized += 1,
                 Routed::Refused(remote, reason) => self.service.refused_peer(remote, &reason),
                 Routed::Other => self.connections.event(context!(self, now), key, &event),
             }
         }
-        more |= self.peers.receive(now, now_ms, &mut self.socket.driver);
         let stopping = self.stop.refuses();
-        (Moment { now, clock, stopping }, more)
+        Input {
+            moment: Moment { now, clock, stopping },
+            has_more: more,
+            is_of_clients: is_of_clients && !self.socket.driver.has_datagrams(),
+        }
     }
 
     fn receive_mesh(&mut self, now: Instant) {
@@ -395,17 +477,20 @@ impl Core {
             moment.stopping = self.stop.refuses();
         }
         self.serve(*moment);
+        self.enforce_limits(now);
+        if self.ticker.next_tick() <= now {
+            self.tick(*moment);
+        }
+        self.service.sweep(now, &moment.clock)
+    }
+
+    /// Keeps memory and the clients' connections within their limits.
+    #[inline]
+    fn enforce_limits(&mut self, now: Instant) {
         if self.pool.as_ref().is_some_and(|pool| pool.0.is_due(now)) {
             self.read_pool(now);
         }
         self.connections.tick(context!(self, now));
-        if self.next_tick <= now {
-            self.tick(*moment);
-        }
-        if let Some(control) = &self.control {
-            control.context().views.set_unix_ms(moment.clock.wall_ms);
-        }
-        self.service.sweep(now, &moment.clock)
     }
 
     /// Has the front ends submit their requests, and executes them.
@@ -535,13 +620,11 @@ impl Core {
     /// The periodic work.
     #[cold]
     fn tick(&mut self, Moment { now, clock, stopping }: Moment) {
-        // Once a tick has shared a wake-up with the pings, all do.
-        let pings = self.peers.next_pings(self.tick_interval).filter(|at| now < *at);
-        self.next_tick = pings.unwrap_or(now + self.tick_interval);
+        let tick = self.ticker.begin(now);
         let control = self.control.as_mut();
-        let agreed = control.and_then(|control| control.tick_agreement(&mut self.service, now));
+        let agreed = control.and_then(|control| control.tick_agreement(&mut self.service, now, tick));
         self.set_agreed(agreed.as_ref());
-        self.service.tick(now, &clock, &self.env);
+        self.service.tick(now, tick.elapsed, &clock, &self.env);
         self.review_peers(now, clock.system_ms);
         self.judge_clock(now, &clock);
         if let Some(control) = &mut self.control {
@@ -552,6 +635,34 @@ impl Core {
         self.recovery.tick(&mut self.service, now, stopping);
         if let Some(redis) = &mut self.redis {
             redis.tick(&mut self.service, now);
+        }
+        self.schedule_tick(now, clock.system_ms);
+    }
+
+    fn schedule_tick(&mut self, now: Instant, unix_ms: u64) {
+        let control = self.control.as_ref();
+        self.has_one_copy = self.is_cache && control.is_some_and(Control::has_one_copy);
+        let pace = if !self.has_one_copy || !control.is_some_and(Control::is_calm) {
+            Pace::Usual
+        } else if self.service.needs_ticks() || self.redis.as_deref().is_some_and(RedisFrontend::needs_ticks) {
+            Pace::Calm
+        } else {
+            Pace::Resting
+        };
+        // Once a tick has shared a wake-up with the pings, all do.
+        let pings = self.peers.next_pings(self.ticker.interval());
+        self.ticker.schedule(pace, unix_ms, pings);
+        self.peers.rest_until(self.ticker.next_round());
+        if let Some(control) = control {
+            control.set_period(self.ticker.interval().max(self.ticker.next_tick() - now));
+        }
+    }
+
+    /// Returns a calm core to its usual pace if something has happened.
+    fn check_calm(&mut self) {
+        if self.peers.is_alert() || self.control.as_ref().is_some_and(Control::is_disturbed) {
+            self.ticker.disturb();
+            self.peers.rest_until(None);
         }
     }
 
@@ -580,19 +691,32 @@ impl Core {
         }
     }
 
-    fn next_deadline(&self) -> Instant {
-        let mut next = self.next_tick;
+    /// When the next turn is due. It also decides whether the turns until then may be short.
+    fn next_deadline(&mut self) -> Instant {
+        let others = self.short_until.unwrap_or_else(|| {
+            let others = self.deadline_of_whole_turn();
+            // The reply to a Redis client's request could come of a native one.
+            let may_be_short = self.has_one_copy
+                && !self.redis.as_deref().is_some_and(RedisFrontend::has_calls)
+                && !self.env.stopping();
+            self.short_until = may_be_short.then_some(others);
+            others
+        });
+        let of_clients = earlier(self.connections.next_deadline(), self.service.next_deadline());
+        earlier(of_clients, self.socket.driver.next_timeout()).map_or(others, |deadline| deadline.min(others))
+    }
+
+    /// The first deadline of the parts that a short turn does not visit.
+    fn deadline_of_whole_turn(&self) -> Instant {
+        let mut next = self.ticker.next_tick();
         let mut note = |deadline: Option<Instant>| {
             if let Some(deadline) = deadline.filter(|deadline| *deadline < next) {
                 next = deadline;
             }
         };
         note(self.tasks.next_deadline());
-        note(self.socket.driver.next_timeout());
         note(self.peers.next_deadline());
-        note(self.connections.next_deadline());
         note(self.redis.as_deref().and_then(RedisFrontend::next_deadline));
-        note(self.service.next_deadline());
         note(self.control.as_ref().and_then(Control::next_deadline));
         note(self.stop.next_deadline());
         next

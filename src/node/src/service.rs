@@ -498,7 +498,7 @@ impl Service {
             replies,
             forwarder,
             packer: packing::Packer::default(),
-            sweeper: Sweeper::new(config.node_limits.sweep_steps),
+            sweeper: Sweeper::new(config.node_limits.sweep_steps, config.node_limits.sweep_interval),
             map: ShardMap::new(config, cores, is_managed, peers.clone()),
             watches: Watches::new(config.shards, &config.node_limits, histories),
             admin: Admin::new(config, Rc::clone(&databases)),
@@ -715,6 +715,22 @@ impl Service {
             || forwarder.is_some_and(|forwarder| forwarder.has_work(&self.replies))
     }
 
+    /// Whether [`Service::turn`] has left work for anything but the QUIC front end and the mesh.
+    #[inline]
+    pub(crate) fn has_work_beyond_quic(&self) -> bool {
+        self.has_commands()
+            || self.shards.has_ready()
+            || self.has_output(Frontend::Redis)
+            || self.has_output(Frontend::Bridge)
+            || self.has_woken()
+    }
+
+    /// Whether subscribers are to be [told of leader changes](Service::announce_leaders).
+    #[inline]
+    pub(crate) fn has_announcements(&mut self) -> bool {
+        self.map.announcer().has_work(self.replies.channels())
+    }
+
     /// Handles a message of another core. Returns it if it is not for the service.
     pub(crate) fn receive(&mut self, core: CoreId, message: MeshMessage, now: Instant) -> Option<MeshMessage> {
         match message {
@@ -807,7 +823,7 @@ impl Service {
     /// Sends subscribers the leader changes. Returns whether that made output.
     #[inline]
     pub(crate) fn announce_leaders(&mut self) -> bool {
-        if !self.map.announcer().has_work(self.replies.channels()) {
+        if !self.has_announcements() {
             return false;
         }
         let meta = self.replies.meta(Status::Ok);
@@ -829,8 +845,21 @@ impl Service {
         }
     }
 
-    /// The periodic work of the shards, and the start of a sweep step.
-    pub(crate) fn tick(&mut self, now: Instant, reading: &Reading, env: &Env) {
+    /// Whether work is under way whose speed or precision depends on the interval of [`Service::tick`].
+    pub(crate) fn needs_ticks(&self) -> bool {
+        self.packer.is_behind()
+            || self.watches.needs_ticks()
+            || self.blocking.is_active()
+            || self.access.is_reverifying()
+            || self
+                .clients
+                .accounts
+                .iter()
+                .any(|account| account.allowance.is_limited())
+    }
+
+    /// The periodic work of the shards, and the start of a sweep step. The last tick was `elapsed` ago.
+    pub(crate) fn tick(&mut self, now: Instant, elapsed: Duration, reading: &Reading, env: &Env) {
         self.counters.reply_bytes = self.replies.buffered_bytes();
         self.access.tick(&mut self.clients, &mut self.counters.stats);
         self.replies.copy_counters(&mut self.counters.stats);
@@ -846,7 +875,7 @@ impl Service {
         self.packer
             .tick(&mut self.shards, &attended, self.inbox.submitted(), env);
         self.sweeper
-            .begin(&mut self.shards, &attended, self.counters.stats.writes);
+            .begin(&mut self.shards, &attended, elapsed, self.counters.stats.writes);
         self.publish((!self.shards.is_full_pass()).then_some(attended));
         self.follow_databases(Some(now));
         self.blocking.tick(blocking_context!(self, now));

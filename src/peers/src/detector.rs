@@ -14,6 +14,8 @@
 //!
 //! A lost packet silences a connection for a round trip or two, so the silence that is tolerated grows with the measured round trip.
 //!
+//! A step may be [postponed](Detector::postpone) while every node answers. It then counts as one interval at most.
+//!
 //! Pure: time is an argument, and what is to be done is the result.
 
 use std::time::{Duration, Instant};
@@ -74,18 +76,25 @@ pub(super) struct Detector {
     /// Its value before the last step.
     previous: Duration,
     last: Instant,
+    next: Instant,
+    is_postponed: bool,
+    /// An answer has become overdue since the last step.
+    has_overdue: bool,
     nodes: Vec<Watched>,
 }
 
 impl Detector {
     /// Watches nobody yet.
-    pub(super) const fn new(now: Instant, interval: Duration, suspect_after: Duration) -> Self {
+    pub(super) fn new(now: Instant, interval: Duration, suspect_after: Duration) -> Self {
         Self {
             interval,
             suspect_after,
             listened: Duration::ZERO,
             previous: Duration::ZERO,
             last: now,
+            next: now + interval,
+            is_postponed: false,
+            has_overdue: false,
             nodes: Vec::new(),
         }
     }
@@ -162,8 +171,27 @@ impl Detector {
     }
 
     /// When the next step is due.
-    pub(super) fn next(&self) -> Instant {
-        self.last + self.interval
+    pub(super) const fn next(&self) -> Instant {
+        self.next
+    }
+
+    /// Has the next step taken at `at` instead of after an interval.
+    pub(super) const fn postpone(&mut self, at: Instant) {
+        self.next = at;
+        self.is_postponed = true;
+    }
+
+    /// Takes a postponement back.
+    pub(super) fn resume(&mut self) {
+        self.next = self.next.min(self.last + self.interval);
+    }
+
+    /// An answer of a node is overdue. A step is due at once, and finds the node silent.
+    pub(super) fn overdue(&mut self, node: usize, now: Instant) {
+        let watched = &mut self.nodes[node];
+        watched.heard = watched.heard.min(self.previous);
+        self.next = self.next.min(now);
+        self.has_overdue = true;
     }
 
     /// A step, if one is due. To be taken after everything that has arrived was heard.
@@ -172,10 +200,14 @@ impl Detector {
             return;
         }
         let passed = now.saturating_duration_since(self.last);
+        let was_postponed = std::mem::take(&mut self.is_postponed);
+        // A postponed step may come before the next ping of a node that is well.
+        let may_probe = std::mem::take(&mut self.has_overdue) || !was_postponed;
         self.last = now;
+        self.next = now + self.interval;
         let before = self.listened;
         self.previous = before;
-        self.listened += passed.min(self.interval * MOST_COUNTED);
+        self.listened += passed.min(self.interval * if was_postponed { 1 } else { MOST_COUNTED });
         let near = self
             .nodes
             .iter_mut()
@@ -190,11 +222,12 @@ impl Detector {
             if watched.state == State::Alive && silence > tolerated {
                 watched.state = State::Unknown;
                 found(Finding::Suspected(node));
-            } else if watched.state == State::Alive && was_silent {
+            } else if watched.state == State::Alive && was_silent && may_probe {
                 found(Finding::Probe(node));
             }
             let talked = std::mem::take(&mut watched.heard_lately) & std::mem::take(&mut watched.spoken_lately);
-            if (watched.pings || is_owed) && !talked {
+            // The talk may have ended long before a postponed step.
+            if (watched.pings || is_owed) && (!talked || was_postponed) {
                 found(Finding::Ping(node));
             }
         }
@@ -265,6 +298,25 @@ mod tests {
         assert!(detector.port_closed(0));
         assert!(!detector.port_closed(0), "it is reported once");
         assert!(detector.heard(0, false), "it is back");
+    }
+
+    #[test]
+    fn a_postponed_step_counts_as_one_interval_and_an_overdue_node_is_probed_at_once() {
+        let start = origin();
+        let mut detector = detector(start);
+        for seconds in 1..10 {
+            let at = start + Duration::from_secs(seconds);
+            detector.heard(0, true);
+            detector.spoken(0);
+            detector.postpone(at);
+            assert_eq!(findings(&mut detector, at.checked_sub(INTERVAL).unwrap()), []);
+            assert_eq!(findings(&mut detector, at), [Finding::Ping(0)]);
+        }
+        detector.heard(0, false);
+        let now = start + Duration::from_millis(9_050);
+        detector.overdue(0, now);
+        assert_eq!(findings(&mut detector, now), [Finding::Probe(0), Finding::Ping(0)]);
+        assert!(detector.port_closed(0));
     }
 
     #[test]

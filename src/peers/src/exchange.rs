@@ -48,9 +48,11 @@ use generation_proto::reply::Stat;
 use generation_quic::{CloseReason, ConnectionKey, Driver, Event};
 
 pub use self::datagrams::MAX_DATAGRAM_PAYLOAD_BYTES;
+pub use self::monitor::REST_INTERVAL;
 use generation_env::CoreId;
 use generation_env::types::config::CoreConfig;
 use generation_env::types::mesh::PeerLiveness;
+use generation_env::types::time::earlier;
 
 use self::greeting::{Greeter, lane_opened};
 use self::monitor::Monitor;
@@ -188,6 +190,11 @@ impl Exchange {
         more
     }
 
+    #[inline]
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        earlier(self.pool.next_deadline(), self.monitor.next_overdue())
+    }
+
     pub(super) fn next_pings(&self, interval: Duration) -> Option<Instant> {
         self.monitor
             .next_step()
@@ -307,7 +314,7 @@ impl Exchange {
 
     /// Whether a timer is due, or a connection is to be made or closed.
     fn has_upkeep(&self, now: Instant) -> bool {
-        self.pool.next_deadline().is_some_and(|at| at <= now)
+        self.next_deadline().is_some_and(|at| at <= now)
             || self.pool.timers.is_measurement_due(now)
             || self.pool.nodes.has_disconnects()
             || self.pool.links.has_dial_requests()
@@ -326,6 +333,7 @@ impl Exchange {
                 });
         }
         self.monitor.apply_liveness_reports(&mut self.pool, driver);
+        self.monitor.find_overdue(&mut self.pool);
         if self.pool.timers.take_tick(now) {
             self.tick(now_ms, driver);
         } else if self.pool.timers.is_measurement_due(now) {

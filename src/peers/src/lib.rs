@@ -80,8 +80,8 @@ pub use generation_env::types::peers::{PeerLimits, PeerNode, PeersConfig};
 pub use payload::Payload;
 pub use stats::PeerStats;
 
-pub use exchange::MAX_DATAGRAM_PAYLOAD_BYTES;
 use exchange::{Delivery, Exchange};
+pub use exchange::{MAX_DATAGRAM_PAYLOAD_BYTES, REST_INTERVAL};
 use generation_env::types::config::CoreConfig;
 use generation_env::types::mesh::PeerLiveness;
 use generation_env::{CoreId, Env};
@@ -167,7 +167,7 @@ pub struct LinkState {
 pub struct Contact {
     /// The node's id.
     pub node: u64,
-    /// When its last message reached this core.
+    /// When its last message reached this core. It is later, even in the future, where a [rest](Peers::rest_until) explains the silence.
     pub heard_at: Instant,
     /// The smoothed round trip to it.
     pub rtt: Duration,
@@ -343,6 +343,8 @@ impl Peers {
             Ok(id) => State::Waiting(id),
             Err(error) => State::Failed(error),
         };
+        let Exchange { monitor, pool, .. } = &mut *exchange;
+        monitor.called(pool, to.node, now);
         drop(exchange);
         self.wake();
         Call {
@@ -503,7 +505,8 @@ impl Peers {
 
     /// The live nodes that are monitored. Only core 0 hears from all of them regularly.
     pub fn contacts(&self) -> Vec<Contact> {
-        self.shared.exchange.borrow().pool.contacts()
+        let exchange = self.shared.exchange.borrow();
+        exchange.monitor.contacts(&exchange.pool)
     }
 
     /// Reports, on core 0, that a silent node is silent for another node too. It is down from the next flush on.
@@ -571,12 +574,23 @@ impl Peers {
 
     /// When [`flush`](Self::flush) is due, at the latest.
     pub fn next_deadline(&self) -> Option<Instant> {
-        self.shared.exchange.borrow().pool.next_deadline()
+        self.shared.exchange.borrow().next_deadline()
     }
 
     /// When the failure detector next pings, if it runs on this core and does so once in `interval`.
     pub fn next_pings(&self, interval: Duration) -> Option<Instant> {
         self.shared.exchange.borrow().next_pings(interval)
+    }
+
+    /// Lets the failure detector wait until this time after its next step, for at most [`REST_INTERVAL`], provided that every node answers.
+    /// `None` returns it to its ordinary interval.
+    pub fn rest_until(&self, until: Option<Instant>) {
+        self.with(|exchange| exchange.monitor.rest_until(&mut exchange.pool, until));
+    }
+
+    /// Whether the failure detector runs on this core, and does not [rest](Self::rest_until).
+    pub fn is_alert(&self) -> bool {
+        self.shared.exchange.borrow().monitor.is_alert()
     }
 
     /// Ends every call and closes every connection. No new ones are made.

@@ -67,8 +67,8 @@ use generation_env::types::view::View;
 /// How often the replicas are seen to.
 const TEND: Duration = Duration::from_millis(50);
 
-/// The longest wait for the core's tick while all replicas are dormant.
-const TEND_IDLE: Duration = Duration::from_millis(250);
+/// The longest wait for the core's tick while the replicas need nothing more often. A core that stops has no ticks.
+const TEND_IDLE: Duration = Duration::from_millis(500);
 
 /// How often snapshots are seen to while the journal waits for them.
 const TEND_PRESSING: Duration = Duration::from_millis(10);
@@ -550,6 +550,8 @@ impl Shards {
             if self.failure().is_some() {
                 return self.withdraw().await;
             }
+            // Logs that this step purges may grow as fast again.
+            let was_calm = self.are_calm();
             if CoreInstant::now() >= reviewed + TEND {
                 reviewed = CoreInstant::now();
                 self.review();
@@ -574,7 +576,12 @@ impl Shards {
                 is_pressing = compaction.step(self, &replicas, demand).await;
             }
             is_pressing |= reclaimer.step(self, &replicas).await;
-            is_idle = is_settled && !is_pressing && replicas.is_empty();
+            let are_dormant = || {
+                !self.0.dormancy.is_settling()
+                    && compaction.is_settled(self)
+                    && replicas.iter().all(|(_, replica)| replica.rest().is_dormant())
+            };
+            is_idle = !is_pressing && (was_calm || are_dormant());
         }
     }
 

@@ -586,7 +586,23 @@ impl Gateway {
         self.buffered -= connection.accounted;
     }
 
-    /// Enforces the timeouts. To be called about ten times a second.
+    /// Whether the node has yet to answer a request.
+    #[inline]
+    pub fn has_calls(&self) -> bool {
+        self.shared.scheduler.has_calls()
+    }
+
+    /// Whether a client may wait for something that a [tick](Self::tick) does.
+    pub fn needs_ticks(&self) -> bool {
+        let messages = &self.shared.messages;
+        self.ticked.iter().any(|id| self.connections[*id].needs_ticks())
+            || !messages.registry().subscribers().is_empty()
+            || !messages.tracking().is_empty()
+            || self.shared.introspection.is_recording()
+            || self.holds_writes()
+    }
+
+    /// Enforces the timeouts. To be called about ten times a second while it [needs ticks](Self::needs_ticks), and otherwise a few times.
     pub fn tick(&mut self) {
         self.rounds.tick(self.shared.now);
         self.shared.introspection.report_usage(&self.shared.config.board);

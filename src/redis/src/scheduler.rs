@@ -133,6 +133,12 @@ impl Scheduler {
         &self.ranges
     }
 
+    /// Whether a call is under way.
+    #[inline]
+    pub(crate) fn has_calls(&self) -> bool {
+        !self.calls.is_empty()
+    }
+
     pub(crate) fn retries(&self) -> u64 {
         self.retries
     }

@@ -231,8 +231,10 @@ impl Environment for SimEnv {
         let stop = node.stopping && !std::mem::replace(&mut inbox.stop_seen, node.stopping);
         let due = deadline.is_some_and(|deadline| deadline <= now);
         let woken = std::mem::take(&mut inbox.woken);
-        let has_input = !inbox.datagrams.is_empty() || !inbox.messages.is_empty() || inbox.listener.has_events();
-        if stop || due || woken || has_input {
+        let has_others = stop || woken || !inbox.messages.is_empty() || inbox.listener.has_events();
+        if has_others || due || !inbox.datagrams.is_empty() {
+            inbox.woke_for_datagrams = !has_others && !inbox.datagrams.is_empty();
+            world.counters.wake_ups += 1;
             return Poll::Ready(());
         }
         inbox.waker = Some(context.waker().clone());
@@ -242,6 +244,11 @@ impl Environment for SimEnv {
             self.park_timer.set(Some(timer));
         }
         Poll::Pending
+    }
+
+    fn woke_for_datagrams(&self) -> bool {
+        let mut world = self.world.borrow_mut();
+        std::mem::take(&mut world.nodes[self.node].cores[usize::from(self.core)].woke_for_datagrams)
     }
 
     fn cancel_park(&self) {

@@ -38,6 +38,8 @@ pub(crate) struct Inbox {
     pub(crate) stop_seen: bool,
     /// A task of the core wants it to take a turn.
     pub(crate) woken: bool,
+    /// Nothing but datagrams ended its last park.
+    pub(crate) woke_for_datagrams: bool,
     pub(crate) waker: Option<Waker>,
     /// While the core is stuck, its tasks that are ready.
     pub(crate) stuck: Option<Vec<Waker>>,
@@ -110,6 +112,8 @@ pub struct Counters {
     pub lost: u64,
     /// Datagrams that arrived twice.
     pub duplicated: u64,
+    /// Parks of cores that have ended.
+    pub wake_ups: u64,
     /// Nodes killed.
     pub kills: u64,
     /// Nodes frozen.

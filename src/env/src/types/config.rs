@@ -91,7 +91,7 @@ pub struct NodeLimits {
     pub drain: Duration,
     /// How long a shutdown first waits for the node's shards to move away, in a cache with one copy.
     pub evacuation: Duration,
-    /// Interval between steps of the expiry sweep.
+    /// Interval between a core's ticks, each of which takes a step of the expiry sweep. A core that rests has fewer, with longer steps.
     pub sweep_interval: Duration,
     /// Steps in one full sweep of a shard.
     pub sweep_steps: u64,

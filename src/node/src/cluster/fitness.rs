@@ -101,6 +101,11 @@ impl Assessor {
         self.awaits_leases = awaits_leases;
     }
 
+    /// Sets the time until the next periodic assessment. One that comes later shows a stall of this core.
+    pub(crate) const fn set_period(&mut self, period: Duration) {
+        self.silences.set_period(period);
+    }
+
     /// Records the state of a core's disk.
     pub(crate) fn set_disk(&mut self, core: CoreId, state: DiskState) {
         self.disks.insert(core, state);

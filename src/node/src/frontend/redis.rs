@@ -336,6 +336,17 @@ impl RedisFrontend {
         self.gateway.borrow().next_deadline()
     }
 
+    /// Whether the service has yet to answer one of its requests.
+    #[inline]
+    pub(crate) fn has_calls(&self) -> bool {
+        self.gateway.borrow().has_calls()
+    }
+
+    /// Whether a client may wait for something that [`Self::tick`] does.
+    pub(crate) fn needs_ticks(&self) -> bool {
+        self.natives.needs_ticks() || self.gateway.borrow().needs_ticks()
+    }
+
     /// Whether [`Self::write`] may give the other front ends output.
     #[inline]
     pub(crate) const fn has_exchanges(&self) -> bool {

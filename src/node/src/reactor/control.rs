@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use generation_engine::mutants::{Mutant, active};
 use generation_env::types::config::CoreConfig;
@@ -15,9 +15,10 @@ use generation_env::types::time::{Reading, Verdict};
 use generation_env::types::view::View;
 use generation_env::{CoreId, Env};
 use generation_peers::{PeerId, Peers};
-use generation_placement::cluster::Cluster;
 use generation_placement::cluster::splits::Splits;
+use generation_placement::cluster::{Cluster, cache};
 
+use super::ticker::Tick;
 use super::yielding::{SharedAssessor, Yielding};
 use crate::cluster::controller::persisted;
 use crate::cluster::fitness::cores::CoreWatch;
@@ -183,9 +184,12 @@ impl Control {
     }
 
     /// Begins a tick: follows the cluster's format and settings, and has the replicas compared. Returns new settings, which the caller applies.
-    pub(super) fn tick_agreement(&mut self, service: &mut Service, now: Instant) -> Option<Agreed> {
+    pub(super) fn tick_agreement(&mut self, service: &mut Service, now: Instant, tick: Tick) -> Option<Agreed> {
         let dormancy = self.context.shards.dormancy();
-        dormancy.tick();
+        dormancy.tick(tick.elapsed);
+        if let Some((controller, elapsed)) = self.context.controller.as_ref().zip(tick.round) {
+            controller.group.shards.dormancy().tick(elapsed);
+        }
         let agreed = self.upkeep.tick(&self.context, &self.peers, now)?;
         service.broadcast(|| MeshMessage::Agreed(Box::new(agreed)));
         self.context.agreement.set(&agreed);
@@ -219,6 +223,35 @@ impl Control {
             self.context.splitter.tick();
         }
         self.context.quiescer.tick(now);
+    }
+
+    /// Whether this is a cache with one copy of each shard.
+    pub(super) fn has_one_copy(&self) -> bool {
+        let views = &self.context.views;
+        views.with(|view| view.cluster.as_deref().is_some_and(cache::has_one_copy))
+    }
+
+    /// Whether the core of such a cache may be [calm](super::ticker): nothing [disturbs](Self::is_disturbed) it, and no shard moves or splits.
+    pub(super) fn is_calm(&self) -> bool {
+        let is_splitting = |view: &View| {
+            let cluster = view.cluster.as_deref().filter(|_| view.splits.attempts > 0);
+            cluster.is_some_and(|cluster| Splits::of(cluster).are_under_way(cluster))
+        };
+        !self.is_disturbed() && self.context.shards.are_calm() && !self.context.views.with(is_splitting)
+    }
+
+    /// Whether the node stops, the records or a node's liveness have changed lately, logs have grown, or the controller's group is awake.
+    pub(super) fn is_disturbed(&self) -> bool {
+        let controller = self.context.controller.as_ref();
+        let replica = controller.and_then(|controller| controller.group.replica());
+        self.context.shards.needs_attention()
+            || replica.is_some_and(|replica| !replica.rest().is_quiesced())
+            || self.env.stopping()
+    }
+
+    /// Sets the time until the next tick.
+    pub(super) fn set_period(&self, period: Duration) {
+        self.yielding.set_period(period);
     }
 
     /// Acts on reports and silences of other nodes. Call it in every turn, after what has arrived was read.

@@ -112,7 +112,7 @@ impl PeerHandler {
                     return;
                 };
                 controller.group.shards.spawn(async move {
-                    if let Some(grant) = leasing.grant().await {
+                    if let Some(grant) = leasing.answer(&payload).await {
                         answer.reply(grant);
                     }
                 });

@@ -3,7 +3,7 @@
 
 use std::cell::RefCell;
 use std::rc::Rc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use generation_engine::mutants::{Mutant, active};
 use generation_env::CoreId;
@@ -67,6 +67,13 @@ impl Yielding {
         }
         self.watch_cores(now);
         self.assess(service, now, is_stopping);
+    }
+
+    /// Sets the time until the next tick.
+    pub(super) fn set_period(&self, period: Duration) {
+        if let Some(assessor) = &self.assessor {
+            assessor.borrow_mut().set_period(period);
+        }
     }
 
     fn watch_cores(&mut self, now: Instant) {

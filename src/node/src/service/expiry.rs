@@ -1,6 +1,8 @@
 //! The expiry sweep: every tick it examines a share of each shard's entries, spread over turns so that none runs long.
+//!
+//! The share grows with the time since the last tick, so a core that ticks less often sweeps as fast.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use generation_engine::SweepBudget;
 use generation_env::types::time::Reading;
@@ -28,32 +30,35 @@ struct Share {
 /// See the module.
 #[derive(Debug)]
 pub(super) struct Sweeper {
-    /// Steps in which the sweep covers a shard.
+    /// Steps in which the sweep covers a shard, if they are `interval` apart.
     steps: u64,
+    interval: Duration,
     remaining: Vec<Share>,
     /// The core's write count at the last tick or removal.
     writes: u64,
 }
 
 impl Sweeper {
-    pub(super) fn new(steps: u64) -> Self {
+    pub(super) fn new(steps: u64, interval: Duration) -> Self {
         Self {
             steps: steps.max(1),
+            interval,
             remaining: Vec::new(),
             writes: 0,
         }
     }
 
-    /// Begins a step, unless the last one can still go on. `writes` counts all that the core has had.
-    pub(super) fn begin(&mut self, shards: &mut LocalShards, active: &[u16], writes: u64) {
+    /// Begins a step `elapsed` after the last, unless that one can still go on. `writes` counts all that the core has had.
+    pub(super) fn begin(&mut self, shards: &mut LocalShards, active: &[u16], elapsed: Duration, writes: u64) {
         self.writes = writes;
         if self.can_go_on() {
             return;
         }
         self.remaining.clear();
+        let percent = (100 * elapsed.as_micros() / self.interval.as_micros().max(1)).max(100) as u64;
         for &shard in active {
             if let Some(records) = shards.member_mut(shard).with(|shard| shard.stats().records) {
-                let entries_left = (records / self.steps).max(LEAST_SWEPT) as usize;
+                let entries_left = ((records / self.steps).max(LEAST_SWEPT).saturating_mul(percent) / 100) as usize;
                 self.remaining.push(Share {
                     shard,
                     entries_left,

@@ -29,6 +29,8 @@ pub(super) struct Packer {
     /// The round under way: how it asks the allocator, and the shard that it has reached.
     round: Option<(IsSparse, usize)>,
     is_due: bool,
+    /// The last tick's steps have not been enough.
+    is_behind: bool,
     /// The steps that this tick has taken, and has left.
     steps: usize,
     steps_left: usize,
@@ -45,6 +47,7 @@ impl Packer {
     pub(super) fn tick(&mut self, shards: &mut LocalShards, attended: &[u16], requests: u64, env: &Env) {
         let mut is_idle = std::mem::replace(&mut self.requests, requests) == requests;
         self.indexes.resize(shards.members_mut().len(), 0);
+        self.is_behind = self.round.is_some() || !self.freeing.is_empty();
         self.freeing.clear();
         for &number in attended {
             shards.member_mut(number).with(|shard| {
@@ -76,6 +79,11 @@ impl Packer {
     #[inline]
     pub(super) const fn has_work(&self) -> bool {
         self.steps_left > 0
+    }
+
+    /// Whether the work takes more than one tick.
+    pub(super) const fn is_behind(&self) -> bool {
+        self.is_behind
     }
 
     /// Takes one step. Returns whether another may follow.

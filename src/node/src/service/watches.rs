@@ -559,6 +559,11 @@ impl Watches {
         true
     }
 
+    /// Whether a shard is watched, or was lately.
+    pub(super) fn needs_ticks(&self) -> bool {
+        !self.remembered.is_empty()
+    }
+
     /// Schedules progress notices, and drops the histories of unwatched shards. Returns the shards to announce as watched to their other
     /// replicas.
     pub(super) fn tick(&mut self, now: Instant, shards: &mut LocalShards) -> Vec<u16> {

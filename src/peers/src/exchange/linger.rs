@@ -31,6 +31,15 @@ impl<K> Linger<K> {
         self.deadline
     }
 
+    /// Forgets the newest connections whose messages have left with other traffic, and with the last of them the deadline.
+    #[inline]
+    pub(super) fn forget_sent(&mut self, is_sent: impl Fn(&K) -> bool) {
+        while self.connections.pop_if(|key| is_sent(key)).is_some() {}
+        if self.connections.is_empty() {
+            self.deadline = None;
+        }
+    }
+
     /// Takes the connections that must be written now.
     pub(super) fn take_due(&mut self, now: Instant) -> Vec<K> {
         match self.deadline.take_if(|deadline| *deadline <= now) {
@@ -53,6 +62,17 @@ mod tests {
         linger.push(2, now + LINGER / 2);
         assert!(linger.take_due(now + LINGER / 2).is_empty());
         assert_eq!(linger.take_due(now + LINGER), [1, 2]);
+        assert_eq!(linger.deadline(), None);
+    }
+
+    #[test]
+    fn messages_that_have_left_need_no_timer() {
+        let (mut linger, now) = (Linger::default(), test_origin());
+        linger.push(1, now);
+        linger.push(2, now);
+        linger.forget_sent(|key| *key == 2);
+        assert_eq!(linger.deadline(), Some(now + LINGER));
+        linger.forget_sent(|_| true);
         assert_eq!(linger.deadline(), None);
     }
 }

@@ -4,6 +4,7 @@
 
 mod liveness;
 mod measuring;
+mod rest;
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -12,12 +13,15 @@ use generation_env::CoreId;
 use generation_env::types::mesh::PeerLiveness;
 use generation_env::types::peers::PeerLimits;
 
+pub use self::rest::REST_INTERVAL;
+use self::rest::Rest;
 use super::clock_sync::ClockSync;
 use crate::detector::Detector;
 
 /// See the module.
 pub(crate) struct Monitor {
     detector: Option<Detector>,
+    rest: Rest,
     clock_sync: ClockSync,
     /// Whether nodes that are not monitored are alive according to gossip, by index.
     gossip: Vec<(usize, bool)>,
@@ -35,6 +39,7 @@ impl Monitor {
     pub(super) fn new(core: CoreId, limits: &PeerLimits, now: Instant) -> Self {
         Self {
             detector: (core == 0).then(|| Detector::new(now, limits.ping_interval, limits.suspect_after)),
+            rest: Rest::default(),
             clock_sync: ClockSync::new(now),
             gossip: Vec::new(),
             probes: Vec::new(),
@@ -55,6 +60,17 @@ impl Monitor {
     /// When the detector's next step is due.
     pub(super) fn next_step(&self) -> Option<Instant> {
         self.detector.as_ref().map(Detector::next)
+    }
+
+    /// Whether this core has a detector, and that does not rest.
+    pub(crate) const fn is_alert(&self) -> bool {
+        self.has_detector() && !self.rest.is_resting()
+    }
+
+    /// When a node becomes overdue, while the detector rests.
+    #[inline]
+    pub(super) fn next_overdue(&self) -> Option<Instant> {
+        self.rest.next_deadline()
     }
 
     pub(super) fn push_gossip(&mut self, index: usize, alive: bool) {

@@ -22,6 +22,7 @@ use super::nodes::NodeTable;
 use super::timers::Timers;
 use super::{Delivery, ReplyTo};
 use crate::calls::{Calls, Placed};
+use crate::lane::PROMPT;
 use crate::link::{Pending, Service};
 use crate::{Payload, PeerError, PeerId};
 
@@ -232,6 +233,11 @@ impl Pool {
             self.write(driver, key);
         }
         self.connections.recycle_dirty(dirty);
+        let connections = &self.connections;
+        self.linger.forget_sent(|key| {
+            let index = connections.index_of(*key);
+            index.is_none_or(|index| connections[index].waiting(PROMPT) == 0)
+        });
         true
     }
 

@@ -19,7 +19,7 @@ impl Rest {
         self.has_chores.set(has_chores);
     }
 
-    pub(super) fn is_quiesced(&self) -> bool {
+    pub fn is_quiesced(&self) -> bool {
         self.is_quiesced.get()
     }
 

@@ -523,6 +523,16 @@ impl Connection {
         std::mem::take(&mut self.client.is_throttled) || has_events || has_other_limit
     }
 
+    /// Whether it may wait for something that [`Self::tick`] does, other than a timeout.
+    pub(super) fn needs_ticks(&self) -> bool {
+        !self.is_idle()
+            || !self.input.is_empty()
+            || self.unsent() > 0
+            || self.client.is_throttled
+            || matches!(self.intake, Intake::Waiting(_))
+            || self.client.subscriptions.follows_masters()
+    }
+
     /// Whether an entry still waits for its reply.
     pub(super) fn awaits(&self, seq: u64) -> bool {
         self.pipeline.get(seq).is_some()

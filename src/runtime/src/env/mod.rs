@@ -160,6 +160,8 @@ struct Core {
     stop_seen: Cell<bool>,
     /// A task of this core asked for the end of a park.
     woken: Cell<bool>,
+    /// The last sleep ended for the socket alone.
+    woke_for_datagrams: Cell<bool>,
     /// What [`Core::advance`] has last returned in the park under way.
     is_behind: Cell<bool>,
     /// Arrivals since the last park.
@@ -202,6 +204,7 @@ impl CoreEnv {
                 under_way: Cell::new(0),
                 stop_seen: Cell::new(false),
                 woken: Cell::new(false),
+                woke_for_datagrams: Cell::new(false),
                 is_behind: Cell::new(false),
                 arrivals: Cell::new(0),
                 idle_time: Cell::default(),
@@ -422,6 +425,10 @@ impl Environment for CoreEnv {
         Poll::Ready(())
     }
 
+    fn woke_for_datagrams(&self) -> bool {
+        self.core.woke_for_datagrams.take()
+    }
+
     fn forbid_spinning(&self) {
         self.core.spin.replace(None);
     }
@@ -472,6 +479,7 @@ impl Core {
         let notified = &self.shared.notified[usize::from(self.id)];
         if notified.load(Ordering::Relaxed) {
             notified.swap(false, Ordering::AcqRel);
+            self.woke_for_datagrams.set(false);
         }
     }
 
@@ -510,6 +518,7 @@ impl Core {
             let ready = self.sleep(until.map(|until| until.saturating_duration_since(now)));
             bell.after_sleep(ready.bell);
             self.note_socket(!ready.socket);
+            self.woke_for_datagrams.set(ready.socket && !ready.bell && !ready.tcp);
             ready.socket || ready.bell || ready.tcp
         };
         if self.shared.bells.len() > 1 {

@@ -229,8 +229,15 @@ impl RecordGroup {
 
     /// Whether a majority confirms that this node leads. If so, its records are current.
     pub(crate) async fn confirm_leadership(&self) -> bool {
+        if self.replica().is_some() {
+            self.quiescer.asked(CONTROLLER, CoreInstant::now().get());
+        }
+        self.confirm_without_waking().await
+    }
+
+    /// As [`RecordGroup::confirm_leadership`], but a quiesced group stays so. Its followers confirm a leader without their timers.
+    pub(super) async fn confirm_without_waking(&self) -> bool {
         let Some(replica) = self.replica() else { return false };
-        self.quiescer.asked(CONTROLLER, CoreInstant::now().get());
         let is_confirmed = replica.linearize().await.is_ok();
         self.load_applied_records();
         is_confirmed && self.leads()
@@ -325,7 +332,12 @@ impl RecordGroup {
         let Some(replica) = self.replica().filter(Replica::leads) else {
             return Err(WriteError::NotLeader);
         };
+        let was_quiesced = self.quiescer.is_still(CONTROLLER);
         self.quiescer.asked(CONTROLLER, CoreInstant::now().get());
+        if was_quiesced && !replica.is_confirmed() {
+            // openraft would refuse the proposal, which would then wait for the next planning round.
+            replica.renew().await;
+        }
         let mut done = 0;
         for step in changes {
             let mut batch = BatchWriter::new();

@@ -66,7 +66,7 @@ use bytes::BytesMut;
 use generation_engine::mutants::{Mutant, active};
 use generation_placement::cluster::Cluster;
 use generation_proto::cluster::Verb;
-use openraft_rt::{AsyncRuntime as _, Instant as _, Mutex as _};
+use openraft_rt::{Instant as _, Mutex as _};
 
 use self::addresses::Names;
 use self::admin::Admin;
@@ -88,7 +88,7 @@ use generation_env::types::view::Views;
 use generation_peers::Peers;
 use generation_raft::joining::Placement;
 use generation_raft::replica::Replica;
-use generation_raft::runtime::{Ambient, CoreInstant, LocalMutex, Runtime};
+use generation_raft::runtime::{Ambient, CoreInstant, LocalMutex};
 use generation_raft::shards::{Durability, Shards, ShardsError};
 use generation_raft::transport::Transport;
 
@@ -105,7 +105,7 @@ use crate::cluster::splitter::Splitter;
 /// Polling interval while there is no leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Interval of the controller's periodic work.
+/// Interval of the attempts to start or repair the controller. Its periodic work shares the core's tick.
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A member that has heard from no leader for this long pulls records like a non-member: it may have been removed without knowing.
@@ -288,7 +288,7 @@ impl Controller {
     async fn run(self: Rc<Self>) {
         while !self.group.shards.journal().is_stopped() {
             self.tick().await;
-            Runtime::sleep(TICK_INTERVAL).await;
+            self.group.shards.dormancy().next_tick().await;
         }
     }
 
@@ -296,7 +296,10 @@ impl Controller {
         let now = CoreInstant::now().get();
         self.group.load_applied_records();
         self.sync_names(now);
-        let has_leader = |replica: Replica| replica.leads() || replica.silence() < LEADER_SILENCE;
+        let is_paired = |leasing: &Rc<Leasing>| leasing.was_paired_within(LEADER_SILENCE);
+        let has_leader = |replica: Replica| {
+            replica.leads() || replica.silence() < LEADER_SILENCE || self.leasing.as_ref().is_some_and(is_paired)
+        };
         // A leader that was replaced while suspended may still believe that it leads.
         let is_behind = self.survey.newest_announced() > self.group.records.version();
         // A sole voter has all records, or else must not mix another history into its own.

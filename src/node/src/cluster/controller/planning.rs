@@ -71,7 +71,9 @@ impl Planner {
 
     /// Starts a round if one is due. Returns whether it did.
     fn begin_round(&self, now: Instant) -> bool {
-        let is_due = now.saturating_duration_since(self.planned_at.get()) >= PLAN_INTERVAL;
+        let last = self.planned_at.get();
+        // The shards of a cache's lost node serve nothing until a round has recreated them.
+        let is_due = now.saturating_duration_since(last) >= PLAN_INTERVAL || self.survey.has_lost_node(last, now);
         if is_due {
             self.planned_at.set(now);
         }

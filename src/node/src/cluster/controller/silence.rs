@@ -31,6 +31,15 @@ impl Silence {
         self.since.borrow().contains_key(&node)
     }
 
+    /// Whether the silence of some node has reached `limit` after `from`, and by `now`.
+    pub(super) fn has_reached(&self, limit: Duration, from: Instant, now: Instant) -> bool {
+        let has_reached = |since: &Instant, at: Instant| at.saturating_duration_since(*since) >= limit;
+        let since = self.since.borrow();
+        since
+            .values()
+            .any(|since| has_reached(since, now) && !has_reached(since, from))
+    }
+
     /// For how long a node has been unreachable; zero if it is not.
     pub(super) fn duration(&self, node: u64, now: Instant) -> Duration {
         let since = self.since.borrow().get(&node).copied();
@@ -52,6 +61,8 @@ mod tests {
         let seconds = [2, 3, 4, 5].map(|node| silence.duration(node, now + 3 * second).as_secs());
         assert_eq!(seconds, [3, 0, 0, 2]);
         assert!(silence.is_silent(2) && !silence.is_silent(4));
+        let reached = [1, 2, 3].map(|to| silence.has_reached(3 * second, now + (to - 1) * second, now + to * second));
+        assert_eq!(reached, [false, false, true]);
     }
 
     #[test]

@@ -174,6 +174,12 @@ impl Survey {
         }
     }
 
+    /// Whether a node has become due for replacement after `from`, and by `now`.
+    pub(super) fn has_lost_node(&self, from: Instant, now: Instant) -> bool {
+        let limit_ms = self.group.records.get().config().map(|config| config.replace_after_ms);
+        limit_ms.is_some_and(|limit_ms| self.silence.has_reached(Duration::from_millis(limit_ms), from, now))
+    }
+
     /// The newest version of the records that any node has announced.
     pub(super) fn newest_announced(&self) -> u64 {
         self.gossiping.newest_records().max(self.reports.newest_records())

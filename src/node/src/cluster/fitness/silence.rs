@@ -88,6 +88,11 @@ impl Silences {
         }
     }
 
+    /// Sets the longest time until the next call of [`Silences::find`].
+    pub(super) const fn set_period(&mut self, period: Duration) {
+        self.period = period;
+    }
+
     /// When a peer will have been silent for too long, unless it is heard.
     pub(super) const fn next_deadline(&self) -> Option<Instant> {
         self.next_deadline

@@ -289,6 +289,11 @@ impl NativeClients {
         }
     }
 
+    /// Whether an exchange is open, which [`Self::tick`] may have to answer.
+    pub(super) fn needs_ticks(&self) -> bool {
+        !self.exchanges.is_empty()
+    }
+
     /// Has held requests answered when they are due, ends abandoned exchanges, and closes idle proxies and delegates.
     pub(super) fn tick(&mut self, gateway: &mut Gateway, host: &mut NodeHost<'_>) {
         let (service, now, is_stopping) = (&mut *host.service, host.cluster.now, host.cluster.is_stopping);

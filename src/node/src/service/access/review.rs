@@ -32,6 +32,11 @@ impl Access {
         self.audit.tick(self.now);
     }
 
+    /// Whether certificates wait for later ticks to be verified again.
+    pub(in crate::service) const fn is_reverifying(&self) -> bool {
+        !self.reverification.pending.is_empty()
+    }
+
     /// Renews every client's grants if anything has changed, and closes those that have lost their credentials or a watch.
     pub(in crate::service) fn review(&mut self, clients: &mut Clients, stats: &mut NodeStats) {
         if !std::mem::take(&mut self.is_review_due) {

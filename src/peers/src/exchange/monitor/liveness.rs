@@ -9,11 +9,11 @@ use generation_proto::peer::{Ping, control};
 use generation_quic::{ConnectionKey, Driver};
 
 use super::Monitor;
-use crate::Liveness;
 use crate::detector::Finding;
 use crate::exchange::Delivery;
 use crate::exchange::nodes::Node;
 use crate::exchange::pool::Pool;
+use crate::{Contact, Liveness};
 
 impl Monitor {
     /// Queues what gossip reports of a node. It is ignored for a node that is monitored directly.
@@ -72,6 +72,63 @@ impl Monitor {
         }
     }
 
+    /// See [`crate::Peers::rest_until`].
+    pub(crate) fn rest_until(&mut self, pool: &mut Pool, until: Option<Instant>) {
+        self.rest.offer(until);
+        if let Some(detector) = self
+            .detector
+            .as_mut()
+            .filter(|_| until.is_none() && self.rest.is_resting())
+        {
+            self.rest.end(pool.now);
+            detector.resume();
+            pool.timers.tick_by(detector.next());
+        }
+    }
+
+    /// Notes a call to a node, whose answer a resting detector expects.
+    #[inline]
+    pub(crate) fn called(&mut self, pool: &Pool, node: u64, now: Instant) {
+        if self.rest.is_resting()
+            && let Some(index) = pool.nodes.index_of(node)
+            && pool.nodes[index].is_near()
+            && pool.nodes[index].is_alive()
+        {
+            self.rest.called(index, now, pool.rtt(index));
+        }
+    }
+
+    /// Has the detector step at once if a node is overdue.
+    pub(in crate::exchange) fn find_overdue(&mut self, pool: &mut Pool) {
+        while let Some((node, detector)) = self.rest.next_overdue(pool.now).zip(self.detector.as_mut()) {
+            detector.overdue(node, pool.now);
+            pool.timers.tick_by(pool.now);
+        }
+    }
+
+    /// See [`crate::Peers::contacts`].
+    pub(crate) fn contacts(&self, pool: &Pool) -> Vec<Contact> {
+        let mut contacts = pool.contacts();
+        if let Some(from) = self.rest.silence_counts_from(pool.config.limits.ping_interval) {
+            for contact in &mut contacts {
+                contact.heard_at = contact.heard_at.max(from);
+            }
+        }
+        contacts
+    }
+
+    /// Has the detector rest after a step, if that is offered and every live node has answered.
+    fn review_rest(&mut self, pool: &Pool, findings: &[Finding]) {
+        let has_answers = findings.iter().all(|finding| matches!(finding, Finding::Ping(_)));
+        let nodes = pool.nodes.iter().enumerate();
+        let live = nodes.filter(|(_, node)| node.is_alive() && node.is_near() && !node.is_removed());
+        let until = has_answers.then(|| self.rest.begin(pool.now, live.map(|(index, _)| index)));
+        match until.flatten().zip(self.detector.as_mut()) {
+            Some((until, detector)) => detector.postpone(until),
+            None => self.rest.end(pool.now),
+        }
+    }
+
     /// Steps the failure detector, and sends the pings that are due.
     pub(in crate::exchange) fn detect(&mut self, pool: &mut Pool, now_ms: u64, driver: &mut Driver) {
         let Some(detector) = self.detector() else {
@@ -83,7 +140,10 @@ impl Monitor {
             }
         }
         let mut findings = Vec::new();
-        detector.step(pool.now, |finding| findings.push(finding));
+        if detector.next() <= pool.now {
+            detector.step(pool.now, |finding| findings.push(finding));
+            self.review_rest(pool, &findings);
+        }
         // The detector pings only silent nodes, and only from one side of a pair. Clock offsets need a ping to every node.
         let is_round = self.clock_sync.take_round(pool.now);
         let lacks_offset = |node: &Node| {
@@ -141,6 +201,9 @@ impl Monitor {
         pool.nodes[node].heard_at = Some(pool.now);
         if is_relayed && pool.is_monitored_directly(node) {
             return;
+        }
+        if pool.nodes[node].is_near() {
+            self.rest.heard(node, pool.now);
         }
         if self.detector().is_some_and(|detector| detector.heard(node, is_traffic)) {
             self.set_alive(pool, driver, node, true);

@@ -320,6 +320,77 @@ fn a_group_of_one_keeps_no_log_and_writes_nothing_to_its_disk() {
     assert!(refused.message.unwrap().contains("a cache writes no entry"));
 }
 
+/// The time after which a cache without changes rests.
+const SETTLED: Duration = Duration::from_secs(5);
+
+#[test]
+fn only_a_cache_with_one_copy_rests() {
+    let [one, three] = [1, 3].map(|copies| {
+        let (mut sim, _) = cache(12, 1, copies);
+        sim.run_for(SETTLED);
+        let before = sim.counters().wake_ups;
+        sim.run_for(Duration::from_secs(4));
+        (sim.counters().wake_ups - before) / 4
+    });
+    assert!(one < 90, "{one} wake-ups a second");
+    assert!(three > one * 3 / 2, "{three} wake-ups a second, and {one} at rest");
+}
+
+#[test]
+fn a_resting_cache_heals_as_soon_as_its_lost_node_is_given_up() {
+    // One of them leads the controller.
+    for lost in 0..3 {
+        let (mut sim, mut lanes) = cache(13, 1, 1);
+        let next = (lost + 1) % 3;
+        let (key, kept) = (key_on(&mut sim, lanes[0], lost), key_on(&mut sim, lanes[0], next));
+        let survivor = lanes[next];
+        put(&mut sim, survivor, &kept, b"kept");
+        // The kills fall into different parts of a round.
+        sim.run_for(SETTLED + Duration::from_millis(80) * lost as u32);
+        sim.kill(lost, Kill::Power);
+        lanes.remove(lost);
+        let (killed_at, mut noticed) = (sim.now(), None);
+        let is_healed =
+            |sim: &mut Sim, lane: &Lane| status(&call(sim, *lane, Operation::Get { key: &key })) == Status::NotFound;
+        while !lanes.iter().any(|lane| is_healed(&mut sim, lane)) {
+            assert_eq!(get(&mut sim, survivor, &kept).unwrap(), b"kept");
+            if !sim.peers(next, 0).is_alive(lost as u64 + 1) {
+                noticed.get_or_insert(sim.now() - killed_at);
+            }
+            assert!(sim.now() - killed_at < HEALED, "node {lost}");
+            sim.run_for(Duration::from_millis(20));
+        }
+        assert!(noticed.unwrap() < Duration::from_secs(1), "node {lost}: {noticed:?}");
+    }
+}
+
+#[test]
+fn a_resting_cache_removes_expired_entries_as_fast_as_one_with_copies() {
+    const ENTRIES: u64 = 6_000;
+    let [resting, usual] = [1, 3].map(|copies| {
+        let (mut sim, lanes) = cache(14, 1, copies);
+        let map = map_of(&mut sim, lanes[0]);
+        let lane = lanes[map.shards[0].leader as usize - 1];
+        let key = key_of(&map, 0);
+        let keys: Vec<Vec<u8>> = (0..ENTRIES)
+            .map(|at| [b"{", &key[..], b"}", &at.to_be_bytes()].concat())
+            .collect();
+        for keys in keys.chunks(500) {
+            let items: Vec<(&[u8], &[u8])> = keys.iter().map(|key| (&key[..], &b""[..])).collect();
+            let ttl_ms = Some(SETTLED.as_millis() as u64);
+            assert_eq!(status(&multi_put_for(&mut sim, lane, &items, ttl_ms)), Status::Ok);
+        }
+        sim.run_for(SETTLED);
+        let expired_at = sim.now();
+        while stat(&mut sim, lane, "shard.0.expirations") < ENTRIES {
+            assert!(sim.now() - expired_at < Duration::from_secs(20));
+            sim.run_for(Duration::from_millis(200));
+        }
+        sim.now() - expired_at
+    });
+    assert!(resting < usual + Duration::from_millis(500), "{resting:?}, {usual:?}");
+}
+
 #[test]
 fn seeds_keep_the_promise() {
     for name in ["cache-faults", "cache-planned"] {

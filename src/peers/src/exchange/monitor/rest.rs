@@ -1,0 +1,119 @@
+//! Lets the failure detector take its steps less often while every node answers.
+//!
+//! The core *offers* a rest by naming the time of the next step, which is at most [`REST_INTERVAL`] away. A resting detector still pings at
+//! each step, and the time between two counts as one ordinary interval.
+//!
+//! A node is *overdue* when a ping or a call has gone unanswered for [`GRACE`]. That ends the rest at once: the node's port is probed, and
+//! its silence is counted from the unanswered message, as it would be at the ordinary interval.
+
+use std::time::{Duration, Instant};
+
+use generation_quic::Timers;
+
+/// The longest time between two steps of a resting detector.
+pub const REST_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How much later than expected an answer may arrive.
+const GRACE: Duration = Duration::from_millis(50);
+
+/// See the module. Nodes are named by their index.
+#[derive(Debug, Default)]
+pub(super) struct Rest {
+    offered_until: Option<Instant>,
+    /// The next step, while it rests.
+    until: Option<Instant>,
+    /// When each live node becomes overdue.
+    deadlines: Timers,
+    /// When the last rest ended.
+    ended_at: Option<Instant>,
+}
+
+impl Rest {
+    #[inline]
+    pub(super) const fn is_resting(&self) -> bool {
+        self.until.is_some()
+    }
+
+    /// When the first node becomes overdue.
+    #[inline]
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.deadlines.next()
+    }
+
+    pub(super) const fn offer(&mut self, until: Option<Instant>) {
+        self.offered_until = until;
+    }
+
+    /// Takes the offer after a step at which no node was silent, and returns the time of the next step. `nodes` are the live ones.
+    pub(super) fn begin(&mut self, now: Instant, nodes: impl Iterator<Item = usize>) -> Option<Instant> {
+        let until = self.offered_until.filter(|until| now < *until)?;
+        if self.until.replace(until).is_none() {
+            nodes.for_each(|node| self.heard(node, now));
+        }
+        Some(until)
+    }
+
+    pub(super) fn end(&mut self, now: Instant) {
+        if self.until.take().is_some() {
+            self.deadlines = Timers::default();
+            self.ended_at = Some(now);
+        }
+    }
+
+    /// Notes a message from a node. Its next ping or pong is due within an interval.
+    #[inline]
+    pub(super) fn heard(&mut self, node: usize, now: Instant) {
+        if self.is_resting() {
+            self.deadlines.set(node as u32, Some(now + REST_INTERVAL + GRACE));
+        }
+    }
+
+    /// Notes a call to a node with this round trip.
+    pub(super) fn called(&mut self, node: usize, now: Instant, rtt: Duration) {
+        if self.is_resting() {
+            self.deadlines.arm(node as u32, now + GRACE + 2 * rtt);
+        }
+    }
+
+    pub(super) fn next_overdue(&mut self, now: Instant) -> Option<usize> {
+        self.deadlines.pop_due(now).map(|node| node as usize)
+    }
+
+    /// The time before which no silence counts: one ordinary `interval` before the first message that can have gone unanswered.
+    ///
+    /// During a rest it is a round ahead. A silence ends the rest before then, so the caller needs no timer of its own.
+    pub(super) fn silence_counts_from(&self, interval: Duration) -> Option<Instant> {
+        let ahead = self.until.map(|until| until + REST_INTERVAL);
+        let asked_at = ahead.or_else(|| self.ended_at?.checked_sub(GRACE))?;
+        asked_at.checked_sub(interval)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use generation_env::types::time::test_origin;
+
+    use super::*;
+
+    const fn ms(millis: u64) -> Duration {
+        Duration::from_millis(millis)
+    }
+
+    #[test]
+    fn a_node_is_overdue_soon_after_an_unanswered_ping_or_call() {
+        let start = test_origin();
+        let mut rest = Rest::default();
+        assert_eq!(rest.begin(start, 0..2), None, "nothing was offered");
+        rest.offer(Some(start + REST_INTERVAL));
+        assert_eq!(rest.begin(start, 0..2), Some(start + REST_INTERVAL));
+        rest.called(0, start + ms(10), ms(1));
+        assert_eq!(rest.next_deadline(), Some(start + ms(62)));
+        rest.heard(0, start + ms(11));
+        assert_eq!(rest.next_overdue(start + ms(299)), None);
+        assert_eq!(rest.next_overdue(start + ms(300)), Some(1));
+        assert_eq!(rest.next_overdue(start + ms(300)), None);
+        rest.end(start + ms(300));
+        assert_eq!(rest.next_deadline(), None);
+        assert_eq!(rest.silence_counts_from(ms(100)), Some(start + ms(150)));
+    }
+}
