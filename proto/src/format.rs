@@ -162,6 +162,8 @@ pub enum Feature {
     PagedEvictionOrders,
     /// Splits in which each replica divides its own copy of a shard.
     SplitsInPlace,
+    /// Requests for a cache's lease by which a follower of the controller also confirms its leader.
+    PairedLeases,
 }
 
 impl Feature {
@@ -222,6 +224,7 @@ impl Feature {
             | Self::RecordedMoves
             | Self::LinkReports => LEASES,
             Self::CacheClusters | Self::PagedEvictionOrders | Self::SplitsInPlace => CACHES,
+            Self::PairedLeases => PINS,
         }
     }
 }
