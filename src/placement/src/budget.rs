@@ -10,12 +10,14 @@
 //! - Pinned entries, and all entries of a `no-evict` cluster or database, keep their budget.
 //! - Without writes, orders cease.
 //!
-//! Not here: electing the coordinator, messages, and carrying out an order.
+//! Not here: electing the coordinator, sending messages, and carrying out an order.
 
 mod allocation;
 mod gauge;
 mod graph;
 mod ledger;
+mod message;
+mod spare;
 #[cfg(test)]
 mod tests;
 
@@ -23,6 +25,8 @@ pub use gauge::Gauge;
 pub(crate) use graph::Graph;
 pub use graph::{Start, Topology};
 pub use ledger::{Draft, Ledger, Order, Report, Round, Tenure, Terms};
+pub use message::{Ballot, Message, Notice};
+pub use spare::Loans;
 
 /// A shard keeps at least this fraction of its even share, as a divisor, so that its first writes need no loan.
 pub const MIN_SHARE: u64 = 16;

@@ -2,16 +2,11 @@
 //!
 //! The allocation rule is in `generation_placement::budget`, and the protocol is driven by `service::budgets`.
 
-mod loans;
-pub(crate) mod message;
-
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use generation_placement::budget::Ledger;
-
-use self::loans::Loans;
+use generation_placement::budget::{Ledger, Loans};
 
 /// Messages that wait for the service. More are dropped; their senders repeat them.
 const MAX_MAIL: usize = 4_096;

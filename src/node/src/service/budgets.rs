@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use generation_engine::Claim;
 use generation_engine::atomic::Effects;
 use generation_engine::session::SessionWrite;
-use generation_placement::budget::Report;
+use generation_placement::budget::{Ballot, Message, Notice, Report};
 
 use self::account::Account;
 use self::coordinator::Coordinator;
@@ -38,7 +38,6 @@ use super::batcher::Batch;
 use super::replies::Replies;
 use super::waiting::{self, Demand, Held, Loan};
 use crate::cluster::budgets::SharedBudgets;
-use crate::cluster::budgets::message::{Ballot, Message, Notice};
 use crate::shard::entry::of_procedure;
 use crate::shard::local::Member;
 use crate::shard::writer::Waiter;

@@ -10,10 +10,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Instant;
 
-use generation_placement::budget::{Draft, Order, Report, Round, Tenure, Topology};
+use generation_placement::budget::{Ballot, Draft, Message, Notice, Order, Report, Round, Tenure, Topology};
 
 use super::post::{Context, Post, REPEAT};
-use crate::cluster::budgets::message::{Ballot, Message, Notice};
 use crate::cluster::budgets::{OpenLedger, SharedBudgets};
 
 /// A round takes time in proportion to the shards. With more than this many, only a look begins one, and it takes a step in each turn.

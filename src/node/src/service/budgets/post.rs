@@ -6,8 +6,8 @@ use bytes::Bytes;
 use generation_env::types::mesh::{BudgetMail, MeshMessage};
 use generation_env::types::view::CONTROLLER;
 use generation_peers::{Kind, PeerId, Peers};
+use generation_placement::budget::Message;
 
-use crate::cluster::budgets::message::Message;
 use crate::service::inbox::Moment;
 use crate::service::replies::Replies;
 use crate::service::router::Router;

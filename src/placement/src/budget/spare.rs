@@ -1,29 +1,31 @@
-//! The free memory that the nodes of a cache [lend](generation_env::types::memory::Lender) to their entries, by their last reports.
+//! The free memory that the nodes of a cache lend to their entries, by their last reports.
 //!
 //! A loan changes too often to be a record, so every member of the controller keeps the loans in memory.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use generation_placement::budget::Topology;
+use super::Topology;
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Loans(RefCell<BTreeMap<u64, u64>>);
+pub struct Loans(RefCell<BTreeMap<u64, u64>>);
 
 impl Loans {
-    pub(crate) fn set(&self, node: u64, loan_bytes: u64) {
+    /// Sets a node's loan.
+    pub fn set(&self, node: u64, loan_bytes: u64) {
         self.0.borrow_mut().insert(node, loan_bytes);
     }
 
-    pub(crate) fn of(&self, node: u64) -> u64 {
+    /// A node's loan.
+    pub fn of(&self, node: u64) -> u64 {
         self.0.borrow().get(&node).copied().unwrap_or(0)
     }
 
     /// Adds the loans to the nodes' budgets.
     ///
     /// `None`: some node lends, and a live one has not reported yet. Taking its loan for 0 would evict much of its entries.
-    pub(crate) fn add_to(&self, topology: Topology, is_alive: impl Fn(u64) -> bool) -> Option<Topology> {
+    pub fn add_to(&self, topology: Topology, is_alive: impl Fn(u64) -> bool) -> Option<Topology> {
         let loans = self.0.borrow();
         let is_lending = loans.values().any(|bytes| *bytes > 0);
         let is_awaited = |node: &u64| !loans.contains_key(node) && is_alive(*node);
@@ -31,7 +33,7 @@ impl Loans {
     }
 
     /// Adds the loans that have been reported.
-    pub(crate) fn add_known_to(&self, mut topology: Topology) -> Topology {
+    pub fn add_known_to(&self, mut topology: Topology) -> Topology {
         for (node, budget_bytes) in &mut topology.nodes {
             *budget_bytes = budget_bytes.saturating_add(self.of(*node));
         }
@@ -39,7 +41,7 @@ impl Loans {
     }
 
     /// Forgets the nodes that are no members.
-    pub(crate) fn retain(&self, is_member: impl Fn(u64) -> bool) {
+    pub fn retain(&self, is_member: impl Fn(u64) -> bool) {
         self.0.borrow_mut().retain(|node, _| is_member(*node));
     }
 }

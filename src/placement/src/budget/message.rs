@@ -15,41 +15,51 @@
 //! ```
 
 use bytes::{Buf as _, BufMut as _, Bytes};
-use generation_placement::budget::{Order, Report, Tenure, Terms, Usage};
+
+use super::{Order, Report, Tenure, Terms, Usage};
 
 const NOTICE: u8 = 1;
 const REPORTS: u8 = 2;
 
 /// One coordinator: its node, and its tenure as the leader of the group that elects it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Ballot {
-    pub(crate) node: u64,
-    pub(crate) tenure: Tenure,
+pub struct Ballot {
+    /// Its node.
+    pub node: u64,
+    /// Its tenure.
+    pub tenure: Tenure,
 }
 
 /// What the coordinator tells one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Notice {
-    pub(crate) node_bytes: u64,
-    pub(crate) terms: Vec<(u16, Terms)>,
-    pub(crate) orders: Vec<Order>,
+pub struct Notice {
+    /// The node's budget, or 0 if the notice does not state it.
+    pub node_bytes: u64,
+    /// The terms of the shards that have a replica on the node.
+    pub terms: Vec<(u16, Terms)>,
+    /// The orders for the shards that the node leads.
+    pub orders: Vec<Order>,
     /// Replicas are being moved, which may free budget on any node.
-    pub(crate) is_rebalancing: bool,
+    pub is_rebalancing: bool,
 }
 
+/// A message, with the coordinator that it is from or for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Message {
+pub enum Message {
+    /// From the coordinator to a node.
     Notice(Ballot, Notice),
+    /// From the leaders on one core to the coordinator.
     Reports(Ballot, Vec<Report>),
 }
 
 impl Message {
     /// Whether encoded bytes are for all cores of a node, rather than for its coordinator.
-    pub(crate) fn is_notice(payload: &[u8]) -> bool {
+    pub fn is_notice(payload: &[u8]) -> bool {
         payload.first() == Some(&NOTICE)
     }
 
-    pub(crate) fn encode(&self) -> Bytes {
+    /// Encodes the message.
+    pub fn encode(&self) -> Bytes {
         let (kind, ballot) = match self {
             Self::Notice(ballot, _) => (NOTICE, ballot),
             Self::Reports(ballot, _) => (REPORTS, ballot),
@@ -86,8 +96,8 @@ impl Message {
         out.into()
     }
 
-    /// `None`: malformed, or of a later release.
-    pub(crate) fn decode(mut bytes: &[u8]) -> Option<Self> {
+    /// Decodes a message. Returns `None` if it is malformed or of a later release.
+    pub fn decode(mut bytes: &[u8]) -> Option<Self> {
         let from = &mut bytes;
         let kind = from.try_get_u8().ok()?;
         let ballot = Ballot {
