@@ -90,6 +90,24 @@ fn the_owners_of_the_gateways_state_have_private_fields_and_know_no_connection()
     }
 }
 
+#[test]
+fn the_request_service_knows_nothing_of_the_budget_protocol() {
+    let root = workspace_root();
+    let mut files = layout::committed_files(&root);
+    files.retain(|file| file.starts_with("src/node/src/service"));
+    assert!(files.len() > 20, "git lists the service");
+    for file in files {
+        let text = std::fs::read_to_string(root.join(&file)).unwrap();
+        assert!(!text.contains("Kind::Budgets"), "{file} names `Kind::Budgets`");
+        for word in text.split(|letter: char| !letter.is_alphanumeric()) {
+            assert!(
+                !["Ledger", "Ballot", "Tenure", "Coordinator", "ShardBudget"].contains(&word),
+                "{file} names `{word}`, which belongs in `reactor::budgets`"
+            );
+        }
+    }
+}
+
 /// The text between the parameters and the body of each function that is visible outside its module.
 fn public_return_types(code: &str) -> Vec<&str> {
     let is_public = |at: usize| {

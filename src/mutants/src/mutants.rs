@@ -164,6 +164,12 @@ mutants! {
     EvictionUnlogged = "eviction-unlogged",
     /// The budget is not kept to.
     BudgetIgnored = "budget-ignored",
+    /// The budget coordinator sends its orders without having its leadership confirmed.
+    OrdersUnconfirmed = "orders-unconfirmed",
+    /// A shard's leader reports its budget before its leadership is confirmed.
+    ReportUnconfirmed = "report-unconfirmed",
+    /// A shard's leader accepts an order that an earlier budget coordinator has sent.
+    EarlierOrderAccepted = "earlier-order-accepted",
     /// Shard time follows the leader's clock backwards.
     TimeBackwards = "time-backwards",
     /// An entry whose time is over is served until it is removed.

@@ -12,7 +12,7 @@
 //! | `shard` | one shard on this core: entry planning, proposing, relocation |
 //! | `service` | requests of any protocol |
 //! | `frontend` | QUIC, Redis, and the bridge to other threads |
-//! | `reactor` | start-up and the loop |
+//! | `reactor` | start-up, the loop, and the driver of the budget protocol |
 //!
 //! Not here: sockets, threads, clocks and files ([`env::Env`] has them), and the interpretation of certificates (the caller's).
 

@@ -11,6 +11,7 @@
 //! - A stage without work costs a few comparisons, and idle shards and connections cost nothing.
 //! - Every stage is bounded. What it leaves over makes the next turn follow without a park.
 
+mod budgets;
 mod control;
 mod evacuation;
 mod peer_handler;
@@ -30,6 +31,7 @@ use generation_proto::close_code;
 use generation_quic::Event;
 use generation_redis::procedure::Runner;
 
+use self::budgets::BudgetDriver;
 use self::control::Control;
 use self::evacuation::Evacuation;
 use self::socket::Socket;
@@ -132,6 +134,7 @@ pub struct Core {
     /// The front ends take turns to submit first, so that none starves another.
     first_frontend: u8,
     service: Service,
+    budgets: BudgetDriver,
     /// `None` on a node without Raft groups.
     control: Option<Control>,
     /// With the caps of the parts that draw on it. `None` where the process is not measured.
@@ -224,6 +227,7 @@ impl Core {
             recovery: MoveRecovery::default(),
             first_frontend: 0,
             service: Service::new(config, (env.core(), env.cores()), &peers, shared, runner),
+            budgets: BudgetDriver::new(&env, config, &peers, groups.as_ref()),
             control: groups.map(|groups| {
                 Control::new(
                     env.clone(),
@@ -345,7 +349,7 @@ impl Core {
             return true;
         }
         self.service.note_caught_up();
-        more || self.tasks.has_work() || self.service.has_backlog()
+        more || self.tasks.has_work() || self.service.has_backlog() || self.budgets.has_backlog()
     }
 
     /// Serves the native clients, if nothing else is due. Returns whether there is more to do at once, or `None` if a whole turn must follow.
@@ -363,8 +367,7 @@ impl Core {
         self.service.begin(moment);
         self.connections.read(context!(self, now));
         self.service.turn(moment);
-        self.service.balance(moment);
-        if self.tasks.has_work() || self.service.has_work_beyond_quic() {
+        if self.tasks.has_work() || self.service.has_work_beyond_quic() || self.budgets.is_due(&mut self.service, now) {
             return None;
         }
         self.enforce_limits(now);
@@ -437,6 +440,7 @@ impl Core {
                     self.socket.receive_from_core(now, datagram, self.service.stats());
                 }
                 Some(MeshMessage::Peer(liveness)) => self.peers.liveness(now, &mut self.socket.driver, liveness),
+                Some(MeshMessage::Budget(mail)) => self.budgets.receive(mail),
                 Some(MeshMessage::Drained) => self.stop.core_drained(),
                 Some(MeshMessage::Evacuated) => self.stop.evacuation.iter_mut().for_each(Evacuation::core_done),
                 Some(MeshMessage::Broadcast(mail)) => {
@@ -516,7 +520,7 @@ impl Core {
         self.service.stats().add_driver(&driver.stats(), driver.connections());
         self.service.stats().allocations = self.env.allocations();
         self.service.turn(moment);
-        self.service.balance(moment);
+        self.budgets.turn(&mut self.service, moment);
         let control = self.control.as_ref();
         if control.is_some_and(|control| control.context().ready.take_leader_change()) {
             self.service.publish_shards();

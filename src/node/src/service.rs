@@ -461,7 +461,6 @@ impl Service {
                 .open(client, Frontend::Forwarder, clients.account(client));
             Forwarder::new(context, peers.clone(), channel, mailbox)
         });
-        let shared = context.as_ref().map(|context| Rc::clone(&context.agreement.budgets));
         let databases = match &context {
             Some(context) => Rc::clone(&context.agreement.databases),
             None => Rc::new(KnownDatabases::new(
@@ -472,7 +471,7 @@ impl Service {
         };
         let router = Router::new(databases.partition(), core, cores, assignment);
         let mut service = Self {
-            budgets: Budgets::new(config, core, peers.clone(), shared),
+            budgets: Budgets::default(),
             procedures: Procedures::new(runner.unbounded().slicing(config.node_limits.script_slice)),
             blocking: Blocking::new((config.node, core), peers.clone(), mailbox),
             limits: config.limits,
@@ -665,23 +664,18 @@ impl Service {
         self.forward(moment.now, Forwarder::has_work, Forwarder::advance);
     }
 
-    /// Advances the shards' budgets, and executes the writes that have waited for a loan.
+    /// The writes that wait for memory and the shards that they wait in, for the driver of the budget protocol.
     #[inline]
-    pub(crate) fn balance(&mut self, moment: Moment) {
-        if self.budgets.is_due(moment.now) {
-            self.advance_budgets(moment);
-        }
+    pub(crate) const fn budgets(&mut self) -> (&mut Budgets, &mut LocalShards) {
+        (&mut self.budgets, &mut self.shards)
     }
 
-    fn advance_budgets(&mut self, moment: Moment) {
-        let released = self.budgets.advance(&mut budgets::Context {
-            moment,
-            shards: &mut self.shards,
-            replies: &mut self.replies,
-            router: &self.router,
-        });
+    /// Executes the writes that no longer wait for a loan. Returns whether there were any.
+    pub(crate) fn execute_released(&mut self, moment: Moment) -> bool {
+        let released = self.budgets.take_released();
         for (shard, held) in &released {
-            let (mut batch, member) = (held.batch(), self.shards.member_mut(*shard));
+            let mut batch = held.batch();
+            let member = self.shards.member_mut(*shard);
             for (late, _) in batch
                 .operations
                 .extract_if(.., |(waiter, _)| moment.is_past(waiter.deadline))
@@ -702,6 +696,7 @@ impl Service {
         if !released.is_empty() {
             self.shards.flush(moment.now, &moment.clock);
         }
+        !released.is_empty()
     }
 
     /// Whether another turn must follow at once.
@@ -709,7 +704,6 @@ impl Service {
         let forwarder = self.forwarder.as_ref();
         !self.inbox.requests().is_empty()
             || self.clients.has_closing()
-            || self.budgets.has_backlog()
             || self.procedures.has_work()
             || self.blocking.has_backlog()
             || forwarder.is_some_and(|forwarder| forwarder.has_work(&self.replies))
@@ -740,7 +734,6 @@ impl Service {
             }
             MeshMessage::Replies(replies) => self.replies.answered(core, replies),
             MeshMessage::Shards(views) => views.into_iter().for_each(|view| self.map.update(view)),
-            MeshMessage::Budget(mail) => self.budgets.receive(mail),
             MeshMessage::Blocking(node, message) => self.blocking.receive(node, message),
             MeshMessage::Spent(name, spent) => self.clients.accounts.of(&name).allowance.spent_elsewhere(spent, now),
             MeshMessage::StickyRequests(counts) => self.count_sticky(&counts),

@@ -1,7 +1,19 @@
 //! How the memory budgets of nodes are divided among shards.
 //!
-//! One coordinator keeps a [`Ledger`]. Each shard's leader measures its shard with a [`Gauge`] and sends the coordinator [`Report`]s.
-//! The coordinator answers with [`Order`]s, which the leaders write to their logs, and with each shard's [`Terms`].
+//! A *budget* is the number of bytes that entries may take. A node has one, which the shards with a replica on it share. A shard that lacks
+//! room *borrows* budget from the others, and what it gets is a *loan*. A node of a cache may also have *spare memory*: free memory that
+//! its entries may use beyond its budget.
+//!
+//! Two state machines make up the protocol. They have no clock, task or socket: a driver gives them their input, polls them, and performs
+//! the [`Action`]s that they return.
+//!
+//! ```text
+//! Gauge ── usage ──▶ ShardBudget ── Report ──▶ Coordinator: Ledger, allocation
+//!   log ◀─ budget ── ShardBudget ◀── Order ────────┘
+//! ```
+//!
+//! - Each shard's leader measures its shard with a [`Gauge`]. Its [`ShardBudget`] sends the [`Report`]s and accepts the [`Order`]s.
+//! - One [`Coordinator`] enters the reports in a [`Ledger`]. It answers with [`Notice`]s, which carry orders and each shard's [`Terms`].
 //!
 //! # Invariants
 //! - The committed budgets of the shards on a node add up to at most the node's budget. After that is lowered, no budget on the node
@@ -10,23 +22,28 @@
 //! - Pinned entries, and all entries of a `no-evict` cluster or database, keep their budget.
 //! - Without writes, orders cease.
 //!
-//! Not here: electing the coordinator, sending messages, and carrying out an order.
+//! Not here: electing the coordinator, sending messages, and writing an order to the log. `generation-node` does these.
 
 mod allocation;
+mod coordinator;
 mod gauge;
 mod graph;
 mod ledger;
 mod message;
+mod protocol;
+mod shard;
 mod spare;
 #[cfg(test)]
 mod tests;
 
+pub use coordinator::Coordinator;
 pub use gauge::Gauge;
 pub(crate) use graph::Graph;
 pub use graph::{Start, Topology};
-pub use ledger::{Draft, Ledger, Order, Report, Round, Tenure, Terms};
+pub use ledger::{Draft, Ledger, Order, REPORT_TIMEOUT_MS, Report, Round, Tenure, Terms};
 pub use message::{Ballot, Message, Notice};
-pub use spare::Loans;
+pub use protocol::{Action, PollContext, Term};
+pub use shard::{COORDINATOR_TIMEOUT_MS, KnownCoordinator, ShardBudget};
 
 /// A shard keeps at least this fraction of its even share, as a divisor, so that its first writes need no loan.
 pub const MIN_SHARE: u64 = 16;

@@ -39,7 +39,7 @@ use generation_proto::peer::Refusal;
 use generation_raft::runtime::Runtime;
 use openraft_rt::AsyncRuntime as _;
 
-use crate::cluster::budgets::SharedBudgets;
+use crate::cluster::budgets::CoordinatorCell;
 use crate::cluster::databases::KnownDatabases;
 use crate::cluster::leases::LeasePolicy;
 
@@ -128,7 +128,9 @@ pub(crate) struct Agreement {
     supported: u8,
     /// The value of `cluster.max_format`.
     pub(crate) max_format: Option<u8>,
-    pub(crate) budgets: Rc<SharedBudgets>,
+    pub(crate) coordinator: Rc<CoordinatorCell>,
+    /// This node's budget in bytes, as the coordinator last announced it.
+    pub(crate) announced_budget: Cell<Option<u64>>,
     pub(crate) databases: Rc<KnownDatabases>,
     pub(crate) leases: LeasePolicy,
     file: Settings,
@@ -170,7 +172,8 @@ impl Agreement {
             shards: config.shards.into(),
             supported,
             max_format: config.node_limits.max_format,
-            budgets: Rc::default(),
+            coordinator: Rc::new(CoordinatorCell::new(config.node)),
+            announced_budget: Cell::new(None),
             databases: Rc::new(KnownDatabases::new(
                 &config.databases,
                 (config.node, config.shards),
@@ -265,7 +268,7 @@ impl Agreement {
     pub(crate) fn node_budget(&self, view: &View) -> Option<u64> {
         match &view.cluster {
             Some(cluster) => memory::budget_of(cluster, self.node),
-            None => self.decided_budget().or(self.budgets.announced_bytes.get()),
+            None => self.decided_budget().or(self.announced_budget.get()),
         }
     }
 

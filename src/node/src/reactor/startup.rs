@@ -21,6 +21,7 @@ use generation_raft::runtime::Tasks;
 use generation_raft::shards::{Shards, ShardsConfig, ShardsError};
 use generation_raft::transport::Transport;
 
+use super::budgets::Inbox;
 use super::control::neighbours;
 use super::peer_handler::PeerHandler;
 use super::yielding::SharedAssessor;
@@ -56,6 +57,7 @@ pub(super) struct Groups {
     pub(super) upkeep: Upkeep,
     pub(super) assessor: SharedAssessor,
     pub(super) mailbox: Rc<Mailbox>,
+    pub(super) budgets: Rc<Inbox>,
     pub(super) listener: SharedListener,
 }
 
@@ -239,7 +241,9 @@ pub(super) async fn open_groups(
     let (mailbox, listener) = (Rc::new(Mailbox::default()), SharedListener::default());
     let assessor = (core == 0).then(|| Assessor::new(config, replication.timing, peers.clone(), env.now()));
     let assessor = assessor.map(|assessor| Rc::new(RefCell::new(assessor)));
+    let budgets = Rc::new(Inbox::default());
     peers.set_handler(Rc::new(PeerHandler {
+        budgets: Rc::clone(&budgets),
         assessor: assessor.clone(),
         leadership: Rc::clone(&leadership),
         mailbox: Rc::clone(&mailbox),
@@ -284,6 +288,7 @@ pub(super) async fn open_groups(
         upkeep: Upkeep::new(env.now(), marked),
         assessor,
         mailbox,
+        budgets,
         listener,
     })
 }

@@ -159,7 +159,7 @@ impl LocalShards {
     /// [`Self::node_budget`] with the free memory that the node of a cache lends to its entries.
     pub(crate) fn budget_with_loan(&self) -> u64 {
         let in_cache = self.context.as_ref().filter(|context| context.views.cache().is_some());
-        let announced = in_cache.and_then(|context| context.agreement.budgets.announced_bytes.get());
+        let announced = in_cache.and_then(|context| context.agreement.announced_budget.get());
         self.node_budget().max(announced.unwrap_or(0))
     }
 

@@ -3,8 +3,9 @@
 //! A shard counts with its reported ceiling, or with the highest order that its leader has not acknowledged. Cuts are ordered at once. A
 //! raise is ordered only as far as every node of the shard has room by that count, so it follows the commit of the cuts that pay for it.
 //!
-//! The caller guarantees that a report is made by a leader that has applied all earlier leaders' entries and accepts no other
-//! coordinator's orders, and that a round's orders are sent only if no later coordinator existed when the round was planned.
+//! That count is safe under two conditions. A report must come from a leader that has applied all earlier leaders' entries and accepts no
+//! other coordinator's orders, which [`ShardBudget`](super::ShardBudget) ensures. A round's orders must be sent only if no later coordinator
+//! existed when the round was planned, which [`Coordinator`](super::Coordinator) ensures.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,7 @@ use super::allocation::{Allocation, Demand, Tiers};
 use super::graph::{Graph, Topology};
 
 /// The age at which a report no longer counts, except for its ceiling.
-const SILENT_MS: u64 = 3_000;
+pub const REPORT_TIMEOUT_MS: u64 = 3_000;
 
 /// How long an order may be unacknowledged before the shard gets another.
 const RETRY_MS: u64 = 500;
@@ -275,7 +276,9 @@ impl Ledger {
         let demand = |(shard, account): (usize, Option<&Account>)| match account {
             _ if is_outdated(shard) => Demand::Frozen(0),
             Some(account)
-                if now_ms < account.heard_ms + SILENT_MS && !graph.holders[shard].is_empty() && !is_split(shard) =>
+                if now_ms < account.heard_ms + REPORT_TIMEOUT_MS
+                    && !graph.holders[shard].is_empty()
+                    && !is_split(shard) =>
             {
                 Demand::Reported(account.expected())
             }

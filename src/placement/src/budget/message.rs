@@ -16,13 +16,14 @@
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 
-use super::{Order, Report, Tenure, Terms, Usage};
+use super::Usage;
+use super::ledger::{Order, Report, Tenure, Terms};
 
 const NOTICE: u8 = 1;
 const REPORTS: u8 = 2;
 
 /// One coordinator: its node, and its tenure as the leader of the group that elects it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Ballot {
     /// Its node.
     pub node: u64,

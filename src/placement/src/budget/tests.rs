@@ -1,5 +1,7 @@
 //! The ledger against leaders that are slow, lose messages and change, and the whole loop over real shards.
 
+mod machines;
+
 use std::collections::BTreeMap;
 
 use generation_engine::{Command, Condition, Policy, Shard, ShardConfig, Victim, cost};
@@ -26,6 +28,14 @@ fn idle(budget_bytes: u64, used_bytes: u64) -> Usage {
         used_bytes,
         can_evict: true,
         ..Usage::default()
+    }
+}
+
+fn context(nonce: u64) -> PollContext {
+    PollContext {
+        now_ms: 0,
+        is_periodic: true,
+        nonce,
     }
 }
 

@@ -222,9 +222,12 @@ impl RecordGroup {
 
     /// The nodes' budgets and the placement, by the newest records.
     pub(crate) fn topology(&self) -> Option<Topology> {
-        let recorded = generation_placement::cluster::memory::topology(&self.records.get())?;
-        let loans = &self.agreement.budgets.loans;
-        loans.add_to(recorded, |node| self.peers.is_alive(node))
+        generation_placement::cluster::memory::topology(&self.records.get())
+    }
+
+    /// The versions of the newest records, and of the view, which follows them once they are persisted.
+    pub(crate) fn versions(&self) -> [u64; 2] {
+        [self.records.version(), self.views.with(|view| view.version)]
     }
 
     /// Whether a majority confirms that this node leads. If so, its records are current.

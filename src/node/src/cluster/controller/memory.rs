@@ -1,4 +1,4 @@
-//! The controller's part in memory budgets: what it learns from the ledger, and that no replica is placed before there is room for it.
+//! The controller's part in memory budgets: what it learns from the coordinator, and that no replica is placed before there is room for it.
 
 use std::rc::Rc;
 use std::time::Instant;
@@ -9,38 +9,44 @@ use generation_placement::cluster::planner::Plan;
 use generation_placement::cluster::records::{Cause, RecordKey, Shard, parse_key};
 use generation_placement::cluster::{Cluster, Observed, Step, memory};
 
-use crate::cluster::budgets::SharedBudgets;
+use crate::cluster::budgets::CoordinatorCell;
 
-/// The controller's access to the ledger of budgets, which is open while this core coordinates them.
+/// The controller's access to the coordinator of budgets, which knows the shards only while it is in office.
 #[derive(Debug)]
 pub(super) struct BudgetGate {
-    shared: Rc<SharedBudgets>,
+    cell: Rc<CoordinatorCell>,
 }
 
 impl BudgetGate {
-    pub(super) const fn new(shared: Rc<SharedBudgets>) -> Self {
-        Self { shared }
+    pub(super) const fn new(cell: Rc<CoordinatorCell>) -> Self {
+        Self { cell }
+    }
+
+    /// Passes on the spare memory that a node has reported.
+    pub(super) fn set_spare_bytes(&self, node: u64, bytes: u64) {
+        self.cell.with(|coordinator| coordinator.set_spare_bytes(node, bytes));
+    }
+
+    /// Forgets the nodes that have left the cluster.
+    pub(super) fn retain_nodes(&self, is_member: impl Fn(u64) -> bool) {
+        self.cell.with(|coordinator| coordinator.retain_nodes(is_member));
     }
 
     /// Adds the recorded budgets, and sizes that are more exact than those of the nodes' reports.
     pub(super) fn observe(&self, cluster: &Cluster, seen: &mut Observed) {
         for (id, node) in &mut seen.nodes {
             node.limit_bytes = memory::budget_of(cluster, *id).unwrap_or(node.limit_bytes);
-            node.limit_bytes = node.limit_bytes.saturating_add(self.shared.loans.of(*id));
+            let spare_bytes = self.cell.with(|coordinator| coordinator.spare_bytes(*id));
+            node.limit_bytes = node.limit_bytes.saturating_add(spare_bytes);
         }
-        let Some(open) = &*self.shared.open.borrow() else {
-            return;
-        };
         let even_share = cluster.config().and_then(|config| config.settings.get(Key::Budget));
         // A shard of 0 bytes moves without being paced.
         let negligible = even_share.map_or(u64::MAX, |bytes| bytes / MIN_SHARE);
         for (shard, group) in &mut seen.shards {
-            if let Some(usage) = open
-                .ledger
-                .usage(*shard)
-                .filter(|usage| group.bytes > 0 || usage.used_bytes >= negligible)
-            {
-                (group.bytes, group.pinned_bytes) = (usage.used_bytes, usage.pinned_bytes + usage.protected_bytes);
+            let usage = self.cell.with(|coordinator| coordinator.usage(*shard));
+            if let Some(usage) = usage.filter(|usage| group.bytes > 0 || usage.used_bytes >= negligible) {
+                group.bytes = usage.used_bytes;
+                group.pinned_bytes = usage.pinned_bytes + usage.protected_bytes;
             }
         }
     }
@@ -65,13 +71,9 @@ impl BudgetGate {
         let Some(topology) = memory::topology(cluster) else {
             return true;
         };
-        let topology = self.shared.loans.add_known_to(topology);
-        let Some(open) = &mut *self.shared.open.borrow_mut() else {
-            return false;
-        };
-        let now_ms = open.now_ms(now);
-        open.has_news = true;
-        joining.all(|node| open.ledger.admit(&topology, number, *node, now_ms))
+        let now_ms = self.cell.now_ms(now);
+        self.cell
+            .with(|coordinator| joining.all(|node| coordinator.admit_replica(&topology, number, *node, now_ms)))
     }
 
     /// Tells the coordinator if replicas are being moved or are about to be, and nothing holds that up.
@@ -92,11 +94,9 @@ impl BudgetGate {
         };
         let has_moves =
             !plan.progress.moving.is_empty() || plan.steps.iter().any(is_move) || !unrecorded(cluster, seen).is_empty();
-        if let Some(open) = &mut *self.shared.open.borrow_mut()
-            && has_moves
-            && !is_stuck
-        {
-            open.note_rebalancing(now);
+        if has_moves && !is_stuck {
+            let now_ms = self.cell.now_ms(now);
+            self.cell.with(|coordinator| coordinator.note_rebalancing(now_ms));
         }
     }
 }

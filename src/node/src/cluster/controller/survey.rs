@@ -53,7 +53,7 @@ pub(crate) struct Survey {
 impl Survey {
     pub(super) fn new(group: Rc<RecordGroup>, puller: Rc<Puller>, config: &CoreConfig, now: Instant) -> Self {
         Self {
-            budgets: BudgetGate::new(Rc::clone(&group.agreement.budgets)),
+            budgets: BudgetGate::new(Rc::clone(&group.agreement.coordinator)),
             lending: Lending::new(&config.node_limits),
             group,
             puller,
@@ -95,7 +95,7 @@ impl Survey {
     /// Stores another node's report.
     pub(crate) fn receive_report(&self, from: u64, payload: Bytes, at: Instant) {
         if let Some(report) = Report::decode(payload) {
-            self.group.agreement.budgets.loans.set(from, report.loan_bytes);
+            self.budgets.set_spare_bytes(from, report.loan_bytes);
             self.reports.insert(from, report, at);
         }
     }
@@ -130,8 +130,8 @@ impl Survey {
     pub(super) fn send_report(&self, now: Instant) {
         self.lending.measure(&self.group, now);
         let report = self.own_report();
-        let loans = &self.group.agreement.budgets.loans;
-        loans.set(self.group.own.info.node, report.loan_bytes);
+        self.budgets
+            .set_spare_bytes(self.group.own.info.node, report.loan_bytes);
         // Every node is notified of a new policy at once: gossip takes too long for a revocation.
         let is_urgent = self
             .policy
@@ -168,7 +168,7 @@ impl Survey {
             let others = self.group.roster.others();
             self.reports.retain(&others);
             let is_member = |node| node == self.group.own.info.node || others.binary_search(&node).is_ok();
-            self.group.agreement.budgets.loans.retain(is_member);
+            self.budgets.retain_nodes(is_member);
             self.silence
                 .update(now, &others, |node| self.group.peers.is_alive(node));
         }

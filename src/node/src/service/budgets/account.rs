@@ -1,11 +1,9 @@
-//! One shard's dealings with the coordinator, on the core that owns it.
+//! One shard's waiting writes, and the rules by which a write waits for a loan, is executed without one, or is refused.
 
-use std::cell::Cell;
-use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use generation_engine::Claim;
-use generation_placement::budget::{Gauge, Order, Report, Tenure, Terms, Usage};
+use generation_placement::budget::Terms;
 use generation_proto::Status;
 
 use crate::service::batcher::Batch;
@@ -21,23 +19,9 @@ pub(super) const WAIT: Duration = Duration::from_secs(3);
 /// For how long no write waits after a loan has failed to arrive.
 const BACKOFF: Duration = Duration::from_secs(5);
 
-/// When an unchanged report is repeated. A dormant shard is looked at about once a second, and must report each time.
-const REPORT_AGAIN: Duration = Duration::from_millis(850);
-
-/// A leader that reports to the present coordinator.
-#[derive(Debug)]
-struct Reporting {
-    tenure: Tenure,
-    /// The result of confirming its leadership.
-    confirmed: Rc<Cell<Option<bool>>>,
-    acknowledged: u64,
-    last: Option<(Instant, Report)>,
-}
-
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Account {
-    pub(super) gauge: Gauge,
     /// `None` until the coordinator has been heard. Followers keep them too, for when they lead.
     terms: Option<Terms>,
     /// A loan has failed to arrive, and no terms have since.
@@ -46,37 +30,21 @@ pub(super) struct Account {
     backoff_until: Option<Instant>,
     /// The end of the lease of a restore that needs all of the budget, and the claim of its loads.
     pub(super) fill: Option<(Instant, Claim)>,
-    reporting: Option<Reporting>,
-    /// Whether to confirm the leadership without waiting for the next look.
-    is_new: bool,
 }
 
 impl Account {
-    /// Whether it needs attention in every turn.
-    pub(super) fn is_busy(&self) -> bool {
-        let is_confirming = self
-            .reporting
-            .as_ref()
-            .is_some_and(|reporting| reporting.confirmed.get().is_none());
-        is_confirming || self.waiting.front().is_some()
-    }
-
     pub(super) fn load_claim(&self, now: Instant) -> Option<Claim> {
         self.fill.filter(|(until, _)| now < *until).map(|(_, claim)| claim)
     }
 
     pub(super) fn set_terms(&mut self, terms: Terms) {
-        (self.terms, self.is_loan_late) = (Some(terms), false);
+        self.terms = Some(terms);
+        self.is_loan_late = false;
     }
 
     /// Whether the shard's nodes have unused budget, by the coordinator's last word.
     pub(super) fn is_loan_promised(&self) -> bool {
         self.is_loan_late || self.terms.is_some_and(|terms| terms.can_borrow)
-    }
-
-    /// Voids the orders of the last coordinator.
-    pub(super) fn resign(&mut self) {
-        (self.reporting, self.is_new) = (None, true);
     }
 
     /// Whether new writes must wait, for a loan or behind others.
@@ -191,99 +159,6 @@ impl Account {
             return None;
         }
         self.waiting.pop()
-    }
-
-    /// Follows the shard's leadership, and has a new leader confirmed. A failure is retried at the next look.
-    pub(super) fn confirm(&mut self, member: &mut Member, now: Instant, is_look: bool, nonce: &mut u64) {
-        let term = member.leading_term();
-        self.reporting.take_if(|reporting| {
-            term != Some((reporting.tenure.epoch, reporting.tenure.term)) || reporting.confirmed.get() == Some(false)
-        });
-        let is_due = std::mem::take(&mut self.is_new) || is_look;
-        if let Some((epoch, term)) = term.filter(|_| is_due && self.reporting.is_none()) {
-            *nonce = nonce.wrapping_add(1);
-            self.reporting = Some(Reporting {
-                tenure: Tenure {
-                    epoch,
-                    term,
-                    nonce: *nonce,
-                },
-                confirmed: member.confirm_leadership(now),
-                acknowledged: 0,
-                last: None,
-            });
-        }
-    }
-
-    /// Carries out an order, if it is for this leader and newer than the last.
-    pub(super) fn accept(&mut self, member: &mut Member, order: &Order, now_ms: u64) {
-        let is_leader = member.leading_term() == Some((order.tenure.epoch, order.tenure.term));
-        if let Some(usage) = self.usage(member, now_ms).filter(|_| is_leader)
-            && let Some(reporting) = &mut self.reporting
-            && reporting.tenure == order.tenure
-            && reporting.acknowledged < order.number
-            && let Some(allotment) = member.allotment()
-        {
-            reporting.acknowledged = order.number;
-            allotment.order(order.budget_bytes, order.may_evict, &usage);
-        }
-    }
-
-    /// The leader's report if one is due, and whether it has news. Between looks only what the coordinator waits for is news.
-    pub(super) fn report(
-        &mut self,
-        shard: u16,
-        member: &mut Member,
-        (now, now_ms): (Instant, u64),
-        is_look: bool,
-    ) -> Option<(Report, bool)> {
-        let confirmed = self
-            .reporting
-            .as_ref()
-            .filter(|reporting| reporting.confirmed.get() == Some(true))?;
-        if confirmed.last.is_none() {
-            member.with(|shard| self.gauge.forget_load(shard, now_ms));
-        }
-        let usage = self.usage(member, now_ms)?;
-        let reporting = self.reporting.as_mut()?;
-        let report = Report {
-            shard,
-            tenure: reporting.tenure,
-            acknowledged: reporting.acknowledged,
-            members: member.nodes(),
-            usage,
-        };
-        let (is_news, is_due) = reporting.last.as_ref().map_or((true, true), |(at, last)| {
-            let old = &last.usage;
-            let is_awaited = (last.acknowledged, old.ceiling_bytes) != (report.acknowledged, usage.ceiling_bytes)
-                || usage.largest_bytes > old.largest_bytes
-                || (usage.needed_bytes() > usage.budget_bytes
-                    && old.needed_bytes() <= old.budget_bytes
-                    && usage.waiting_bytes > 0);
-            let has_changed = usage.used_bytes.abs_diff(old.used_bytes) > usage.budget_bytes / 64
-                || (usage.is_evicting && usage.inflow_bytes > 0)
-                || usage.waiting_bytes > 0
-                || old.waiting_bytes > 0
-                || last.members != report.members;
-            (
-                is_awaited || (is_look && has_changed),
-                is_look && *at + REPORT_AGAIN <= now,
-            )
-        });
-        (is_news || is_due).then(|| {
-            reporting.last = Some((now, report.clone()));
-            (report, is_news)
-        })
-    }
-
-    fn usage(&self, member: &mut Member, now_ms: u64) -> Option<Usage> {
-        let waiting = self.waiting.demand();
-        let usage = Usage {
-            waiting_bytes: waiting.bytes,
-            largest_bytes: waiting.largest_bytes,
-            ..member.with(|shard| self.gauge.usage(shard, now_ms))?
-        };
-        member.refine(usage)
     }
 
     /// Until the coordinator is heard, a loan is assumed to be possible.

@@ -28,6 +28,7 @@ use generation_engine::atomic::{Effects, Scope, Stage};
 use generation_engine::machine::Reply;
 use generation_engine::mutants::{Mutant, active};
 use generation_env::types::config::NodeLimits;
+use generation_placement::budget::Term;
 use generation_redis::procedure::{Finished, Runner, may_write, out_of_memory, parcel_bytes, stopped};
 
 use super::draft::{FULL_KEYS, Fate, Terms, disk_full, may_fit};
@@ -71,21 +72,13 @@ enum Asked {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Basis {
     /// `None` if this core does not lead the shard.
-    pub(super) leadership: Option<Leadership>,
+    pub(super) leadership: Option<Term>,
     /// The number of times that executed entries have not reached the log unchanged.
     mishaps: u64,
 }
 
-/// The epoch and term in which this core leads a shard.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Leadership {
-    epoch: u32,
-    term: u64,
-}
-
 impl Basis {
-    pub(super) fn new(leading_term: Option<(u32, u64)>, mishaps: u64) -> Self {
-        let leadership = leading_term.map(|(epoch, term)| Leadership { epoch, term });
+    pub(super) const fn new(leadership: Option<Term>, mishaps: u64) -> Self {
         Self { leadership, mishaps }
     }
 }

@@ -1,6 +1,5 @@
 //! A replicated shard's side of the budget protocol: what its leader holds, and what it has been ordered.
 
-use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Instant;
 
@@ -66,18 +65,16 @@ impl Group {
         Some(replica)
     }
 
-    /// Starts confirming that this replica leads. The result becomes `Some` once a majority has agreed and everything that is in the log
-    /// now has been applied, or once that has failed.
-    pub(crate) fn confirm_leadership(&self, replica: Replica, now: Instant) -> Rc<Cell<Option<bool>>> {
+    /// Starts confirming that this replica leads. Calls `done` and wakes the core once a majority has agreed and everything that is in the
+    /// log now has been applied, or once that has failed.
+    pub(crate) fn confirm_leadership(&self, replica: Replica, now: Instant, done: impl FnOnce(bool) + 'static) {
         self.context.quiescer.asked(self.shard, now);
-        let result = Rc::new(Cell::new(None));
-        let (outcome, ready, last) = (Rc::clone(&result), Rc::clone(&self.context.ready), replica.last_index());
+        let ready = Rc::clone(&self.context.ready);
+        let last = replica.last_index();
         self.context.shards.spawn(async move {
-            let is_confirmed = replica.linearize().await.is_ok() && replica.machine().reached(last).await.is_ok();
-            outcome.set(Some(is_confirmed));
+            done(replica.linearize().await.is_ok() && replica.machine().reached(last).await.is_ok());
             ready.wake();
         });
-        result
     }
 
     /// What the leader can store.

@@ -1,11 +1,9 @@
 //! A shard's budget, whether it is standalone or replicated.
 
-use std::cell::Cell;
-use std::rc::Rc;
 use std::time::Instant;
 
 use generation_env::types::time::Reading;
-use generation_placement::budget::Usage;
+use generation_placement::budget::{Term, Usage};
 
 use super::Member;
 use crate::shard::allotment::{Allotment, Room};
@@ -16,25 +14,26 @@ impl Member {
         self.group().is_none_or(super::Group::shares_budgets)
     }
 
-    /// The epoch and term in which this core leads the shard, if it does.
-    pub(crate) fn leading_term(&mut self) -> Option<(u32, u64)> {
+    /// The term in which this core leads the shard, if it does.
+    pub(crate) fn leading_term(&mut self) -> Option<Term> {
         match self {
             Self::Elsewhere => None,
-            Self::Standalone(_) => Some((0, 0)),
-            Self::Group(group) => group
-                .leading()
-                .map(|replica| (replica.config().machine.epoch, replica.term())),
+            Self::Standalone(_) => Some(Term::default()),
+            Self::Group(group) => group.leading().map(|replica| Term {
+                epoch: replica.config().machine.epoch,
+                number: replica.term(),
+            }),
         }
     }
 
-    /// Starts confirming that this core leads the shard and has applied its log. The result becomes `Some` when it is known.
-    pub(crate) fn confirm_leadership(&mut self, now: Instant) -> Rc<Cell<Option<bool>>> {
+    /// Starts confirming that this core leads the shard and has applied its log. Calls `done` with the result, at once or later.
+    pub(crate) fn confirm_leadership(&mut self, now: Instant, done: impl FnOnce(bool) + 'static) {
         if let Self::Group(group) = self
             && let Some(replica) = group.leading()
         {
-            return group.confirm_leadership(replica, now);
+            return group.confirm_leadership(replica, now, done);
         }
-        Rc::new(Cell::new(Some(matches!(self, Self::Standalone(_)))))
+        done(matches!(self, Self::Standalone(_)));
     }
 
     /// The nodes of the shard's voters and learners.

@@ -1,0 +1,291 @@
+//! Drives the state machines of the [budget protocol](generation_placement::budget) on one core: gives them their input, and performs
+//! their actions.
+//!
+//! ```text
+//! ShardBudget ── report ──▶ core 0 ──▶ core 0 ──▶ Coordinator
+//!         log ◀── order ─── core 0 ◀── core 0 ◀───────┘
+//! ```
+//!
+//! A *periodic pass* measures the shards that are not dormant, and lets the state machines repeat what may have been lost. In other turns
+//! the driver visits only the shards that have input, a budget that is changing, or writes that wait.
+//!
+//! # Invariants
+//! - It sets no timer. A periodic pass is made by a turn that happens anyway, such as that of the reactor's tick, whatever its length.
+//! - A turn in which nothing is due costs a few comparisons.
+//!
+//! Not here: the writes that wait for memory (`service::budgets`), and how an order reaches the log (`shard::allotment`).
+
+mod election;
+mod post;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use generation_env::Env;
+use generation_env::types::config::CoreConfig;
+use generation_env::types::mesh::BudgetMail;
+use generation_peers::Peers;
+use generation_placement::budget::{
+    Action, Ballot, COORDINATOR_TIMEOUT_MS, Gauge, KnownCoordinator, Message, Notice, PollContext, REPORT_TIMEOUT_MS,
+    Report, ShardBudget, Usage,
+};
+
+use self::election::Election;
+pub(super) use self::post::Inbox;
+use self::post::Post;
+use super::startup::Groups;
+use crate::cluster::budgets::CoordinatorCell;
+use crate::service::{Moment, Service};
+
+/// The least interval between periodic passes. It is shorter than any tick, so that each tick of an idle core makes one.
+const PASS_INTERVAL: Duration = Duration::from_millis(90);
+
+/// When a pass includes the dormant shards although the core's ticks have not asked for that, so that their reports stay valid.
+const FULL_PASS_MS: u64 = REPORT_TIMEOUT_MS / 2;
+
+/// See the module.
+pub(super) struct BudgetDriver {
+    post: Post,
+    inbox: Rc<Inbox>,
+    election: Election,
+    coordinator: Rc<CoordinatorCell>,
+    known: KnownCoordinator,
+    cx: PollContext,
+    /// By number: each shard's state machine, and the gauge that measures the shard.
+    shards: BTreeMap<u16, (ShardBudget, Gauge)>,
+    /// The shards to visit in the next turn, beside those whose writes wait.
+    busy: BTreeSet<u16>,
+    /// The reports of this turn, which share one message, and whether any is urgent.
+    reports: Vec<Report>,
+    has_urgent_report: bool,
+    next_pass: Instant,
+    /// When a pass last included the dormant shards.
+    full_pass_ms: u64,
+    /// A round or a standalone shard's cut has another step to make, or more writes may be released.
+    has_more: bool,
+}
+
+impl BudgetDriver {
+    /// `groups` is `None` on a node without Raft groups.
+    pub(super) fn new(env: &Env, config: &CoreConfig, peers: &Peers, groups: Option<&Groups>) -> Self {
+        let shared = groups.map(|groups| Rc::clone(&groups.context.agreement.coordinator));
+        Self {
+            post: Post::new(env, config.node, peers.clone()),
+            inbox: groups.map(|groups| Rc::clone(&groups.budgets)).unwrap_or_default(),
+            election: Election::new(config.node, env.core()),
+            coordinator: shared.unwrap_or_else(|| Rc::new(CoordinatorCell::new(config.node))),
+            known: KnownCoordinator::default(),
+            cx: PollContext {
+                now_ms: 0,
+                is_periodic: false,
+                nonce: config.peers.incarnation.rotate_left(40) ^ u64::from(env.core()) << 32,
+            },
+            shards: BTreeMap::new(),
+            busy: BTreeSet::new(),
+            reports: Vec::new(),
+            has_urgent_report: false,
+            next_pass: env.now(),
+            full_pass_ms: 0,
+            has_more: false,
+        }
+    }
+
+    /// Queues a message from another core.
+    pub(super) fn receive(&mut self, mail: BudgetMail) {
+        self.post.receive(mail);
+    }
+
+    /// Whether another turn must follow at once.
+    #[inline]
+    pub(super) fn has_backlog(&self) -> bool {
+        self.has_more || self.post.has_mail() || !self.inbox.is_empty()
+    }
+
+    /// Does the work of one turn, if there is any.
+    #[inline]
+    pub(super) fn turn(&mut self, service: &mut Service, moment: Moment) {
+        if self.is_due(service, moment.now) {
+            self.advance(service, moment);
+        }
+    }
+
+    /// Whether [`Self::turn`] has anything to do.
+    #[inline]
+    pub(super) fn is_due(&self, service: &mut Service, now: Instant) -> bool {
+        let has_shards = !self.busy.is_empty() || !service.budgets().0.borrowing().is_empty();
+        self.next_pass <= now || has_shards || self.has_backlog()
+    }
+
+    #[inline(never)]
+    fn advance(&mut self, service: &mut Service, moment: Moment) {
+        self.cx.now_ms = self.coordinator.now_ms(moment.now);
+        self.cx.is_periodic = self.next_pass <= moment.now;
+        self.has_more = false;
+        self.handle_input(service, moment.now);
+        for shard in self.due_shards(service, moment.now) {
+            self.visit(service, shard, moment);
+        }
+        if let Some(ballot) = self.known.ballot().filter(|_| !self.reports.is_empty()) {
+            let message = Message::Reports(ballot, std::mem::take(&mut self.reports));
+            let is_urgent = std::mem::take(&mut self.has_urgent_report);
+            self.post.send(service, ballot.node, &message, is_urgent);
+        }
+        let actions = self.coordinator.with(|coordinator| {
+            self.election.update(coordinator, service, moment.stopping);
+            let actions = coordinator.poll(&mut self.cx, &|node| self.post.peers.is_alive(node));
+            self.has_more |= coordinator.is_planning();
+            actions
+        });
+        for action in actions {
+            self.perform(service, None, action, moment.now);
+        }
+        // The next of a shard's waiting batches may fit too.
+        self.has_more |= service.execute_released(moment);
+    }
+
+    /// Passes the confirmations and messages that have arrived to their state machines.
+    fn handle_input(&mut self, service: &mut Service, now: Instant) {
+        for result in self.inbox.take_confirmations() {
+            let Some(shard) = result.shard else {
+                self.coordinator
+                    .with(|coordinator| coordinator.handle_confirmation(result.tenure, result.is_confirmed));
+                continue;
+            };
+            if let Some((budget, _)) = self.shards.get_mut(&shard) {
+                budget.handle_confirmation(result.tenure, result.is_confirmed);
+                self.busy.insert(shard);
+            }
+        }
+        for (from, payload) in self.inbox.take_mail() {
+            self.post.deliver(service, from, payload);
+        }
+        for (from, message) in self.post.take() {
+            match message {
+                Message::Notice(ballot, notice) => self.handle_notice(service, ballot, notice, now),
+                Message::Reports(ballot, reports) => self
+                    .coordinator
+                    .with(|coordinator| coordinator.handle_reports(from, ballot, reports, self.cx.now_ms)),
+            }
+        }
+    }
+
+    fn handle_notice(&mut self, service: &mut Service, ballot: Ballot, notice: Notice, now: Instant) {
+        let is_new = self.known.ballot() != Some(ballot);
+        if !self.known.handle_notice(ballot, self.cx.now_ms) {
+            return;
+        }
+        if is_new {
+            self.busy.extend(self.shards.keys());
+        }
+        let (budgets, shards) = service.budgets();
+        budgets.set_terms(&notice.terms);
+        if notice.node_bytes > 0 {
+            let until = now + Duration::from_millis(COORDINATOR_TIMEOUT_MS);
+            budgets.set_rebalancing_until(notice.is_rebalancing.then_some(until));
+            if let Some(context) = shards.context() {
+                context.agreement.announced_budget.set(Some(notice.node_bytes));
+            }
+        }
+        for order in notice.orders {
+            if let Some((budget, _)) = self.shards.get_mut(&order.shard) {
+                budget.set_term(service.budgets().1.member_mut(order.shard).leading_term());
+                self.busy.insert(order.shard);
+                if let Some(action) = budget.handle_order(order) {
+                    self.perform(service, Some(order.shard), action, now);
+                }
+            }
+        }
+    }
+
+    /// The shards to visit in this turn. A pass that includes all of the core's shards forgets the others.
+    fn due_shards(&mut self, service: &mut Service, now: Instant) -> BTreeSet<u16> {
+        let (budgets, shards) = service.budgets();
+        let mut due = std::mem::take(&mut self.busy);
+        due.extend(budgets.borrowing());
+        if !self.cx.is_periodic {
+            return due;
+        }
+        self.next_pass = now + PASS_INTERVAL;
+        if shards.is_full_pass() || self.full_pass_ms + FULL_PASS_MS <= self.cx.now_ms {
+            self.full_pass_ms = self.cx.now_ms;
+            due.extend(shards.active());
+            self.shards.retain(|shard, _| due.contains(shard));
+            budgets.retain(&due);
+        } else {
+            due.extend(shards.attended());
+        }
+        due
+    }
+
+    /// Measures a shard, advances its budget, releases the writes that fit, and polls its state machine.
+    fn visit(&mut self, service: &mut Service, shard: u16, moment: Moment) {
+        let now_ms = self.cx.now_ms;
+        let (budgets, shards) = service.budgets();
+        let member = shards.member_mut(shard);
+        let entry = self.shards.entry(shard);
+        let (budget, gauge) = entry.or_insert_with(|| (ShardBudget::new(shard), Gauge::default()));
+        if self.cx.is_periodic {
+            member.with(|state| gauge.measure(state, now_ms));
+        }
+        let is_changing = member.advance_budget(moment.now, &moment.clock);
+        self.has_more |= is_changing && member.group().is_none();
+        budgets.release(shard, member, moment);
+        budget.set_term(member.leading_term());
+        if budget.can_report() && !budget.has_reported() {
+            member.with(|state| gauge.forget_load(state, now_ms));
+        }
+        if is_changing {
+            self.busy.insert(shard);
+            shards.occupy(shard);
+        }
+        let Some(coordinator) = self.known.ballot().filter(|_| !moment.stopping) else {
+            return;
+        };
+        if budget.can_report()
+            && let Some(usage) = usage_of(service, shard, gauge, now_ms)
+        {
+            budget.set_usage(usage, service.budgets().1.member(shard).nodes());
+        }
+        if let Some(action) = budget.poll(&mut self.cx, coordinator) {
+            self.perform(service, Some(shard), action, moment.now);
+        }
+    }
+
+    /// Performs an action of a shard's state machine, or of the coordinator if `shard` is `None`.
+    fn perform(&mut self, service: &mut Service, shard: Option<u16>, action: Action, now: Instant) {
+        match action {
+            Action::Send { to, message, is_urgent } => match message {
+                Message::Notice(..) => self.post.send(service, to, &message, is_urgent),
+                Message::Reports(_, reports) => {
+                    self.reports.extend(reports);
+                    self.has_urgent_report |= is_urgent;
+                }
+            },
+            Action::ConfirmLeadership(tenure) => {
+                let done = self.inbox.on_confirmation(shard, tenure);
+                let (_, shards) = service.budgets();
+                match shard {
+                    Some(shard) => shards.member_mut(shard).confirm_leadership(now, done),
+                    None => election::confirm(shards, now, done),
+                }
+            }
+            Action::SetBudget(order) => {
+                if let Some((_, gauge)) = self.shards.get(&order.shard)
+                    && let Some(usage) = usage_of(service, order.shard, gauge, self.cx.now_ms)
+                    && let Some(allotment) = service.budgets().1.member_mut(order.shard).allotment()
+                {
+                    allotment.order(order.budget_bytes, order.may_evict, &usage);
+                }
+            }
+        }
+    }
+}
+
+/// A shard's usage, with its waiting writes and the change that is under way. `None` unless this core leads it.
+fn usage_of(service: &mut Service, shard: u16, gauge: &Gauge, now_ms: u64) -> Option<Usage> {
+    let (budgets, shards) = service.budgets();
+    let member = shards.member_mut(shard);
+    let usage = member.with(|state| gauge.usage(state, now_ms))?;
+    member.refine(budgets.add_waiting(shard, usage))
+}

@@ -1,0 +1,123 @@
+//! Decides which core coordinates the budgets, and from where it takes the topology.
+//!
+//! | node | coordinator | topology |
+//! |---|---|---|
+//! | of a managed cluster | core 0 of the controller's leader | the cluster's records |
+//! | of a static cluster | the core that leads shard 0 | every shard on every node, with the budget that the nodes' files agree on |
+//! | standalone | core 0 | every shard on this node |
+
+use std::time::Instant;
+
+use generation_env::CoreId;
+use generation_placement::budget::{Coordinator, Term, Topology};
+
+use crate::service::Service;
+use crate::shard::local::LocalShards;
+
+/// All that a topology depends on. Building one takes time in proportion to the shards, so that is done only when this changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Source {
+    term: Term,
+    /// The versions of a managed cluster's newest records, and of the view that lists its nodes.
+    versions: Option<[u64; 2]>,
+    /// Without records: the budget of each node, once it is known.
+    node_bytes: Option<u64>,
+}
+
+/// See the module.
+pub(super) struct Election {
+    node: u64,
+    core: CoreId,
+    /// The source of the coordinator's topology.
+    source: Option<Source>,
+}
+
+impl Election {
+    pub(super) const fn new(node: u64, core: CoreId) -> Self {
+        let source = None;
+        Self { node, core, source }
+    }
+
+    /// Gives the coordinator its term, and the topology if that may have changed.
+    pub(super) fn update(&mut self, coordinator: &mut Coordinator, service: &mut Service, is_stopping: bool) {
+        let is_candidate = self.core == coordinating_core(service) && !is_stopping;
+        let count = service.ranges().len();
+        let (_, shards) = service.budgets();
+        let term = if is_candidate { leading_term(shards) } else { None };
+        coordinator.set_term(term);
+        let last = self.source.take();
+        let Some(term) = term else { return };
+        let context = shards.context();
+        let group = context.and_then(|context| Some(&context.controller.as_ref()?.group));
+        let node_bytes = match context {
+            None => Some(shards.node_budget()),
+            Some(_) if group.is_some() => None,
+            Some(context) => {
+                let known = last.filter(|last| last.term == term).and_then(|last| last.node_bytes);
+                // While the files differ, the nodes keep the budget that the shards have among them.
+                let kept = || {
+                    Some(
+                        context
+                            .agreement
+                            .nearest_file_budget(coordinator.total_bytes(count as u16)?),
+                    )
+                };
+                context.agreement.decided_budget().or(known).or_else(kept)
+            }
+        };
+        self.source = Some(Source {
+            term,
+            versions: group.map(|group| group.versions()),
+            node_bytes,
+        });
+        if self.source == last {
+            return;
+        }
+        let members: Vec<u64> = match context {
+            Some(context) => context.views.with(|view| view.members.keys().copied().collect()),
+            None => vec![self.node],
+        };
+        let everywhere = node_bytes.map(|bytes| Topology {
+            nodes: members.iter().map(|node| (*node, bytes)).collect(),
+            shards: vec![members.clone(); count],
+            ..Topology::default()
+        });
+        coordinator.set_topology(group.map_or(everywhere, |group| group.topology()), members);
+    }
+}
+
+/// The core on which this node would coordinate.
+pub(super) fn coordinating_core(service: &Service) -> CoreId {
+    let context = service.groups();
+    let is_static = context.is_some_and(|context| !context.views.with(|view| view.managed));
+    if is_static { service.core_of(0) } else { 0 }
+}
+
+/// The term in which this node leads the group that elects the coordinator, if it does.
+fn leading_term(shards: &mut LocalShards) -> Option<Term> {
+    let Some(context) = shards.context() else {
+        return Some(Term::default());
+    };
+    match &context.controller {
+        _ if !context.agreement.shares_budgets() => None,
+        Some(controller) => {
+            let number = controller.group.replica().filter(|_| controller.group.leads())?.term();
+            Some(Term { epoch: 0, number })
+        }
+        None => shards.member_mut(0).leading_term(),
+    }
+}
+
+/// Starts confirming that no later coordinator has been elected. Calls `done` with the result, and then wakes the core.
+pub(super) fn confirm(shards: &mut LocalShards, now: Instant, done: impl FnOnce(bool) + 'static) {
+    let Some(context) = shards.context() else {
+        return done(true);
+    };
+    let Some(controller) = context.controller.clone() else {
+        return shards.member_mut(0).confirm_leadership(now, done);
+    };
+    controller.group.shards.clone().spawn(async move {
+        done(controller.group.confirm_leadership().await);
+        controller.group.wake();
+    });
+}
