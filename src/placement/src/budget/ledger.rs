@@ -31,6 +31,9 @@ const UNKNOWN_MS: u64 = 10_000;
 /// Smaller fractions of a budget, as a divisor, are not worth a log entry or a wait.
 const NEGLIGIBLE: u64 = 64;
 
+/// Nonces that are closer than this were drawn by one core.
+const NEAR_NONCES: u64 = 1 << 31;
+
 /// One leader of a shard.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Tenure {
@@ -40,6 +43,15 @@ pub struct Tenure {
     pub term: u64,
     /// Distinguishes the leaders of one term: a sole voter keeps its term when it restarts or changes cores.
     pub nonce: u64,
+}
+
+impl Tenure {
+    /// Whether it is known to have ended before `other` began. One core draws rising nonces, and those of another core or process are
+    /// far from them. So within a term, a nonce that is a little lower is an earlier one of the same core.
+    fn precedes(self, other: Self) -> bool {
+        let is_drawn_earlier = (1..NEAR_NONCES).contains(&other.nonce.wrapping_sub(self.nonce));
+        (self.epoch, self.term, !is_drawn_earlier) < (other.epoch, other.term, true)
+    }
 }
 
 /// What a shard's leader tells the coordinator.
@@ -177,9 +189,7 @@ impl Ledger {
         let mut ordered = None;
         if let Some(known) = self.accounts.get(&report.shard) {
             let (old, new) = (known.report.tenure, report.tenure);
-            if (new.epoch, new.term) < (old.epoch, old.term)
-                || (new == old && report.acknowledged < known.report.acknowledged)
-            {
+            if new.precedes(old) || (new == old && report.acknowledged < known.report.acknowledged) {
                 return false;
             }
             ordered = known

@@ -746,3 +746,22 @@ fn a_large_new_entry_is_not_evicted_with_the_old_entries_of_its_shard() {
     }
     assert!(node.shards[0].0.get(b"large").is_some());
 }
+
+#[test]
+fn a_late_report_of_an_earlier_tenure_in_the_same_term_is_ignored() {
+    let report = |nonce, bytes| Report {
+        tenure: Tenure {
+            nonce,
+            ..Tenure::default()
+        },
+        usage: idle(bytes, 0),
+        ..Report::default()
+    };
+    // An earlier and a later tenure of the same core, and one of another core or process.
+    for (nonce, counts) in [((1 << 32) + 6, false), ((1 << 32) + 8, true), (9, true)] {
+        let mut ledger = Ledger::default();
+        ledger.hear(1, report((1 << 32) + 7, 2 * MIB), 0);
+        ledger.hear(1, report(nonce, MIB), 0);
+        assert_eq!(ledger.total_bytes(1) == Some(MIB), counts, "{nonce}");
+    }
+}
