@@ -1,6 +1,7 @@
 //! The ledger against leaders that are slow, lose messages and change, and the whole loop over real shards.
 
 mod machines;
+mod model;
 
 use std::collections::BTreeMap;
 
