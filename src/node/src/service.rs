@@ -858,7 +858,7 @@ impl Service {
         self.replies.copy_counters(&mut self.counters.stats);
         self.overload.tick(now, &mut self.counters.stats);
         self.tick_accounts(now);
-        self.procedures.runner().tick(now, self.shards.budget_with_loan());
+        self.procedures.runner().tick(now, self.shards.budget_with_spare());
         self.shards.vacate();
         self.admin.tick(&mut self.shards, now);
         let attended = self.shards.tick(now, reading);

@@ -102,7 +102,7 @@ impl Counters {
         if self.core == 0 {
             // The budget may have been changed online.
             let (bound, budget) = (&self.memory_bound, shards.node_budget());
-            for (part, bytes) in bound.caps(shards.budget_with_loan()) {
+            for (part, bytes) in bound.caps(shards.budget_with_spare()) {
                 stats::encode_of_node(&format!("memory.{part}.limit_bytes"), bytes, out);
             }
             if let Some(resident_bytes) = self.resident_bytes {
@@ -134,7 +134,7 @@ impl Counters {
         let core = self.core;
         let context = shards.context().cloned();
         let controller = context.as_ref().and_then(|context| context.controller.as_ref());
-        let node_budget = shards.budget_with_loan();
+        let node_budget = shards.budget_with_spare();
         let members = shards.members_mut();
         let entries = members.iter().map(|member| match member {
             Member::Elsewhere => 0,

@@ -59,7 +59,7 @@ impl Service {
         let passing = frontend_bytes + self.replies.buffered_bytes() + logs + copies + history;
         let budget_bytes = self.shards.node_budget();
         let mut room = pool.read(now, budget_bytes, || {
-            caps.claims.set_budget(self.shards.budget_with_loan());
+            caps.claims.set_budget(self.shards.budget_with_spare());
             let members = self.shards.members_mut().iter_mut();
             let stats = members.filter_map(|member| member.with(|shard| shard.stats()));
             Holdings {

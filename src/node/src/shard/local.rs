@@ -156,8 +156,8 @@ impl LocalShards {
             .unwrap_or_else(|| agreement.file_budget())
     }
 
-    /// [`Self::node_budget`] with the free memory that the node of a cache lends to its entries.
-    pub(crate) fn budget_with_loan(&self) -> u64 {
+    /// [`Self::node_budget`] with the spare memory that a cache's node has for its entries.
+    pub(crate) fn budget_with_spare(&self) -> u64 {
         let in_cache = self.context.as_ref().filter(|context| context.views.cache().is_some());
         let announced = in_cache.and_then(|context| context.agreement.announced_budget.get());
         self.node_budget().max(announced.unwrap_or(0))

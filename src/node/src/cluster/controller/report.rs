@@ -15,7 +15,7 @@
 //!     u64  the memory budget in its configuration file; 0: not known
 //!          votes on changes of placement, each: u8 0xdb, u16 shard, u8 database, u64 revision, u8 1 if closed
 //!          from format 9, if it has a memory limit: u8 0xce, u64 the largest budget that this allows
-//!          from format 10, if it lends free memory to its entries: u8 0x10, u64 the loan
+//!          from format 10, if it has spare memory for its entries: u8 0x10, u64 its bytes
 //! ```
 //! The fields after the shards are optional, and further ones are ignored, so that releases can be mixed.
 
@@ -32,8 +32,8 @@ const VOTE: u8 = 0xdb;
 /// The byte before the budget's ceiling.
 const CEILING: u8 = 0xce;
 
-/// The byte before the loan.
-const LOAN: u8 = 0x10;
+/// The byte before the spare memory.
+const SPARE: u8 = 0x10;
 
 /// A load that is not known.
 const UNKNOWN: u64 = u64::MAX;
@@ -51,7 +51,7 @@ pub(crate) struct Report {
     /// The largest budget that its memory limit allows.
     pub(crate) ceiling_bytes: Option<u64>,
     /// The free memory that its entries may use beyond its budget.
-    pub(crate) loan_bytes: u64,
+    pub(crate) spare_bytes: u64,
     pub(crate) led: Vec<Led>,
 }
 
@@ -110,9 +110,9 @@ impl Report {
             out.put_u8(CEILING);
             out.put_u64_le(bytes);
         }
-        if self.loan_bytes > 0 {
-            out.put_u8(LOAN);
-            out.put_u64_le(self.loan_bytes);
+        if self.spare_bytes > 0 {
+            out.put_u8(SPARE);
+            out.put_u64_le(self.spare_bytes);
         }
         out.freeze()
     }
@@ -171,7 +171,7 @@ impl Report {
             limit_bytes,
             file_budget_bytes,
             ceiling_bytes: tagged(CEILING),
-            loan_bytes: tagged(LOAN).unwrap_or(0),
+            spare_bytes: tagged(SPARE).unwrap_or(0),
             led,
         })
     }
@@ -192,7 +192,7 @@ mod tests {
             limit_bytes: 3 << 30,
             file_budget_bytes: 2 << 30,
             ceiling_bytes: Some(5 << 29),
-            loan_bytes: 3 << 28,
+            spare_bytes: 3 << 28,
             led: vec![
                 Led {
                     shard: 3,
@@ -233,7 +233,7 @@ mod tests {
         );
         // Older releases end with the shards, with the failure, with the limit, or with the lags.
         let mut of_older = report;
-        (of_older.file_budget_bytes, of_older.ceiling_bytes, of_older.loan_bytes) = (0, None, 0);
+        (of_older.file_budget_bytes, of_older.ceiling_bytes, of_older.spare_bytes) = (0, None, 0);
         for led in &mut of_older.led {
             led.record = of_older.records;
         }

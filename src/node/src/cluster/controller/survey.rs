@@ -18,12 +18,12 @@ use generation_raft::replica::Replica;
 use super::access::PolicyState;
 use super::gossiping::Gossiping;
 use super::group::RecordGroup;
-use super::lending::Lending;
 use super::memory::BudgetGate;
 use super::pulling::Puller;
 use super::report::{Led, Report};
 use super::reporting::{PeerReports, Reporter, led_by};
 use super::silence::Silence;
+use super::spare::SpareMeter;
 use super::stalls::Stalls;
 
 /// How long a live node may report the same outdated records before that is shown as a problem.
@@ -39,7 +39,7 @@ pub(crate) struct Survey {
     silence: Silence,
     policy: PolicyState,
     pub(super) budgets: BudgetGate,
-    lending: Lending,
+    spare: SpareMeter,
     fitness: RefCell<Fitness>,
     is_stopping: Cell<bool>,
     /// Live nodes that cannot write to their disks, and whether that is only for lack of space.
@@ -54,7 +54,7 @@ impl Survey {
     pub(super) fn new(group: Rc<RecordGroup>, puller: Rc<Puller>, config: &CoreConfig, now: Instant) -> Self {
         Self {
             budgets: BudgetGate::new(Rc::clone(&group.agreement.coordinator)),
-            lending: Lending::new(&config.node_limits),
+            spare: SpareMeter::new(&config.node_limits),
             group,
             puller,
             reporter: Reporter::new(now),
@@ -95,7 +95,7 @@ impl Survey {
     /// Stores another node's report.
     pub(crate) fn receive_report(&self, from: u64, payload: Bytes, at: Instant) {
         if let Some(report) = Report::decode(payload) {
-            self.budgets.set_spare_bytes(from, report.loan_bytes);
+            self.budgets.set_spare_bytes(from, report.spare_bytes);
             self.reports.insert(from, report, at);
         }
     }
@@ -122,16 +122,16 @@ impl Survey {
             limit_bytes: self.group.agreement.memory_limit(self.group.own.limit_bytes),
             file_budget_bytes: self.group.agreement.file_budget(),
             ceiling_bytes: self.group.own.ceiling_bytes.filter(|_| has_ceilings),
-            loan_bytes: self.lending.loan_bytes(),
+            spare_bytes: self.spare.spare_bytes(),
             led,
         }
     }
 
     pub(super) fn send_report(&self, now: Instant) {
-        self.lending.measure(&self.group, now);
+        self.spare.measure(&self.group, now);
         let report = self.own_report();
         self.budgets
-            .set_spare_bytes(self.group.own.info.node, report.loan_bytes);
+            .set_spare_bytes(self.group.own.info.node, report.spare_bytes);
         // Every node is notified of a new policy at once: gossip takes too long for a revocation.
         let is_urgent = self
             .policy

@@ -1,4 +1,5 @@
-//! Measures the free memory that this node lends to the entries of a cache, for its report to the controller.
+//! Measures the *spare memory* of a cache's node, which is the free memory that its entries may use beyond its budget. The node reports it
+//! to the controller.
 
 use std::cell::{Cell, RefCell};
 use std::time::Instant;
@@ -14,35 +15,36 @@ const ROUNDING_BYTES: u64 = 1 << 20;
 
 /// See the module.
 #[derive(Debug)]
-pub(super) struct Lending {
+pub(super) struct SpareMeter {
     lender: Option<RefCell<Lender>>,
-    loan_bytes: Cell<u64>,
+    spare_bytes: Cell<u64>,
 }
 
-impl Lending {
+impl SpareMeter {
     pub(super) fn new(limits: &NodeLimits) -> Self {
-        let (claims, signals) = (limits.claims.clone(), limits.pool_signals.clone());
+        let claims = limits.claims.clone();
+        let signals = limits.pool_signals.clone();
         let lender = limits
             .memory_probe
             .and_then(|probe| Lender::new(probe, &limits.memory_bound, claims, signals));
         Self {
             lender: lender.map(RefCell::new),
-            loan_bytes: Cell::new(0),
+            spare_bytes: Cell::new(0),
         }
     }
 
-    /// The loan by the last measurement.
-    pub(super) const fn loan_bytes(&self) -> u64 {
-        self.loan_bytes.get()
+    /// The spare memory by the last measurement.
+    pub(super) const fn spare_bytes(&self) -> u64 {
+        self.spare_bytes.get()
     }
 
-    /// Measures the loan. There is none if an administrator has set the node's budget.
+    /// Measures the spare memory. There is none if an administrator has set the node's budget.
     pub(super) fn measure(&self, group: &RecordGroup, now: Instant) {
         let Some(lender) = &self.lender else { return };
-        let (mut lender, node) = (lender.borrow_mut(), group.own.info.node);
+        let mut lender = lender.borrow_mut();
         lender.measure(now);
-        let recorded = memory::budget_of(&group.records.get(), node);
+        let recorded = memory::budget_of(&group.records.get(), group.own.info.node);
         let is_derived = recorded.is_none_or(|bytes| bytes.abs_diff(group.agreement.file_budget()) < ROUNDING_BYTES);
-        self.loan_bytes.set(if is_derived { lender.loan_bytes() } else { 0 });
+        self.spare_bytes.set(if is_derived { lender.loan_bytes() } else { 0 });
     }
 }
