@@ -1,11 +1,12 @@
 //! The waits of an attempt before it is sent: for the pacer, for a silent node, and for room on the connection.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::connection::{Connection, Room};
+use super::pacer::Place;
 use super::state::Inner;
 use super::streams::Loss;
 use super::tasks::claim;
@@ -55,23 +56,48 @@ impl Admission {
 
     /// Waits for room, and returns it with the end of the attempt.
     pub(super) async fn wait(
-        self,
+        mut self,
         inner: &Arc<Inner>,
         connection: &Arc<Connection>,
     ) -> Result<(Room, Instant), Refused> {
-        claim(|| self.queue(Arc::clone(inner), Arc::clone(connection))).await
+        // Under overload most requests get no further than this, and they must not cost a task each.
+        let place = self.pace(connection).await?;
+        if !(self.is_held && connection.is(Hearing::Silent))
+            && let Some(room) = connection.try_room(self.len)
+        {
+            return Ok((room.with_place(place), self.until));
+        }
+        let place = Mutex::new(place);
+        let take_place = || place.lock().ok()?.take();
+        claim(|| self.queue(Arc::clone(inner), Arc::clone(connection), take_place())).await
     }
 
-    async fn queue(self, inner: Arc<Inner>, connection: Arc<Connection>) -> Result<(Room, Instant), Refused> {
-        let (pacer, start) = (connection.pacer(self.is_write), Instant::now());
-        let (mut place, mut until) = (None, self.until);
-        if self.is_paced && pacer.is_active() {
-            let entered = pacer.enter(self.len, self.deadline, self.allowed).await;
-            place = Some(entered.ok_or(Refused::Overloaded)?);
-            until = self.deadline.min(until + start.elapsed());
+    /// Waits for a place in the pacer's window if the attempt needs one, and moves the attempt's end by that time.
+    async fn pace(&mut self, connection: &Connection) -> Result<Option<Place>, Refused> {
+        let pacer = connection.pacer(self.is_write);
+        if !self.is_paced || !pacer.is_active() {
+            return Ok(None);
         }
+        let start = Instant::now();
+        let place = pacer.enter(self.len, self.deadline, self.allowed).await;
+        self.until = self.deadline.min(self.until + start.elapsed());
+        place.map(Some).ok_or(Refused::Overloaded)
+    }
+
+    /// The waits that hold up others unless they are polled. A caller that has missed its room has lost its `place` too.
+    async fn queue(
+        mut self,
+        inner: Arc<Inner>,
+        connection: Arc<Connection>,
+        mut place: Option<Place>,
+    ) -> Result<(Room, Instant), Refused> {
+        if place.is_none() {
+            place = self.pace(&connection).await?;
+        }
+        let until = self.until;
         if self.is_held && connection.is(Hearing::Silent) {
-            let (since, holding) = (Instant::now(), inner.hold(self.shard, self.target, &connection, until));
+            let since = Instant::now();
+            let holding = inner.hold(self.shard, self.target, &connection, until);
             let held = Box::pin(inner.unless_bypassed(self.target, self.may_bypass, holding)).await;
             held.ok_or(Refused::Bypassed)?
                 .map_err(|loss| Refused::Silent(loss, since))?;

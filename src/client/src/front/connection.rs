@@ -3,7 +3,8 @@
 //! Callers encode straight into one buffer; a writer task hands to QUIC whatever has gathered while it was away, so a busy
 //! connection batches by itself. A reader task takes replies apart and wakes whom they are for. A third task gives up requests
 //! whose time has passed: it sleeps until the earliest deadline it has seen, so a deadline costs a comparison, not a timer. While answers
-//! are owed it also looks whether the node says anything at all ([`crate::core::silence`]).
+//! are owed it also looks whether the node says anything at all ([`crate::core::silence`]). That task also runs the connection's
+//! [pacers](Pacer::run).
 //!
 //! Invariants:
 //! - What is unanswered is bounded by `IN_FLIGHT` permits of `PERMIT_BYTES` each; beyond that callers wait. A request gives
@@ -26,6 +27,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use futures_util::future::{FutureExt as _, join_all, select};
 use generation_proto::{
     Decoder, Frame, Limits, Operation, Reply, Request, RequestOptions, ShardLeader, Status, close_code,
 };
@@ -247,7 +249,8 @@ impl Connection {
         let stopped = send.stopped();
         tokio::spawn(write_lane(connection.clone(), send));
         tokio::spawn(read_lane(connection.clone(), stopped, recv, decoder));
-        tokio::spawn(sweep(connection.clone()));
+        let pacing = join_all(connection.pacers.clone().map(Pacer::run));
+        tokio::spawn(select(Box::pin(sweep(connection.clone())), pacing).map(drop));
         connection
     }
 

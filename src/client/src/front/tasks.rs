@@ -1,7 +1,8 @@
 //! Work that must not depend on its caller's polling, because it holds or queues for something that other requests need.
 //!
 //! A caller may stop polling a future without dropping it, as a buffered stream does while the body of its loop runs. So a future that a
-//! caller polls holds nothing that is shared, and has no place in a fair queue. It gives such work to [`drive`] or [`claim`].
+//! caller polls holds nothing that is shared, and has no place in a fair queue. It gives such work to [`drive`] or [`claim`]. Only the
+//! [pacer](super::pacer) takes back its offers by itself.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};

@@ -13,6 +13,7 @@ mod leaders;
 mod lifetimes;
 mod links;
 mod once;
+mod overload;
 mod paused;
 mod reachability;
 mod replicas;
