@@ -16,10 +16,9 @@ use rustix::process::{Resource, getrlimit, nice, setrlimit};
 
 use crate::site::{CACHE, Site};
 
-/// The writers together offer at least 60 MiB in each timeout. More writers of smaller values would saturate their own runtime, which also
-/// runs the client's connections, and the nodes would get no load at all.
-const WRITERS: u32 = 1_024;
-const VALUE_BYTES: usize = 60 << 10;
+/// The writers together offer 64 MiB in each timeout.
+const WRITERS: u32 = 4_096;
+const VALUE_BYTES: usize = 16 << 10;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The overload lasts for so many periods, and writes must succeed in each.
@@ -46,14 +45,14 @@ pub(super) fn overload(site: &Site) -> Result<(), LoadError> {
         let write = async |writer: u32| {
             tokio::time::sleep(WRITE_TIMEOUT * writer / WRITERS).await;
             while let Some(period) = written.get((began.elapsed().as_secs() / PERIOD_SECONDS) as usize) {
-                let sent = Instant::now();
-                let (count, interval) = match client.put(format!("overload:{writer}"), &value).await {
-                    Ok(_) => (period, BACKOFF),
-                    Err(Error::InDoubt(_)) => (&in_doubt, WRITE_TIMEOUT),
-                    Err(_) => (&refused, WRITE_TIMEOUT),
+                let pause = tokio::time::sleep(BACKOFF);
+                let count = match client.put(format!("overload:{writer}"), value.clone()).await {
+                    Ok(_) => period,
+                    Err(Error::InDoubt(_)) => &in_doubt,
+                    Err(_) => &refused,
                 };
                 count.set(count.get() + 1);
-                tokio::time::sleep_until((sent + interval).into()).await;
+                pause.await;
             }
         };
         (0..WRITERS).map(write).collect::<FuturesUnordered<_>>().count().await;
