@@ -440,7 +440,7 @@ impl Core {
                     self.socket.receive_from_core(now, datagram, self.service.stats());
                 }
                 Some(MeshMessage::Peer(liveness)) => self.peers.liveness(now, &mut self.socket.driver, liveness),
-                Some(MeshMessage::Budget(mail)) => self.budgets.receive(mail),
+                Some(MeshMessage::Budget(mail)) => self.budgets.receive(&mut self.service, mail),
                 Some(MeshMessage::Drained) => self.stop.core_drained(),
                 Some(MeshMessage::Evacuated) => self.stop.evacuation.iter_mut().for_each(Evacuation::core_done),
                 Some(MeshMessage::Broadcast(mail)) => {

@@ -672,7 +672,7 @@ impl Service {
 
     /// Executes the writes that no longer wait for a loan. Returns whether there were any.
     pub(crate) fn execute_released(&mut self, moment: Moment) -> bool {
-        let released = self.budgets.take_released();
+        let released = std::mem::take(&mut self.budgets.released);
         for (shard, held) in &released {
             let mut batch = held.batch();
             let member = self.shards.member_mut(*shard);

@@ -32,7 +32,6 @@ mod ledger;
 mod message;
 mod protocol;
 mod shard;
-mod spare;
 #[cfg(test)]
 mod tests;
 
@@ -40,9 +39,9 @@ pub use coordinator::Coordinator;
 pub use gauge::Gauge;
 pub(crate) use graph::Graph;
 pub use graph::{Start, Topology};
-pub use ledger::{Draft, Ledger, Order, REPORT_TIMEOUT_MS, Report, Round, Tenure, Terms};
+pub use ledger::{Draft, Ledger, Order, REPORT_TIMEOUT_MS, Report, Round, Tenure, Term, Terms};
 pub use message::{Ballot, Message, Notice};
-pub use protocol::{Action, PollContext, Term};
+pub use protocol::{Action, PollContext};
 pub use shard::{COORDINATOR_TIMEOUT_MS, KnownCoordinator, ShardBudget};
 
 /// A shard keeps at least this fraction of its even share, as a divisor, so that its first writes need no loan.

@@ -172,7 +172,7 @@ impl Agreement {
             shards: config.shards.into(),
             supported,
             max_format: config.node_limits.max_format,
-            coordinator: Rc::new(CoordinatorCell::new(config.node)),
+            coordinator: Rc::default(),
             announced_budget: Cell::new(None),
             databases: Rc::new(KnownDatabases::new(
                 &config.databases,

@@ -7,7 +7,7 @@ use std::time::Instant;
 use generation_placement::budget::Coordinator;
 
 /// See the module.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct CoordinatorCell {
     coordinator: RefCell<Coordinator>,
     /// The origin of the protocol's clock, which is the first time that is converted.
@@ -15,13 +15,6 @@ pub(crate) struct CoordinatorCell {
 }
 
 impl CoordinatorCell {
-    pub(crate) fn new(node: u64) -> Self {
-        Self {
-            coordinator: RefCell::new(Coordinator::new(node)),
-            origin: OnceCell::new(),
-        }
-    }
-
     /// Calls `work` with the coordinator. It must not use this cell.
     pub(crate) fn with<T>(&self, work: impl FnOnce(&mut Coordinator) -> T) -> T {
         work(&mut self.coordinator.borrow_mut())

@@ -27,13 +27,12 @@ use generation_env::types::config::CoreConfig;
 use generation_env::types::mesh::BudgetMail;
 use generation_peers::Peers;
 use generation_placement::budget::{
-    Action, Ballot, COORDINATOR_TIMEOUT_MS, Gauge, KnownCoordinator, Message, Notice, PollContext, REPORT_TIMEOUT_MS,
-    Report, ShardBudget, Usage,
+    Action, Ballot, Gauge, KnownCoordinator, Message, Notice, PollContext, REPORT_TIMEOUT_MS, Report, ShardBudget,
 };
 
-use self::election::Election;
-pub(super) use self::post::Inbox;
+use self::election::Source;
 use self::post::Post;
+pub(super) use self::post::{Inbox, Input};
 use super::startup::Groups;
 use crate::cluster::budgets::CoordinatorCell;
 use crate::service::{Moment, Service};
@@ -47,8 +46,7 @@ const FULL_PASS_MS: u64 = REPORT_TIMEOUT_MS / 2;
 /// See the module.
 pub(super) struct BudgetDriver {
     post: Post,
-    inbox: Rc<Inbox>,
-    election: Election,
+    source: Source,
     coordinator: Rc<CoordinatorCell>,
     known: KnownCoordinator,
     cx: PollContext,
@@ -69,17 +67,20 @@ pub(super) struct BudgetDriver {
 impl BudgetDriver {
     /// `groups` is `None` on a node without Raft groups.
     pub(super) fn new(env: &Env, config: &CoreConfig, peers: &Peers, groups: Option<&Groups>) -> Self {
-        let shared = groups.map(|groups| Rc::clone(&groups.context.agreement.coordinator));
+        let coordinator = groups.map(|groups| Rc::clone(&groups.context.agreement.coordinator));
         Self {
-            post: Post::new(env, config.node, peers.clone()),
-            inbox: groups.map(|groups| Rc::clone(&groups.budgets)).unwrap_or_default(),
-            election: Election::new(config.node, env.core()),
-            coordinator: shared.unwrap_or_else(|| Rc::new(CoordinatorCell::new(config.node))),
+            post: Post {
+                env: env.clone(),
+                peers: peers.clone(),
+                inbox: groups.map(|groups| Rc::clone(&groups.budgets)).unwrap_or_default(),
+            },
+            source: Source::default(),
+            coordinator: coordinator.unwrap_or_default(),
             known: KnownCoordinator::default(),
             cx: PollContext {
-                now_ms: 0,
-                is_periodic: false,
+                node: config.node,
                 nonce: config.peers.incarnation.rotate_left(40) ^ u64::from(env.core()) << 32,
+                ..PollContext::default()
             },
             shards: BTreeMap::new(),
             busy: BTreeSet::new(),
@@ -91,15 +92,15 @@ impl BudgetDriver {
         }
     }
 
-    /// Queues a message from another core.
-    pub(super) fn receive(&mut self, mail: BudgetMail) {
-        self.post.receive(mail);
+    /// Takes a message from another core.
+    pub(super) fn receive(&self, service: &mut Service, mail: BudgetMail) {
+        self.post.pass(service, self.post.env.core(), mail);
     }
 
     /// Whether another turn must follow at once.
     #[inline]
     pub(super) fn has_backlog(&self) -> bool {
-        self.has_more || self.post.has_mail() || !self.inbox.is_empty()
+        self.has_more || !self.post.inbox.is_empty()
     }
 
     /// Does the work of one turn, if there is any.
@@ -122,17 +123,22 @@ impl BudgetDriver {
         self.cx.now_ms = self.coordinator.now_ms(moment.now);
         self.cx.is_periodic = self.next_pass <= moment.now;
         self.has_more = false;
-        self.handle_input(service, moment.now);
+        while let Some(input) = self.post.inbox.pop() {
+            self.handle_input(service, input, moment.now);
+        }
         for shard in self.due_shards(service, moment.now) {
             self.visit(service, shard, moment);
         }
         if let Some(ballot) = self.known.ballot().filter(|_| !self.reports.is_empty()) {
             let message = Message::Reports(ballot, std::mem::take(&mut self.reports));
             let is_urgent = std::mem::take(&mut self.has_urgent_report);
-            self.post.send(service, ballot.node, &message, is_urgent);
+            self.post.send(service, self.cx.node, ballot.node, &message, is_urgent);
         }
+        let is_candidate = self.post.env.core() == election::coordinating_core(service) && !moment.stopping;
+        let (_, shards) = service.budgets();
+        let term = is_candidate.then(|| election::leading_term(shards)).flatten();
         let actions = self.coordinator.with(|coordinator| {
-            self.election.update(coordinator, service, moment.stopping);
+            self.source.update(coordinator, self.cx.node, term, shards);
             let actions = coordinator.poll(&mut self.cx, &|node| self.post.peers.is_alive(node));
             self.has_more |= coordinator.is_planning();
             actions
@@ -144,28 +150,23 @@ impl BudgetDriver {
         self.has_more |= service.execute_released(moment);
     }
 
-    /// Passes the confirmations and messages that have arrived to their state machines.
-    fn handle_input(&mut self, service: &mut Service, now: Instant) {
-        for result in self.inbox.take_confirmations() {
-            let Some(shard) = result.shard else {
-                self.coordinator
-                    .with(|coordinator| coordinator.handle_confirmation(result.tenure, result.is_confirmed));
-                continue;
-            };
-            if let Some((budget, _)) = self.shards.get_mut(&shard) {
-                budget.handle_confirmation(result.tenure, result.is_confirmed);
-                self.busy.insert(shard);
+    /// Passes an input to its state machine.
+    fn handle_input(&mut self, service: &mut Service, input: Input, now: Instant) {
+        let cell = &self.coordinator;
+        match input {
+            Input::Peer(from, payload) => self.post.deliver(service, from, &payload),
+            Input::Message(_, Message::Notice(ballot, notice)) => self.handle_notice(service, ballot, notice, now),
+            Input::Message(from, Message::Reports(ballot, reports)) => {
+                cell.with(|coordinator| coordinator.handle_reports(from, ballot, reports, self.cx.now_ms));
             }
-        }
-        for (from, payload) in self.inbox.take_mail() {
-            self.post.deliver(service, from, payload);
-        }
-        for (from, message) in self.post.take() {
-            match message {
-                Message::Notice(ballot, notice) => self.handle_notice(service, ballot, notice, now),
-                Message::Reports(ballot, reports) => self
-                    .coordinator
-                    .with(|coordinator| coordinator.handle_reports(from, ballot, reports, self.cx.now_ms)),
+            Input::Confirmation(None, tenure, is_confirmed) => {
+                cell.with(|coordinator| coordinator.handle_confirmation(tenure, is_confirmed));
+            }
+            Input::Confirmation(Some(shard), tenure, is_confirmed) => {
+                if let Some((budget, _)) = self.shards.get_mut(&shard) {
+                    budget.handle_confirmation(tenure, is_confirmed);
+                    self.busy.insert(shard);
+                }
             }
         }
     }
@@ -179,13 +180,9 @@ impl BudgetDriver {
             self.busy.extend(self.shards.keys());
         }
         let (budgets, shards) = service.budgets();
-        budgets.set_terms(&notice.terms);
-        if notice.node_bytes > 0 {
-            let until = now + Duration::from_millis(COORDINATOR_TIMEOUT_MS);
-            budgets.set_rebalancing_until(notice.is_rebalancing.then_some(until));
-            if let Some(context) = shards.context() {
-                context.agreement.announced_budget.set(Some(notice.node_bytes));
-            }
+        budgets.handle_notice(&notice, now);
+        if let Some(context) = shards.context().filter(|_| notice.node_bytes > 0) {
+            context.agreement.announced_budget.set(Some(notice.node_bytes));
         }
         for order in notice.orders {
             if let Some((budget, _)) = self.shards.get_mut(&order.shard) {
@@ -223,8 +220,7 @@ impl BudgetDriver {
         let now_ms = self.cx.now_ms;
         let (budgets, shards) = service.budgets();
         let member = shards.member_mut(shard);
-        let entry = self.shards.entry(shard);
-        let (budget, gauge) = entry.or_insert_with(|| (ShardBudget::new(shard), Gauge::default()));
+        let (budget, gauge) = self.shards.entry(shard).or_default();
         if self.cx.is_periodic {
             member.with(|state| gauge.measure(state, now_ms));
         }
@@ -232,20 +228,21 @@ impl BudgetDriver {
         self.has_more |= is_changing && member.group().is_none();
         budgets.release(shard, member, moment);
         budget.set_term(member.leading_term());
-        if budget.can_report() && !budget.has_reported() {
-            member.with(|state| gauge.forget_load(state, now_ms));
-        }
         if is_changing {
             self.busy.insert(shard);
             shards.occupy(shard);
         }
+        let member = shards.member_mut(shard);
         let Some(coordinator) = self.known.ballot().filter(|_| !moment.stopping) else {
             return;
         };
-        if budget.can_report()
-            && let Some(usage) = usage_of(service, shard, gauge, now_ms)
-        {
-            budget.set_usage(usage, service.budgets().1.member(shard).nodes());
+        if budget.can_report() {
+            if !budget.has_reported() {
+                member.with(|state| gauge.forget_load(state, now_ms));
+            }
+            if let Some(usage) = member.usage(gauge, now_ms) {
+                budget.set_usage(shard, budgets.add_waiting(shard, usage), member.nodes());
+            }
         }
         if let Some(action) = budget.poll(&mut self.cx, coordinator) {
             self.perform(service, Some(shard), action, moment.now);
@@ -254,38 +251,32 @@ impl BudgetDriver {
 
     /// Performs an action of a shard's state machine, or of the coordinator if `shard` is `None`.
     fn perform(&mut self, service: &mut Service, shard: Option<u16>, action: Action, now: Instant) {
+        let (_, shards) = service.budgets();
         match action {
             Action::Send { to, message, is_urgent } => match message {
-                Message::Notice(..) => self.post.send(service, to, &message, is_urgent),
+                Message::Notice(..) => self.post.send(service, self.cx.node, to, &message, is_urgent),
                 Message::Reports(_, reports) => {
                     self.reports.extend(reports);
                     self.has_urgent_report |= is_urgent;
                 }
             },
             Action::ConfirmLeadership(tenure) => {
-                let done = self.inbox.on_confirmation(shard, tenure);
-                let (_, shards) = service.budgets();
+                let inbox = Rc::clone(&self.post.inbox);
+                let done = move |is_confirmed| inbox.push(Input::Confirmation(shard, tenure, is_confirmed));
                 match shard {
                     Some(shard) => shards.member_mut(shard).confirm_leadership(now, done),
                     None => election::confirm(shards, now, done),
                 }
             }
             Action::SetBudget(order) => {
+                let member = shards.member_mut(order.shard);
                 if let Some((_, gauge)) = self.shards.get(&order.shard)
-                    && let Some(usage) = usage_of(service, order.shard, gauge, self.cx.now_ms)
-                    && let Some(allotment) = service.budgets().1.member_mut(order.shard).allotment()
+                    && let Some(usage) = member.usage(gauge, self.cx.now_ms)
+                    && let Some(allotment) = member.allotment()
                 {
                     allotment.order(order.budget_bytes, order.may_evict, &usage);
                 }
             }
         }
     }
-}
-
-/// A shard's usage, with its waiting writes and the change that is under way. `None` unless this core leads it.
-fn usage_of(service: &mut Service, shard: u16, gauge: &Gauge, now_ms: u64) -> Option<Usage> {
-    let (budgets, shards) = service.budgets();
-    let member = shards.member_mut(shard);
-    let usage = member.with(|state| gauge.usage(state, now_ms))?;
-    member.refine(budgets.add_waiting(shard, usage))
 }

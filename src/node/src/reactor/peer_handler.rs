@@ -16,7 +16,7 @@ use generation_raft::replica::Replica;
 use generation_raft::runtime::pass;
 use generation_raft::shards::Shards;
 
-use super::budgets::Inbox;
+use super::budgets::{Inbox, Input};
 use super::yielding::SharedAssessor;
 use crate::cluster::agreement::Agreement;
 use crate::cluster::controller::{Controller, Leasing};
@@ -334,7 +334,7 @@ impl Handler for PeerHandler {
 
     fn message(&self, from: PeerId, shard: u16, code: u8, payload: Bytes) {
         match (Kind::from_code(code), shard, &self.assessor) {
-            (Some(Kind::Budgets), CONTROLLER, _) => self.budgets.receive(from.node, payload),
+            (Some(Kind::Budgets), CONTROLLER, _) => self.budgets.push(Input::Peer(from.node, payload)),
             (Some(Kind::Blocking), CONTROLLER, _) => self.mailbox.blocking.borrow_mut().push(payload),
             (Some(Kind::Fitness), CONTROLLER, Some(assessor)) => {
                 assessor.borrow_mut().receive(from.node, &payload, self.env.now());

@@ -9,13 +9,13 @@
 mod account;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use generation_engine::Claim;
 use generation_engine::atomic::Effects;
 use generation_engine::session::SessionWrite;
 use generation_env::types::origin::Origin;
-use generation_placement::budget::{Terms, Usage};
+use generation_placement::budget::{COORDINATOR_TIMEOUT_MS, Notice, Usage};
 
 use self::account::Account;
 use super::batcher::Batch;
@@ -40,12 +40,11 @@ pub(crate) struct Budgets {
     /// The shards for whose loans anything waits.
     borrowing: BTreeSet<u16>,
     /// The writes that wait no longer, with their shards, in the order in which they are to be executed.
-    released: Vec<(u16, Held)>,
+    pub(super) released: Vec<(u16, Held)>,
     /// Until when the coordinator's last notice that replicas are being moved counts.
     rebalancing_until: Option<Instant>,
 }
 
-/// For the driver of the protocol.
 impl Budgets {
     /// The shards that need a call of [`Budgets::release`] in every turn.
     #[inline]
@@ -62,17 +61,17 @@ impl Budgets {
         usage
     }
 
-    /// Sets what shards can borrow. Those that this core does not know are ignored.
-    pub(crate) fn set_terms(&mut self, terms: &[(u16, Terms)]) {
-        for (shard, terms) in terms {
+    /// Learns from the coordinator what this core's shards can borrow, and whether replicas are being moved.
+    pub(crate) fn handle_notice(&mut self, notice: &Notice, now: Instant) {
+        for (shard, terms) in &notice.terms {
             if let Some(account) = self.accounts.get_mut(shard) {
                 account.set_terms(*terms);
             }
         }
-    }
-
-    pub(crate) const fn set_rebalancing_until(&mut self, until: Option<Instant>) {
-        self.rebalancing_until = until;
+        if notice.node_bytes > 0 {
+            let until = now + Duration::from_millis(COORDINATOR_TIMEOUT_MS);
+            self.rebalancing_until = notice.is_rebalancing.then_some(until);
+        }
     }
 
     /// Forgets all other shards.
@@ -89,9 +88,7 @@ impl Budgets {
             self.borrowing.remove(&shard);
         }
     }
-}
 
-impl Budgets {
     /// Takes out of a batch the writes that wait for a loan, and refuses those that can never fit.
     #[inline]
     pub(super) fn admit(
@@ -191,11 +188,6 @@ impl Budgets {
     pub(super) fn is_borrowing(&self, shard: u16) -> bool {
         let account = self.accounts.get(&shard);
         account.is_some_and(|account| account.waiting.front().is_some())
-    }
-
-    /// Takes the writes that have been [released](Self::release).
-    pub(super) fn take_released(&mut self) -> Vec<(u16, Held)> {
-        std::mem::take(&mut self.released)
     }
 
     /// Refuses the entries of a released batch that are larger than the shard's budget, or whose room has yet to come.

@@ -185,6 +185,11 @@ impl LocalShards {
         Ok(())
     }
 
+    /// The number of shards, with those of other cores.
+    pub(crate) fn count(&self) -> u16 {
+        self.members.len() as u16
+    }
+
     pub(crate) fn epoch(&self) -> u32 {
         self.epoch
     }

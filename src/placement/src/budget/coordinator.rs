@@ -18,12 +18,9 @@ use std::collections::BTreeMap;
 
 use generation_engine::mutants::{Mutant, active};
 
-use super::Usage;
-use super::graph::Topology;
-use super::ledger::{Draft, Ledger, Order, Report, Round, Tenure};
-use super::message::{Ballot, Message, Notice};
-use super::protocol::{Action, PollContext, Term};
-use super::spare::SpareMemory;
+use super::{
+    Action, Ballot, Draft, Ledger, Message, Notice, Order, PollContext, Report, Round, Tenure, Term, Topology,
+};
 
 /// A round takes time in proportion to the shards. With more than this many, only a periodic poll begins one, and each poll takes a step.
 const SHARDS_AT_ONCE: usize = 1_024;
@@ -41,13 +38,13 @@ const REBALANCING_MS: u64 = 3_000;
 /// See the module. Times are those of [`PollContext::now_ms`].
 #[derive(Debug, Default)]
 pub struct Coordinator {
-    node: u64,
     term: Option<Term>,
     /// The placement and the nodes' budgets, without their spare memory.
     topology: Option<Topology>,
     /// The nodes that are notified while the topology is not known.
     members: Vec<u64>,
-    spare: SpareMemory,
+    /// By node: the spare memory that it has last reported. That changes too often to be a record, so it is kept without an office too.
+    spare: BTreeMap<u64, u64>,
     /// Whether an input has changed since the last round began.
     has_changed: bool,
     office: Option<Office>,
@@ -79,14 +76,6 @@ struct Office {
 }
 
 impl Coordinator {
-    /// A coordinator on `node` that is not in office.
-    pub fn new(node: u64) -> Self {
-        Self {
-            node,
-            ..Self::default()
-        }
-    }
-
     /// Sets the term in which this core leads the electing group, if it does. Any change ends the office.
     pub fn set_term(&mut self, term: Option<Term>) {
         if std::mem::replace(&mut self.term, term) != term {
@@ -103,27 +92,22 @@ impl Coordinator {
 
     /// Sets the spare memory that a node has reported, which counts as part of its budget.
     pub fn set_spare_bytes(&mut self, node: u64, bytes: u64) {
-        self.has_changed |= self.spare.set(node, bytes);
+        self.has_changed |= self.spare.insert(node, bytes) != Some(bytes);
     }
 
     /// The spare memory that a node has last reported.
     pub fn spare_bytes(&self, node: u64) -> u64 {
-        self.spare.of(node)
+        self.spare.get(&node).copied().unwrap_or(0)
     }
 
     /// Forgets the spare memory of the nodes that have left the cluster.
     pub fn retain_nodes(&mut self, is_member: impl Fn(u64) -> bool) {
-        self.spare.retain(is_member);
+        self.spare.retain(|node, _| is_member(*node));
     }
 
-    /// A shard's usage, if it has been reported to the present office.
-    pub fn usage(&self, shard: u16) -> Option<Usage> {
-        self.office.as_ref()?.ledger.usage(shard)
-    }
-
-    /// The sum of the budgets of the first `shards` shards, once all have reported.
-    pub fn total_bytes(&self, shards: u16) -> Option<u64> {
-        self.office.as_ref()?.ledger.total_bytes(shards)
+    /// The ledger of the present office.
+    pub fn ledger(&self) -> Option<&Ledger> {
+        Some(&self.office.as_ref()?.ledger)
     }
 
     /// Whether a round has steps left, so that the next poll should follow at once.
@@ -142,7 +126,7 @@ impl Coordinator {
     pub fn admit_replica(&mut self, topology: &Topology, shard: u16, node: u64, now_ms: u64) -> bool {
         let Some(office) = &mut self.office else { return false };
         self.has_changed = true;
-        let topology = self.spare.add_known_to(topology.clone());
+        let topology = with_spare(topology.clone(), &self.spare);
         office.ledger.admit(&topology, shard, node, office.age_ms(now_ms))
     }
 
@@ -176,10 +160,7 @@ impl Coordinator {
         if let Some(term) = self.term.filter(|_| cx.is_periodic && self.office.is_none()) {
             let tenure = cx.new_tenure(term);
             self.office = Some(Office {
-                ballot: Ballot {
-                    node: self.node,
-                    tenure,
-                },
+                ballot: Ballot { node: cx.node, tenure },
                 since_ms: cx.now_ms,
                 unconfirmed: Some(Vec::new()),
                 is_urgent: true,
@@ -196,7 +177,7 @@ impl Coordinator {
                 Some(topology) => notices_of(topology, &round, cx.now_ms < office.rebalancing_until_ms),
                 None => self.members.iter().map(|node| (*node, Notice::default())).collect(),
             };
-            notices.retain(|node, _| *node == self.node || is_alive(*node));
+            notices.retain(|node, _| *node == cx.node || is_alive(*node));
             office.finish_round(notices, round.orders, cx.now_ms);
             let ballot = office.ballot;
             for (from, reports, at_ms) in std::mem::take(&mut office.deferred) {
@@ -213,32 +194,26 @@ impl Coordinator {
         if cx.is_periodic {
             office.rounds = 0;
         }
-        if office.draft.is_some() {
-            let (draft, topology) = office.draft.take_if(|(draft, _)| !draft.advance())?;
-            let round = office.ledger.finish(draft, &topology);
-            return Some((Some(topology), round));
-        }
         let is_large = self.topology.as_ref().map_or(0, |topology| topology.shards.len()) > SHARDS_AT_ONCE;
         let is_due = if cx.is_periodic {
             office.is_urgent || self.has_changed || office.planned_ms + REPEAT_MS <= cx.now_ms
         } else {
             office.is_urgent && office.rounds < ROUNDS_PER_PERIOD && !is_large
         };
-        if !is_due || office.unconfirmed.is_some() {
-            return None;
+        if is_due && office.draft.is_none() && office.unconfirmed.is_none() {
+            office.rounds += 1;
+            office.is_urgent = false;
+            self.has_changed = false;
+            // Assuming that a live node has no spare memory, where others have some, would evict much of its entries.
+            let has_spare = self.spare.values().any(|bytes| *bytes > 0);
+            let is_awaited = |node: &u64| has_spare && !self.spare.contains_key(node) && is_alive(*node);
+            let Some(recorded) = self.topology.as_ref().filter(|it| !it.nodes.keys().any(is_awaited)) else {
+                return Some((None, Round::default()));
+            };
+            let topology = with_spare(recorded.clone(), &self.spare);
+            office.draft = Some((office.ledger.begin(&topology, office.age_ms(cx.now_ms)), topology));
         }
-        office.rounds += 1;
-        office.is_urgent = false;
-        self.has_changed = false;
-        let recorded = self.topology.clone();
-        let Some(topology) = recorded.and_then(|topology| self.spare.add_to(topology, is_alive)) else {
-            return Some((None, Round::default()));
-        };
-        let draft = office.ledger.begin(&topology, office.age_ms(cx.now_ms));
-        if is_large {
-            office.draft = Some((draft, topology));
-            return None;
-        }
+        let (draft, topology) = office.draft.take_if(|(draft, _)| !is_large || !draft.advance())?;
         let round = office.ledger.finish(draft, &topology);
         Some((Some(topology), round))
     }
@@ -286,6 +261,14 @@ impl Office {
         let message = Message::Notice(self.ballot, notice);
         self.actions.push(Action::Send { to, message, is_urgent });
     }
+}
+
+/// Adds the nodes' spare memory to their budgets.
+fn with_spare(mut topology: Topology, spare: &BTreeMap<u64, u64>) -> Topology {
+    for (node, budget_bytes) in &mut topology.nodes {
+        *budget_bytes = budget_bytes.saturating_add(spare.get(node).copied().unwrap_or(0));
+    }
+    topology
 }
 
 /// By node: its budget, and the terms of the shards that it holds.

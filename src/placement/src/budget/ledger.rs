@@ -34,13 +34,20 @@ const NEGLIGIBLE: u64 = 64;
 /// Nonces that are closer than this were drawn by one core.
 const NEAR_NONCES: u64 = 1 << 31;
 
-/// One leader of a shard.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Tenure {
-    /// The shard's epoch.
+/// A term of leadership in a Raft group. A later one compares as greater.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Term {
+    /// The group's epoch, which rises when the group is recreated.
     pub epoch: u32,
     /// The Raft term.
-    pub term: u64,
+    pub number: u64,
+}
+
+/// One leader of a shard, or one coordinator.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Tenure {
+    /// Its term.
+    pub term: Term,
     /// Distinguishes the leaders of one term: a sole voter keeps its term when it restarts or changes cores.
     pub nonce: u64,
 }
@@ -50,7 +57,7 @@ impl Tenure {
     /// far from them. So within a term, a nonce that is a little lower is an earlier one of the same core.
     fn precedes(self, other: Self) -> bool {
         let is_drawn_earlier = (1..NEAR_NONCES).contains(&other.nonce.wrapping_sub(self.nonce));
-        (self.epoch, self.term, !is_drawn_earlier) < (other.epoch, other.term, true)
+        self.term < other.term || (self.term == other.term && is_drawn_earlier)
     }
 }
 
@@ -271,7 +278,7 @@ impl Ledger {
         // The budget of a lost shard is lost with it. On its new nodes, others would evict to make room for that.
         self.accounts.retain(|shard, account| {
             let start = topology.starting.get(shard);
-            start.is_none_or(|start| start.epoch <= account.report.tenure.epoch)
+            start.is_none_or(|start| start.epoch <= account.report.tenure.term.epoch)
         });
         self.note_splits(topology);
         let accounts = self.accounts(topology);

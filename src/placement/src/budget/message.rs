@@ -17,7 +17,7 @@
 use bytes::{Buf as _, BufMut as _, Bytes};
 
 use super::Usage;
-use super::ledger::{Order, Report, Tenure, Terms};
+use super::ledger::{Order, Report, Tenure, Term, Terms};
 
 const NOTICE: u8 = 1;
 const REPORTS: u8 = 2;
@@ -136,8 +136,8 @@ fn put_list<T>(out: &mut Vec<u8>, items: &[T], put: impl Fn(&mut Vec<u8>, &T)) {
 }
 
 fn put_tenure(out: &mut Vec<u8>, tenure: Tenure) {
-    out.put_u32_le(tenure.epoch);
-    out.put_u64_le(tenure.term);
+    out.put_u32_le(tenure.term.epoch);
+    out.put_u64_le(tenure.term.number);
     out.put_u64_le(tenure.nonce);
 }
 
@@ -174,11 +174,11 @@ fn list<T>(from: &mut &[u8], item: impl Fn(&mut &[u8]) -> Option<T>) -> Option<V
 }
 
 fn tenure(from: &mut &[u8]) -> Option<Tenure> {
-    Some(Tenure {
+    let term = Term {
         epoch: from.try_get_u32_le().ok()?,
-        term: word(from)?,
-        nonce: word(from)?,
-    })
+        number: word(from)?,
+    };
+    word(from).map(|nonce| Tenure { term, nonce })
 }
 
 fn terms(from: &mut &[u8]) -> Option<(u16, Terms)> {
@@ -235,8 +235,7 @@ mod tests {
     #[test]
     fn messages_round_trip_and_truncated_ones_are_refused() {
         let tenure = Tenure {
-            epoch: 1,
-            term: 2,
+            term: Term { epoch: 1, number: 2 },
             nonce: 3,
         };
         let ballot = Ballot { node: 4, tenure };

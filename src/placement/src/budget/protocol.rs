@@ -1,29 +1,13 @@
 //! What the two state machines of the budget protocol take from their driver, and what they ask of it.
 
-use super::ledger::{Order, Tenure};
+use super::ledger::{Order, Tenure, Term};
 use super::message::Message;
 
-/// A term of leadership in a Raft group. A later one compares as greater.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Term {
-    /// The group's epoch, which rises when the group is recreated.
-    pub epoch: u32,
-    /// The Raft term.
-    pub number: u64,
-}
-
-impl Term {
-    pub(super) const fn of(tenure: Tenure) -> Self {
-        Self {
-            epoch: tenure.epoch,
-            number: tenure.term,
-        }
-    }
-}
-
 /// The argument of every `poll`. A driver keeps one for all state machines of its core.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct PollContext {
+    /// This node.
+    pub node: u64,
     /// Milliseconds of a monotonic clock.
     pub now_ms: u64,
     /// Whether periodic work is due, such as a retry. It should be a few times a second, at any interval.
@@ -35,11 +19,8 @@ pub struct PollContext {
 impl PollContext {
     pub(super) const fn new_tenure(&mut self, term: Term) -> Tenure {
         self.nonce = self.nonce.wrapping_add(1);
-        Tenure {
-            epoch: term.epoch,
-            term: term.number,
-            nonce: self.nonce,
-        }
+        let nonce = self.nonce;
+        Tenure { term, nonce }
     }
 }
 

@@ -13,10 +13,7 @@
 
 use generation_engine::mutants::{Mutant, active};
 
-use super::Usage;
-use super::ledger::{Order, Report, Tenure};
-use super::message::{Ballot, Message};
-use super::protocol::{Action, PollContext, Term};
+use super::{Action, Ballot, Message, Order, PollContext, Report, Tenure, Term, Usage};
 
 /// When an unchanged report is repeated. A dormant shard is polled about once a second, and must report each time.
 const REPORT_AGAIN_MS: u64 = 850;
@@ -40,7 +37,7 @@ impl KnownCoordinator {
 
     /// Follows the sender of a notice. Returns `false` if the notice is to be ignored, because a later coordinator is active.
     pub fn handle_notice(&mut self, ballot: Ballot, now_ms: u64) -> bool {
-        let is_earlier = |known: Ballot| Term::of(ballot.tenure) < Term::of(known.tenure);
+        let is_earlier = |known: Ballot| ballot.tenure.term < known.tenure.term;
         if self.ballot.is_some_and(is_earlier) && now_ms < self.heard_ms + COORDINATOR_TIMEOUT_MS {
             return false;
         }
@@ -53,13 +50,10 @@ impl KnownCoordinator {
 /// One shard's state in the protocol, on the core that owns it. See the module.
 #[derive(Debug, Default)]
 pub struct ShardBudget {
-    shard: u16,
     term: Option<Term>,
     /// The coordinator of the last poll.
     coordinator: Option<Ballot>,
     leader: Option<Leader>,
-    /// The usage and the members for the next poll.
-    measured: Option<(Usage, Vec<u64>)>,
 }
 
 /// The state that lasts for one tenure.
@@ -69,19 +63,13 @@ struct Leader {
     is_confirmed: bool,
     /// The number of the last order that was accepted.
     acknowledged: u64,
+    /// The report that the next poll may send.
+    measured: Option<Report>,
     /// The last report, and when it was sent.
     reported: Option<(u64, Report)>,
 }
 
 impl ShardBudget {
-    /// The state of a shard that this core does not lead.
-    pub fn new(shard: u16) -> Self {
-        Self {
-            shard,
-            ..Self::default()
-        }
-    }
-
     /// Sets the term in which this core leads the shard, if it does. Any change ends the tenure.
     pub fn set_term(&mut self, term: Option<Term>) {
         if std::mem::replace(&mut self.term, term) != term {
@@ -101,20 +89,28 @@ impl ShardBudget {
     }
 
     /// Sets the shard's present usage, and the nodes of its voters and learners. They count for one poll, and only if it can report.
-    pub fn set_usage(&mut self, usage: Usage, members: Vec<u64>) {
-        self.measured = self.can_report().then_some((usage, members));
+    pub fn set_usage(&mut self, shard: u16, usage: Usage, members: Vec<u64>) {
+        let can_report = self.can_report();
+        let Some(leader) = &mut self.leader else { return };
+        leader.measured = can_report.then_some(Report {
+            shard,
+            tenure: leader.tenure,
+            acknowledged: leader.acknowledged,
+            members,
+            usage,
+        });
     }
 
     /// Handles an order of a notice. Returns an [`Action::SetBudget`] if the order is accepted.
     pub fn handle_order(&mut self, order: Order) -> Option<Action> {
         let leader = self.leader.as_mut()?;
         let is_addressed = leader.tenure == order.tenure
-            || (active(Mutant::EarlierOrderAccepted) && self.term == Some(Term::of(order.tenure)));
+            || (active(Mutant::EarlierOrderAccepted) && leader.tenure.term == order.tenure.term);
         if !is_addressed || order.number <= leader.acknowledged {
             return None;
         }
         leader.acknowledged = order.number;
-        self.measured = None;
+        leader.measured = None;
         Some(Action::SetBudget(order))
     }
 
@@ -129,7 +125,6 @@ impl ShardBudget {
 
     /// Begins a tenure or reports to `coordinator`, if that is due.
     pub fn poll(&mut self, cx: &mut PollContext, coordinator: Ballot) -> Option<Action> {
-        let measured = self.measured.take();
         let is_new = self.coordinator.replace(coordinator) != Some(coordinator);
         if is_new || (cx.is_periodic && self.leader.is_none()) {
             let tenure = cx.new_tenure(self.term?);
@@ -140,14 +135,7 @@ impl ShardBudget {
             return Some(Action::ConfirmLeadership(tenure));
         }
         let leader = self.leader.as_mut()?;
-        let (usage, members) = measured?;
-        let report = Report {
-            shard: self.shard,
-            tenure: leader.tenure,
-            acknowledged: leader.acknowledged,
-            members,
-            usage,
-        };
+        let report = leader.measured.take()?;
         let last = leader.reported.as_ref();
         let is_urgent =
             last.is_none_or(|(_, last)| is_awaited(last, &report) || (cx.is_periodic && has_changed(last, &report)));

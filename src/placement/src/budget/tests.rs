@@ -32,11 +32,12 @@ fn idle(budget_bytes: u64, used_bytes: u64) -> Usage {
     }
 }
 
-fn context(nonce: u64) -> PollContext {
+fn context(node: u64) -> PollContext {
     PollContext {
+        node,
         now_ms: 0,
         is_periodic: true,
-        nonce,
+        nonce: node << 32,
     }
 }
 
@@ -523,7 +524,7 @@ proptest! {
                 11 if bytes % 4 == 0 => {
                     let inherited = shard.proposed.take().filter(|_| bytes % 8 == 0);
                     shard.committed = inherited.unwrap_or(shard.committed);
-                    shard.report.tenure.term += 1;
+                    shard.report.tenure.term.number += 1;
                     shard.report.acknowledged = 0;
                 }
                 _ => {}

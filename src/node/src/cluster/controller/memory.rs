@@ -1,6 +1,5 @@
 //! The controller's part in memory budgets: what it learns from the coordinator, and that no replica is placed before there is room for it.
 
-use std::rc::Rc;
 use std::time::Instant;
 
 use generation_engine::settings::Key;
@@ -11,39 +10,20 @@ use generation_placement::cluster::{Cluster, Observed, Step, memory};
 
 use crate::cluster::budgets::CoordinatorCell;
 
-/// The controller's access to the coordinator of budgets, which knows the shards only while it is in office.
-#[derive(Debug)]
-pub(super) struct BudgetGate {
-    cell: Rc<CoordinatorCell>,
-}
-
-impl BudgetGate {
-    pub(super) const fn new(cell: Rc<CoordinatorCell>) -> Self {
-        Self { cell }
-    }
-
-    /// Passes on the spare memory that a node has reported.
-    pub(super) fn set_spare_bytes(&self, node: u64, bytes: u64) {
-        self.cell.with(|coordinator| coordinator.set_spare_bytes(node, bytes));
-    }
-
-    /// Forgets the nodes that have left the cluster.
-    pub(super) fn retain_nodes(&self, is_member: impl Fn(u64) -> bool) {
-        self.cell.with(|coordinator| coordinator.retain_nodes(is_member));
-    }
-
+/// For the controller. The coordinator knows the shards only while it is in office.
+impl CoordinatorCell {
     /// Adds the recorded budgets, and sizes that are more exact than those of the nodes' reports.
     pub(super) fn observe(&self, cluster: &Cluster, seen: &mut Observed) {
         for (id, node) in &mut seen.nodes {
             node.limit_bytes = memory::budget_of(cluster, *id).unwrap_or(node.limit_bytes);
-            let spare_bytes = self.cell.with(|coordinator| coordinator.spare_bytes(*id));
+            let spare_bytes = self.with(|coordinator| coordinator.spare_bytes(*id));
             node.limit_bytes = node.limit_bytes.saturating_add(spare_bytes);
         }
         let even_share = cluster.config().and_then(|config| config.settings.get(Key::Budget));
         // A shard of 0 bytes moves without being paced.
         let negligible = even_share.map_or(u64::MAX, |bytes| bytes / MIN_SHARE);
         for (shard, group) in &mut seen.shards {
-            let usage = self.cell.with(|coordinator| coordinator.usage(*shard));
+            let usage = self.with(|coordinator| coordinator.ledger()?.usage(*shard));
             if let Some(usage) = usage.filter(|usage| group.bytes > 0 || usage.used_bytes >= negligible) {
                 group.bytes = usage.used_bytes;
                 group.pinned_bytes = usage.pinned_bytes + usage.protected_bytes;
@@ -71,9 +51,8 @@ impl BudgetGate {
         let Some(topology) = memory::topology(cluster) else {
             return true;
         };
-        let now_ms = self.cell.now_ms(now);
-        self.cell
-            .with(|coordinator| joining.all(|node| coordinator.admit_replica(&topology, number, *node, now_ms)))
+        joining
+            .all(|node| self.with(|coordinator| coordinator.admit_replica(&topology, number, *node, self.now_ms(now))))
     }
 
     /// Tells the coordinator if replicas are being moved or are about to be, and nothing holds that up.
@@ -95,8 +74,7 @@ impl BudgetGate {
         let has_moves =
             !plan.progress.moving.is_empty() || plan.steps.iter().any(is_move) || !unrecorded(cluster, seen).is_empty();
         if has_moves && !is_stuck {
-            let now_ms = self.cell.now_ms(now);
-            self.cell.with(|coordinator| coordinator.note_rebalancing(now_ms));
+            self.with(|coordinator| coordinator.note_rebalancing(self.now_ms(now)));
         }
     }
 }

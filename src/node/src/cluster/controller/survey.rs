@@ -18,13 +18,13 @@ use generation_raft::replica::Replica;
 use super::access::PolicyState;
 use super::gossiping::Gossiping;
 use super::group::RecordGroup;
-use super::memory::BudgetGate;
 use super::pulling::Puller;
 use super::report::{Led, Report};
 use super::reporting::{PeerReports, Reporter, led_by};
 use super::silence::Silence;
 use super::spare::SpareMeter;
 use super::stalls::Stalls;
+use crate::cluster::budgets::CoordinatorCell;
 
 /// How long a live node may report the same outdated records before that is shown as a problem.
 const STALLED: Duration = Duration::from_secs(5);
@@ -38,7 +38,7 @@ pub(crate) struct Survey {
     gossiping: Gossiping,
     silence: Silence,
     policy: PolicyState,
-    pub(super) budgets: BudgetGate,
+    pub(super) budgets: Rc<CoordinatorCell>,
     spare: SpareMeter,
     fitness: RefCell<Fitness>,
     is_stopping: Cell<bool>,
@@ -53,7 +53,7 @@ pub(crate) struct Survey {
 impl Survey {
     pub(super) fn new(group: Rc<RecordGroup>, puller: Rc<Puller>, config: &CoreConfig, now: Instant) -> Self {
         Self {
-            budgets: BudgetGate::new(Rc::clone(&group.agreement.coordinator)),
+            budgets: Rc::clone(&group.agreement.coordinator),
             spare: SpareMeter::new(&config.node_limits),
             group,
             puller,
@@ -95,7 +95,8 @@ impl Survey {
     /// Stores another node's report.
     pub(crate) fn receive_report(&self, from: u64, payload: Bytes, at: Instant) {
         if let Some(report) = Report::decode(payload) {
-            self.budgets.set_spare_bytes(from, report.spare_bytes);
+            self.budgets
+                .with(|coordinator| coordinator.set_spare_bytes(from, report.spare_bytes));
             self.reports.insert(from, report, at);
         }
     }
@@ -131,7 +132,7 @@ impl Survey {
         self.spare.measure(&self.group, now);
         let report = self.own_report();
         self.budgets
-            .set_spare_bytes(self.group.own.info.node, report.spare_bytes);
+            .with(|coordinator| coordinator.set_spare_bytes(self.group.own.info.node, report.spare_bytes));
         // Every node is notified of a new policy at once: gossip takes too long for a revocation.
         let is_urgent = self
             .policy
@@ -168,7 +169,7 @@ impl Survey {
             let others = self.group.roster.others();
             self.reports.retain(&others);
             let is_member = |node| node == self.group.own.info.node || others.binary_search(&node).is_ok();
-            self.budgets.retain_nodes(is_member);
+            self.budgets.with(|coordinator| coordinator.retain_nodes(is_member));
             self.silence
                 .update(now, &others, |node| self.group.peers.is_alive(node));
         }

@@ -15,71 +15,51 @@ use crate::service::Service;
 use crate::shard::local::LocalShards;
 
 /// All that a topology depends on. Building one takes time in proportion to the shards, so that is done only when this changes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Source {
-    term: Term,
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Source {
+    term: Option<Term>,
     /// The versions of a managed cluster's newest records, and of the view that lists its nodes.
     versions: Option<[u64; 2]>,
     /// Without records: the budget of each node, once it is known.
     node_bytes: Option<u64>,
 }
 
-/// See the module.
-pub(super) struct Election {
-    node: u64,
-    core: CoreId,
-    /// The source of the coordinator's topology.
-    source: Option<Source>,
-}
-
-impl Election {
-    pub(super) const fn new(node: u64, core: CoreId) -> Self {
-        let source = None;
-        Self { node, core, source }
-    }
-
-    /// Gives the coordinator its term, and the topology if that may have changed.
-    pub(super) fn update(&mut self, coordinator: &mut Coordinator, service: &mut Service, is_stopping: bool) {
-        let is_candidate = self.core == coordinating_core(service) && !is_stopping;
-        let count = service.ranges().len();
-        let (_, shards) = service.budgets();
-        let term = if is_candidate { leading_term(shards) } else { None };
+impl Source {
+    /// Gives the coordinator on `node` its term, and the topology if that may have changed.
+    pub(super) fn update(
+        &mut self,
+        coordinator: &mut Coordinator,
+        node: u64,
+        term: Option<Term>,
+        shards: &LocalShards,
+    ) {
         coordinator.set_term(term);
-        let last = self.source.take();
-        let Some(term) = term else { return };
-        let context = shards.context();
-        let group = context.and_then(|context| Some(&context.controller.as_ref()?.group));
-        let node_bytes = match context {
-            None => Some(shards.node_budget()),
-            Some(_) if group.is_some() => None,
-            Some(context) => {
-                let known = last.filter(|last| last.term == term).and_then(|last| last.node_bytes);
-                // While the files differ, the nodes keep the budget that the shards have among them.
-                let kept = || {
-                    Some(
-                        context
-                            .agreement
-                            .nearest_file_budget(coordinator.total_bytes(count as u16)?),
-                    )
-                };
-                context.agreement.decided_budget().or(known).or_else(kept)
-            }
-        };
-        self.source = Some(Source {
-            term,
-            versions: group.map(|group| group.versions()),
-            node_bytes,
-        });
-        if self.source == last {
+        let last = std::mem::take(self);
+        if term.is_none() {
             return;
         }
-        let members: Vec<u64> = match context {
-            Some(context) => context.views.with(|view| view.members.keys().copied().collect()),
-            None => vec![self.node],
+        let context = shards.context();
+        let group = context.and_then(|context| Some(&context.controller.as_ref()?.group));
+        self.term = term;
+        self.versions = group.map(|group| group.versions());
+        self.node_bytes = match context.map(|context| &context.agreement) {
+            None => Some(shards.node_budget()),
+            Some(_) if group.is_some() => None,
+            Some(agreement) => {
+                let known = last.node_bytes.filter(|_| last.term == term);
+                // While the files differ, the nodes keep the budget that the shards have among them.
+                let kept = || Some(agreement.nearest_file_budget(coordinator.ledger()?.total_bytes(shards.count())?));
+                agreement.decided_budget().or(known).or_else(kept)
+            }
         };
-        let everywhere = node_bytes.map(|bytes| Topology {
+        if *self == last {
+            return;
+        }
+        let members = context.map(|context| context.views.with(|view| view.members.keys().copied().collect()));
+        let members = members.unwrap_or_else(|| vec![node]);
+        let everywhere = self.node_bytes.map(|bytes| Topology {
             nodes: members.iter().map(|node| (*node, bytes)).collect(),
-            shards: vec![members.clone(); count],
+            shards: vec![members.clone(); shards.count().into()],
             ..Topology::default()
         });
         coordinator.set_topology(group.map_or(everywhere, |group| group.topology()), members);
@@ -94,7 +74,7 @@ pub(super) fn coordinating_core(service: &Service) -> CoreId {
 }
 
 /// The term in which this node leads the group that elects the coordinator, if it does.
-fn leading_term(shards: &mut LocalShards) -> Option<Term> {
+pub(super) fn leading_term(shards: &mut LocalShards) -> Option<Term> {
     let Some(context) = shards.context() else {
         return Some(Term::default());
     };

@@ -22,28 +22,24 @@ fn leader_term(replica: &Replica) -> LeaderTerm {
 /// An [`Allotment`] that is discarded when the replica or the term changes, or the shard is split.
 #[derive(Debug, Default)]
 pub(super) struct TermAllotment {
-    allotment: Allotment,
+    current: Allotment,
     owner: Option<LeaderTerm>,
 }
 
 impl TermAllotment {
     pub(super) const fn current(&self) -> &Allotment {
-        &self.allotment
-    }
-
-    const fn current_mut(&mut self) -> &mut Allotment {
-        &mut self.allotment
+        &self.current
     }
 
     fn renew(&mut self, leader: LeaderTerm) {
         if self.owner.replace(leader) != Some(leader) {
-            self.allotment = Allotment::default();
+            self.current = Allotment::default();
         }
     }
 
     /// Whether `leader` has a budget that may be in the log.
     fn has_step_of(&self, leader: LeaderTerm) -> bool {
-        self.owner == Some(leader) && self.allotment.step().is_some()
+        self.owner == Some(leader) && self.current.step().is_some()
     }
 }
 
@@ -55,7 +51,7 @@ impl Group {
 
     /// The change of the budget, if this replica leads.
     pub(crate) fn allotment(&mut self) -> Option<&mut Allotment> {
-        self.leading().map(|_| self.allotment.current_mut())
+        self.leading().map(|_| &mut self.allotment.current)
     }
 
     /// The replica if it leads, with an allotment of its present term.
@@ -82,24 +78,19 @@ impl Group {
         let replica = self.leading()?;
         let pending = self.proposer.pending_bytes();
         Some(replica.machine().with(|machine| {
-            let shard = machine.shard();
+            let used_bytes = machine.shard().used_bytes() + pending;
             self.allotment
-                .current()
-                .room(self.applied_budget(shard), shard.used_bytes() + pending)
+                .current
+                .room(self.applied_budget(machine.shard()), used_bytes)
         }))
     }
 
     /// Completes the usage of the leader's applied state.
     pub(crate) fn refine(&mut self, usage: Usage) -> Option<Usage> {
-        let applied = self
-            .leading()?
-            .machine()
-            .with(|machine| self.applied_budget(machine.shard()));
-        Some(
-            self.allotment
-                .current()
-                .refine(usage, applied, self.proposer.pending_bytes()),
-        )
+        let replica = self.leading()?;
+        let applied = replica.machine().with(|machine| self.applied_budget(machine.shard()));
+        let pending = self.proposer.pending_bytes();
+        Some(self.allotment.current.refine(usage, applied, pending))
     }
 
     /// The budget that the leader's next configuration must have.
@@ -108,9 +99,9 @@ impl Group {
         replica.machine().with(|machine| match machine.shard() {
             shard if shard.shard_time_ms() == 0 => {
                 let initial = self.applied_budget(shard);
-                self.allotment.current_mut().first(initial)
+                self.allotment.current.first(initial)
             }
-            shard => self.allotment.current_mut().next(shard),
+            shard => self.allotment.current.next(shard),
         })
     }
 
@@ -150,7 +141,7 @@ mod tests {
             let mut allotment = TermAllotment::default();
             allotment.renew((1, 5, 0));
             assert!(!allotment.has_step_of((1, 5, 0)));
-            allotment.current_mut().first(100);
+            allotment.current.first(100);
             allotment.renew((1, 5, 0));
             assert!(allotment.has_step_of((1, 5, 0)) && !allotment.has_step_of(next));
             allotment.renew(next);

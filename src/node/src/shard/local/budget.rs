@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use generation_env::types::time::Reading;
-use generation_placement::budget::{Term, Usage};
+use generation_placement::budget::{Gauge, Term, Usage};
 
 use super::Member;
 use crate::shard::allotment::{Allotment, Room};
@@ -66,8 +66,9 @@ impl Member {
         }
     }
 
-    /// Completes the usage of the applied state with what is under way, if this core leads the shard.
-    pub(crate) fn refine(&mut self, usage: Usage) -> Option<Usage> {
+    /// The usage of the applied state, completed with what is under way, if this core leads the shard.
+    pub(crate) fn usage(&mut self, gauge: &Gauge, now_ms: u64) -> Option<Usage> {
+        let usage = self.with(|shard| gauge.usage(shard, now_ms))?;
         match self {
             Self::Elsewhere => None,
             Self::Standalone(standalone) => Some(standalone.allotment.refine(usage, usage.budget_bytes, 0)),

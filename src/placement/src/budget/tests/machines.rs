@@ -4,11 +4,9 @@ use super::*;
 
 const TERM: Term = Term { epoch: 0, number: 5 };
 
-fn ballot(node: u64, term: u64) -> Ballot {
-    let tenure = Tenure {
-        term,
-        ..Tenure::default()
-    };
+fn ballot(node: u64, number: u64) -> Ballot {
+    let term = Term { epoch: 0, number };
+    let tenure = Tenure { term, nonce: 0 };
     Ballot { node, tenure }
 }
 
@@ -32,7 +30,7 @@ fn notices(actions: Vec<Action>) -> Vec<Notice> {
 
 /// A confirmed coordinator of one node with 8 MiB, to which one shard for each of `shards` has reported.
 fn in_office(cx: &mut PollContext, shards: &[Usage]) -> Coordinator {
-    let mut coordinator = Coordinator::new(1);
+    let mut coordinator = Coordinator::default();
     coordinator.set_term(Some(TERM));
     coordinator.set_topology(Some(one_node(8 * MIB, shards.len())), vec![1]);
     let tenure = requested(coordinator.poll(cx, &|_| true));
@@ -51,7 +49,7 @@ fn in_office(cx: &mut PollContext, shards: &[Usage]) -> Coordinator {
 #[test]
 fn orders_are_sent_only_after_a_confirmation_of_their_own_office() {
     for is_confirmed in [true, false] {
-        let cx = &mut context(0);
+        let cx = &mut context(1);
         let mut coordinator = in_office(cx, &[idle(MIB, MIB); 2]);
         let actions = coordinator.poll(cx, &|_| true);
         let tenure = requested(actions.clone());
@@ -62,7 +60,7 @@ fn orders_are_sent_only_after_a_confirmation_of_their_own_office() {
         let sent = notices(coordinator.poll(cx, &|_| true));
         assert_eq!(sent.iter().any(|notice| !notice.orders.is_empty()), is_confirmed);
         assert_eq!(
-            coordinator.usage(0).is_some(),
+            coordinator.ledger().unwrap().usage(0).is_some(),
             is_confirmed,
             "a new office knows nothing"
         );
@@ -72,7 +70,7 @@ fn orders_are_sent_only_after_a_confirmation_of_their_own_office() {
 #[test]
 fn an_idle_coordinator_only_repeats_its_notice_once_a_second_however_often_it_is_polled() {
     for interval_ms in [100, 250] {
-        let cx = &mut context(0);
+        let cx = &mut context(1);
         let mut coordinator = in_office(cx, &[idle(4 * MIB, MIB); 2]);
         assert_eq!(notices(coordinator.poll(cx, &|_| true)).len(), 1);
         let mut sent = Vec::new();
@@ -89,7 +87,7 @@ fn an_idle_coordinator_only_repeats_its_notice_once_a_second_however_often_it_is
 
 #[test]
 fn a_change_of_a_budget_or_of_spare_memory_is_announced_by_the_next_periodic_poll() {
-    let cx = &mut context(0);
+    let cx = &mut context(1);
     let mut coordinator = in_office(cx, &[idle(4 * MIB, MIB); 2]);
     let mut announced = |coordinator: &mut Coordinator| notices(coordinator.poll(cx, &|_| true))[0].node_bytes;
     assert_eq!(announced(&mut coordinator), 8 * MIB);
@@ -100,8 +98,27 @@ fn a_change_of_a_budget_or_of_spare_memory_is_announced_by_the_next_periodic_pol
 }
 
 #[test]
+fn a_live_node_that_has_not_reported_is_waited_for_only_where_nodes_have_spare_memory() {
+    let cx = &mut context(1);
+    let mut coordinator = in_office(cx, &[idle(4 * MIB, MIB); 2]);
+    let mut topology = one_node(8 * MIB, 2);
+    topology.nodes.insert(2, MIB);
+    coordinator.set_topology(Some(topology), vec![1, 2]);
+    let mut budgets = |node, spare_bytes, is_alive| {
+        coordinator.set_spare_bytes(node, spare_bytes);
+        cx.now_ms += 1_000;
+        let sent = notices(coordinator.poll(cx, &|_| is_alive));
+        sent.iter().map(|notice| notice.node_bytes).collect::<Vec<_>>()
+    };
+    assert_eq!(budgets(1, 0, true), [8 * MIB, MIB]);
+    assert_eq!(budgets(1, 50, true), [0, 0]);
+    assert_eq!(budgets(1, 50, false), [8 * MIB + 50]);
+    assert_eq!(budgets(2, 70, true), [8 * MIB + 50, MIB + 70]);
+}
+
+#[test]
 fn a_replica_is_admitted_only_in_office_and_may_use_spare_memory() {
-    let mut coordinator = in_office(&mut context(0), &[idle(4 * MIB, MIB); 2]);
+    let mut coordinator = in_office(&mut context(1), &[idle(4 * MIB, MIB); 2]);
     let mut topology = one_node(8 * MIB, 2);
     topology.nodes.insert(2, 3 * MIB);
     assert!(!coordinator.admit_replica(&topology, 0, 2, 0));
@@ -113,11 +130,11 @@ fn a_replica_is_admitted_only_in_office_and_may_use_spare_memory() {
 
 #[test]
 fn a_leader_reports_once_it_is_confirmed_and_a_new_coordinator_voids_its_orders() {
-    let cx = &mut context(0);
-    let mut budget = ShardBudget::new(0);
+    let cx = &mut context(1);
+    let mut budget = ShardBudget::default();
     budget.set_term(Some(TERM));
     let mut poll = |budget: &mut ShardBudget, coordinator| {
-        budget.set_usage(idle(MIB, 0), vec![1]);
+        budget.set_usage(0, idle(MIB, 0), vec![1]);
         budget.poll(cx, coordinator)
     };
     let tenure = requested(poll(&mut budget, ballot(1, 1)));

@@ -107,20 +107,20 @@ impl Model {
             committed: 0,
             wanted_bytes: 0,
         };
-        let replica = |shard| Replica {
-            budget: ShardBudget::new(shard),
+        let replica = |_| Replica {
+            budget: ShardBudget::default(),
             term: None,
             applied_bytes: NODE_BYTES / 2,
             ordered: Vec::new(),
         };
         let node = |id: u64| {
-            let mut coordinator = Coordinator::new(id);
+            let mut coordinator = Coordinator::default();
             coordinator.set_topology(Some(topology.clone()), (0..NODES).collect());
             Node {
-                cx: context(id << 32),
+                cx: context(id),
                 coordinator,
                 known: KnownCoordinator::default(),
-                replicas: (0..).take(HOLDERS.len()).map(replica).collect(),
+                replicas: HOLDERS.map(replica).into(),
                 muted_until_ms: 0,
             }
         };
@@ -208,7 +208,7 @@ impl Model {
             }
             Event::Confirm(request) => {
                 let term = request.shard.map_or(self.term, |shard| self.groups[shard].term);
-                let is_confirmed = term == Term::of(request.tenure) && self.random.percent(95);
+                let is_confirmed = term == request.tenure.term && self.random.percent(95);
                 if let Some(shard) = request.shard.filter(|_| is_confirmed) {
                     while self.commit(id, shard) {}
                 }
@@ -272,7 +272,7 @@ impl Model {
                     waiting_bytes: wanted_bytes - used_bytes,
                     ..idle(budget_bytes, used_bytes)
                 };
-                replica.budget.set_usage(usage, holders.into());
+                replica.budget.set_usage(shard as u16, usage, holders.into());
             }
             let action = replica.budget.poll(&mut node.cx, coordinator);
             self.perform(id, Some(shard), action);
