@@ -227,7 +227,7 @@ impl Core {
             recovery: MoveRecovery::default(),
             first_frontend: 0,
             service: Service::new(config, (env.core(), env.cores()), &peers, shared, runner),
-            budgets: BudgetDriver::new(&env, config, &peers, groups.as_ref()),
+            budgets: startup::budget_driver(&env, config, &peers, groups.as_ref()),
             control: groups.map(|groups| {
                 Control::new(
                     env.clone(),

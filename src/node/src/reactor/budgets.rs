@@ -22,18 +22,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use generation_env::Env;
 use generation_env::types::config::CoreConfig;
 use generation_env::types::mesh::BudgetMail;
-use generation_peers::Peers;
 use generation_placement::budget::{
     Action, Ballot, Gauge, KnownCoordinator, Message, Notice, PollContext, REPORT_TIMEOUT_MS, Report, ShardBudget,
 };
 
 use self::election::Source;
-use self::post::Post;
-pub(super) use self::post::{Inbox, Input};
-use super::startup::Groups;
+pub(super) use self::post::{Inbox, Input, Post};
 use crate::cluster::budgets::CoordinatorCell;
 use crate::service::{Moment, Service};
 
@@ -65,30 +61,24 @@ pub(super) struct BudgetDriver {
 }
 
 impl BudgetDriver {
-    /// `groups` is `None` on a node without Raft groups.
-    pub(super) fn new(env: &Env, config: &CoreConfig, peers: &Peers, groups: Option<&Groups>) -> Self {
-        let coordinator = groups.map(|groups| Rc::clone(&groups.context.agreement.coordinator));
+    pub(super) fn new(config: &CoreConfig, post: Post, coordinator: Rc<CoordinatorCell>) -> Self {
         Self {
-            post: Post {
-                env: env.clone(),
-                peers: peers.clone(),
-                inbox: groups.map(|groups| Rc::clone(&groups.budgets)).unwrap_or_default(),
-            },
             source: Source::default(),
-            coordinator: coordinator.unwrap_or_default(),
+            coordinator,
             known: KnownCoordinator::default(),
             cx: PollContext {
                 node: config.node,
-                nonce: config.peers.incarnation.rotate_left(40) ^ u64::from(env.core()) << 32,
+                nonce: config.peers.incarnation.rotate_left(40) ^ u64::from(post.env.core()) << 32,
                 ..PollContext::default()
             },
             shards: BTreeMap::new(),
             busy: BTreeSet::new(),
             reports: Vec::new(),
             has_urgent_report: false,
-            next_pass: env.now(),
+            next_pass: post.env.now(),
             full_pass_ms: 0,
             has_more: false,
+            post,
         }
     }
 

@@ -21,7 +21,7 @@ use generation_raft::runtime::Tasks;
 use generation_raft::shards::{Shards, ShardsConfig, ShardsError};
 use generation_raft::transport::Transport;
 
-use super::budgets::Inbox;
+use super::budgets::{BudgetDriver, Inbox, Post};
 use super::control::neighbours;
 use super::peer_handler::PeerHandler;
 use super::yielding::SharedAssessor;
@@ -59,6 +59,17 @@ pub(super) struct Groups {
     pub(super) mailbox: Rc<Mailbox>,
     pub(super) budgets: Rc<Inbox>,
     pub(super) listener: SharedListener,
+}
+
+/// The driver of a core's budgets. `groups` is `None` on a node without Raft groups.
+pub(super) fn budget_driver(env: &Env, config: &CoreConfig, peers: &Peers, groups: Option<&Groups>) -> BudgetDriver {
+    let post = Post {
+        env: env.clone(),
+        peers: peers.clone(),
+        inbox: groups.map(|groups| Rc::clone(&groups.budgets)).unwrap_or_default(),
+    };
+    let coordinator = groups.map(|groups| Rc::clone(&groups.context.agreement.coordinator));
+    BudgetDriver::new(config, post, coordinator.unwrap_or_default())
 }
 
 /// Derives the assignment of shards to cores from all cores' disks. Other messages that arrive meanwhile go into `early`. Also returns

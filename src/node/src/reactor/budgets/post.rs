@@ -50,10 +50,10 @@ impl Inbox {
 }
 
 /// See the module.
-pub(super) struct Post {
-    pub(super) env: Env,
-    pub(super) peers: Peers,
-    pub(super) inbox: Rc<Inbox>,
+pub(in crate::reactor) struct Post {
+    pub(in crate::reactor) env: Env,
+    pub(in crate::reactor) peers: Peers,
+    pub(in crate::reactor) inbox: Rc<Inbox>,
 }
 
 impl Post {
