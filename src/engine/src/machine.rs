@@ -28,6 +28,7 @@
 
 mod ahead;
 mod keyed;
+mod legacy;
 mod lookahead;
 mod splitting;
 #[cfg(test)]

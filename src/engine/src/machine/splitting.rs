@@ -1,6 +1,4 @@
 //! Applies the operations of a split ([`crate::split`]), and refuses those that a split rules out.
-//!
-//! While a child follows, its shard has the parent's index and the parent's offset, and only [`Machine::log_index`] is its own.
 
 use super::{Machine, Reply};
 use crate::atomic::Request;
@@ -9,7 +7,7 @@ use crate::mutants::{Mutant, active};
 use crate::session::SessionTable;
 use crate::slots::Slots;
 use crate::split::{Attempt, Division, Ownership, Pruning, Seal, Split};
-use crate::{Change, ChangeKind, Outcome, Progress, Version};
+use crate::{Change, ChangeKind, Progress, Version};
 
 #[cfg(test)]
 mod tests;
@@ -48,13 +46,6 @@ impl Machine {
         self.child.take()
     }
 
-    /// The index in the parent's log that a child has replayed, while it follows.
-    #[must_use]
-    pub fn replayed_index(&self) -> Option<u64> {
-        let following = self.shard.ownership().following;
-        following.map(|_| self.shard.applied_index() - self.index_offset)
-    }
-
     /// Gives a state that a group restarts from the slots that the cluster's records name, whatever split it was in.
     pub fn adopt_slots(&mut self, slots: Slots) {
         self.shard.free_departed();
@@ -71,30 +62,6 @@ impl Machine {
         // The new group's log starts above the shard's index, unless the shard follows another's.
         if self.shard.ownership().following.is_none() {
             self.index_offset = 0;
-        }
-    }
-
-    /// [`Machine::apply_telling`] in a shard that is sealed or follows.
-    #[cold]
-    pub(super) fn apply_frozen(&mut self, index: u64, batch: &Batch<'_>, each: &mut dyn FnMut(usize, Reply)) {
-        self.skip(index);
-        let follows = self.shard.ownership().following.is_some();
-        for (ordinal, operation) in batch.operations().enumerate() {
-            let reply = match operation {
-                Operation::AllocateReplicaId => self.apply_operation(&operation),
-                Operation::Split(split) if follows => self.apply_as_child(split),
-                Operation::Split(split) => self.apply_split(split, |_| ()),
-                _ if active(Mutant::SealIgnored) && !follows => self.apply_operation(&operation),
-                Operation::Command {
-                    session: Some(write), ..
-                } if active(Mutant::RefusalStored) && !follows => {
-                    self.sessions
-                        .execute(self.shard.shard_time_ms(), &write, || Outcome::NotFound);
-                    Reply::Splitting
-                }
-                _ => Reply::Splitting,
-            };
-            each(ordinal, reply);
         }
     }
 
@@ -205,48 +172,5 @@ impl Machine {
     /// Makes a child draw replica ids from this one on.
     pub const fn draw_ids_from(&mut self, next_replica_id: u64) {
         self.next_replica_id = next_replica_id;
-    }
-
-    fn apply_as_child(&mut self, split: Split<'_>) -> Reply {
-        let before = *self.shard.ownership();
-        match (split, before.following) {
-            (Split::Replay { index, entry }, Some(_)) if self.replayed_index() == index.checked_sub(1) => {
-                let batch = Batch::parse(entry);
-                if batch.is_err() && !entry.is_empty() {
-                    return Reply::Splitting;
-                }
-                // For this entry it is the parent, but for its own replica ids.
-                let next_replica_id = self.next_replica_id;
-                self.shard.set_ownership(Ownership {
-                    following: None,
-                    ..before
-                });
-                match batch {
-                    Ok(batch) => self.apply(index, &batch, |_, _| ()),
-                    Err(_) => self.skip(index),
-                }
-                self.next_replica_id = next_replica_id;
-                self.shard.set_ownership(Ownership {
-                    following: before.following,
-                    ..*self.shard.ownership()
-                });
-            }
-            (Split::Activate(attempt), Some((followed, slots))) if attempt == followed => {
-                let born = self.follower_index.max(self.shard.applied_index() + 1);
-                self.shard.begin(born, 0);
-                self.index_offset = born - self.follower_index;
-                self.shard.forget_proposals();
-                self.shard.set_ownership(Ownership {
-                    slots: Some(slots),
-                    decided: attempt,
-                    committed: attempt,
-                    born,
-                    pruning: Pruning::Due,
-                    ..Ownership::default()
-                });
-            }
-            _ => return Reply::Splitting,
-        }
-        Reply::Configured
     }
 }

@@ -15,6 +15,7 @@
 //! Not here: what the operations do (`generation_engine::split`), and which split is next (`controller::splits`).
 
 mod child;
+mod legacy;
 pub(crate) mod message;
 mod parent;
 

@@ -4,14 +4,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use generation_engine::mutants::{Mutant, active};
-use generation_engine::split::{Attempt, Split};
+use generation_engine::split::Attempt;
 use generation_raft::history::History;
 use generation_raft::joining::birth::Seed;
 use generation_raft::runtime::{CoreInstant, Runtime};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::message::{Ask, Reply, SeedStatus};
-use super::{PAUSE, Replica, Splitter};
+use super::{PAUSE, Splitter};
 
 /// The interval at which the seed is looked for. The child's slots are not served meanwhile.
 const SEED_POLL: Duration = Duration::from_millis(1);
@@ -98,25 +98,6 @@ impl Splitter {
         tracing::info!(shard, "the new shard serves");
         if is_first_in_line {
             replica.campaign_at_birth().await;
-        }
-    }
-
-    /// Has a child serve that an earlier release has copied, once its parent has committed the split. Runs while this replica leads it.
-    pub(super) async fn finish_copy(self: &Rc<Self>, shard: u16, replica: &Replica) {
-        while replica.leads()
-            && let Some((attempt, _)) = replica.ownership().following
-        {
-            let is_committed = if let Some(pending) = self.pending(attempt) {
-                let reply = self.ask_leader(pending.parent, attempt, &Ask::Status).await;
-                matches!(reply, Some((_, Reply::Committed)))
-            } else {
-                let views = &self.parts.placement.views;
-                views.with(|view| usize::from(shard) < view.splits.ranges.len() && view.recoveries(shard) == attempt)
-            };
-            if is_committed && self.log(shard, replica, Split::Activate(attempt)).await {
-                return self.parts.signals.note_committed(attempt);
-            }
-            Runtime::sleep(PAUSE * 10).await;
         }
     }
 }
