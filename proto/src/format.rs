@@ -164,6 +164,8 @@ pub enum Feature {
     SplitsInPlace,
     /// Requests for a cache's lease by which a follower of the controller also confirms its leader.
     PairedLeases,
+    /// A shard's time that is behind the wall clock, in the log operation `SetClockOffset` and in snapshots.
+    NegativeClockOffset,
 }
 
 impl Feature {
@@ -224,7 +226,7 @@ impl Feature {
             | Self::RecordedMoves
             | Self::LinkReports => LEASES,
             Self::CacheClusters | Self::PagedEvictionOrders | Self::SplitsInPlace => CACHES,
-            Self::PairedLeases => PINS,
+            Self::PairedLeases | Self::NegativeClockOffset => PINS,
         }
     }
 }

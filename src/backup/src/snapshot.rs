@@ -109,7 +109,7 @@ impl Parser {
                     self.recency = evicts.then(|| Recency::new(Scale::of(policy)));
                 }
                 (Contents::Entries(found), Some(head)) => {
-                    let lead_ms = lead_ms.unwrap_or(head.clock_offset_ms.cast_signed());
+                    let lead_ms = lead_ms.unwrap_or(head.clock_offset_ms);
                     for entry in found {
                         let entry = entry.plain();
                         if self.absorb(&entry, lead_ms)? {

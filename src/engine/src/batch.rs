@@ -39,7 +39,7 @@
 //!                     u64 session idle_ms, u32 max_sessions, u64 session max_bytes
 //!   49 AllocateReplicaId
 //!   50 Reconfigure    as Configure
-//!   51 SetClockOffset u64 milliseconds
+//!   51 SetClockOffset i64 milliseconds
 //!   52 RaiseIndex     u64 index
 //!   57 SetDatabase    u8 database, its rule as drawn in `databases`; it makes the entry one of version 6
 //!
@@ -163,8 +163,9 @@ pub enum Operation<'a> {
     AllocateReplicaId,
     /// Replaces the configuration, including the policy. Needs [`Feature::ClusterSettings`].
     Reconfigure(Configuration),
-    /// Records by how many milliseconds shard time is ahead of the wall clock. Needs [`Feature::ClockOffset`].
-    SetClockOffset(u64),
+    /// Records by how many milliseconds shard time is ahead of the wall clock. Needs [`Feature::ClockOffset`], and
+    /// [`Feature::NegativeClockOffset`] if it is behind.
+    SetClockOffset(i64),
     /// Raises the index that versions are made from to this one, unless it is higher. Needs [`Feature::Restore`].
     RaiseIndex(u64),
     /// Replaces the rule of the database with this number. Needs [`Feature::DatabaseSettings`].
@@ -429,7 +430,11 @@ impl BatchWriter {
                 configuration.encode(&mut self.buffer);
             }
             Operation::SetClockOffset(offset_ms) => {
-                self.require(Feature::ClockOffset);
+                self.require(if *offset_ms < 0 {
+                    Feature::NegativeClockOffset
+                } else {
+                    Feature::ClockOffset
+                });
                 self.buffer.extend([code::SET_CLOCK_OFFSET, 0]);
                 self.buffer.extend(offset_ms.to_le_bytes());
             }

@@ -20,7 +20,7 @@
 //!  9  u64  shard time, Unix milliseconds
 //! 17  u64  next replica id
 //! 25  the configuration, 38 bytes, as in the log (`crate::batch`)
-//! 63  u64  from version 3: the clock offset in milliseconds, in version 3 not 0
+//! 63  i64  from version 3: the clock offset in milliseconds, in version 3 not 0
 //! 71  u64  version 4 only: the index offset, not 0
 //! ```
 //!
@@ -128,8 +128,8 @@ pub struct Head {
     pub next_replica_id: u64,
     /// The configuration in force.
     pub configuration: Configuration,
-    /// By how many milliseconds shard time is ahead of the wall clock.
-    pub clock_offset_ms: u64,
+    /// By how many milliseconds shard time is ahead of the wall clock; negative if it is behind.
+    pub clock_offset_ms: i64,
     /// By how much the shard's index is ahead of the log's.
     pub index_offset: u64,
 }
@@ -173,7 +173,7 @@ impl Head {
             time_ms,
             next_replica_id,
             configuration,
-            clock_offset_ms: since(OFFSET_HEAD_VERSION).ok_or(HeadError::Malformed)?,
+            clock_offset_ms: since(OFFSET_HEAD_VERSION).ok_or(HeadError::Malformed)?.cast_signed(),
             index_offset: since(RAISED_HEAD_VERSION).ok_or(HeadError::Malformed)?,
         };
         if reader.remaining() > 0 || head.version() != version {
@@ -198,7 +198,7 @@ pub struct Machine {
     shard: Shard,
     sessions: SessionTable,
     next_replica_id: u64,
-    clock_offset_ms: u64,
+    clock_offset_ms: i64,
     index_offset: u64,
     /// The last entry in which a procedure was not applied whole. Its later procedures have built on that one. It matters only within the
     /// entry.
@@ -233,7 +233,7 @@ impl Machine {
 
     /// The same state with a snapshot's [`Head::clock_offset_ms`].
     #[must_use]
-    pub fn with_clock_offset(self, clock_offset_ms: u64) -> Self {
+    pub fn with_clock_offset(self, clock_offset_ms: i64) -> Self {
         Self {
             clock_offset_ms,
             ..self
@@ -254,7 +254,7 @@ impl Machine {
 
     /// The shard's time on the wall clock, in milliseconds since the Unix epoch.
     pub fn wall_time_ms(&self) -> u64 {
-        self.shard.shard_time_ms().saturating_sub(self.clock_offset_ms)
+        self.shard.shard_time_ms().saturating_sub_signed(self.clock_offset_ms)
     }
 
     /// By how much the shard's index is ahead of the log's.

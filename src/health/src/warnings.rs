@@ -56,7 +56,7 @@ pub fn of_node(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
     warnings.extend(faults(survey, node));
     if let Some(step_ms) = get("node.clock_step_ms").filter(|_| get("node.clock_wrong").is_none()) {
         warnings.push(format!(
-            "clock jumped by {step_ms} ms; expiry ignores the jump until a majority of the nodes has agreed with it for a minute"
+            "clock jumped by {step_ms} ms; expiry follows elapsed time, and the new time is accepted once a majority of the nodes has agreed with it for a minute"
         ));
     }
     if let Some(cores) = get("node.overloaded_cores") {

@@ -342,6 +342,10 @@ mutants! {
     HungDiskLeads = "hung-disk-leads",
     /// A node follows its own wall clock until a majority agrees with it, whatever the other clocks say.
     UnconfirmedClockFollowed = "unconfirmed-clock-followed",
+    /// A forward step of the wall clocks advances the shards' time once it is accepted.
+    ClockStepCounted = "clock-step-counted",
+    /// A shard's time that is behind the wall clock is not logged, so it catches up after a restart.
+    ClockLagUnlogged = "clock-lag-unlogged",
     /// The idle shards of a stuck core are not woken.
     StuckCoreKeepsShards = "stuck-core-keeps-shards",
     /// The replicas of a node whose disk has failed are not rebuilt while its process lives.

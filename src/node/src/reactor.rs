@@ -689,6 +689,7 @@ impl Core {
     fn set_agreed(&mut self, agreed: Option<&Agreed>) {
         if let Some(agreed) = agreed {
             self.peers.set_relaying(agreed.supports(Feature::Relays));
+            self.clock.allow_lag(agreed.supports(Feature::NegativeClockOffset));
         }
         if let Some(max_value_len) = agreed.and_then(|agreed| self.service.set_agreed(agreed)) {
             self.connections.allow_values(max_value_len);

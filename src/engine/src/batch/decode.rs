@@ -310,7 +310,7 @@ fn unprefixed<'a>(reader: &mut Reader<'a>, total: usize) -> Result<Operation<'a>
                 _ => Operation::Reconfigure(configuration),
             });
         }
-        code::SET_CLOCK_OFFSET => return Ok(Operation::SetClockOffset(fields.need(Reader::u64)?)),
+        code::SET_CLOCK_OFFSET => return Ok(Operation::SetClockOffset(fields.need(Reader::i64)?)),
         code::SET_DATABASE => return fields.set_database(),
         code::SPLIT => return fields.split(),
         code::RAISE_INDEX => return fields.raised_index().map(Operation::RaiseIndex),

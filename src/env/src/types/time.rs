@@ -6,8 +6,10 @@
 //! - The first time that a majority confirms is adopted at once, whatever this node's wall clock shows, so downtime counts as elapsed. It stays
 //!   confirmed when the majority is lost.
 //! - A later step by more than [`STEP_MS`] is ignored until a majority of the nodes has agreed with the new time for [`HOLD_MS`].
-//! - A shard's clock advances with elapsed time while the node's time is behind it. It never runs backwards once that time is confirmed,
-//!   except to correct the drift of a node whose clock is wrong.
+//! - No step moves a shard's clock, which goes on with elapsed time. So a step changes no lifetime, whether it is accepted or undone. The
+//!   shard's log records the resulting *offset*, which is shard time minus the wall clock, for the replicas that start later.
+//! - Once the node's time is confirmed, a shard's clock runs backwards only to correct the drift of a node whose clock is wrong, or when a
+//!   replica learns that it has started with an outdated offset. That replica has not led meanwhile.
 //! - Expiry times are stored in shard time. [`ShardTime::to_wall`] converts them for clients.
 //!
 //! Pure: clock readings come in as arguments. Not here: comparing the nodes' clocks (`types::clocks`).
@@ -20,13 +22,13 @@ const MAX_TIME_MS: i64 = 1 << 60;
 /// The largest change of the wall clock, relative to elapsed time, that is followed at once.
 const STEP_MS: u64 = 1_000;
 
-/// How long a majority must agree with a stepped wall clock before expiry follows it.
+/// How long a majority must agree with a stepped wall clock before the node's time follows it.
 pub(crate) const HOLD_MS: i64 = 60_000;
 
 /// How long a step must last to be reported. A pause between reading the two clocks looks like a step for one turn.
 const REPORT_MS: i64 = 200;
 
-/// A shard's lead over the wall clock is logged when it has changed by more than this. Healthy clocks differ by less.
+/// A shard's offset is logged when it has changed by more than this. Healthy clocks differ by less.
 const LOGGED_OFFSET_MS: u64 = 2_000;
 
 /// A shard clock that leads the wall clock by at most this is not converted, so that all replicas report the same expiry times.
@@ -90,6 +92,8 @@ pub struct Reading {
     trust: Trust,
     /// A step of the wall clock is being held back.
     is_holding: bool,
+    /// See [`NodeClock::allow_lag`].
+    may_lag: bool,
 }
 
 impl Reading {
@@ -112,6 +116,11 @@ impl Reading {
     /// How far the confirmed time is ahead of the wall clock, if a majority has ever confirmed one.
     pub fn confirmed_offset_ms(&self) -> Option<i64> {
         (self.trust == Trust::Confirmed).then(|| self.base_ms + self.uptime_ms - self.system_ms.cast_signed())
+    }
+
+    /// How far the time for clients is ahead of the node's time, which it is only while a step is not accepted yet.
+    fn pending_ms(&self) -> i64 {
+        self.wall_ms.cast_signed() - (self.base_ms + self.uptime_ms)
     }
 
     /// Whether the node has compared its clock with another, or needs none.
@@ -148,6 +157,8 @@ pub struct NodeClock {
     held: Option<Step>,
     /// The base of a time that a majority has instead of this one, and the uptime since when.
     outvoted: Option<(i64, i64)>,
+    /// See [`NodeClock::allow_lag`].
+    forbids_lag: bool,
     /// Whether it writes to the log. One core of a node does.
     logs: bool,
 }
@@ -159,6 +170,12 @@ impl NodeClock {
             logs,
             ..Self::default()
         }
+    }
+
+    /// Sets whether a shard's time may stay behind the wall clock, as it may at first. Where the cluster's format cannot record that, an
+    /// accepted forward step advances the shards.
+    pub const fn allow_lag(&mut self, is_allowed: bool) {
+        self.forbids_lag = !is_allowed;
     }
 
     /// Filters a reading of the wall clock, given the time since boot including suspensions.
@@ -185,6 +202,9 @@ impl NodeClock {
                 wall_ms = (self.base_ms + uptime_ms).max(0).cast_unsigned();
             }
         }
+        if let Some((base_ms, _)) = self.outvoted {
+            wall_ms = (base_ms + uptime_ms - self.drift_ms).max(0).cast_unsigned();
+        }
         Reading {
             wall_ms,
             system_ms,
@@ -194,6 +214,7 @@ impl NodeClock {
             accepted_ms: self.accepted_ms,
             trust: self.trust,
             is_holding: self.held.is_some(),
+            may_lag: !self.forbids_lag,
         }
     }
 
@@ -230,8 +251,8 @@ impl NodeClock {
             tracing::warn!(
                 step_ms,
                 hold_ms = HOLD_MS,
-                "the wall clock jumped, or is off the cluster's time; expiry follows elapsed time until a majority of \
-                 the nodes has agreed with the new time for the hold period. Check the time service if this was not intended"
+                "the wall clock jumped, or is off the cluster's time; expiry follows elapsed time. The new time is accepted once a \
+                 majority of the nodes has agreed with it for the hold period. Check the time service if this was not intended"
             );
         }
         if !is_agreed {
@@ -311,39 +332,44 @@ impl ShardTime {
     }
 }
 
+/// The offset that a replica goes by.
+#[derive(Debug, Clone, Copy)]
+struct Offset {
+    /// The offset in the replicated state when this one was chosen.
+    logged_ms: i64,
+    /// Shard time minus the node's time, plus [`Reading::accepted_ms`]. An accepted step does not change it.
+    steady_ms: i64,
+}
+
 /// One replica's clock.
 #[derive(Debug, Default)]
 pub struct ShardClock {
     /// The highest base that it has had.
     floor_ms: i64,
-    /// The logged offset, and [`Reading::accepted_ms`] when it was first seen: steps accepted later do not move the shard's clock.
-    offset: Option<(u64, i64)>,
-    /// How far it was ahead of the filtered wall clock at the last reading.
-    ahead_ms: u64,
+    offset: Option<Offset>,
     last: ShardTime,
     is_waiting: bool,
 }
 
 impl ShardClock {
-    /// The shard's time. `applied_ms` and `offset_ms` are the time and the clock offset of its replicated state. The offset carries a lead
-    /// over the wall clock across restarts.
-    pub fn read(&mut self, reading: &Reading, applied_ms: u64, offset_ms: u64) -> ShardTime {
-        self.floor_ms = self.floor_ms.max(applied_ms.cast_signed() - reading.uptime_ms);
+    /// The shard's time. `applied_ms` and `logged_ms` are the time and the offset of its replicated state.
+    pub fn read(&mut self, reading: &Reading, applied_ms: u64, logged_ms: i64) -> ShardTime {
+        let applied_base_ms = applied_ms.cast_signed() - reading.uptime_ms;
+        let offset = match self.offset {
+            Some(offset) if offset.logged_ms == logged_ms => offset,
+            _ => self.choose_offset(reading, applied_base_ms, logged_ms),
+        };
+        let mut offset_ms = offset.steady_ms - reading.accepted_ms;
+        // A starting node may read a negative offset before it knows the cluster's format.
+        if (!reading.may_lag && logged_ms >= 0) || active(Mutant::ClockStepCounted) {
+            offset_ms = offset_ms.max(0);
+        }
+        self.floor_ms = self.floor_ms.max(applied_base_ms);
         self.is_waiting = false;
         if reading.trust == Trust::Confirmed {
-            self.floor_ms = self.floor_ms.max(reading.base_ms);
+            self.floor_ms = self.floor_ms.max(reading.base_ms + offset_ms.min(0));
         }
-        // A leader that has accepted a step logs an offset that only holds once this node has accepted the step too.
-        let is_outdated = |(known_ms, _)| known_ms != offset_ms && !reading.is_holding;
-        if self.offset.is_none_or(is_outdated) {
-            self.offset = Some((offset_ms, reading.accepted_ms));
-        }
-        let logged_ms = self.offset.map_or(0, |(offset_ms, accepted_ms)| {
-            offset_ms.cast_signed() - (reading.accepted_ms - accepted_ms)
-        });
-        let base_ms = self.floor_ms.max(reading.base_ms + logged_ms.max(0));
-        self.ahead_ms = base_ms.abs_diff(reading.base_ms);
-        let now_ms = reading.uptime_ms + base_ms;
+        let now_ms = reading.uptime_ms + self.floor_ms.max(reading.base_ms + offset_ms);
         let lead_ms = now_ms - reading.wall_ms.cast_signed();
         self.last = ShardTime {
             now_ms: now_ms.max(0).cast_unsigned(),
@@ -354,6 +380,33 @@ impl ShardClock {
             },
         };
         self.last
+    }
+
+    /// Follows a new offset in the log.
+    ///
+    /// Its leader's wall clock may have made a step that this node has not seen, holds back, or has started with. So the replica chooses
+    /// between its own offset and the new one, with and without a pending step. It takes the earliest time that is not before the log's,
+    /// because a later one could expire entries early.
+    #[cold]
+    fn choose_offset(&mut self, reading: &Reading, applied_base_ms: i64, logged_ms: i64) -> Offset {
+        let own_ms = self.offset.map(|offset| offset.steady_ms - reading.accepted_ms);
+        let least_ms = applied_base_ms - reading.base_ms - LOGGED_OFFSET_MS.cast_signed();
+        let candidates = [own_ms, Some(logged_ms), Some(logged_ms + reading.pending_ms())];
+        let plausible = candidates
+            .into_iter()
+            .flatten()
+            .filter(|offset_ms| *offset_ms >= least_ms);
+        // An unconfirmed time may be far off, and then says nothing about the candidates.
+        let earliest_ms = plausible.min().filter(|_| reading.trust == Trust::Confirmed);
+        let offset_ms = earliest_ms.unwrap_or(logged_ms);
+        let is_set_back = own_ms.is_some_and(|own_ms| own_ms - offset_ms > LOGGED_OFFSET_MS.cast_signed());
+        if is_set_back && offset_ms >= least_ms {
+            self.floor_ms = applied_base_ms;
+        }
+        *self.offset.insert(Offset {
+            logged_ms,
+            steady_ms: offset_ms + reading.accepted_ms,
+        })
     }
 
     /// Sets the time of the last [`ShardClock::read`] back to `applied_ms`, because the node's clock may not be relied on yet.
@@ -375,14 +428,21 @@ impl ShardClock {
     }
 
     /// The offset that a leader should log in place of `logged_ms`, as of the last [`ShardClock::read`].
-    pub fn offset_to_log(&self, reading: &Reading, logged_ms: u64) -> Option<u64> {
-        let offset_ms = if self.ahead_ms > LOGGED_OFFSET_MS {
-            self.ahead_ms
+    ///
+    /// A forward step is logged at once, ahead of the next write, because a node that restarts adopts the stepped time without a hold. A
+    /// backward step is logged once it is accepted, because that offset would advance the shard if the step were undone during a restart.
+    pub fn offset_to_log(&self, reading: &Reading, logged_ms: i64) -> Option<i64> {
+        let lead_ms = self.last.lead_ms;
+        let offset_ms = if lead_ms.unsigned_abs() > LOGGED_OFFSET_MS {
+            lead_ms
         } else {
             0
         };
-        let is_steady = reading.trust == Trust::Confirmed && !reading.is_holding;
-        (is_steady && self.ahead_ms.abs_diff(logged_ms) > LOGGED_OFFSET_MS).then_some(offset_ms)
+        let is_due = lead_ms.abs_diff(logged_ms) > LOGGED_OFFSET_MS
+            && reading.trust == Trust::Confirmed
+            && reading.pending_ms() >= -STEP_MS.cast_signed();
+        let may_lag = reading.may_lag && !active(Mutant::ClockLagUnlogged);
+        (is_due && (may_lag || (offset_ms >= 0 && !reading.is_holding))).then_some(offset_ms)
     }
 }
 
@@ -438,7 +498,7 @@ mod tests {
         /// How far the time since boot, and the wall clock with it, has run ahead.
         drift_ms: u64,
         applied_ms: u64,
-        offset_ms: u64,
+        offset_ms: i64,
     }
 
     impl Node {
@@ -450,7 +510,7 @@ mod tests {
                 let reading = self.clock.read(wall_ms + self.drift_ms, self.uptime_ms + self.drift_ms);
                 self.shard.read(&reading, self.applied_ms, self.offset_ms);
                 if let Some(offset_ms) = self.shard.offset_to_log(&reading, self.offset_ms) {
-                    self.offset_ms = offset_ms;
+                    (self.offset_ms, self.applied_ms) = (offset_ms, self.shard.last().now_ms);
                 }
                 let true_ms = (START - self.drift_ms).cast_signed();
                 let verdict = match others {
@@ -462,6 +522,23 @@ mod tests {
                 self.clock.judge(verdict, &reading);
             }
             self.shard.last().now_ms.cast_signed() - (START + self.uptime_ms).cast_signed()
+        }
+
+        /// The node after a restart, with the same log and wall clock.
+        fn restarted(&self, downtime_ms: u64) -> Self {
+            Self {
+                uptime_ms: self.uptime_ms + downtime_ms,
+                wrong_by_ms: self.wrong_by_ms,
+                applied_ms: self.applied_ms,
+                offset_ms: self.offset_ms,
+                ..Self::default()
+            }
+        }
+
+        /// Applies the log of a leader, and returns how far the shard's clock is then ahead of the true time.
+        fn follow(&mut self, leader: &Self) -> i64 {
+            (self.applied_ms, self.offset_ms) = (leader.applied_ms, leader.offset_ms);
+            self.pass(100, Others::Same)
         }
     }
 
@@ -490,12 +567,73 @@ mod tests {
     }
 
     #[test]
-    fn a_forward_step_is_accepted_only_after_a_majority_has_agreed_for_the_whole_period() {
+    fn a_forward_step_moves_no_shard_when_it_is_accepted_or_undone() {
         let mut node = confirmed();
+        for (wrong_by_ms, offset_ms) in [(DAY, -DAY), (0, 0)] {
+            node.wrong_by_ms = wrong_by_ms;
+            assert!((0..700).all(|_| node.pass(100, Others::Same) == 0));
+            assert_eq!((node.clock.held_ms(), node.offset_ms), (0, offset_ms));
+            assert_eq!(node.shard.last().lead_ms(), offset_ms);
+        }
+    }
+
+    #[test]
+    fn a_restart_after_a_forward_step_counts_only_the_downtime() {
+        for after_ms in [100, 70_000] {
+            let mut node = confirmed();
+            node.wrong_by_ms = DAY;
+            node.pass(after_ms, Others::Same);
+            assert_eq!(node.restarted(3_600_000).pass(70_000, Others::Same), 0);
+        }
+    }
+
+    #[test]
+    fn a_replica_has_its_leaders_time_whatever_it_has_seen_of_a_step() {
+        for (by_ms, logged_after_ms) in [(DAY, 100), (-DAY, 61_000)] {
+            let mut leader = confirmed();
+            leader.applied_ms = START;
+            leader.wrong_by_ms = by_ms;
+            let mut outdated = leader.restarted(0);
+            let (mut unstepped, mut holding, mut moved) = (confirmed(), confirmed(), confirmed());
+            leader.pass(logged_after_ms, Others::Same);
+            assert_eq!(leader.offset_ms, -by_ms);
+            outdated.pass(logged_after_ms.max(300), Others::Same);
+            for node in [&mut unstepped, &mut holding, &mut moved] {
+                node.pass(logged_after_ms, Others::Same);
+            }
+            (holding.wrong_by_ms, moved.wrong_by_ms) = (by_ms, by_ms);
+            moved.shard = ShardClock::default();
+            for mut node in [outdated, unstepped, holding, moved] {
+                assert_eq!(node.follow(&leader), 0, "{by_ms}");
+                node.wrong_by_ms = by_ms;
+                assert_eq!(node.pass(70_000, Others::Same), 0, "{by_ms}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_node_that_misses_a_step_of_the_majority_gives_its_clients_the_new_time() {
+        let mut clock = NodeClock::default();
+        for verdict in [
+            Verdict::Agreed(START.cast_signed()),
+            Verdict::Wrong(START.cast_signed() + DAY),
+        ] {
+            let reading = clock.read(START, 0);
+            clock.judge(verdict, &reading);
+        }
+        let time = ShardClock::default().read(&clock.read(START, 0), 0, 0);
+        assert_eq!((time.now_ms, time.lead_ms()), (START, -DAY));
+    }
+
+    #[test]
+    fn in_an_older_format_a_forward_step_counts_after_a_majority_has_agreed_for_the_whole_period() {
+        let mut node = confirmed();
+        node.clock.allow_lag(false);
         node.wrong_by_ms = DAY;
         assert_eq!(node.pass(50_000, Others::Same), 0);
         assert_eq!(node.pass(600_000, Others::Right), 0);
         assert_eq!(node.pass(59_000, Others::Same), 0);
+        assert_eq!(node.offset_ms, 0);
         assert_eq!(node.pass(2_000, Others::Same), DAY);
     }
 
@@ -504,7 +642,7 @@ mod tests {
         let mut node = confirmed();
         node.wrong_by_ms = -DAY;
         assert_eq!(node.pass(70_000, Others::Same), 0);
-        assert_eq!(node.offset_ms, DAY.unsigned_abs());
+        assert_eq!(node.offset_ms, DAY);
         node.wrong_by_ms = 0;
         assert_eq!(node.pass(70_000, Others::Same), 0);
         assert_eq!(node.offset_ms, 0);
@@ -515,13 +653,7 @@ mod tests {
         let mut node = confirmed();
         node.applied_ms = (START + 1_100).saturating_add_signed(DAY);
         assert_eq!(node.pass(5_000, Others::Same), DAY);
-        let mut restarted = Node {
-            uptime_ms: node.uptime_ms + 3_600_000,
-            applied_ms: node.applied_ms,
-            offset_ms: node.offset_ms,
-            ..Node::default()
-        };
-        assert_eq!(restarted.pass(100, Others::Unknown), DAY);
+        assert_eq!(node.restarted(3_600_000).pass(100, Others::Unknown), DAY);
     }
 
     #[test]

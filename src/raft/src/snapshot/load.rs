@@ -86,7 +86,7 @@ pub(crate) async fn holding(snapshot: &SnapshotFile) -> Option<Holding> {
             let (entries, head) = *state;
             return Some(Holding {
                 bytes: entries.used_bytes.min(head.configuration.budget_bytes),
-                time_ms: entries.time_ms.saturating_sub(head.clock_offset_ms),
+                time_ms: entries.time_ms.saturating_sub_signed(head.clock_offset_ms),
             });
         }
     }

@@ -154,7 +154,9 @@ impl Group {
             ("diverged", u64::from(!replica.is_sound())),
             (
                 "clock_offset_ms",
-                replica.machine().with(|machine| machine.head().clock_offset_ms),
+                replica
+                    .machine()
+                    .with(|machine| machine.head().clock_offset_ms.unsigned_abs()),
             ),
             ("ended", replica.ended().map_or(0, |ended| ended.code())),
         ];

@@ -1,5 +1,11 @@
 //! Wall clocks that jump, or are wrong from the start.
 
+use std::time::Instant;
+
+use bytes::BytesMut;
+use generation_proto::Limits;
+use generation_proto::txn::{Action, Expiry, Program, Step};
+
 use super::*;
 
 const DAY_MS: i64 = 86_400_000;
@@ -44,29 +50,89 @@ fn a_clock_that_is_a_day_off_for_a_moment_changes_no_time_to_live() {
     }
 }
 
+/// Stores entries that have an hour to live by the wall clock of the moment: one by a time to live, and one by an absolute time.
+fn put_for_an_hour(cluster: &mut Cluster, keys: [&str; 2]) {
+    cluster.put_for(keys[0], 3_600_000);
+    let expiry = Expiry::At(cluster.get(keys[0]).meta.server_time_ms + 3_600_000);
+    let (value, pin) = (&b"v"[..], true);
+    let program = Program {
+        then: vec![Step::new(keys[1].as_bytes(), Action::Put { value, expiry, pin })],
+        ..Program::default()
+    };
+    let mut buffer = BytesMut::new();
+    let txn = program.build(&Limits::default(), &mut buffer).unwrap();
+    let stored = cluster.execute(Operation::Txn(txn), RequestOptions::default());
+    assert_eq!(status(&stored), Status::Ok);
+}
+
+/// Checks that entries of an hour have lost the time since `stored_at`, and no more.
+fn assert_aged(cluster: &mut Cluster, keys: &[&str], stored_at: Instant) {
+    for key in keys {
+        let left_ms = ttl_ms(cluster, key);
+        let expected_ms = 3_600_000 - (cluster.sim.now() - stored_at).as_millis() as u64;
+        let is_right = left_ms.is_some_and(|left_ms| left_ms.abs_diff(expected_ms) < 500);
+        assert!(is_right, "{key}: {left_ms:?} instead of {expected_ms}");
+    }
+}
+
 #[test]
-fn a_forward_step_counts_once_a_majority_has_kept_it_for_a_minute() {
-    let mut cluster = Cluster::new(2, setup(3));
-    cluster.put_for("hour", 3_600_000);
-    let leader = cluster.leader();
-    cluster.sim.step_clock(leader, DAY_MS);
-    cluster.pass(90);
-    assert_eq!(status(&cluster.get("hour")), Status::Ok, "one clock is no majority");
-    (0..3)
-        .filter(|node| *node != leader)
-        .for_each(|node| cluster.sim.step_clock(node, DAY_MS));
-    cluster.pass(50);
-    assert_eq!(status(&cluster.get("hour")), Status::Ok);
-    cluster.pass(20);
-    assert_eq!(status(&cluster.get("hour")), Status::NotFound);
+fn a_forward_step_changes_no_lifetime_when_it_is_accepted_or_undone() {
+    guards_against(Mutant::ClockStepCounted, || {
+        for (nodes, undone_after_s) in [(1, 70), (3, 70), (3, 10)] {
+            let mut cluster = Cluster::new(2, setup(nodes));
+            let before = cluster.sim.now();
+            put_for_an_hour(&mut cluster, ["old", "old-at"]);
+            step_all(&mut cluster, TWO_HOURS_MS);
+            cluster.pass(10);
+            let after = cluster.sim.now();
+            put_for_an_hour(&mut cluster, ["new", "new-at"]);
+            for (seconds, then_by_ms) in [(undone_after_s, -TWO_HOURS_MS), (70, 0)] {
+                cluster.pass(seconds);
+                assert_aged(&mut cluster, &["old", "old-at"], before);
+                assert_aged(&mut cluster, &["new", "new-at"], after);
+                assert_expires_on_time(&mut cluster);
+                step_all(&mut cluster, then_by_ms);
+            }
+        }
+    });
+}
+
+#[test]
+fn nodes_that_restart_after_a_forward_step_shorten_no_lifetime() {
+    guards_against(Mutant::ClockLagUnlogged, || {
+        // In the last case a follower misses the offset, and starts with the stepped time.
+        for (nodes, held_s, is_one_absent) in [(1, 0, false), (3, 0, false), (3, 70, false), (3, 0, true)] {
+            let mut cluster = Cluster::new(8, setup(nodes));
+            cluster.put_for("first", 1_000);
+            let absent = (cluster.leader() + 1) % nodes;
+            if is_one_absent {
+                cluster.kill(absent);
+            }
+            step_all(&mut cluster, TWO_HOURS_MS);
+            let stored_at = cluster.sim.now();
+            put_for_an_hour(&mut cluster, ["new", "new-at"]);
+            cluster.pass(held_s + 1);
+            cluster.up().into_iter().for_each(|node| cluster.kill(node));
+            cluster.pass(20);
+            (0..nodes).for_each(|node| cluster.sim.start(node));
+            cluster.pass(5);
+            assert_aged(&mut cluster, &["new", "new-at"], stored_at);
+            // Each of the other nodes leads in turn, or at least votes.
+            for node in (0..nodes).filter(|_| is_one_absent) {
+                cluster.kill(node);
+                assert_aged(&mut cluster, &["new", "new-at"], stored_at);
+                cluster.sim.start(node);
+                cluster.pass(3);
+            }
+            assert_expires_on_time(&mut cluster);
+        }
+    });
 }
 
 #[test]
 fn shard_time_that_is_ahead_of_the_wall_clock_runs_on_and_counts_downtime() {
     for nodes in [1, 3] {
         let mut cluster = Cluster::new(3, setup(nodes));
-        step_all(&mut cluster, DAY_MS);
-        cluster.pass(70);
         cluster.put_for("hour", 3_600_000);
         step_all(&mut cluster, -DAY_MS);
         cluster.pass(70);
