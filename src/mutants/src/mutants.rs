@@ -346,6 +346,8 @@ mutants! {
     ClockStepCounted = "clock-step-counted",
     /// A shard's time that is behind the wall clock is not logged, so it catches up after a restart.
     ClockLagUnlogged = "clock-lag-unlogged",
+    /// A node with a wrong clock hands its leaderships to nodes that hand them back.
+    ClocksTradeLeaders = "clocks-trade-leaders",
     /// The idle shards of a stuck core are not woken.
     StuckCoreKeepsShards = "stuck-core-keeps-shards",
     /// The replicas of a node whose disk has failed are not rebuilt while its process lives.

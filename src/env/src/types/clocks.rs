@@ -14,6 +14,8 @@
 //!
 //! Pure: offsets in, verdict out. Not here: how a core follows the verdict (`types::time`).
 
+use generation_engine::mutants::{Mutant, active};
+
 use crate::types::time::{Reading, Verdict};
 
 /// Milliseconds by which a clock may differ from the median.
@@ -33,9 +35,9 @@ pub struct Clocks {
     pub skew_ms: i64,
     /// The nodes whose clocks are wrong, which may include this one.
     pub wrong: Vec<u64>,
-    /// If nothing shows which clock is right, the nodes whose clocks are behind the latest. They leave the leading to that node, which may
-    /// have a confirmed time, and otherwise uses the earliest as they would.
-    pub behind: Vec<u64>,
+    /// Without a majority, the nodes that would pass a leadership on. If nothing shows which clock is right, those whose clocks are behind
+    /// the latest leave the leading to that node, which may have a confirmed time, and otherwise uses the earliest as they would.
+    pub declining: Vec<u64>,
     /// The time that this node's cores follow.
     pub verdict: Verdict,
 }
@@ -63,7 +65,19 @@ impl Clocks {
                 .filter(|last| last.abs_diff(base_ms) <= NOISE_MS)
                 .unwrap_or(base_ms)
         };
-        self.behind.clear();
+        self.declining.clear();
+        // The nodes that do not lead in the view of one without a majority or a confirmed time.
+        let (is_most, latest) = (agreeing * 2 > all.len(), all[all.len() - 1].1);
+        let declines = |offset: i64| {
+            let right = if is_most {
+                offset.clamp(middle.0, middle.1)
+            } else {
+                latest
+            };
+            offset.abs_diff(right) > TOLERATED_MS
+        };
+        let declining = all.iter().filter(|(_, offset)| declines(*offset));
+        let declining: Vec<u64> = declining.map(|(node, _)| *node).collect();
 
         if nodes > 0 && agreeing * 2 > nodes {
             self.accuse(&all, middle);
@@ -79,6 +93,9 @@ impl Clocks {
             }
             self.accuse(&all, (confirmed, confirmed));
             self.verdict = if self.wrong.contains(&own) {
+                // The others may have restarted, and would hand the leaderships back. This node leads with the confirmed time.
+                let is_other = |node: &u64| *node != own && !active(Mutant::ClocksTradeLeaders);
+                self.declining.extend(declining.into_iter().filter(is_other));
                 Verdict::Wrong(base(confirmed))
             } else {
                 self.skew_ms = 0;
@@ -87,13 +104,12 @@ impl Clocks {
         } else if offsets.is_empty() {
             self.wrong.clear();
             self.skew_ms = 0;
-        } else if agreeing * 2 > all.len() {
+        } else if is_most {
             self.accuse(&all, middle);
             self.verdict = Verdict::Undecided(base(median));
         } else {
-            let (earliest, latest) = (all[0].1, all[all.len() - 1].1);
-            let behind = all.iter().filter(|(_, offset)| offset.abs_diff(latest) > TOLERATED_MS);
-            self.behind.extend(behind.map(|(node, _)| *node));
+            let earliest = all[0].1;
+            self.declining = declining;
             self.wrong.clear();
             let farthest = std::cmp::max_by_key(earliest, latest, |offset| offset.unsigned_abs());
             self.skew_ms = farthest.saturating_neg();
@@ -116,7 +132,7 @@ impl Clocks {
 
     /// Whether a node's clock lets it lead.
     pub fn may_lead(&self, node: u64) -> bool {
-        !self.wrong.contains(&node) && !self.behind.contains(&node)
+        !self.wrong.contains(&node) && !self.declining.contains(&node)
     }
 }
 
@@ -153,7 +169,7 @@ mod tests {
         Clocks {
             skew_ms,
             wrong: wrong.to_vec(),
-            behind: Vec::new(),
+            declining: Vec::new(),
             verdict,
         }
     }
@@ -190,7 +206,7 @@ mod tests {
         ] {
             let clocks = judged(3, offsets);
             assert_eq!(clocks.verdict, Verdict::Undecided(WALL_MS + earliest));
-            assert_eq!((&clocks.wrong[..], &clocks.behind[..]), (&[][..], behind));
+            assert_eq!((&clocks.wrong[..], &clocks.declining[..]), (&[][..], behind));
             assert_eq!(clocks.skew_ms.abs(), HOUR);
         }
     }
@@ -205,7 +221,8 @@ mod tests {
     fn a_verdict_outlasts_its_majority_until_the_clock_is_corrected() {
         let mut node = Node::default();
         let accused = node.judge(3, &[(2, -HOUR), (3, -HOUR)]);
-        assert_eq!(node.judge(3, &[(2, -HOUR)]), accused);
+        let with_one = node.judge(3, &[(2, -HOUR)]);
+        assert_eq!((&with_one.wrong, with_one.verdict), (&accused.wrong, accused.verdict));
         assert_eq!(node.judge(3, &[]), accused);
         node.stepped_ms = -HOUR;
         assert!(node.judge(3, &[]).may_lead(1));
@@ -220,6 +237,25 @@ mod tests {
         node.stepped_ms = HOUR;
         assert_eq!(node.judge(5, &[(2, 0)]).wrong, [0; 0]);
         assert_eq!(node.judge(5, &[(2, -HOUR)]).wrong, [1]);
+    }
+
+    #[test]
+    fn a_wrong_clock_with_a_confirmed_time_hands_over_only_to_nodes_that_would_not_hand_back() {
+        for (nodes, offsets, successors) in [
+            (3, &[(2, -HOUR)][..], &[][..]),
+            (5, &[(2, -HOUR), (3, 0)], &[]),
+            (5, &[(2, -HOUR), (3, -HOUR)], &[2, 3]),
+        ] {
+            let mut node = Node::default();
+            node.judge(3, &[(2, -HOUR), (3, -HOUR)]);
+            let clocks = node.judge(nodes, offsets);
+            let others = offsets.iter().map(|(node, _)| *node);
+            assert!(
+                others
+                    .filter(|node| clocks.may_lead(*node))
+                    .eq(successors.iter().copied())
+            );
+        }
     }
 
     #[test]

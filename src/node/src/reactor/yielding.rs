@@ -223,7 +223,8 @@ fn log_changes(node: u64, before: &Fitness, after: &Fitness) {
         ),
         _ => {}
     }
-    if before.clocks.behind.is_empty() && !after.clocks.behind.is_empty() {
+    let is_undecided = |fitness: &Fitness| fitness.clocks.wrong.is_empty() && !fitness.clocks.declining.is_empty();
+    if !is_undecided(before) && is_undecided(after) {
         tracing::warn!(
             skew_ms,
             "the known clocks disagree and none has a majority; expiry follows the earliest. Check their time synchronisation"

@@ -235,3 +235,21 @@ fn a_step_that_reaches_the_nodes_one_after_the_other_is_held_back_by_all() {
     assert_eq!(cluster.leader(), 0);
     assert_eq!(status(&cluster.get("hour")), Status::Ok);
 }
+
+#[test]
+fn leaders_settle_between_a_wrong_clock_and_a_node_that_has_restarted() {
+    guards_against(Mutant::ClocksTradeLeaders, || {
+        let mut cluster = Cluster::new(9, setup(3));
+        cluster.put_for("hour", 3_600_000);
+        cluster.sim.step_clock(0, 30_000);
+        cluster.pass(8);
+        cluster.kill(2);
+        cluster.kill(1);
+        cluster.sim.start(1);
+        cluster.pass(15);
+        let terms = cluster.terms();
+        cluster.pass(60);
+        assert_eq!(cluster.terms(), terms);
+        assert_time_is_right(&mut cluster, 3_515_000..3_518_000);
+    });
+}
