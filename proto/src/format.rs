@@ -166,6 +166,8 @@ pub enum Feature {
     PairedLeases,
     /// A shard's time that is behind the wall clock, in the log operation `SetClockOffset` and in snapshots.
     NegativeClockOffset,
+    /// Reports of a node's faults that tell a fast disk from an idle one, a hang from one that is over, and a lack of CPU time.
+    FaultComparisons,
 }
 
 impl Feature {
@@ -226,7 +228,7 @@ impl Feature {
             | Self::RecordedMoves
             | Self::LinkReports => LEASES,
             Self::CacheClusters | Self::PagedEvictionOrders | Self::SplitsInPlace => CACHES,
-            Self::PairedLeases | Self::NegativeClockOffset => PINS,
+            Self::PairedLeases | Self::NegativeClockOffset | Self::FaultComparisons => PINS,
         }
     }
 }

@@ -21,7 +21,7 @@ const TOLERATED_POLICY_AGE_MS: u64 = 2_000;
 const EXPIRY_NOTICE_S: u64 = 30 * 86_400;
 
 /// The counters of the faults that make a node unfit, with their warnings.
-const FAULTS: [(&str, &str); 5] = [
+const FAULTS: [(&str, &str); 6] = [
     (
         "node.disk_full",
         "disk is full, so it leads only shards that no other node can take; free space in its data directory",
@@ -37,6 +37,10 @@ const FAULTS: [(&str, &str); 5] = [
     (
         "node.core_stuck",
         "a core was stuck for over 2 s, so it leads only shards that no other node can take; check its log, disk and CPU limit",
+    ),
+    (
+        "node.cpu_starved",
+        "waits for a processor much of the time, so it leads only shards that no other node can take; check its machine's load and its CPU limit",
     ),
     (
         "node.link_lossy",
@@ -283,6 +287,7 @@ mod tests {
             ("node.overloaded_cores", "is overloaded on 1 of"),
             ("node.link_lossy", "links lose packets"),
             ("node.core_stuck", "a core was stuck"),
+            ("node.cpu_starved", "waits for a processor"),
             ("node.clock_wrong", "clock is"),
         ] {
             let warnings = |value| of_node(&Survey::of_counters(1, [(counter, value)]), 1, 0);

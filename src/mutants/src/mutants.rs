@@ -352,6 +352,16 @@ mutants! {
     StuckCoreKeepsShards = "stuck-core-keeps-shards",
     /// The replicas of a node whose disk has failed are not rebuilt while its process lives.
     FailedDiskKeepsReplicas = "failed-disk-keeps-replicas",
+    /// The time for which most nodes have shared a fault counts towards the rebuilding of each node's replicas.
+    SharedFaultCounted = "shared-fault-counted",
+    /// A hang of a disk counts towards the rebuilding of its replicas for as long as the node stays unfit after it.
+    EndedFaultCounted = "ended-fault-counted",
+    /// A replica's replacement goes on after its node has recovered.
+    RebuildNeverCancelled = "rebuild-never-cancelled",
+    /// A node that writes nothing counts as one with a fast disk.
+    IdleDiskFast = "idle-disk-fast",
+    /// A node that mostly waits for a processor goes on leading.
+    StarvedNodeLeads = "starved-node-leads",
     /// A node that shuts down does not wait for its leaderships to move.
     HandOverUnawaited = "hand-over-unawaited",
     /// A node gets its leaderships back however often it fails.

@@ -23,7 +23,7 @@ mod yielding;
 
 use std::pin::pin;
 use std::rc::Rc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::future::LocalBoxFuture;
 use generation_engine::format::Feature;
@@ -143,6 +143,8 @@ pub struct Core {
     ticker: Ticker,
     /// Until when turns may be short: no part but those that they visit has anything to do before then, unless input arrives for it.
     short_until: Option<Instant>,
+    /// How long the turn before this one took.
+    last_turn: Duration,
     messages: Vec<(CoreId, MeshMessage)>,
     stop: Stop,
     tasks: Tasks,
@@ -242,6 +244,7 @@ impl Core {
             clock: NodeClock::new(env.core() == 0),
             ticker: Ticker::new(config.node_limits.sweep_interval, env.now()),
             short_until: None,
+            last_turn: Duration::ZERO,
             messages: Vec::new(),
             stop: Stop::new(config, env.cores()),
             tasks,
@@ -343,7 +346,7 @@ impl Core {
         more |= self.flush(moment);
         self.count_turn(moment.now);
         if self.ticker.next_round().is_some() {
-            self.check_calm();
+            self.check_calm(moment.now);
         }
         if has_input || self.has_requests() {
             return true;
@@ -401,7 +404,8 @@ impl Core {
         let (now, now_ms) = (self.env.now(), self.env.unix_ms());
         let clock = self.clock.read(now_ms, self.env.since_boot().as_millis() as u64);
         self.tasks.begin(now);
-        self.service.count_turn(self.env.begin_turn(now));
+        self.last_turn = self.env.begin_turn(now);
+        self.service.count_turn(self.last_turn);
 
         self.socket.driver.set_unix_ms(now_ms);
         self.socket.receive(&self.env, now, self.service.stats());
@@ -483,6 +487,7 @@ impl Core {
         self.serve(*moment);
         self.enforce_limits(now);
         if self.ticker.next_tick() <= now {
+            self.note_wait(now);
             self.tick(*moment);
         }
         self.service.sweep(now, &moment.clock)
@@ -663,10 +668,19 @@ impl Core {
     }
 
     /// Returns a calm core to its usual pace if something has happened.
-    fn check_calm(&mut self) {
+    fn check_calm(&mut self, now: Instant) {
         if self.peers.is_alert() || self.control.as_ref().is_some_and(Control::is_disturbed) {
-            self.ticker.disturb();
+            self.ticker.disturb(now);
             self.peers.rest_until(None);
+        }
+    }
+
+    /// Measures for how long a tick that is due has waited for a processor, and not for this core's own work.
+    #[cold]
+    fn note_wait(&mut self, now: Instant) {
+        if let Some(control) = &mut self.control {
+            let wait = now.saturating_duration_since(self.ticker.next_tick() + self.last_turn);
+            control.note_wait(&mut self.service, now, wait);
         }
     }
 

@@ -558,6 +558,11 @@ impl Journal {
         self.0.state.borrow_mut().write_times.median(now, core_delay)
     }
 
+    /// The same for the writes that have just ended, if there are any.
+    pub(crate) fn current_write_time(&self, now: Instant) -> Option<Duration> {
+        self.0.state.borrow().write_times.current(now)
+    }
+
     /// The sequence of the next frame to become durable, if that waits for the disk.
     pub(crate) fn awaited(&self) -> Option<u64> {
         let state = self.0.state.borrow();

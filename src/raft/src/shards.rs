@@ -163,6 +163,8 @@ pub struct DiskSample {
     pub awaited: Option<u64>,
     /// The median time of recent writes; zero if it is unknown.
     pub write_time: Duration,
+    /// The same for the writes that have just ended, if there are any.
+    pub current_write_time: Option<Duration>,
 }
 
 /// Whether a node should lead.
@@ -431,6 +433,7 @@ impl Shards {
             is_full: self.is_full() || journal.cannot_grow(),
             awaited: journal.awaited(),
             write_time: journal.write_time(now, core_delay),
+            current_write_time: journal.current_write_time(now),
         }
     }
 

@@ -316,6 +316,7 @@ impl World {
             MeshMessage::Policy(_) => (61, 0),
             MeshMessage::Blocking(_, message) => (40, message.len()),
             MeshMessage::Disk(_) => (31, 0),
+            MeshMessage::CpuWait(wait) => (31, 1 + *wait as usize),
             MeshMessage::Fitness(_) => (32, 0),
             MeshMessage::Removed(is_removed) => (33, usize::from(*is_removed)),
             MeshMessage::Agreed(_) => (19, 0),

@@ -24,10 +24,27 @@ pub struct DiskState {
     pub fault: Option<DiskFault>,
     /// The median time of recent journal writes; 0 if it is unknown, or too short to matter.
     pub write_ms: u32,
+    /// The same for the writes of the last moment alone, but 1 if it is too short to matter. It is 0 while the journal is idle.
+    pub current_write_ms: u32,
+    /// A write hangs at this moment. The fault outlasts that.
+    pub is_blocked: bool,
+}
+
+/// How much of its time a core has lately waited for a processor, from the least to the most.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum CpuWait {
+    /// Little or none.
+    #[default]
+    Low,
+    /// Too much for this node to be a better leader than one that waits longer.
+    Raised,
+    /// So much, and for so long, that its requests are slow.
+    High,
 }
 
 /// What core 0 knows about the fitness of this node and the nodes that it monitors.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "each is an independent finding")]
 pub struct Fitness {
     /// What is wrong with this node's disk.
     pub disk: Option<DiskFault>,
@@ -35,12 +52,16 @@ pub struct Fitness {
     pub is_lossy: bool,
     /// One of this node's cores is stuck, or was a moment ago.
     pub has_stuck_core: bool,
+    /// This node waits for a processor much longer than most others.
+    pub is_starved: bool,
     /// The clocks of this node and the others.
     pub clocks: Clocks,
-    /// Other nodes with a disk fault, a stuck core or lossy links.
+    /// Other nodes with a disk fault, a stuck or starved core, or lossy links.
     pub impaired: BTreeSet<u64>,
     /// The disk faults of other nodes. A node with a stuck core reports a hung disk, because that core's journal completes no write.
     pub disks: BTreeMap<u64, DiskFault>,
+    /// The nodes, which may include this one, whose hung disk or stuck core works again. They stay unfit for a moment.
+    pub recovering: BTreeSet<u64>,
     /// Other nodes that are shutting down.
     pub stopping: BTreeSet<u64>,
     /// Other nodes that have failed repeatedly, and not stayed up for long enough since.
@@ -48,9 +69,9 @@ pub struct Fitness {
 }
 
 impl Fitness {
-    /// Whether this node has a disk fault, a stuck core or lossy links.
+    /// Whether this node has a disk fault, a stuck or starved core, or lossy links.
     pub const fn is_impaired(&self) -> bool {
-        self.disk.is_some() || self.has_stuck_core || self.is_lossy
+        self.disk.is_some() || self.has_stuck_core || self.is_starved || self.is_lossy
     }
 
     /// The worst fault of this node's journals. That of a stuck core completes no write.

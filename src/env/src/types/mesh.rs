@@ -20,7 +20,7 @@ use generation_proto::map::Shard;
 
 use crate::types::databases::Standing;
 use crate::types::datagram::Datagram;
-use crate::types::fitness::{DiskState, Fitness};
+use crate::types::fitness::{CpuWait, DiskState, Fitness};
 use crate::types::gossip::LeaderHint;
 use crate::types::ids::{CoreId, PeerId};
 
@@ -79,6 +79,8 @@ pub enum MeshMessage {
     Split(u64, Option<u16>, Bytes),
     /// For core 0: the state of the sender's disk.
     Disk(DiskState),
+    /// For core 0: how long the sender waits for a processor.
+    CpuWait(CpuWait),
     /// From core 0: which nodes are fit to lead.
     Fitness(Box<Fitness>),
     /// Shards of the receiver, each with the requests that the sender's sticky clients have sent to it.

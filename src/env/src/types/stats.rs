@@ -37,8 +37,8 @@
 //! - `core.N.journal_limit_bytes` (what the journal may grow to at present), `core.N.journal_throttled_ms` (for how long writers have
 //!   been held back for snapshots or catch-ups) and `core.N.journal_slowest_write_ms`. The node's are the highest of its cores'.
 //! - `node.disk_full`, `node.disk_hung` and `node.disk_slow` (0 or 1: why the node hands its leaderships over), `node.flapping_peers` (nodes
-//!   that it gives no leaderships because they keep failing), and the same on each core. `node.link_lossy`, `node.clock_wrong` and
-//!   `node.core_stuck` (0 or 1) are further such reasons. `node.unfit_peer.NODE` is 1 for each other node that reports a fault.
+//!   that it gives no leaderships because they keep failing), and the same on each core. `node.link_lossy`, `node.clock_wrong`,
+//!   `node.core_stuck` and `node.cpu_starved` (0 or 1) are further such reasons. `node.unfit_peer.NODE` is 1 for each other node that reports a fault.
 //! - Of each core, and summed for the node: `requests.OPERATION.OUTCOME`, the histograms `latency.OPERATION`, `turn_time` and `journal_sync`,
 //!   `slow_requests`, `spans_dropped`, `elections`, `transfers_to_clients`, `snapshots`, `snapshot_failures`, `shards_led`,
 //!   `shards_leaderless` and `shards_under_replicated`. A histogram is `sum_us` and one `le_MICROSECONDS` for each bucket, not

@@ -48,6 +48,7 @@ const PLAIN: &[(&str, u64, MetricType, &str, &str)] = &[
     ("link_lossy", 1, Gauge, "link_lossy", "Whether the node's links lose many more packets than those between other nodes. It then hands its leaderships over."),
     ("clock_wrong", 1, Gauge, "clock_wrong", "Whether the node's clock is far from the time that the other nodes confirm. It then hands its leaderships over."),
     ("core_stuck", 1, Gauge, "core_stuck", "Whether a core was stuck within the last 5 s. The node then hands its leaderships over."),
+    ("cpu_starved", 1, Gauge, "cpu_starved", "Whether the node waits for a processor much longer than most others. It then hands its leaderships over."),
     ("flapping_peers", 1, Gauge, "flapping_peers", "Nodes that this one gives no leaderships because they keep failing."),
     ("journal_throttled_ms", 1_000, Counter, "journal_throttled_seconds", "Time that writes were held back for snapshots or catch-ups, on the worst core."),
     ("disk_available_bytes", 1, Gauge, "disk_available_bytes", "Free space on the file system of the data directory."),

@@ -12,7 +12,7 @@
 //! # Invariants
 //! - A healthy node sends nothing. A report is repeated while it holds, and expires when it is not, so a lost message is made good.
 //! - A disk is slow only in comparison with those of most other nodes, so disks that are equally slow move no leader. The same holds
-//!   for lossy links.
+//!   for lossy links, and for a lack of CPU time.
 //! - A node is declared down early only if another node finds it silent too. A broken link, or a stall of this node, is not enough.
 //! - Only the comparison of clocks affects safety. The rest decides when leaderships and replicas move.
 //!
@@ -26,6 +26,7 @@ mod links;
 mod pacing;
 mod report;
 mod silence;
+pub(crate) mod starvation;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -34,21 +35,31 @@ use generation_engine::format::{self, Feature};
 use generation_engine::mutants::{Mutant, active};
 use generation_env::CoreId;
 use generation_env::types::config::{CoreConfig, Timing};
-use generation_env::types::fitness::{DiskFault, DiskState, Fitness};
+use generation_env::types::fitness::{CpuWait, DiskFault, DiskState, Fitness};
 use generation_env::types::time::Reading;
 use generation_env::types::view::CONTROLLER;
-use generation_peers::{Kind, Liveness, PeerId, Peers};
+use generation_peers::{Contact, Kind, Liveness, PeerId, Peers};
 
 use self::comparison::ClockComparison;
+use self::cores::CoreWatch;
 use self::disk::Slowness;
 use self::flaps::Flaps;
 use self::links::LinkWatch;
 use self::pacing::Pacer;
 use self::report::Report;
 use self::silence::Silences;
+use self::starvation::Starvation;
 
 /// For how long a report counts.
 const VALID: Duration = Duration::from_secs(3);
+
+/// Whether one of this node's cores is stuck.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stuck {
+    No,
+    Lately,
+    Now,
+}
 
 /// See the module.
 #[derive(Debug)]
@@ -58,7 +69,9 @@ pub(crate) struct Assessor {
     links: LinkWatch,
     disks: BTreeMap<CoreId, DiskState>,
     slowness: Slowness,
-    has_stuck_core: bool,
+    stuck: Stuck,
+    cpu_waits: BTreeMap<CoreId, CpuWait>,
+    starvation: Starvation,
     comparison: ClockComparison,
     silences: Silences,
     /// Leaders of an earlier release may read on leases, which are always waited for.
@@ -86,7 +99,9 @@ impl Assessor {
             links: LinkWatch::default(),
             disks: BTreeMap::new(),
             slowness: Slowness::default(),
-            has_stuck_core: false,
+            stuck: Stuck::No,
+            cpu_waits: BTreeMap::new(),
+            starvation: Starvation::default(),
             comparison: ClockComparison::default(),
             silences,
             awaits_leases: true,
@@ -113,8 +128,19 @@ impl Assessor {
     }
 
     /// Records whether one of this node's cores is stuck.
-    pub(crate) const fn set_stuck_core(&mut self, has_stuck_core: bool) {
-        self.has_stuck_core = has_stuck_core;
+    pub(crate) fn watch_cores(&mut self, cores: &CoreWatch, now: Instant) {
+        self.stuck = if cores.is_any_stuck() {
+            Stuck::Now
+        } else if cores.has_fault(now) {
+            Stuck::Lately
+        } else {
+            Stuck::No
+        };
+    }
+
+    /// Records how long a core waits for a processor.
+    pub(crate) fn set_cpu_wait(&mut self, core: CoreId, wait: CpuWait) {
+        self.cpu_waits.insert(core, wait);
     }
 
     /// Compares this node's clock with those of the other `nodes`, among which it counts.
@@ -162,15 +188,19 @@ impl Assessor {
         self.reports.retain(|_, (_, at)| now < *at + VALID);
         let contacts = self.peers.contacts();
         let nodes = || contacts.iter().map(|contact| contact.node);
+        let (disk, write_ms) = self.judge_disk(now, format, nodes());
         let report_of = |node| self.reports.get(&node).map(|(report, _)| report);
 
-        let write_ms = self.disks.values().map(|disk| disk.write_ms).max().unwrap_or(0);
-        // Nodes that cannot report would all seem fast.
-        let others = nodes().filter(|_| may_report);
-        let others = others.map(|node| report_of(node).map_or(0, |report| report.write_ms));
-        let is_slow = self.slowness.judge(now, write_ms, others);
-        let fault = self.disks.values().filter_map(|disk| disk.fault).max();
-        let disk = fault.or(is_slow.then_some(DiskFault::Slow));
+        let compares = format::supports(format, Feature::FaultComparisons);
+        let cpu_wait = self
+            .cpu_waits
+            .values()
+            .copied()
+            .max()
+            .filter(|_| compares)
+            .unwrap_or_default();
+        let waits_for_cpu = |node| report_of(node).is_some_and(|report| report.waits_for_cpu);
+        let is_starved = self.starvation.judge(now, cpu_wait, nodes().map(waits_for_cpu));
 
         if format::supports(format, Feature::LinkReports) {
             let packets = contacts.iter().map(|contact| (contact.node, contact.packets));
@@ -196,28 +226,30 @@ impl Assessor {
         let disks = self.reports.iter();
         let mut fitness = Fitness {
             disk,
-            has_stuck_core: self.has_stuck_core,
+            has_stuck_core: self.stuck != Stuck::No,
+            is_starved,
             clocks: self.comparison.clocks().clone(),
             disks: disks
                 .filter_map(|(node, (report, _))| Some((*node, report.disk?)))
                 .collect(),
             is_lossy: self.links.report().is_lossy,
-            impaired: reporting(|report| report.disk.is_some() || report.links.is_lossy),
+            impaired: reporting(|report| report.disk.is_some() || report.is_starved || report.links.is_lossy),
+            recovering: reporting(|report| report.is_recovering),
             stopping: reporting(|report| report.is_stopping),
             ..Fitness::default()
         };
-        if contacts.is_empty() {
-            // This node is the one that is cut off.
-            self.flaps.excuse_all();
-        }
-        let has_failed = |node| !self.peers.is_alive(node) || fitness.impaired.contains(&node);
-        let working = nodes().filter(|node| fitness.is_able(*node));
-        self.flaps.observe(now, working, has_failed);
+        let is_blocked = self.stuck == Stuck::Now || self.disks.values().any(|disk| disk.is_blocked);
+        let is_recovering = fitness.storage_fault() == Some(DiskFault::Hung) && !is_blocked;
+        fitness.recovering.extend(is_recovering.then_some(self.node));
+        self.count_failures(now, &fitness, &contacts);
         fitness.flapping = self.flaps.flapping(now);
 
         let report = Report {
             disk: fitness.storage_fault(),
             is_stopping,
+            is_recovering: is_recovering && compares,
+            waits_for_cpu: cpu_wait > CpuWait::Low,
+            is_starved,
             write_ms,
             links: self.links.report().clone(),
             silent,
@@ -229,6 +261,41 @@ impl Assessor {
             self.pacer = Pacer::new(now);
         }
         fitness
+    }
+
+    /// The fault of this node's disk, given the live `nodes`, and the write time to report to them.
+    fn judge_disk(&mut self, now: Instant, format: u8, nodes: impl Iterator<Item = u64>) -> (Option<DiskFault>, u32) {
+        let own_ms = self.disks.values().map(|disk| disk.write_ms).max().unwrap_or(0);
+        let compares = format::supports(format, Feature::FaultComparisons) && !active(Mutant::IdleDiskFast);
+        // Nodes that cannot report would all seem fast.
+        let others = nodes.filter(|_| format::supports(format, Feature::FitnessReports));
+        let others = others.map(|node| self.reports.get(&node).map_or(0, |(report, _)| report.write_ms));
+        let is_slow = self
+            .slowness
+            .judge(now, own_ms, others.filter(|write_ms| *write_ms > 0 || !compares));
+        let fault = self.disks.values().filter_map(|disk| disk.fault).max();
+        let write_ms = if compares {
+            let others_ms = self.reports.values().map(|(report, _)| report.write_ms);
+            disk::write_ms_to_report(self.disks.values(), others_ms)
+        } else {
+            own_ms
+        };
+        (fault.or(is_slow.then_some(DiskFault::Slow)), write_ms)
+    }
+
+    /// Counts the failures of other nodes, except those that this node shares.
+    fn count_failures(&mut self, now: Instant, fitness: &Fitness, contacts: &[Contact]) {
+        if contacts.is_empty() {
+            // This node is the one that is cut off.
+            self.flaps.excuse_all();
+        }
+        for &node in fitness.impaired.iter().filter(|_| fitness.is_impaired()) {
+            self.flaps.excuse(node);
+        }
+        let has_failed = |node| !self.peers.is_alive(node) || fitness.impaired.contains(&node);
+        let nodes = contacts.iter().map(|contact| contact.node);
+        self.flaps
+            .observe(now, nodes.filter(|node| fitness.is_able(*node)), has_failed);
     }
 
     fn send(&mut self, now: Instant, report: Report, nodes: impl ExactSizeIterator<Item = u64>) {

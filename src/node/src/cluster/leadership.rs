@@ -3,7 +3,7 @@
 //! Every node computes the same placement from its view ([`generation_env::types::view::View::leaders`]): leaders are spread evenly over the fit
 //! nodes, and return when a node does. A node is *fit* if it is alive, its clock is right, and it is neither drained nor leaving.
 //!
-//! A node with a faulty disk, a stuck core or lossy links, or that is shutting down, *yields*: it spreads its shards over the others by the
+//! A node with a faulty disk, a stuck or starved core or lossy links, or that is shutting down, *yields*: it spreads its shards over the others by the
 //! same rule, at once. The others keep their placement and only withhold transfers from it, as they do from a flapping node ([`super::fitness`]), so
 //! nodes need not agree on who yields.
 //!

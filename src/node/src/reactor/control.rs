@@ -165,6 +165,7 @@ impl Control {
             MeshMessage::Leased(until) => context.views.extend_lease(until),
             MeshMessage::Policy(cluster) => service.set_policy(&cluster),
             MeshMessage::Disk(state) => self.yielding.set_disk(from, state),
+            MeshMessage::CpuWait(wait) => self.yielding.set_cpu_wait(from, wait),
             MeshMessage::Fitness(fitness) => context.leadership.set_fitness(*fitness),
             MeshMessage::Removed(is_removed) => service.set_removed(is_removed),
             MeshMessage::Failed => context
@@ -252,6 +253,11 @@ impl Control {
     /// Sets the time until the next tick.
     pub(super) fn set_period(&self, period: Duration) {
         self.yielding.set_period(period);
+    }
+
+    /// Takes in how long this core has waited for a processor since its tick was due.
+    pub(super) fn note_wait(&mut self, service: &mut Service, now: Instant, wait: Duration) {
+        self.yielding.note_wait(service, now, wait);
     }
 
     /// Acts on reports and silences of other nodes. Call it in every turn, after what has arrived was read.

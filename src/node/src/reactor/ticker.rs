@@ -101,10 +101,10 @@ impl Ticker {
         };
     }
 
-    /// Returns to the usual pace, at which a tick may be due already.
-    pub(super) const fn disturb(&mut self) {
+    /// Returns to the usual pace, at which a tick may be due at once. It does not count as late for that.
+    pub(super) fn disturb(&mut self, now: Instant) {
         self.next_round = None;
-        self.next_tick = self.next_usual_tick;
+        self.next_tick = self.next_tick.min(self.next_usual_tick.max(now));
     }
 }
 
@@ -145,7 +145,7 @@ mod tests {
         let mut ticker = Ticker::new(interval, now);
         ticker.schedule(Pace::Resting, 0, None);
         assert_eq!(ticker.next_tick(), now + REST_INTERVAL);
-        ticker.disturb();
+        ticker.disturb(now);
         assert_eq!(ticker.next_tick(), now + interval);
         assert_eq!(ticker.begin(now + interval).round, Some(interval));
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use generation_engine::mutants::{Mutant, active};
 use generation_env::CoreId;
-use generation_env::types::fitness::{DiskFault, DiskState, Fitness};
+use generation_env::types::fitness::{CpuWait, DiskFault, DiskState, Fitness};
 use generation_env::types::mesh::MeshMessage;
 use generation_env::types::time::Reading;
 use generation_env::types::view::CONTROLLER;
@@ -17,6 +17,7 @@ use generation_raft::transport::Transport;
 use crate::cluster::fitness::Assessor;
 use crate::cluster::fitness::cores::{CoreWatch, WakeUp};
 use crate::cluster::fitness::disk::DiskWatch;
+use crate::cluster::fitness::starvation::WaitMeter;
 use crate::cluster::leadership::Leadership;
 use crate::service::Service;
 use crate::shard::group::GroupContext;
@@ -33,6 +34,7 @@ pub(super) struct Yielding {
     /// The state that core 0 knows.
     reported: DiskState,
     cores: CoreWatch,
+    waits: WaitMeter,
 }
 
 impl Yielding {
@@ -43,6 +45,7 @@ impl Yielding {
             watches: Default::default(),
             reported: DiskState::default(),
             cores,
+            waits: WaitMeter::default(),
         }
     }
 
@@ -76,14 +79,29 @@ impl Yielding {
         }
     }
 
+    /// Takes in how long this core has waited for a processor since its tick was due.
+    pub(super) fn note_wait(&mut self, service: &mut Service, now: Instant, wait: Duration) {
+        match self.waits.observe(now, wait) {
+            Some(level) if self.assessor.is_some() => self.set_cpu_wait(self.context.core, level),
+            Some(level) => service.post(0, MeshMessage::CpuWait(level)),
+            None => {}
+        }
+    }
+
+    /// Records how long a core waits for a processor, on core 0.
+    pub(super) fn set_cpu_wait(&self, core: CoreId, wait: CpuWait) {
+        if let Some(assessor) = &self.assessor {
+            assessor.borrow_mut().set_cpu_wait(core, wait);
+        }
+    }
+
     fn watch_cores(&mut self, now: Instant) {
         for wake_up in self.cores.observe(now) {
             self.wake_shards_of(wake_up);
         }
-        let has_stuck_core = self.cores.has_fault(now);
         match &self.assessor {
-            Some(assessor) => assessor.borrow_mut().set_stuck_core(has_stuck_core),
-            None => self.context.leadership.set_stuck_core(has_stuck_core),
+            Some(assessor) => assessor.borrow_mut().watch_cores(&self.cores, now),
+            None => self.context.leadership.set_stuck_core(self.cores.has_fault(now)),
         }
     }
 
@@ -208,6 +226,9 @@ fn log_changes(node: u64, before: &Fitness, after: &Fitness) {
     if after.is_lossy != before.is_lossy {
         log_links(after.is_lossy);
     }
+    if after.is_starved != before.is_starved {
+        log_cpu(after.is_starved);
+    }
     if before.has_stuck_core && !after.has_stuck_core {
         tracing::info!("all cores run; this node is eligible for leadership again");
     }
@@ -248,5 +269,15 @@ fn log_links(is_lossy: bool) {
         tracing::warn!("this node's links lose packets; it hands its leaderships over to any node that can take them");
     } else {
         tracing::info!("the links have recovered; this node is eligible for leadership again");
+    }
+}
+
+fn log_cpu(is_starved: bool) {
+    if is_starved {
+        tracing::warn!(
+            "this node waits for a processor much of the time; it hands its leaderships over to any node that can take them"
+        );
+    } else {
+        tracing::info!("this node gets its CPU time; it is eligible for leadership again");
     }
 }

@@ -62,7 +62,7 @@ pub enum Storage {
     },
     /// Its disk has failed or hangs, or a core is stuck. Its replicas are lost in time, like those of a dead node.
     Broken {
-        /// For how long, in milliseconds.
+        /// For how long, in milliseconds. It is 0 while most nodes share a hang, and just after one.
         for_ms: u64,
     },
 }

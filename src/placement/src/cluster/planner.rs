@@ -8,8 +8,8 @@
 //!
 //! # What holds
 //! - **One replica at a time**: a shard's targets change by one element, and only where its actual voters are its targets, no change
-//!   of members is under way, and its leader has reported that. The one exception is a change that cannot be carried out since the
-//!   node that was to come is lost: its place goes to another, while the voters are still what they were.
+//!   of members is under way, and its leader has reported that. There are two exceptions, while the voters are still what they were.
+//!   If the node that was to come is lost, its place goes to another. If the lost node that it was to replace recovers, that one stays.
 //! - **Never a majority lost**: a majority of the old and of the new targets is alive.
 //! - **Nothing on hearsay**: without a majority of nodes nothing is changed, and a dead node's replica is made anew only where
 //!   the shard's own leader has not heard that node either, and it has been dead for [`Config::replace_after_ms`]. The replicas of a live node

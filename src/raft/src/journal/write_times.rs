@@ -10,6 +10,9 @@ const KEPT_FOR: Duration = Duration::from_secs(30);
 /// With fewer writes than this, a single stall would pass for the disk's speed.
 const MIN_WRITES: usize = 5;
 
+/// For how long a write shows the disk's present speed.
+const CURRENT_FOR: Duration = Duration::from_secs(2);
+
 #[derive(Debug)]
 struct Write {
     ended: Instant,
@@ -67,6 +70,20 @@ impl WriteTimes {
             times[(times.len() - 1) / 2]
         })
     }
+
+    /// The same for the writes that have just ended, if there are any. Call it after [`WriteTimes::median`].
+    pub(super) fn current(&self, now: Instant) -> Option<Duration> {
+        let current = self
+            .writes
+            .iter()
+            .rev()
+            .take_while(|write| now < write.ended + CURRENT_FOR);
+        let mut times: Vec<Duration> = current
+            .map(|write| write.took.saturating_sub(write.core_delay))
+            .collect();
+        times.sort_unstable();
+        times.get(times.len() / 2).copied()
+    }
 }
 
 #[cfg(test)]
@@ -87,6 +104,18 @@ mod tests {
         (0..9).for_each(|_| times.record(now, ms(80)));
         assert_eq!(times.median(now, ms(0)), ms(80));
         assert_eq!(times.median(now + KEPT_FOR, ms(0)), ms(0));
+    }
+
+    #[test]
+    fn only_the_last_writes_show_the_present_speed() {
+        let (mut times, now, ms) = (WriteTimes::default(), test_origin(), Duration::from_millis);
+        (0..KEPT).for_each(|_| times.record(now, ms(1)));
+        assert_eq!(
+            [now, now + CURRENT_FOR].map(|at| times.current(at)),
+            [Some(ms(1)), None]
+        );
+        times.record(now + CURRENT_FOR, ms(80));
+        assert_eq!(times.current(now + CURRENT_FOR), Some(ms(80)));
     }
 
     #[test]

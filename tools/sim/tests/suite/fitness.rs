@@ -161,6 +161,32 @@ fn a_node_with_a_slow_disk_hands_over_and_says_why() {
     disk_fault_moves_leaders(|disk| disk.sync = ms(60), "node.disk_slow", Reason::DiskSlow);
 }
 
+/// Runs under load while some nodes get the processor for 50 ms in every 250.
+fn starve(cluster: &mut Cluster, load: &mut Load, nodes: &[usize], seconds: u64) {
+    for _ in 0..seconds * 4 {
+        nodes.iter().for_each(|node| cluster.sim.freeze(*node, false));
+        load.run(cluster, ms(200));
+        nodes.iter().for_each(|node| cluster.sim.thaw(*node));
+        load.run(cluster, ms(50));
+    }
+}
+
+#[test]
+fn a_starved_node_hands_over_and_says_why_unless_all_are_starved() {
+    guards_against(Mutant::StarvedNodeLeads, || {
+        let mut cluster = cluster(15);
+        let mut load = Load::new(&mut cluster, &[0], ms(300));
+        let starved = |cluster: &mut Cluster| [0, 1, 2].map(|node| cluster.stat(node, "node.cpu_starved").unwrap());
+        starve(&mut cluster, &mut load, &[1], 16);
+        assert_eq!((starved(&mut cluster), led(&mut cluster, 1)), ([0, 1, 0], 0));
+        cluster.eventually("it leads again", |cluster| (led(cluster, 1) == 1).then_some(()));
+
+        let (terms, mut load) = (cluster.terms(), Load::new(&mut cluster, &[0], ms(300)));
+        starve(&mut cluster, &mut load, &[0, 1, 2], 16);
+        assert_eq!((starved(&mut cluster), cluster.terms()), ([0; 3], terms));
+    });
+}
+
 #[test]
 fn a_node_with_a_wrong_clock_is_not_ready_until_that_is_corrected() {
     let mut cluster = cluster(13);

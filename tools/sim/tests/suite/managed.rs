@@ -9,6 +9,7 @@ mod load;
 mod moves;
 mod recovery;
 mod regressions;
+mod remedies;
 mod rollback;
 mod survivors;
 

@@ -19,7 +19,7 @@
 //! | [`RecordGroup`] | the replica and this node's copy of the records; writes through the log | `records`, `persisted`, `roster` |
 //! | [`Puller`] | fetches newer records | |
 //! | [`Rollback`] | detects and repairs the restored disk of a sole member | |
-//! | [`Survey`] | what nodes know of each other | `report`, `reporting`, `gossiping`, `silence`, `stalls`, `memory` |
+//! | [`Survey`] | what nodes know of each other | `report`, `reporting`, `gossiping`, `silence`, `stalls`, `storage`, `memory` |
 //! | [`Splitting`] | begins and ends splits | `quotas` |
 //! | [`Planner`] | the changes that the leader decides on, or is asked for | `settings`, `databases` |
 //! | [`Founder`] | bootstrap, join and recovery | |
@@ -56,6 +56,7 @@ mod sizing;
 mod spare;
 mod splits;
 mod stalls;
+mod storage;
 mod survey;
 
 use std::cell::Cell;

@@ -4,12 +4,16 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use generation_engine::mutants::{Mutant, active};
+
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Silence {
     since: RefCell<BTreeMap<u64, Instant>>,
     /// The versions of the peers' liveness and of the view at the last update.
     inputs: Cell<Option<(u64, u64)>>,
+    /// This node reaches no majority of the nodes.
+    is_in_outage: Cell<bool>,
 }
 
 impl Silence {
@@ -25,6 +29,17 @@ impl Silence {
         let silent = nodes.iter().copied().filter(|node| !is_alive(*node));
         let since = silent.map(|node| (node, before.get(&node).copied().unwrap_or(now)));
         self.since.replace(since.collect());
+    }
+
+    /// Starts all silences again if this node has just regained a majority of the cluster's `nodes`. Call it after [`Silence::update`].
+    ///
+    /// After an outage of the network or the power, the nodes return one by one. The last ones are not lost for having been away.
+    pub(super) fn discount_outage(&self, now: Instant, nodes: usize) {
+        let mut since = self.since.borrow_mut();
+        let is_in_outage = since.len() * 2 >= nodes;
+        if self.is_in_outage.replace(is_in_outage) && !is_in_outage && !active(Mutant::SharedFaultCounted) {
+            since.values_mut().for_each(|since| *since = now);
+        }
     }
 
     pub(super) fn is_silent(&self, node: u64) -> bool {
@@ -63,6 +78,18 @@ mod tests {
         assert!(silence.is_silent(2) && !silence.is_silent(4));
         let reached = [1, 2, 3].map(|to| silence.has_reached(3 * second, now + (to - 1) * second, now + to * second));
         assert_eq!(reached, [false, false, true]);
+    }
+
+    #[test]
+    fn silence_starts_again_when_a_majority_is_back() {
+        let (silence, start) = (Silence::default(), test_origin());
+        let seconds = [(0, 1), (10, 2), (20, 3), (30, 4)].map(|(second, last_alive)| {
+            let now = start + Duration::from_secs(second);
+            silence.update(now, &[2, 3, 4, 5], |node| node <= last_alive);
+            silence.discount_outage(now, 5);
+            silence.duration(5, now).as_secs()
+        });
+        assert_eq!(seconds, [0, 10, 0, 10]);
     }
 
     #[test]

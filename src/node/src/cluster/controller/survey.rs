@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use generation_engine::format::Feature;
 use generation_env::types::config::CoreConfig;
-use generation_env::types::fitness::{DiskFault, Fitness};
+use generation_env::types::fitness::Fitness;
 use generation_env::types::gossip::LeaderHint;
 use generation_env::types::view::CONTROLLER;
 use generation_peers::{Kind, PeerId};
-use generation_placement::cluster::{Cluster, GroupSeen, NodeSeen, Observed, ShardReport, Storage};
+use generation_placement::cluster::{Cluster, GroupSeen, NodeSeen, Observed, ShardReport};
 use generation_raft::replica::Replica;
 
 use super::access::PolicyState;
@@ -24,6 +24,7 @@ use super::reporting::{PeerReports, Reporter, led_by};
 use super::silence::Silence;
 use super::spare::SpareMeter;
 use super::stalls::Stalls;
+use super::storage::StorageFaults;
 use crate::cluster::budgets::CoordinatorCell;
 
 /// How long a live node may report the same outdated records before that is shown as a problem.
@@ -42,8 +43,7 @@ pub(crate) struct Survey {
     spare: SpareMeter,
     fitness: RefCell<Fitness>,
     is_stopping: Cell<bool>,
-    /// Live nodes that cannot write to their disks, and whether that is only for lack of space.
-    unwritable: Stalls<u64, bool>,
+    storage: StorageFaults,
     /// Shards without a live leader, with their epochs.
     leaderless: Stalls<u16, u32>,
     /// Live nodes that report outdated records, with the version.
@@ -64,7 +64,7 @@ impl Survey {
             policy: PolicyState::new(now),
             fitness: RefCell::default(),
             is_stopping: Cell::new(false),
-            unwritable: Stalls::default(),
+            storage: StorageFaults::default(),
             leaderless: Stalls::default(),
             outdated: Stalls::default(),
         }
@@ -74,7 +74,7 @@ impl Survey {
     pub(super) fn reset(&self) {
         self.leaderless.clear();
         self.outdated.clear();
-        self.unwritable.clear();
+        self.storage.clear();
     }
 
     /// Sets the shards that this node leads.
@@ -172,6 +172,10 @@ impl Survey {
             self.budgets.with(|coordinator| coordinator.retain_nodes(is_member));
             self.silence
                 .update(now, &others, |node| self.group.peers.is_alive(node));
+            // A cache does not wait for a majority, and must not keep shards unserved for longer.
+            if self.group.own.cache_lease.is_none() {
+                self.silence.discount_outage(now, others.len() + 1);
+            }
         }
     }
 
@@ -273,34 +277,8 @@ impl Survey {
         // Counted per group and not per report, because a former leader's report may list the shard too.
         seen.count_used_bytes();
         self.observe_stalls(&cluster, &mut seen, now);
-        self.observe_storage(&mut seen, now);
+        self.storage.observe(own, &self.fitness.borrow(), &mut seen, now);
         seen
-    }
-
-    /// Adds to `seen` which live nodes cannot write to their disks, and for how long.
-    fn observe_storage(&self, seen: &mut Observed, now: Instant) {
-        let fitness = self.fitness.borrow();
-        for (id, node) in &mut seen.nodes {
-            let fault = if *id == self.group.own.info.node {
-                fitness.storage_fault()
-            } else {
-                fitness.disks.get(id).copied()
-            };
-            let fault = fault.max(node.has_failed.then_some(DiskFault::Failed));
-            let lasted_ms = |is_full| self.unwritable.observe(*id, is_full, now).as_millis() as u64;
-            node.storage = match fault.filter(|_| node.alive) {
-                Some(DiskFault::Failed | DiskFault::Hung) => Storage::Broken {
-                    for_ms: lasted_ms(false),
-                },
-                Some(DiskFault::Full) => Storage::Full {
-                    for_ms: lasted_ms(true),
-                },
-                Some(DiskFault::Slow) | None => {
-                    self.unwritable.resolve(id);
-                    Storage::Working
-                }
-            };
-        }
     }
 
     /// Adds to `seen` which nodes are stuck at outdated records, and for how long shards have had no leader.

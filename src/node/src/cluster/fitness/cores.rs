@@ -103,6 +103,11 @@ impl CoreWatch {
         self.faulty_until.is_some_and(|until| now < until)
     }
 
+    /// Whether another core is stuck at this moment.
+    pub(crate) fn is_any_stuck(&self) -> bool {
+        self.watched.iter().any(Watched::is_stuck)
+    }
+
     /// Has the others stop watching this core.
     pub(crate) fn end(&self) {
         self.ticks.end(self.core);

@@ -2,6 +2,7 @@
 //!
 //! # Invariants
 //! - Time in which the core did not run is not held against the disk.
+//! - A disk is slow only beside disks that are written at the same time. An idle one may be just as slow.
 //! - A fault ends only after [`RECOVERED_FOR`] without it, so that a disk at a threshold does not move leaders back and forth.
 //!
 //! Pure: samples in, verdicts out.
@@ -25,6 +26,9 @@ pub(super) const RECOVERED_FOR: Duration = Duration::from_secs(5);
 const SLOW_MS: u32 = 50;
 const SLOW_FACTOR: u32 = 5;
 const SLOW_FOR: Duration = Duration::from_secs(2);
+
+/// Stands for every write time that is too short to matter.
+const FAST_MS: u32 = 1;
 
 /// Follows the disk under one journal.
 #[derive(Debug, Default)]
@@ -54,14 +58,33 @@ impl DiskWatch {
         };
         let recent = self.fault.filter(|(_, at)| now < *at + RECOVERED_FOR);
         self.fault = found.map(|fault| (fault, now)).or(recent);
-        let write_ms = u32::try_from(sample.write_time.as_millis()).unwrap_or(u32::MAX);
         // A shorter time changes no verdict, here or on another node.
-        let is_relevant = write_ms >= SLOW_MS / SLOW_FACTOR;
+        let relevant_ms = |time: Duration| {
+            let ms = u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
+            if ms >= SLOW_MS / SLOW_FACTOR { ms } else { 0 }
+        };
         DiskState {
             fault: self.fault.map(|(fault, _)| fault),
-            write_ms: if is_relevant { write_ms } else { 0 },
+            write_ms: relevant_ms(sample.write_time),
+            current_write_ms: sample
+                .current_write_time
+                .map_or(0, |time| relevant_ms(time).max(FAST_MS)),
+            is_blocked: found >= Some(DiskFault::Hung),
         }
     }
+}
+
+/// The write time that a node reports, given the state of its cores' disks and the times that the others report. It is 0 for none.
+///
+/// An idle node reports none. One with a fast disk reports only while another node needs the comparison.
+pub(super) fn write_ms_to_report<'a>(
+    disks: impl Iterator<Item = &'a DiskState>,
+    mut others_ms: impl Iterator<Item = u32>,
+) -> u32 {
+    let written = disks.filter(|disk| disk.current_write_ms > 0);
+    let write_ms = written.map(|disk| disk.write_ms.max(disk.current_write_ms)).max();
+    let is_needed = |write_ms: &u32| *write_ms > FAST_MS || others_ms.any(|other_ms| other_ms >= SLOW_MS);
+    write_ms.filter(is_needed).unwrap_or(0)
 }
 
 /// Compares this node's disk with those of its peers.
@@ -72,14 +95,16 @@ pub(super) struct Slowness {
 }
 
 impl Slowness {
-    /// Whether the disk is slow, given the median write times of this node and the others.
+    /// Whether the disk is slow, given the median write times of this node and of the others that write.
     pub(super) fn judge(&mut self, now: Instant, own_ms: u32, others_ms: impl Iterator<Item = u32>) -> bool {
         let (mut faster, mut all) = (0, 0);
         for other_ms in others_ms {
             faster += usize::from(other_ms <= own_ms / SLOW_FACTOR);
             all += 1;
         }
-        let is_slower = own_ms >= SLOW_MS && faster * 2 > all;
+        // A pause of all writes changes no verdict.
+        let is_slow = self.slow_until.is_some_and(|until| now < until);
+        let is_slower = own_ms >= SLOW_MS && (faster * 2 > all || (all == 0 && is_slow));
         self.slower_since = is_slower.then(|| self.slower_since.unwrap_or(now));
         if self.slower_since.is_some_and(|since| now >= since + SLOW_FOR) {
             self.slow_until = Some(now + RECOVERED_FOR);
@@ -133,5 +158,20 @@ mod tests {
         assert_eq!(slow_after(200, &[0, 41]), None);
         assert_eq!(slow_after(200, &[0, 0, 0, 200]), Some(20));
         assert_eq!(slow_after(200, &[]), None);
+    }
+
+    #[test]
+    fn an_idle_disk_reports_no_time_and_a_fast_one_only_beside_a_slow_one() {
+        let reported = |write_ms, current_write_ms, other_ms| {
+            let disk = DiskState {
+                write_ms,
+                current_write_ms,
+                ..DiskState::default()
+            };
+            write_ms_to_report([disk].iter(), [other_ms].into_iter())
+        };
+        assert_eq!([reported(0, 0, 60), reported(60, 0, 60)], [0, 0]);
+        assert_eq!([reported(0, FAST_MS, 49), reported(0, FAST_MS, 50)], [0, FAST_MS]);
+        assert_eq!([reported(0, 60, 0), reported(60, FAST_MS, 0)], [60, 60]);
     }
 }

@@ -3,10 +3,12 @@
 //! ```text
 //! u8 disk fault (0: none), u8 flags, u32 milliseconds of a journal write, [links], { u64 node that it finds silent }
 //! flags  1: it is stopping · 2: `links` is present, from format 9 on
+//!        from format 11 on, 4: its hung disk works again · 8: its waits for a processor are raised · 16: it is starved
 //! links  u8 is lossy, u8 usual loss in percent, u8 count, { u64 node, u8 loss in percent }
 //! ```
 //!
-//! A stuck core is reported as a hung disk, because its journal completes no write.
+//! A stuck core is reported as a hung disk, because its journal completes no write. The write time is 0 on an idle node. Below format 11 it
+//! is also 0 on a node with a fast disk.
 
 use std::collections::BTreeMap;
 
@@ -21,6 +23,9 @@ pub(super) const MAX_LOSSES: usize = 32;
 
 const STOPPING: u8 = 1;
 const HAS_LINKS: u8 = 2;
+const RECOVERING: u8 = 4;
+const WAITS_FOR_CPU: u8 = 8;
+const STARVED: u8 = 16;
 
 /// A node's findings about the packets that it sends.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -59,9 +64,13 @@ impl LinkReport {
 
 /// See the module.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "they are the message's flags")]
 pub(super) struct Report {
     pub(super) disk: Option<DiskFault>,
     pub(super) is_stopping: bool,
+    pub(super) is_recovering: bool,
+    pub(super) waits_for_cpu: bool,
+    pub(super) is_starved: bool,
     pub(super) write_ms: u32,
     pub(super) links: LinkReport,
     pub(super) silent: Vec<u64>,
@@ -72,7 +81,14 @@ impl Report {
         let mut out = BytesMut::new();
         out.put_u8(self.disk.map_or(0, |fault| fault as u8));
         let has_links = self.links != LinkReport::default();
-        out.put_u8(u8::from(self.is_stopping) * STOPPING + u8::from(has_links) * HAS_LINKS);
+        let flags = [
+            (self.is_stopping, STOPPING),
+            (has_links, HAS_LINKS),
+            (self.is_recovering, RECOVERING),
+            (self.waits_for_cpu, WAITS_FOR_CPU),
+            (self.is_starved, STARVED),
+        ];
+        out.put_u8(flags.into_iter().map(|(is_set, flag)| u8::from(is_set) * flag).sum());
         out.put_u32_le(self.write_ms);
         if has_links {
             self.links.encode(&mut out);
@@ -102,6 +118,9 @@ impl Report {
         (rest.is_empty() && nodes.len() <= MAX_SILENT).then(|| Self {
             disk,
             is_stopping: flags & STOPPING != 0,
+            is_recovering: flags & RECOVERING != 0,
+            waits_for_cpu: flags & WAITS_FOR_CPU != 0,
+            is_starved: flags & STARVED != 0,
             links,
             write_ms,
             silent: nodes.iter().copied().map(u64::from_le_bytes).collect(),
@@ -137,12 +156,15 @@ mod tests {
             let report = Report {
                 disk: Some(fault),
                 is_stopping: true,
+                is_recovering: true,
+                waits_for_cpu: false,
+                is_starved: true,
                 write_ms: 70,
                 links: LinkReport::default(),
                 silent: vec![3],
             };
             let bytes = report.encode();
-            assert_eq!(bytes[1..], [1, 70, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0]);
+            assert_eq!(bytes[1..], [21, 70, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0]);
             assert_eq!(Report::decode(&bytes), Some(report));
             assert_eq!(Report::decode(&bytes[..5]), None);
             assert_eq!(Report::decode(&bytes[..13]), None);

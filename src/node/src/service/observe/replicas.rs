@@ -60,6 +60,7 @@ fn encode_fitness(context: &GroupContext, out: &mut BytesMut) {
     stats::encode_of_node("link_lossy", fitness.is_lossy.into(), out);
     stats::encode_of_node("clock_wrong", fitness.clocks.wrong.contains(&context.node).into(), out);
     stats::encode_of_node("core_stuck", fitness.has_stuck_core.into(), out);
+    stats::encode_of_node("cpu_starved", fitness.is_starved.into(), out);
     for node in &fitness.impaired {
         stats::encode_of_node(&format!("unfit_peer.{node}"), 1, out);
     }

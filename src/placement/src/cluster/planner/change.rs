@@ -45,15 +45,26 @@ pub(super) struct Change {
     pub(super) joining: Option<u64>,
     pub(super) parting: Option<u64>,
     pub(super) cause: Cause,
+    /// It gives a replica back to the node that still has it.
+    pub(super) is_cancellation: bool,
 }
 
 impl Change {
+    /// Ends the replacement of the replica on `recovered` by one on `successor`.
+    pub(super) fn cancel(targets: &[u64], successor: u64, recovered: u64) -> Self {
+        Self {
+            is_cancellation: true,
+            ..Self::replace(targets, successor, recovered, Cause::Balance)
+        }
+    }
+
     pub(super) fn replace(targets: &[u64], parting: u64, joining: u64, cause: Cause) -> Self {
         Self {
             targets: with(&without(targets, parting), joining),
             joining: Some(joining),
             parting: Some(parting),
             cause,
+            is_cancellation: false,
         }
     }
 
@@ -63,6 +74,7 @@ impl Change {
             joining: Some(joining),
             parting: None,
             cause: Cause::FillUp,
+            is_cancellation: false,
         }
     }
 
@@ -72,6 +84,7 @@ impl Change {
             joining: None,
             parting: Some(parting),
             cause,
+            is_cancellation: false,
         }
     }
 }

@@ -38,7 +38,7 @@ enum Stage<'a> {
     Indexing,
     /// Sorts the shards into settled ones and those under way.
     Sorting(Range<u16>),
-    /// Finds other nodes for the moves that cannot be completed.
+    /// Cancels the moves whose lost node has recovered, and finds other nodes for those that cannot be completed.
     Redirecting,
     /// Finds what the settled shards need.
     Assessing(Range<u16>),
@@ -195,7 +195,8 @@ impl<'a> Replicas<'a> {
             allowance.spend(3);
             rules.has_room(&rest, &shard.targets, node, report.bytes) && (!paced || rest.allows(leader, node))
         };
-        match rules.redirect(&group, report, may_take) {
+        let cancelled = rules.cancel(&group, shard.cause, report).map(Ok);
+        match cancelled.or_else(|| rules.redirect(&group, report, may_take)) {
             None => {}
             Some(Err(reason)) => plan.stuck(group.key, reason),
             Some(Ok(change)) => {
@@ -316,7 +317,8 @@ fn plan_controller(rules: &mut Rules<'_>, budget: &mut Budget, plan: &mut Plan, 
     } else {
         rules.add_shards(allowance);
         plan.progress.moving.push(moving(&group, report, controller.cause));
-        rules.redirect(&group, report, |_, _| true)
+        let cancelled = rules.cancel(&group, controller.cause, report).map(Ok);
+        cancelled.or_else(|| rules.redirect(&group, report, |_, _| true))
     };
     match found {
         None => {}

@@ -113,6 +113,12 @@ impl<'a> Rules<'a> {
     /// A change and its cause, for the event log.
     pub(super) fn describe(&self, change: &Change, group: &Group<'_>) -> String {
         let what = match (change.joining, change.parting) {
+            (Some(recovered), Some(parting)) if change.is_cancellation => {
+                return format!(
+                    "{}: keep node {recovered} instead of node {parting}: it has recovered",
+                    group.key
+                );
+            }
             (Some(joining), Some(parting)) => format!("add node {joining}, replacing node {parting}"),
             (Some(joining), None) => format!("add node {joining}"),
             (None, Some(parting)) => format!("remove node {parting}"),
@@ -251,6 +257,15 @@ impl<'a> Rules<'a> {
         2 * alive > targets.len()
     }
 
+    /// Whether a group has no majority beside the `lost` node until the hung disk of another returns. The replacement could begin only
+    /// then, when the lost node may be back too.
+    fn waits_for_other_disks(&self, targets: &[u64], lost: u64) -> bool {
+        let others = || targets.iter().copied().filter(|target| *target != lost);
+        let hangs = |node: &u64| self.is_broken(*node) && self.seen.is_whole(*node);
+        let working = others().filter(|node| self.seen.is_alive(*node) && !hangs(node));
+        others().any(|node| hangs(&node)) && 2 * working.count() <= targets.len()
+    }
+
     /// What a settled group needs most.
     pub(super) fn need(&self, group: &Group<'_>, report: &GroupSeen) -> Option<Need> {
         let targets = group.targets;
@@ -303,6 +318,10 @@ impl<'a> Rules<'a> {
             Need::Lost { node, .. } => {
                 if !self.is_absent(report, node) {
                     return Err(Reason::Unconfirmed { node });
+                }
+                if self.waits_for_other_disks(targets, node) {
+                    let targets = targets.to_vec();
+                    return Err(Reason::Unsafe { targets });
                 }
                 let joining = best(&without(targets, node), Some(node))?;
                 Change::replace(targets, node, joining, Cause::Dead)
@@ -387,6 +406,24 @@ impl<'a> Rules<'a> {
             let targets = group.targets.to_vec();
             Err(Reason::Unsafe { targets })
         }
+    }
+
+    /// For a group that is under way for `cause`: the change that keeps a lost replica whose node has recovered, if its successor does not
+    /// vote yet.
+    pub(super) fn cancel(&self, group: &Group<'_>, cause: Cause, report: &GroupSeen) -> Option<Change> {
+        if cause != Cause::Dead || report.changing || active(Mutant::RebuildNeverCancelled) {
+            return None;
+        }
+        let joining: Vec<u64> = group.joining(report).collect();
+        let voters = || report.voters.iter().copied();
+        let parting: Vec<u64> = voters().filter(|voter| !group.targets.contains(voter)).collect();
+        let (&[successor], &[node]) = (&joining[..], &parting[..]) else {
+            return None;
+        };
+        let change = Change::cancel(group.targets, successor, node);
+        let has_recovered = self.is_usable(node) && !self.is_leaving(node) && !self.is_absent(report, node);
+        let keeps_zones = self.layout.excess(&change.targets) <= self.layout.excess(group.targets);
+        (has_recovered && keeps_zones && self.has_majority(&change.targets)).then_some(change)
     }
 
     /// For a group that is under way: another change where the node that is to join is lost, or why it waits.

@@ -228,6 +228,20 @@ fn the_replicas_of_a_broken_disk_are_rebuilt_in_time_where_there_is_room() {
 }
 
 #[test]
+fn no_replica_is_replaced_while_its_group_waits_for_another_hung_disk() {
+    let mut world = World::of(5, &[""], 1, 3);
+    world.settle();
+    let targets = world.cluster.shard(0).unwrap().targets.clone();
+    let for_ms = world.cluster.config().unwrap().replace_after_ms;
+    let disks = [
+        (targets[0], Storage::Broken { for_ms }),
+        (targets[1], Storage::Broken { for_ms: 0 }),
+    ];
+    assert_eq!(steps_with(&world, &disks[..1]).len(), 1);
+    assert_eq!(steps_with(&world, &disks), [""; 0]);
+}
+
+#[test]
 fn a_replica_on_its_way_to_a_disk_that_stays_unwritable_goes_elsewhere() {
     let mut world = World::of(3, &[""], 4, 3);
     world.settle();

@@ -1,0 +1,126 @@
+//! Decides whether a node is *starved*: it runs, but waits for a processor much of the time, as on an oversubscribed machine.
+//!
+//! A core measures by how much its ticks are late, which takes no timer of its own. Waits that recur exactly with the ticks go unnoticed.
+//!
+//! # Invariants
+//! - A core's own work is no wait. An overloaded leader would only pass its overload on.
+//! - One pause is no starvation, however long it is.
+//! - A node is starved only beside a majority of nodes that wait much less.
+//!
+//! Pure: time is an argument.
+
+use std::time::{Duration, Instant};
+
+use generation_engine::mutants::{Mutant, active};
+use generation_env::types::fitness::CpuWait;
+
+use super::disk::RECOVERED_FOR;
+
+/// The time over which waits are summed.
+const WINDOW: Duration = Duration::from_secs(4);
+
+/// The most that one wait counts for.
+const MAX_WAIT: Duration = Duration::from_secs(1);
+
+/// Waits are [`CpuWait::Raised`] from one part in so many of a window, and [`CpuWait::High`] from one in so many of two windows in a row.
+const RAISED_PARTS: u32 = 8;
+const HIGH_PARTS: u32 = 3;
+
+/// Sums the waits of one core.
+#[derive(Debug, Default)]
+pub(crate) struct WaitMeter {
+    ticked_at: Option<Instant>,
+    /// The length of the window so far, and the waits in it.
+    elapsed: Duration,
+    waited: Duration,
+    /// The waits of the last window were high.
+    was_high: bool,
+    level: CpuWait,
+}
+
+impl WaitMeter {
+    /// Takes in a tick for which the core has waited for `wait`. Returns the level if it has changed.
+    pub(crate) fn observe(&mut self, now: Instant, wait: Duration) -> Option<CpuWait> {
+        let before = self.ticked_at.replace(now)?;
+        let counted = wait.min(MAX_WAIT);
+        self.elapsed += now.saturating_duration_since(before).saturating_sub(wait) + counted;
+        self.waited += counted;
+        if self.elapsed < WINDOW {
+            return None;
+        }
+        let (elapsed, waited) = (std::mem::take(&mut self.elapsed), std::mem::take(&mut self.waited));
+        let is_high = waited * HIGH_PARTS >= elapsed;
+        let level = if std::mem::replace(&mut self.was_high, is_high) && is_high {
+            CpuWait::High
+        } else if waited * RAISED_PARTS >= elapsed {
+            CpuWait::Raised
+        } else {
+            CpuWait::Low
+        };
+        (std::mem::replace(&mut self.level, level) != level).then_some(level)
+    }
+}
+
+/// Compares this node's waits with those of its peers.
+#[derive(Debug, Default)]
+pub(super) struct Starvation {
+    starved_until: Option<Instant>,
+}
+
+impl Starvation {
+    /// Whether the node is starved, given the level of its worst core, and for each other node whether its waits are raised.
+    pub(super) fn judge(&mut self, now: Instant, own: CpuWait, others: impl Iterator<Item = bool>) -> bool {
+        let is_starved = self.starved_until.is_some_and(|until| now < until);
+        // A node at the threshold does not move leaders back and forth.
+        let least = if is_starved { CpuWait::Raised } else { CpuWait::High };
+        let margin = || others.map(|is_raised| if is_raised { -1 } else { 1 }).sum::<i64>();
+        if own >= least && margin() > 0 && !active(Mutant::StarvedNodeLeads) {
+            self.starved_until = Some(now + RECOVERED_FOR);
+            return true;
+        }
+        is_starved
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use generation_env::types::time::test_origin;
+
+    use super::*;
+
+    /// The changes of the level if ticks that are due every 100 ms wait for these times.
+    fn levels(waits_ms: impl Iterator<Item = u64>) -> Vec<CpuWait> {
+        let (mut meter, mut now) = (WaitMeter::default(), test_origin());
+        let observe = |wait_ms| {
+            now += Duration::from_millis(100 + wait_ms);
+            meter.observe(now, Duration::from_millis(wait_ms))
+        };
+        waits_ms.filter_map(observe).collect()
+    }
+
+    #[test]
+    fn only_long_waits_that_recur_are_high() {
+        let (raised, high, low) = (CpuWait::Raised, CpuWait::High, CpuWait::Low);
+        assert_eq!(levels((0..200).map(|_| 10)), []);
+        assert_eq!(levels((0..200).map(|_| 30)), [raised]);
+        assert_eq!(
+            levels((0..200).map(|tick| if tick < 50 { 150 } else { 0 })),
+            [raised, high, low]
+        );
+        assert_eq!(
+            levels((0..200).map(|tick| if tick == 9 { 60_000 } else { 0 })),
+            [raised, low]
+        );
+    }
+
+    #[test]
+    fn a_node_is_starved_only_beside_a_majority_that_waits_less_and_until_it_waits_little() {
+        let (mut starvation, now) = (Starvation::default(), test_origin());
+        let mut judge = |seconds, own, others: [bool; 2]| {
+            starvation.judge(now + Duration::from_secs(seconds), own, others.into_iter())
+        };
+        assert!(!judge(0, CpuWait::High, [true, false]) && !judge(0, CpuWait::Raised, [false; 2]));
+        assert!(judge(0, CpuWait::High, [false; 2]) && judge(4, CpuWait::Raised, [false; 2]));
+        assert!(judge(8, CpuWait::Low, [false; 2]) && !judge(9, CpuWait::Low, [false; 2]));
+    }
+}

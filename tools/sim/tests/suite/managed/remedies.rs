@@ -1,0 +1,149 @@
+//! Faults that all nodes share or that end by themselves, for which nothing is rebuilt. `replace_after` is 10 s.
+
+use generation_node::points;
+use generation_node::records::records::Cause;
+use generation_sim::{Ambush, Host, Strike};
+
+use super::disks::{progress, records};
+use super::*;
+
+/// A cluster in which nothing moves any more.
+fn quiet_cluster(seed: u64, nodes: usize) -> (Sim, Vec<Lane>, Map) {
+    let (mut sim, lanes) = cluster(seed, nodes, 3);
+    sim.run_for(Duration::from_secs(10));
+    assert_eq!(progress(&mut sim, lanes[0]).steps, [""; 0]);
+    let map = map_of(&mut sim, lanes[0]);
+    (sim, lanes, map)
+}
+
+/// Sends a write to the leader of each shard every 250 ms, and waits for none.
+fn write_for(sim: &mut Sim, lanes: &[Lane], map: &Map, shards: u16, seconds: u64) {
+    for _ in 0..seconds * 4 {
+        for shard in 0..shards {
+            let (key, lane) = (
+                &key_of(map, shard),
+                lanes[map.shards[usize::from(shard)].leader as usize - 1],
+            );
+            send(
+                sim,
+                lane,
+                Operation::Put { key, value: b"v" },
+                RequestOptions::default(),
+            );
+        }
+        sim.run_for(Duration::from_millis(250));
+    }
+}
+
+fn set_hung(sim: &mut Sim, nodes: &[usize], is_hung: bool) {
+    for node in nodes {
+        sim.set_disk_weather(*node, |disk| disk.is_hung = is_hung);
+    }
+}
+
+/// The controller's leader, and the other nodes.
+fn controller_leader(sim: &mut Sim, lanes: &[Lane]) -> (usize, Vec<usize>) {
+    let leader = progress(sim, lanes[0]).leader as usize - 1;
+    (leader, (0..lanes.len()).filter(|node| *node != leader).collect())
+}
+
+/// Checks that the count of replicas that were ever started stays at `begun`.
+fn assert_nothing_rebuilt(sim: &mut Sim, begun: u64) {
+    sim.run_for(Duration::from_secs(8));
+    let lane = admin(sim, 0);
+    settled(sim, lane, 3);
+    assert_eq!(replicas_begun(sim), begun);
+}
+
+fn replicas_begun(sim: &Sim) -> u64 {
+    sim.points_passed()[points::REPLICA_BEGUN]
+}
+
+#[test]
+fn a_stall_of_shared_storage_rebuilds_nothing_although_one_disk_returns_late() {
+    guards_against(Mutant::SharedFaultCounted, || {
+        let (mut sim, lanes, map) = quiet_cluster(71, 5);
+        let ((leader, others), begun) = (controller_leader(&mut sim, &lanes), replicas_begun(&sim));
+        set_hung(&mut sim, &[0, 1, 2, 3, 4], true);
+        write_for(&mut sim, &lanes, &map, SHARDS, 1);
+        sim.run_for(Duration::from_secs(14));
+        set_hung(&mut sim, &[leader], false);
+        set_hung(&mut sim, &others[1..], false);
+        sim.run_for(Duration::from_secs(9));
+        set_hung(&mut sim, &others[..1], false);
+        assert_nothing_rebuilt(&mut sim, begun);
+    });
+}
+
+#[test]
+fn an_outage_of_the_network_rebuilds_nothing_although_one_node_returns_late() {
+    guards_against(Mutant::SharedFaultCounted, || {
+        let (mut sim, lanes, _) = quiet_cluster(72, 5);
+        let ((_, others), begun) = (controller_leader(&mut sim, &lanes), replicas_begun(&sim));
+        let isolate = |sim: &mut Sim, node: usize| {
+            let rest: Vec<Host> = (0..5).filter(|other| *other != node).map(Host::Node).collect();
+            sim.partition(&[Host::Node(node)], &rest);
+        };
+        (0..5).for_each(|node| isolate(&mut sim, node));
+        sim.run_for(Duration::from_secs(15));
+        sim.heal();
+        isolate(&mut sim, others[0]);
+        sim.run_for(Duration::from_secs(7));
+        sim.heal();
+        assert_nothing_rebuilt(&mut sim, begun);
+    });
+}
+
+#[test]
+fn a_hang_that_ends_just_before_its_time_rebuilds_nothing() {
+    guards_against(Mutant::EndedFaultCounted, || {
+        let (mut sim, lanes, map) = quiet_cluster(73, 4);
+        let ((_, others), begun) = (controller_leader(&mut sim, &lanes), replicas_begun(&sim));
+        set_hung(&mut sim, &others[..1], true);
+        write_for(&mut sim, &lanes, &map, SHARDS, 1);
+        sim.run_for(Duration::from_secs(9));
+        set_hung(&mut sim, &others[..1], false);
+        assert_nothing_rebuilt(&mut sim, begun);
+    });
+}
+
+#[test]
+fn a_replacement_is_cancelled_when_the_node_returns() {
+    guards_against(Mutant::RebuildNeverCancelled, || {
+        let (mut sim, lanes, _) = quiet_cluster(74, 5);
+        let (leader, others) = controller_leader(&mut sim, &lanes);
+        let before = records(&mut sim, lanes[leader]);
+        // The first node that begins a new replica gets no further.
+        sim.ambush(Ambush {
+            node: None,
+            point: Some(points::REPLICA_BEGUN.to_owned()),
+            skip: 0,
+            strike: Strike::Freeze,
+        });
+        sim.kill(others[0], Kill::Process);
+        let successor = sim.until(|sim| (0..5).find(|node| sim.is_frozen(*node)));
+        let lane = lanes[*others[1..].iter().find(|node| **node != successor).unwrap()];
+        sim.start(others[0]);
+        sim.run_for(Duration::from_secs(5));
+        let (after, successor) = (records(&mut sim, lane), successor as u64 + 1);
+        let is_new = |number| !before.shard(number).unwrap().targets.contains(&successor);
+        let mut candidates = after.shards().filter(|shard| is_new(shard.number));
+        assert!(candidates.all(|shard| !shard.targets.contains(&successor) || shard.cause != Cause::Dead));
+    });
+}
+
+#[test]
+fn equally_slow_disks_accuse_nobody_although_most_nodes_are_idle() {
+    guards_against(Mutant::IdleDiskFast, || {
+        let (mut sim, lanes, map) = quiet_cluster(75, 6);
+        // The idle nodes remember fast writes.
+        write_for(&mut sim, &lanes, &map, SHARDS, 2);
+        for node in 0..6 {
+            sim.set_disk_weather(node, |disk| disk.sync = Duration::from_millis(60));
+        }
+        for _ in 0..4 {
+            write_for(&mut sim, &lanes, &map, 1, 2);
+            assert!(lanes.iter().all(|lane| stat(&mut sim, *lane, "node.disk_slow") == 0));
+        }
+    });
+}
