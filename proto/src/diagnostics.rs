@@ -63,8 +63,11 @@ Topic {
     Requests = 1,
     /// Takes the finished spans. It is meant for the node's own exporter; other nodes may not ask.
     Spans = 2,
-    /// Why the node is not ready. Asking also starts the checks whose results a later request reports.
+    /// Why the node fails the strict check, which requires every replica to have caught up and the node to have no fault. Asking also
+    /// starts the checks whose results a later request reports.
     Readiness = 3,
+    /// Why clients should connect to another node. While the node starts, asking also starts those checks.
+    Serving = 4,
 }
 }
 
@@ -125,6 +128,14 @@ Reason {
     ClockWrong = 11,
     /// One of its cores is stuck, or was a moment ago.
     CoreStuck = 12,
+    /// It waits for a processor much longer than the other nodes. Only [`Topic::Serving`] has this reason and the next three.
+    CpuStarved = 13,
+    /// It does not know the access policy, and serves only administrators.
+    NoPolicy = 14,
+    /// It does not reach most of the nodes, and those could serve more shards.
+    CutOff = 15,
+    /// A write to its journal has failed.
+    DiskFailed = 16,
 }
 }
 
@@ -427,7 +438,7 @@ pub struct Report {
     pub large: Vec<LargeKey>,
     /// Of [`Topic::Spans`].
     pub spans: Vec<Span>,
-    /// Of [`Topic::Readiness`]; empty if the node is ready.
+    /// Of [`Topic::Readiness`] and [`Topic::Serving`]; empty if the node is ready.
     pub unready: Vec<Unready>,
     /// Of [`Topic::Requests`].
     pub audiences: Vec<Audience>,

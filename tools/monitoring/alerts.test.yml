@@ -59,7 +59,8 @@ tests:
   - name: NodeNotReady fires
     interval: 1m
     input_series:
-      - {series: 'generation_ready{job="generation",instance="a"}', values: '0x40'}
+      - {series: 'generation_ready{job="generation",instance="a"}', values: '1x20 0x20'}
+      - {series: 'generation_ready_strict{job="generation",instance="a"}', values: '0x40'}
     alert_rule_test:
       - {alertname: GenerationNodeNotReady, eval_time: 9m}
       - alertname: GenerationNodeNotReady
@@ -67,7 +68,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: generation, instance: a, severity: warning}
             exp_annotations:
-              summary: "a is not ready. Its /readyz says why."
+              summary: "a is not ready, or has a replica that does not serve. Its /readyz/strict says why."
               runbook: "docs/operations/node-down.md#the-node-is-not-ready"
   - name: ShardsLeaderless is silent
     interval: 1m

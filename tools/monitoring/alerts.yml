@@ -34,11 +34,11 @@ groups:
           summary: "{{ $labels.instance }} cannot be scraped. Check the process, and `generation status`."
           runbook: "docs/operations/node-down.md"
       - alert: GenerationNodeNotReady
-        expr: generation_ready == 0
+        expr: generation_ready == 0 or generation_ready_strict == 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is not ready. Its /readyz says why."
+          summary: "{{ $labels.instance }} is not ready, or has a replica that does not serve. Its /readyz/strict says why."
           runbook: "docs/operations/node-down.md#the-node-is-not-ready"
       - alert: GenerationShardsLeaderless
         expr: max by (job) (generation_shards_leaderless) > 0

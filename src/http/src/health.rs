@@ -1,4 +1,4 @@
-//! `/livez` and `/readyz`. They need no credentials, so their results are cached. They alone are answered while the
+//! `/livez`, `/readyz` and `/readyz/strict`. They need no credentials, so their results are cached. They alone are answered while the
 //! node starts.
 
 use std::collections::BTreeMap;
@@ -30,10 +30,11 @@ const NAMED_SHARDS: usize = 16;
 
 const LIVEZ: &str = "/livez";
 const READYZ: &str = "/readyz";
+const READYZ_STRICT: &str = "/readyz/strict";
 
 /// Whether a path is that of a health check.
 pub(crate) fn is_probe(path: &str) -> bool {
-    matches!(path, LIVEZ | READYZ)
+    matches!(path, LIVEZ | READYZ | READYZ_STRICT)
 }
 
 /// `Err` says what is wrong, in whole lines.
@@ -44,8 +45,67 @@ type Verdict = Result<(), String>;
 pub(crate) struct Health {
     state: AppState,
     live: Cached<Verdict>,
-    ready: Cached<Verdict>,
-    was_ready: Arc<AtomicBool>,
+    ready: Check,
+    strict: Check,
+}
+
+/// A check of readiness.
+#[derive(Clone)]
+struct Check {
+    topic: Topic,
+    verdict: Cached<Verdict>,
+    /// Whether it has ever passed, and whether it did last time.
+    has_passed: Arc<AtomicBool>,
+    is_passing: Arc<AtomicBool>,
+}
+
+impl Check {
+    fn new(topic: Topic) -> Self {
+        Self {
+            topic,
+            verdict: Cached::new(LIFETIME),
+            has_passed: Arc::default(),
+            is_passing: Arc::default(),
+        }
+    }
+
+    async fn get(&self, state: &AppState) -> Verdict {
+        if let Some(start) = state.starting() {
+            return Err(format!("the node is starting: {}\n", start.progress));
+        }
+        let (this, state) = (self.clone(), state.clone());
+        let check = async move {
+            let verdict = this.run(&state).await;
+            this.has_passed.fetch_or(verdict.is_ok(), Ordering::Relaxed);
+            this.is_passing.store(verdict.is_ok(), Ordering::Relaxed);
+            verdict
+        };
+        self.verdict.get(check).await
+    }
+
+    async fn run(&self, state: &AppState) -> Verdict {
+        let mut pauses = PAUSES_MS.into_iter();
+        loop {
+            let mut unready = match ask(state, self.topic).await {
+                Ok(unready) => unready,
+                // The other nodes would get the load that makes this one busy.
+                Err(error) if error.code == "busy" && self.is_passing.load(Ordering::Relaxed) => return Ok(()),
+                Err(error) => return Err(format!("{error}\n")),
+            };
+            if self.has_passed.load(Ordering::Relaxed) {
+                // Rebalancing gives replicas to many nodes at once, which is no fault of theirs. The old voters stay meanwhile.
+                unready.retain(|unready| unready.reason != Reason::Joining);
+            }
+            if unready.is_empty() {
+                return Ok(());
+            }
+            let is_pending = unready.iter().all(|unready| unready.reason == Reason::Behind);
+            match pauses.next().filter(|_| is_pending) {
+                Some(pause_ms) => tokio::time::sleep(Duration::from_millis(pause_ms)).await,
+                None => return Err(explain(&unready)),
+            }
+        }
+    }
 }
 
 impl Health {
@@ -53,16 +113,20 @@ impl Health {
         Self {
             state: state.clone(),
             live: Cached::new(LIFETIME),
-            ready: Cached::new(LIFETIME),
-            was_ready: Arc::default(),
+            ready: Check::new(Topic::Serving),
+            strict: Check::new(Topic::Readiness),
         }
     }
 
     pub(crate) fn routes(&self) -> Router<AppState> {
-        let (live, ready) = (self.clone(), self.clone());
+        let (live, ready, strict) = (self.clone(), self.clone(), self.clone());
         Router::new()
             .route(LIVEZ, get(async move || respond(live.liveness().await)))
             .route(READYZ, get(async move || respond(ready.readiness().await)))
+            .route(
+                READYZ_STRICT,
+                get(async move || respond(strict.strict_readiness().await)),
+            )
     }
 
     /// Whether every core answers. A refusal is an answer: restarting does not help a node that is stopping or overloaded.
@@ -75,7 +139,7 @@ impl Health {
         }
         let state = self.state.clone();
         let check = async move {
-            match ask(&state).await {
+            match ask(&state, Topic::Serving).await {
                 Err(error) if error.code == "timeout" => {
                     Err(format!("a core has not responded for {CORE_TIMEOUT:?}\n"))
                 }
@@ -85,41 +149,21 @@ impl Health {
         self.live.get(check).await
     }
 
-    /// Whether the node's replicas vote and have caught up.
+    /// Whether clients should connect to this node.
     pub(crate) async fn readiness(&self) -> Verdict {
-        if let Some(start) = self.state.starting() {
-            return Err(format!("the node is starting: {}\n", start.progress));
-        }
-        let (state, was_ready) = (self.state.clone(), Arc::clone(&self.was_ready));
-        self.ready
-            .get(async move { check_ready(&state, &was_ready).await })
-            .await
+        self.ready.get(&self.state).await
+    }
+
+    /// Whether the node is ready, has no fault, and all its replicas vote and have caught up.
+    pub(crate) async fn strict_readiness(&self) -> Verdict {
+        self.strict.get(&self.state).await?;
+        self.readiness().await
     }
 }
 
-async fn check_ready(state: &AppState, was_ready: &AtomicBool) -> Verdict {
-    let mut pauses = PAUSES_MS.into_iter();
-    loop {
-        let mut unready = ask(state).await.map_err(|error| format!("{error}\n"))?;
-        if was_ready.load(Ordering::Relaxed) {
-            // Rebalancing gives replicas to many nodes at once, which must not take them all out of service. The old voters stay meanwhile.
-            unready.retain(|unready| unready.reason != Reason::Joining);
-        }
-        if unready.is_empty() {
-            was_ready.store(true, Ordering::Relaxed);
-            return Ok(());
-        }
-        let is_pending = unready.iter().all(|unready| unready.reason == Reason::Behind);
-        match pauses.next().filter(|_| is_pending) {
-            Some(pause_ms) => tokio::time::sleep(Duration::from_millis(pause_ms)).await,
-            None => return Err(explain(&unready)),
-        }
-    }
-}
-
-async fn ask(state: &AppState) -> Result<Vec<Unready>, ApiError> {
+async fn ask(state: &AppState, topic: Topic) -> Result<Vec<Unready>, ApiError> {
     let local = state.local().await?.with_timeout(CORE_TIMEOUT);
-    let answer = local.ask(Operation::Diagnostics(Topic::Readiness)).await?;
+    let answer = local.ask(Operation::Diagnostics(topic)).await?;
     Ok(Report::decode(answer.reply().body)?.unready)
 }
 
@@ -150,6 +194,12 @@ fn explain(unready: &[Unready]) -> String {
             Reason::DiskSlow => return "the disk is much slower than those of the other nodes\n".into(),
             Reason::ClockWrong => return "the clock is over a second off from the other nodes\n".into(),
             Reason::CoreStuck => return "a core was stuck a moment ago; see the node's log\n".into(),
+            Reason::CpuStarved => return "the node waits for a processor much longer than the other nodes\n".into(),
+            Reason::NoPolicy => {
+                return "the node does not know the access policy, and serves only administrators\n".into();
+            }
+            Reason::CutOff => return "most of the nodes are unreachable\n".into(),
+            Reason::DiskFailed => return "the journal has failed; see the node's log\n".into(),
             Reason::Failed => "the replica has failed; see the node's log",
             Reason::Joining => "the replica does not vote yet",
             Reason::NoMajority => "a majority of the replicas is unreachable",

@@ -62,7 +62,7 @@ pub(crate) fn routes(state: &AppState, health: &Health, export: Arc<ExportCounte
 
 impl Scraper {
     async fn scrape(&self) -> Result<Bytes, ApiError> {
-        let is_ready = self.health.readiness().await.is_ok();
+        let (ready, strict) = tokio::join!(self.health.readiness(), self.health.strict_readiness());
         let local = self.state.local().await?;
         let answer = local.ask(Operation::Stats).await?;
         let schedule = local.ask(Operation::Backup(Backup::Schedule)).await;
@@ -77,7 +77,9 @@ impl Scraper {
         out.gauge("node_info", "The node's identity and software. Always 1.")
             .set(&labels.map(|(name, value)| (name, value.as_str())), 1);
         out.gauge("ready", "Whether /readyz answers 200.")
-            .set(&[], is_ready.into());
+            .set(&[], ready.is_ok().into());
+        out.gauge("ready_strict", "Whether /readyz/strict answers 200.")
+            .set(&[], strict.is_ok().into());
         node::translate(&stats, &mut lock(&self.totals), &mut out);
         databases::translate(&stats, &mut lock(&self.database_totals), &mut out);
         curve::translate(&stats, &mut out);

@@ -362,6 +362,8 @@ mutants! {
     IdleDiskFast = "idle-disk-fast",
     /// A node that mostly waits for a processor goes on leading.
     StarvedNodeLeads = "starved-node-leads",
+    /// A node is unready for a fault that most nodes have.
+    SharedFaultUnready = "shared-fault-unready",
     /// A node that shuts down does not wait for its leaderships to move.
     HandOverUnawaited = "hand-over-unawaited",
     /// A node gets its leaderships back however often it fails.

@@ -56,6 +56,8 @@ pub struct Fitness {
     pub is_starved: bool,
     /// The clocks of this node and the others.
     pub clocks: Clocks,
+    /// This node has a fault, and at least half of the live nodes have none.
+    pub has_fitter_peers: bool,
     /// Other nodes with a disk fault, a stuck or starved core, or lossy links.
     pub impaired: BTreeSet<u64>,
     /// The disk faults of other nodes. A node with a stuck core reports a hung disk, because that core's journal completes no write.

@@ -241,6 +241,9 @@ impl Assessor {
         let is_blocked = self.stuck == Stuck::Now || self.disks.values().any(|disk| disk.is_blocked);
         let is_recovering = fitness.storage_fault() == Some(DiskFault::Hung) && !is_blocked;
         fitness.recovering.extend(is_recovering.then_some(self.node));
+        let fit = nodes().filter(|node| fitness.is_able(*node) && fitness.clocks.may_lead(*node));
+        fitness.has_fitter_peers =
+            (fitness.is_impaired() || fitness.clocks.wrong.contains(&self.node)) && fit.count() * 2 > contacts.len();
         self.count_failures(now, &fitness, &contacts);
         fitness.flapping = self.flaps.flapping(now);
 

@@ -246,7 +246,7 @@ impl Access {
         }
     }
 
-    fn is_policy_unknown(&self) -> bool {
+    pub(super) fn is_policy_unknown(&self) -> bool {
         self.doubt
             .is_some_and(|doubt| doubt != Doubt::LostRecords || self.source == Source::Default)
     }

@@ -37,7 +37,7 @@ use generation_env::types::origin::Origin;
 use generation_proto::access::Verb as AccessVerb;
 use generation_proto::backup::{Backup, order};
 use generation_proto::cluster::Verb as ClusterVerb;
-use generation_proto::diagnostics::Topic;
+use generation_proto::diagnostics::{Reason, Topic, Unready};
 use generation_proto::limits::SESSION_WINDOW;
 use generation_proto::options::Idempotency;
 use generation_proto::request::{Scan, Scope, ShardSession};
@@ -812,6 +812,10 @@ impl<'t> Dispatcher<'_, 't> {
         let mut own = BytesMut::new();
         self.observer
             .encode(topic, self.moment.now, self.shards, self.router, &mut own);
+        if topic == Topic::Serving && self.access.is_policy_unknown() {
+            let (reason, shard) = (Reason::NoPolicy, None);
+            Unready { reason, shard }.encode(&mut own);
+        }
         if topic == Topic::Requests {
             self.blocking.encode(self.moment.now, &mut own);
             if let Some(listener) = self.replies.channels().listener() {

@@ -303,6 +303,7 @@ impl Observer {
         self.sampler.tick();
         self.procedure_sampler.tick();
         self.hot.tick(now);
+        self.readiness.tick(now);
         let active = shards.active();
         self.large.tick(now, shards, &active);
         if let Some(traces) = &mut self.traces {
@@ -337,7 +338,12 @@ impl Observer {
             Topic::Spans => self.traces.iter_mut().for_each(|traces| traces.drain(out)),
             Topic::Readiness => {
                 if let Some(context) = shards.context() {
-                    self.readiness.encode(context, router, now, out);
+                    self.readiness.encode_strict(context, router, now, out);
+                }
+            }
+            Topic::Serving => {
+                if let Some(context) = shards.context() {
+                    self.readiness.encode_serving(context, router, now, out);
                 }
             }
             _ => {

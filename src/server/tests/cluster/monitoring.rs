@@ -353,7 +353,12 @@ fn readiness_follows_the_replicas(nodes: &mut Monitored) {
         }
     });
     nodes.cluster.kill(&[2]);
-    nodes.wait_for_readyz(1, 503, "a majority of the replicas is unreachable");
+    nodes.wait_for_readyz(1, 503, "most of the nodes are unreachable");
+    let (status, reasons) = nodes.http(1, "GET /readyz/strict", "");
+    assert!(
+        status == 503 && reasons.contains("a majority of the replicas is unreachable"),
+        "{reasons}"
+    );
     assert_eq!(nodes.http(1, "GET /livez", "").0, 200);
 
     // As soon as it says that it is ready, it has everything.
@@ -366,6 +371,9 @@ fn readiness_follows_the_replicas(nodes: &mut Monitored) {
     };
     assert!(records(3) > 100);
     assert_eq!(records(3), records(1));
+    wait_until("the strict check to pass", || {
+        nodes.http(3, "GET /readyz/strict", "").0 == 200
+    });
 }
 
 #[test]

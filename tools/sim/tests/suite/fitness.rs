@@ -38,13 +38,21 @@ fn led(cluster: &mut Cluster, node: usize) -> u64 {
     cluster.stat(node, "node.shards_led").unwrap()
 }
 
+/// The reasons that both checks of readiness give.
 fn unready(cluster: &mut Cluster, node: usize) -> Vec<Reason> {
+    let strict = reasons(cluster, node, Topic::Readiness);
+    let mut both = reasons(cluster, node, Topic::Serving);
+    both.retain(|reason| strict.contains(reason));
+    both
+}
+
+fn reasons(cluster: &mut Cluster, node: usize, topic: Topic) -> Vec<Reason> {
     let administrator = ClientIdentity::Named("generation://sim/admin/ops");
     let client = cluster
         .sim
         .client_with(generation_quic::Limits::default(), administrator);
     let lane = lane_of(&mut cluster.sim, client, node);
-    let reply = call(&mut cluster.sim, lane, Operation::Diagnostics(Topic::Readiness));
+    let reply = call(&mut cluster.sim, lane, Operation::Diagnostics(topic));
     let unready = Report::decode(&reply.body).unwrap().unready;
     unready.into_iter().map(|unready| unready.reason).collect()
 }
@@ -161,6 +169,49 @@ fn a_node_with_a_slow_disk_hands_over_and_says_why() {
     disk_fault_moves_leaders(|disk| disk.sync = ms(60), "node.disk_slow", Reason::DiskSlow);
 }
 
+fn wait_until_ready(cluster: &mut Cluster, node: usize) {
+    cluster.eventually("it is ready", |cluster| {
+        reasons(cluster, node, Topic::Serving).is_empty().then_some(())
+    });
+}
+
+#[test]
+fn disks_that_are_all_full_leave_every_node_ready() {
+    guards_against(Mutant::SharedFaultUnready, || {
+        let mut cluster = cluster(16);
+        for node in 0..3 {
+            wait_until_ready(&mut cluster, node);
+            cluster.sim.set_disk_weather(node, |disk| disk.capacity_bytes = 0);
+        }
+        Load::new(&mut cluster, &[0, 1], ms(100)).run(&mut cluster, Duration::from_secs(7));
+        for node in 0..3 {
+            assert!(reasons(&mut cluster, node, Topic::Readiness).contains(&Reason::DiskFull));
+            assert_eq!(reasons(&mut cluster, node, Topic::Serving), []);
+        }
+    });
+}
+
+#[test]
+fn a_node_is_unready_while_it_is_cut_off_and_until_it_has_caught_up_after_a_start() {
+    let mut cluster = cluster(17);
+    (0..3).for_each(|node| wait_until_ready(&mut cluster, node));
+    cluster.sim.partition(&[Host::Node(0)], &[Host::Node(1), Host::Node(2)]);
+    cluster.pass(2);
+    let all = [0, 1, 2].map(|node| reasons(&mut cluster, node, Topic::Serving));
+    assert_eq!(all, [vec![Reason::CutOff], vec![], vec![]]);
+
+    cluster.kill(0);
+    Load::new(&mut cluster, &[1], ms(10)).run(&mut cluster, ms(500));
+    cluster.sim.start(0);
+    cluster.pass(5);
+    assert!(reasons(&mut cluster, 0, Topic::Serving).contains(&Reason::NoMajority));
+    cluster.sim.heal();
+    wait_until_ready(&mut cluster, 0);
+    for counter in (0..SHARDS).map(|shard| format!("shard.{shard}.log_index")) {
+        assert_eq!(cluster.stat(0, &counter), cluster.stat(1, &counter));
+    }
+}
+
 /// Runs under load while some nodes get the processor for 50 ms in every 250.
 fn starve(cluster: &mut Cluster, load: &mut Load, nodes: &[usize], seconds: u64) {
     for _ in 0..seconds * 4 {
@@ -179,6 +230,7 @@ fn a_starved_node_hands_over_and_says_why_unless_all_are_starved() {
         let starved = |cluster: &mut Cluster| [0, 1, 2].map(|node| cluster.stat(node, "node.cpu_starved").unwrap());
         starve(&mut cluster, &mut load, &[1], 16);
         assert_eq!((starved(&mut cluster), led(&mut cluster, 1)), ([0, 1, 0], 0));
+        assert!(reasons(&mut cluster, 1, Topic::Serving).contains(&Reason::CpuStarved));
         cluster.eventually("it leads again", |cluster| (led(cluster, 1) == 1).then_some(()));
 
         let (terms, mut load) = (cluster.terms(), Load::new(&mut cluster, &[0], ms(300)));

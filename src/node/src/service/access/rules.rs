@@ -95,7 +95,7 @@ pub(super) fn check<'a>(principal: &Principal, database: u8, operation: &Operati
             verb: Verb::Records | Verb::Progress,
             ..
         }
-        | Operation::Diagnostics(Topic::Requests | Topic::Readiness)
+        | Operation::Diagnostics(Topic::Requests | Topic::Readiness | Topic::Serving)
             if principal.is_node() =>
         {
             Ok(())

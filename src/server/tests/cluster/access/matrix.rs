@@ -364,6 +364,7 @@ pub(super) fn cases(opcode: Opcode) -> Vec<Case> {
         Opcode::Diagnostics => vec![
             native(Operation::Diagnostics(Topic::Requests), NODES),
             native(Operation::Diagnostics(Topic::Readiness), NODES),
+            native(Operation::Diagnostics(Topic::Serving), NODES),
             native(Operation::Diagnostics(Topic::Spans), &["local"]),
         ],
     }

@@ -316,6 +316,7 @@ fn a_tenant_sees_neither_backups_nor_the_keys_and_names_of_others() {
         "/v1/console/session",
         "/metrics",
         "/readyz",
+        "/readyz/strict",
     ] {
         let (status, text) = tenant.call(&format!("GET {path}"));
         assert_eq!(status, 200, "{path}");

@@ -107,6 +107,7 @@ spec:
             failureThreshold: 6
             # A node that hangs is of no use to a majority.
             terminationGracePeriodSeconds: 30
+          # Not /readyz/strict: a fault that all pods share would leave the Service without an endpoint.
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 2

@@ -2,6 +2,7 @@
 
 use generation_node::points;
 use generation_node::records::records::Cause;
+use generation_proto::diagnostics::{Reason, Report, Topic};
 use generation_sim::{Ambush, Host, Strike};
 
 use super::disks::{progress, records};
@@ -145,5 +146,32 @@ fn equally_slow_disks_accuse_nobody_although_most_nodes_are_idle() {
             write_for(&mut sim, &lanes, &map, 1, 2);
             assert!(lanes.iter().all(|lane| stat(&mut sim, *lane, "node.disk_slow") == 0));
         }
+    });
+}
+
+#[test]
+fn the_survivors_of_two_lost_nodes_stay_ready_and_become_so_after_a_restart() {
+    let (mut sim, mut lanes, _) = quiet_cluster(76, 5);
+    let reasons = |sim: &mut Sim, lane, topic| {
+        let reply = call(sim, lane, Operation::Diagnostics(topic));
+        let unready = Report::decode(&reply.body).unwrap().unready;
+        Vec::from_iter(unready.iter().map(|unready| unready.reason))
+    };
+    let targets = records(&mut sim, lanes[0]).shard(0).unwrap().targets.clone();
+    let [survivor, lost @ ..] = [0, 1, 2].map(|place| targets[place] as usize - 1);
+    eventually(&mut sim, |sim| {
+        reasons(sim, lanes[survivor], Topic::Serving).is_empty().then_some(())
+    });
+    lost.into_iter().for_each(|node| sim.kill(node, Kill::Power));
+    sim.run_for(Duration::from_secs(4));
+    assert_eq!(reasons(&mut sim, lanes[survivor], Topic::Serving), []);
+    assert!(reasons(&mut sim, lanes[survivor], Topic::Readiness).contains(&Reason::NoMajority));
+
+    sim.kill(survivor, Kill::Process);
+    sim.start(survivor);
+    lanes[survivor] = admin(&mut sim, survivor);
+    assert_ne!(reasons(&mut sim, lanes[survivor], Topic::Serving), []);
+    eventually(&mut sim, |sim| {
+        reasons(sim, lanes[survivor], Topic::Serving).is_empty().then_some(())
     });
 }

@@ -56,7 +56,7 @@ fn put_for_an_hour(cluster: &mut Cluster, keys: [&str; 2]) {
     let expiry = Expiry::At(cluster.get(keys[0]).meta.server_time_ms + 3_600_000);
     let (value, pin) = (&b"v"[..], true);
     let program = Program {
-        then: vec![Step::new(keys[1].as_bytes(), Action::Put { value, expiry, pin })],
+        then: &[Step::new(keys[1].as_bytes(), Action::Put { value, expiry, pin })],
         ..Program::default()
     };
     let mut buffer = BytesMut::new();
