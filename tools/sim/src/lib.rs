@@ -30,6 +30,7 @@ mod pki;
 mod points;
 mod ports;
 mod queues;
+mod remedies;
 mod removals;
 mod replica_state;
 mod resp;

@@ -76,6 +76,8 @@ fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
         Mutant::StuckCoreKeepsShards => &["fitness-stuck-core"],
         Mutant::HandOverUnawaited => &["fitness-stops"],
         Mutant::FlapsForgotten => &["fitness-flapping"],
+        Mutant::SharedFaultCounted | Mutant::SharedFaultUnready => &["remedies-shared"],
+        Mutant::EndedFaultCounted => &["remedies-passing"],
         Mutant::ProtectedEvicted | Mutant::QuotaIgnored | Mutant::AcknowledgedIgnored => &["databases-fixed"],
         Mutant::OccupiedClosed => &["databases-managed"],
         Mutant::ChangeNotCopied

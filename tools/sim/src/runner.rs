@@ -20,6 +20,7 @@ use crate::impairments::Impairments;
 use crate::observer::{self, Observer};
 use crate::points::{Ambush, Kill};
 use crate::queues::Queues;
+use crate::remedies::Remedies;
 use crate::removals;
 use crate::scenario::{Incident, IncidentKind, Plan, Removals, Scenario};
 use crate::shifts::Shifts;
@@ -151,6 +152,7 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
         let shape = (plan.nodes, plan.setup.cores, plan.setup.shards);
         Shifts::new(&mut sim, &plan.workload.shifts, shape, !workload_seed)
     });
+    course.remedies = plan.workload.checks_remedies.then(|| Remedies::new(&mut sim, &plan));
     let outcome = catch_panic(|| course.drive(&mut sim, &mut *workload));
     let (operations, counters) = (workload.counts(), sim.counters());
     let history = workload.take_history();
@@ -167,7 +169,8 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
         violations.extend(tenants.violations);
         judged.extend(tenants.judged);
     }
-    if let Some((found, counts)) = course.queues.as_ref().map(Queues::judge) {
+    let of_queues = course.queues.as_ref().map(Queues::judge);
+    for (found, counts) in of_queues.into_iter().chain(course.remedies.take().map(Remedies::judge)) {
         violations.extend(found);
         judged.extend(counts);
     }
@@ -349,6 +352,7 @@ struct Course<'a> {
     tenants: Option<Tenants>,
     queues: Option<Queues>,
     shifts: Option<Shifts>,
+    remedies: Option<Remedies>,
     /// Everything was looked at again once nothing moved any more, or should not have.
     audited_again: bool,
     unsettled: Option<String>,
@@ -388,6 +392,7 @@ impl<'a> Course<'a> {
             tenants: None,
             queues: None,
             shifts: None,
+            remedies: None,
             audited_again: false,
             unsettled: None,
             unconverged: None,
@@ -541,6 +546,9 @@ impl<'a> Course<'a> {
         }
         if let Some(shifts) = &mut self.shifts {
             shifts.turn(sim);
+        }
+        if let Some(remedies) = &mut self.remedies {
+            remedies.turn(sim);
         }
     }
 

@@ -17,6 +17,7 @@ mod managed;
 mod mistakes;
 mod overload;
 mod redis;
+mod remedies;
 mod shifting;
 mod single;
 mod splits;
@@ -138,6 +139,8 @@ pub const SCENARIOS: &[Scenario] = &[
     overload::OVERLOAD,
     cache::FAULTS,
     cache::PLANNED,
+    remedies::SHARED,
+    remedies::PASSING,
 ];
 
 impl Scenario {

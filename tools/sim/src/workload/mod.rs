@@ -101,6 +101,8 @@ pub struct WorkloadSetup {
     pub is_unsharded: bool,
     /// Whether other databases have settings and clients of their own.
     pub has_tenants: bool,
+    /// Whether an administrator checks that no replica is rebuilt, and that the nodes stay ready.
+    pub checks_remedies: bool,
     /// Whether Redis clients also push and pop jobs.
     pub has_queues: bool,
     /// The phases of further Redis clients that shift between nodes, in order.
@@ -153,6 +155,7 @@ impl Default for WorkloadSetup {
             redis: None,
             is_unsharded: false,
             has_tenants: false,
+            checks_remedies: false,
             has_queues: false,
             shifts: Vec::new(),
         }

@@ -3,6 +3,8 @@
 use generation_node::points;
 use generation_node::records::records::Cause;
 use generation_proto::diagnostics::{Reason, Report, Topic};
+use generation_sim::runner::{Omission, run};
+use generation_sim::scenario::SCENARIOS;
 use generation_sim::{Ambush, Host, Strike};
 
 use super::disks::{progress, records};
@@ -174,4 +176,20 @@ fn the_survivors_of_two_lost_nodes_stay_ready_and_become_so_after_a_restart() {
     eventually(&mut sim, |sim| {
         reasons(sim, lanes[survivor], Topic::Serving).is_empty().then_some(())
     });
+}
+
+#[test]
+fn the_scenarios_of_shared_and_passing_faults_hold_and_are_judged() {
+    for scenario in SCENARIOS
+        .iter()
+        .filter(|scenario| scenario.name.starts_with("remedies-"))
+    {
+        let run = run(scenario, 1, &Omission::default());
+        assert_eq!(run.violations, [], "{}", scenario.name);
+        assert!(
+            run.judged["rebuilds"] > 50 && run.judged["readiness"] > 20,
+            "{:?}",
+            run.judged
+        );
+    }
 }
