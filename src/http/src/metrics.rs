@@ -62,7 +62,8 @@ pub(crate) fn routes(state: &AppState, health: &Health, export: Arc<ExportCounte
 
 impl Scraper {
     async fn scrape(&self) -> Result<Bytes, ApiError> {
-        let (ready, strict) = tokio::join!(self.health.readiness(), self.health.strict_readiness());
+        let checks = futures_util::future::join(self.health.readiness(), self.health.strict_readiness());
+        let (ready, strict) = Box::pin(checks).await;
         let local = self.state.local().await?;
         let answer = local.ask(Operation::Stats).await?;
         let schedule = local.ask(Operation::Backup(Backup::Schedule)).await;
