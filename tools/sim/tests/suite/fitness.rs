@@ -215,9 +215,13 @@ fn a_node_is_unready_while_it_is_cut_off_and_until_it_has_caught_up_after_a_star
 /// Runs under load while some nodes get the processor for 50 ms in every 250.
 fn starve(cluster: &mut Cluster, load: &mut Load, nodes: &[usize], seconds: u64) {
     for _ in 0..seconds * 4 {
-        nodes.iter().for_each(|node| cluster.sim.freeze(*node, false));
+        for node in nodes {
+            cluster.sim.freeze(*node, false);
+        }
         load.run(cluster, ms(200));
-        nodes.iter().for_each(|node| cluster.sim.thaw(*node));
+        for node in nodes {
+            cluster.sim.thaw(*node);
+        }
         load.run(cluster, ms(50));
     }
 }

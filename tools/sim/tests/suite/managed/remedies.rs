@@ -67,10 +67,14 @@ fn a_stall_of_shared_storage_rebuilds_nothing_although_one_disk_returns_late() {
     guards_against(Mutant::SharedFaultCounted, || {
         let (mut sim, lanes, map) = quiet_cluster(71, 5);
         let ((leader, others), begun) = (controller_leader(&mut sim, &lanes), replicas_begun(&sim));
-        set_hung(&mut sim, &[0, 1, 2, 3, 4], true);
-        write_for(&mut sim, &lanes, &map, SHARDS, 1);
+        // The controller's leader hangs last and recovers first, so that it stays, and sees the whole stall.
+        for nodes in [&others[..], &[leader]] {
+            set_hung(&mut sim, nodes, true);
+            write_for(&mut sim, &lanes, &map, SHARDS, 1);
+        }
         sim.run_for(Duration::from_secs(14));
         set_hung(&mut sim, &[leader], false);
+        sim.run_for(Duration::from_secs(1));
         set_hung(&mut sim, &others[1..], false);
         sim.run_for(Duration::from_secs(9));
         set_hung(&mut sim, &others[..1], false);
@@ -157,14 +161,16 @@ fn the_survivors_of_two_lost_nodes_stay_ready_and_become_so_after_a_restart() {
     let reasons = |sim: &mut Sim, lane, topic| {
         let reply = call(sim, lane, Operation::Diagnostics(topic));
         let unready = Report::decode(&reply.body).unwrap().unready;
-        Vec::from_iter(unready.iter().map(|unready| unready.reason))
+        unready.iter().map(|unready| unready.reason).collect::<Vec<_>>()
     };
     let targets = records(&mut sim, lanes[0]).shard(0).unwrap().targets.clone();
     let [survivor, lost @ ..] = [0, 1, 2].map(|place| targets[place] as usize - 1);
     eventually(&mut sim, |sim| {
         reasons(sim, lanes[survivor], Topic::Serving).is_empty().then_some(())
     });
-    lost.into_iter().for_each(|node| sim.kill(node, Kill::Power));
+    for node in lost {
+        sim.kill(node, Kill::Power);
+    }
     sim.run_for(Duration::from_secs(4));
     assert_eq!(reasons(&mut sim, lanes[survivor], Topic::Serving), []);
     assert!(reasons(&mut sim, lanes[survivor], Topic::Readiness).contains(&Reason::NoMajority));
