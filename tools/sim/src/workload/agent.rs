@@ -216,6 +216,7 @@ impl Agent {
             }
             Some(Attempt::Done(reply)) => self.finish(sim, log, &current, Outcome::Done(reply)),
             Some(Attempt::Failed(error, redirected)) => {
+                tracing::debug!(operation = current.id, %error, redirected, "an attempt has failed");
                 current.tries += 1;
                 if current.tries % TRIES_PER_MAP == 1 {
                     endpoint.renew_map();
@@ -396,7 +397,13 @@ impl Agent {
             return Some(Attempt::Failed(NotSent::NoLeader { shard }.into(), false));
         };
         let number = (node - 1) as usize;
-        let (key, stream) = match endpoint.way(sim, number, core) {
+        let leader = endpoint.routes.as_ref().and_then(|routes| routes.leader(shard));
+        let way = if leader.is_some_and(|leader| leader.node == node) {
+            endpoint.leader_way(sim, number, core)
+        } else {
+            endpoint.way(sim, number, core)
+        };
+        let (key, stream) = match way {
             Way::Open(key, stream) => (key, stream),
             Way::Pending => return None,
             Way::Failed => {

@@ -148,6 +148,19 @@ impl Endpoint {
         way
     }
 
+    /// The connection to a core that is known to lead. As in the library's pool, one that has ended is dialled again at once, and is no
+    /// reason to doubt the leader: it may date from before the node's restart.
+    pub fn leader_way(&mut self, sim: &mut Sim, node: usize, core: u16) -> Way {
+        let client = &sim.clients[self.client];
+        let has_ended = |lane: &Lane| lane.stream.is_some() && client.closed(lane.key).is_some();
+        if self.lanes.get(&(node, core)).is_some_and(has_ended) && !active(Mutant::RestartedNodeSkipped) {
+            // Others may have yet to take their answers.
+            self.retired
+                .extend(self.lanes.remove(&(node, core)).map(|lane| lane.key));
+        }
+        self.way(sim, node, core)
+    }
+
     /// A node could not be reached. Whoever hears it first, everybody is to look elsewhere.
     fn suspect(&mut self, node: usize) {
         if let Some(routes) = &mut self.routes {

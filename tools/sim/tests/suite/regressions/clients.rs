@@ -51,6 +51,22 @@ fn a_node_that_was_restarted_is_dialled_again() {
     });
 }
 
+/// A client gave up the leader that it had just been told of, because its connection had ended with that node's stop two seconds earlier.
+#[test]
+fn a_connection_from_before_a_stop_is_no_failure_of_the_leader() {
+    guards_against(Mutant::RestartedNodeSkipped, || {
+        let mut cluster = Cluster::new(1, setup(1));
+        let mut endpoint = Endpoint::new(cluster.sim.client(generation_quic::Limits::default()), 1);
+        assert!(matches!(connect(&mut cluster.sim, &mut endpoint), Way::Open(..)));
+        cluster.sim.stop(0);
+        cluster.pass(2);
+        cluster.kill(0);
+        cluster.sim.start(0);
+        let settled = |sim: &mut Sim| Some(endpoint.leader_way(sim, 0, 0)).filter(|way| *way != Way::Pending);
+        assert!(matches!(cluster.sim.until(settled), Way::Open(..)));
+    });
+}
+
 /// A watcher kept redialling a dead node, and the clients that shared its connections never learned that it was unreachable.
 #[test]
 fn a_client_does_not_wait_for_a_node_that_is_gone() {
