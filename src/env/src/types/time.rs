@@ -591,7 +591,7 @@ mod tests {
     fn a_replica_has_its_leaders_time_whatever_it_has_seen_of_a_step() {
         for (by_ms, logged_after_ms) in [(DAY, 100), (-DAY, 61_000)] {
             let mut leader = confirmed();
-            leader.applied_ms = START;
+            leader.applied_ms = START + leader.uptime_ms + 100;
             leader.wrong_by_ms = by_ms;
             let mut outdated = leader.restarted(0);
             let (mut unstepped, mut holding, mut moved) = (confirmed(), confirmed(), confirmed());
