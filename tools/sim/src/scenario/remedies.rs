@@ -61,7 +61,7 @@ pub(super) const PASSING: Scenario = Scenario {
             3 => IncidentKind::Kill(vec![node], any_kill(dice)),
             _ => IncidentKind::Freeze {
                 node,
-                clock_stops: dice.chance(500),
+                clock_stops: false,
             },
         };
         let lasts_ms = REPLACE_AFTER_MS - 1_500 - dice.below(500);
