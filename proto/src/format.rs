@@ -168,6 +168,12 @@ pub enum Feature {
     NegativeClockOffset,
     /// Reports of a node's faults that tell a fast disk from an idle one, a hang from one that is over, and a lack of CPU time.
     FaultComparisons,
+    /// The peer message by which a node that has missed a split learns the id of its voter in the child.
+    LateVoters,
+    /// The peer message that polls the changes of shards for a Redis listener, and the start of a history in the announcement of watchers.
+    RemoteChanges,
+    /// Parts of a quota that follow what the other shards of a split hold, and the peer message that reports that.
+    PooledQuotas,
 }
 
 impl Feature {
@@ -228,7 +234,12 @@ impl Feature {
             | Self::RecordedMoves
             | Self::LinkReports => LEASES,
             Self::CacheClusters | Self::PagedEvictionOrders | Self::SplitsInPlace => CACHES,
-            Self::PairedLeases | Self::NegativeClockOffset | Self::FaultComparisons => PINS,
+            Self::PairedLeases
+            | Self::NegativeClockOffset
+            | Self::FaultComparisons
+            | Self::LateVoters
+            | Self::RemoteChanges
+            | Self::PooledQuotas => PINS,
         }
     }
 }

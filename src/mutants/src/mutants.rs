@@ -382,6 +382,8 @@ mutants! {
     SurvivorChosenByLength = "survivor-chosen-by-length",
     /// A surviving replica is discarded before the shard has restarted from the chosen one.
     SurvivorDiscardedEarly = "survivor-discarded-early",
+    /// A lost shard restarts from the state in its survivor's memory, although that was freed for a snapshot.
+    EmptiedSurvivorSeeded = "emptied-survivor-seeded",
     /// A node of a cache serves on after its lease from the controller has ended.
     CacheServesUnleased = "cache-serves-unleased",
     /// A lost shard of a cache starts on its new node before the old node's lease has ended.
@@ -442,6 +444,20 @@ mutants! {
     SeedForgoneEarly = "seed-forgone-early",
     /// A replica that has skipped a division by a snapshot starts an empty child.
     ChildStartsEmpty = "child-starts-empty",
+    /// A node that has skipped a division by a snapshot leaves its voter in the child unused.
+    LateVoterUnused = "late-voter-unused",
+    /// A node whose parent lags gives up the child's first state, although the child has no majority without it.
+    SeedForgoneUnchecked = "seed-forgone-unchecked",
+    /// A node that restarts begins the delay of automatic splits again.
+    RestartDelaysSplits = "restart-delays-splits",
+    /// A watcher learns of a split only with its next periodic mark.
+    SplitUnmarked = "split-unmarked",
+    /// A new replica fetches the history of watches only when a watcher asks for it.
+    HistoryLeftBehind = "history-left-behind",
+    /// A Redis listener follows only the shards of which its node has a replica.
+    ChangesUnpolled = "changes-unpolled",
+    /// A shard that was split takes the whole of its former part of a quota, whatever the other half holds.
+    PoolOvercommitted = "pool-overcommitted",
     /// The slots of a shard are checked when a write arrives, and not when it is applied.
     RangeUnchecked = "range-unchecked",
     /// A sealed shard applies the writes that were on their way.
