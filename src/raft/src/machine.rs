@@ -94,6 +94,8 @@ struct Shared {
     elided: elided::Reader,
     /// Whether a transfer that a restart interrupted may still have a file.
     may_have_interrupted: Cell<bool>,
+    /// Each installation of a snapshot holds a clone.
+    installations: Rc<()>,
     state: RefCell<State>,
 }
 
@@ -275,6 +277,7 @@ impl StateMachine {
             progress: OnceCell::new(),
             elided: elided::Reader::default(),
             may_have_interrupted: Cell::new(true),
+            installations: Rc::default(),
             state: RefCell::new(state),
         });
         // The log of a state that was carried here may be purged already. openraft would wait for a snapshot then.
@@ -502,6 +505,11 @@ impl StateMachine {
     /// Whether its entries were freed for a snapshot that is being loaded, or are being divided. Nothing may be read from it then.
     pub fn is_emptied(&self) -> bool {
         self.0.state.borrow().is_emptied
+    }
+
+    /// Whether a snapshot is being loaded to replace the state. That goes on for a while after the replica has stopped.
+    pub(crate) fn is_installing(&self) -> bool {
+        Rc::strong_count(&self.0.installations) > 1
     }
 
     /// Whether a snapshot is being taken.
@@ -1060,6 +1068,7 @@ impl RaftStateMachine<Types> for StateMachine {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> Result<(), io::Error> {
         let shared = &self.0;
+        let _installation = Rc::clone(&shared.installations);
         let newer = shared.state.borrow().applied < meta.last_log_id || active(Mutant::SnapshotInstalledLate);
         let mut loaded = None;
         let loading = shared

@@ -42,6 +42,7 @@ use generation_env::disk::{Disk, File, Open};
 use super::membership;
 use super::types::{LogId, SnapshotMeta, StoredMembership, from_journal, to_journal};
 
+pub(crate) use load::Loaded;
 pub use load::load;
 pub(crate) use load::{holding, load_counting};
 pub(crate) use pace::{Pace, Pacing};

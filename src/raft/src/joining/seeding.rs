@@ -12,6 +12,7 @@
 //!   on, the next start finds the seed and continues with it. The journal is never without a replica of the shard.
 //! - The old replica's whole log is applied, committed or not. An entry may have been acknowledged although this replica never learned
 //!   that it was committed; one that was not acknowledged is in doubt, so applying it is allowed.
+//! - A snapshot that the old replica has received counts although it was not installed. The replica may have freed its entries for it.
 //! - Once the old replica has stopped, its state exists only here, so disk errors are retried rather than returned.
 //!
 //! Not here: deciding that a group is lost (`generation_placement::cluster`).
@@ -32,10 +33,11 @@ use openraft_rt::AsyncRuntime as _;
 
 use super::{PAUSE, Placement};
 use crate::machine::{Carried, MachineConfig, StateMachine};
+use crate::quarantine;
 use crate::replica::{Beginning, Replica, ReplicaError};
 use crate::runtime::{Runtime, yield_now};
 use crate::shards::Shards;
-use crate::snapshot;
+use crate::snapshot::{self, Loaded};
 use crate::types::{Entry, LeaderId, LogId, Membership, Payload, Place, ReplicaId, recoveries_of};
 
 /// How long to wait before a step that the disk has failed is tried again.
@@ -70,14 +72,27 @@ impl Shards {
         old.machine().wait_for_children().await;
         self.take(shard as u16);
         old.stop().await;
-        while old.machine().is_building() {
+        while old.machine().is_building() || old.machine().is_installing() {
             Runtime::sleep(PAUSE).await;
         }
-        let mut state = empty(config);
-        old.machine().with(|machine| std::mem::swap(machine, &mut state));
-        if let Err(error) = self.apply_log(shard, old.config().id, &mut state).await {
-            tracing::error!(shard, %error, "cannot read the end of the log; recovering without it");
-        }
+        let Some(surviving) = self.retry(shard, async || self.surviving_state(old).await).await else {
+            return Ok(());
+        };
+        let Some(mut state) = surviving else {
+            tracing::error!(
+                shard,
+                "cannot recover the shard from this node, whose only copy is a damaged snapshot: run `generation cluster recover-shard` \
+                 again, which chooses another survivor"
+            );
+            let discarded = async {
+                self.retire(shard as u16).await?;
+                old.machine().release_parent();
+                quarantine::keep(&self.0.disk, shard).await
+            };
+            return discarded
+                .await
+                .map_err(|error| ReplicaError::Snapshots { shard, error });
+        };
         let known_index = state
             .shard()
             .applied_index()
@@ -96,6 +111,49 @@ impl Shards {
             "recovered the shard from this node's replica; the latest writes may be missing"
         );
         Ok(())
+    }
+
+    /// Takes all that a stopped replica has: its state or a later snapshot, and the rest of its log. `None`: it has freed its entries for
+    /// a snapshot that is damaged.
+    async fn surviving_state(&self, old: &Replica) -> io::Result<Option<Box<Machine>>> {
+        let (config, machine) = (&old.config().machine, old.machine());
+        let received = match self.uninstalled_snapshot(old).await {
+            Err(error) if error.kind() == ErrorKind::InvalidData => {
+                tracing::error!(shard = config.shard, %error, "the survivor's newest snapshot is damaged");
+                None
+            }
+            received => received?,
+        };
+        let mut state = empty(config);
+        let reached = match received.filter(|_| !active(Mutant::EmptiedSurvivorSeeded)) {
+            Some(loaded) => {
+                *state = loaded.machine;
+                loaded.meta.last_log_id
+            }
+            None if machine.is_emptied() && !active(Mutant::EmptiedSurvivorSeeded) => return Ok(None),
+            None => {
+                machine.with(|machine| std::mem::swap(machine, &mut state));
+                machine.applied()
+            }
+        };
+        // A log that ends in an earlier term than the snapshot is a deposed leader's.
+        if old.last_log_id() > reached
+            && let Err(error) = self.apply_log(config.shard, old.config().id, &mut state).await
+        {
+            tracing::error!(shard = config.shard, %error, "cannot read the end of the log; recovering without it");
+        }
+        Ok(Some(state))
+    }
+
+    /// Loads the newest snapshot on the disk, if a stopped replica's state in memory lacks some of it.
+    async fn uninstalled_snapshot(&self, old: &Replica) -> io::Result<Option<Loaded>> {
+        let (config, machine) = (&old.config().machine, old.machine());
+        let newest = snapshot::find(&self.0.disk, config.cluster, config.shard).await?;
+        let Some(newest) = newest.filter(|newest| machine.is_emptied() || newest.meta.last_log_id > machine.applied())
+        else {
+            return Ok(None);
+        };
+        snapshot::load(config, &newest, false, &|| true).await.map(Some)
     }
 
     /// Whether this node is restarting a shard's group from its replica. It has the data then, although no replica runs.

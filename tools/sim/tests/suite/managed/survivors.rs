@@ -34,6 +34,21 @@ fn lose_replicas(sim: &mut Sim, lanes: &mut [Lane], nodes: &[usize]) {
     sim.run_for(LOST);
 }
 
+/// Has nodes come back with empty disks, and returns once their replicas count as lost.
+fn lose_disks(sim: &mut Sim, lanes: &mut [Lane], nodes: &[usize], survivor: usize) {
+    for node in nodes {
+        sim.kill(*node, Kill::Power);
+    }
+    sim.run_for(Duration::from_secs(4));
+    for node in nodes.iter().copied() {
+        sim.renew_directory(node);
+        sim.start(node);
+        lanes[node] = admin(sim, node);
+        join(sim, lanes[survivor], lanes[node]);
+    }
+    sim.run_for(LOST);
+}
+
 /// The replicas of a shard, by the counters of all nodes.
 fn remnants(sim: &mut Sim, lanes: &[Lane], shard: u16) -> Vec<Remnant> {
     let of_node = |(node, lane): (u64, &Lane)| {
@@ -81,15 +96,7 @@ fn a_shard_keeps_the_data_of_its_only_survivor_and_issues_higher_versions() {
         })
     };
     let before = version(&mut sim, &lanes);
-    holders[..2].iter().for_each(|node| sim.kill(*node, Kill::Power));
-    sim.run_for(Duration::from_secs(4));
-    for node in holders[..2].iter().copied() {
-        sim.renew_directory(node);
-        sim.start(node);
-        lanes[node] = admin(&mut sim, node);
-        join(&mut sim, lanes[holders[2]], lanes[node]);
-    }
-    sim.run_for(LOST);
+    lose_disks(&mut sim, &mut lanes, &holders[..2], holders[2]);
     sim.set_disk_weather(holders[2], |disk| disk.append_bytes_per_second = 4_096);
     assert_eq!(recover_all(&mut sim, &lanes), holders[2]);
     // Its replica is stopped while it writes the seed, and a second recovery must not take it for a node without data.
@@ -109,6 +116,41 @@ fn a_shard_keeps_the_data_of_its_only_survivor_and_issues_higher_versions() {
         map.shards.iter().all(is_led_elsewhere)
     });
     assert_all(&mut sim, &lanes, holders[0]);
+}
+
+#[test]
+fn a_survivor_that_has_freed_its_entries_for_a_snapshot_restarts_the_shard_from_that() {
+    guards_against(Mutant::EmptiedSurvivorSeeded, || {
+        let (mut sim, mut lanes, holders) = settled_cluster(71, Durability::Sync, 3);
+        let (key, survivor) = (key_of(&map_of(&mut sim, lanes[0]), 0), holders[2]);
+        let later = [&b"{"[..], &key, b"}"].concat();
+        sim.kill(survivor, Kill::Power);
+        for _ in 0..200 {
+            write(&mut sim, &lanes, holders[0], &later, &[7; 4_000]);
+        }
+        // It has no memory for two states, so it frees the old one first.
+        let mut tight = setup(1);
+        tight.node_limits.snapshot_copy_bytes = 2;
+        sim.set_setup(survivor, tight);
+        sim.start(survivor);
+        let is_emptied = |sim: &Sim| {
+            let replica = sim.replicas(survivor).first().and_then(|core| core.replica(0));
+            replica.is_some_and(|replica| replica.machine().is_emptied())
+        };
+        sim.until(|sim| is_emptied(sim).then_some(()));
+        // One read of the snapshot outlasts the other replicas.
+        sim.set_disk_weather(survivor, |disk| disk.read = Duration::from_secs(25));
+        sim.run_for(Duration::from_millis(1));
+        sim.set_disk_weather(survivor, |disk| disk.read = Duration::from_micros(60));
+        lanes[survivor] = admin(&mut sim, survivor);
+        lose_disks(&mut sim, &mut lanes, &holders[..2], survivor);
+        assert!(is_emptied(&sim));
+
+        assert_eq!(recover_all(&mut sim, &lanes), survivor);
+        wait_for_recovery(&mut sim, lanes[0]);
+        assert!(read(&mut sim, &lanes, survivor, &key).is_some());
+        assert_eq!(read(&mut sim, &lanes, survivor, &later).unwrap(), [7; 4_000]);
+    });
 }
 
 /// Of five replicas two survive: a deposed leader with a long log that was never committed, and a follower of its successor.
