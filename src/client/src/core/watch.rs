@@ -99,6 +99,12 @@ impl Following {
         self.shards[usize::from(shard)].version = from_birth.into();
     }
 
+    /// Has a shard that was [added](Self::add) go on from its position in `token`.
+    pub(crate) fn resume(&mut self, shard: u16, token: &WatchToken) {
+        let followed = &mut self.shards[usize::from(shard)];
+        (followed.epoch, followed.version) = token.at(shard);
+    }
+
     /// Makes `source` (not 0) the only source of a shard, and returns the position to start from.
     pub fn follow(&mut self, shard: u16, source: u64) -> Place {
         let followed = &mut self.shards[usize::from(shard)];

@@ -123,12 +123,31 @@ impl Spec {
         ((0..routes.shards()).map(is_wanted).collect(), succession)
     }
 
+    /// Waits for a newer map if the token of a key's watch names only shards that the client does not know. The watch would otherwise
+    /// begin anew in their parent. The token may also be of another cluster, so it waits for half of the patience at most.
+    async fn await_shard_of_token(&self) {
+        let is_ahead = || {
+            let routes = self.client.read_routes();
+            let oldest = routes.map().shards.iter().map(|shard| shard.epoch).min();
+            let first = self.from.positions().next();
+            first.is_some_and(|(shard, epoch)| shard >= routes.shards() && Some(epoch) >= oldest)
+        };
+        let deadline = Instant::now() + self.patience / 2;
+        while self.is_key && is_ahead() && Instant::now() < deadline {
+            self.client.refresh_soon(Reason::Leader, None);
+            sleep(AGAIN).await;
+        }
+    }
+
     /// Spawns the task.
     pub(super) fn follow(self) -> Receiver {
         let (sender, receiver) = mpsc::channel(BATCHES);
         let (reports, inbox) = mpsc::channel(BATCHES);
         let closing = self.client.closing.raised();
-        let running = Box::pin(Follower::new(self, reports).run(inbox, Outbox::new(sender)));
+        let running = Box::pin(async move {
+            self.await_shard_of_token().await;
+            Follower::new(self, reports).run(inbox, Outbox::new(sender)).await;
+        });
         let task = tokio::spawn(async move {
             tokio::select! {
                 biased;
@@ -314,6 +333,9 @@ impl Follower {
                 self.subscribe();
             }
             let mut updates = self.lost_patience(now);
+            if updates.is_empty() && !self.was_whole {
+                self.start_if_whole(&mut updates);
+            }
             if updates.is_empty() {
                 tokio::select! {
                     report = inbox.recv() => {
@@ -350,17 +372,53 @@ impl Follower {
             self.following.add(shard, false);
             self.alone_since.push(None);
             self.begun.push(false);
-            if self.watch.concerns(&routes, shard) {
+            if !self.watch.concerns(&routes, shard) {
+                continue;
+            }
+            if self.watch.from.at(shard) == (0, 0) {
                 self.succession.wait(shard, false);
+            } else {
+                // The token is newer than the map was. Its watch has had all of the parent's changes, and some of the child's.
+                self.following.resume(shard, &self.watch.from);
+                self.alone_since[usize::from(shard)] = Some(Instant::now());
+                self.next_try = Instant::now();
             }
         }
         for (child, has_gap) in self.succession.take_due(&routes) {
             self.following.add(child, !has_gap);
-            self.gaps.extend(has_gap.then_some(child));
+            self.gaps.extend((has_gap && !self.is_fresh()).then_some(child));
             self.alone_since[usize::from(child)] = Some(Instant::now());
             self.next_try = Instant::now();
         }
         true
+    }
+
+    /// Whether it has no token and has not started, so that it can miss nothing yet.
+    fn is_fresh(&self) -> bool {
+        !self.was_whole && self.watch.from.positions().next().is_none()
+    }
+
+    /// Notes that every shard is watched, if it is. The first time, that starts the watch and its listings.
+    fn start_if_whole(&mut self, updates: &mut Vec<Update>) {
+        if self.alone_since.iter().any(Option::is_some) {
+            return;
+        }
+        // A new watch that has met a split starts with the child, instead of reporting a gap in that.
+        if self.is_fresh()
+            && (self.succession.is_map_behind(&self.inner().read_routes())
+                || !self.follow_splits()
+                || self.alone_since.iter().any(Option::is_some))
+        {
+            return;
+        }
+        self.failures = 0;
+        if !std::mem::replace(&mut self.was_whole, true) {
+            updates.push(Update::Started);
+        }
+        for (&shard, reading) in self.listings.iter_mut().filter(|(_, reading)| reading.task.is_none()) {
+            let task = list(self.watch.clone(), shard, reading.number, self.reports.clone());
+            reading.task = Some(AbortOnDrop(tokio::spawn(task)));
+        }
     }
 
     /// Has the children of a shard that was just listed start with a listing of their own.
@@ -569,15 +627,8 @@ impl Follower {
             Heard::Changed | Heard::Quiet | Heard::Compacted => {}
         }
         self.alone_since[usize::from(shard)] = None;
-        if self.alone_since.iter().all(Option::is_none) {
-            self.failures = 0;
-            if !std::mem::replace(&mut self.was_whole, true) {
-                updates.push(Update::Started);
-            }
-            for (&shard, reading) in self.listings.iter_mut().filter(|(_, reading)| reading.task.is_none()) {
-                let task = list(self.watch.clone(), shard, reading.number, self.reports.clone());
-                reading.task = Some(AbortOnDrop(tokio::spawn(task)));
-            }
+        if self.was_whole {
+            self.start_if_whole(updates);
         }
         if !std::mem::replace(&mut self.begun[usize::from(shard)], true) {
             updates.push(Update::Begun(shard));

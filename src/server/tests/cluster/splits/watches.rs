@@ -44,3 +44,43 @@ fn watches_of_keys_hear_every_change_once_while_a_cluster_grows() {
         });
     });
 }
+
+#[test]
+fn a_watch_that_resumes_or_starts_with_a_map_from_before_a_split_neither_repeats_nor_reports_a_gap() {
+    /// In the upper half of the slots.
+    const KEY: &str = "a";
+    let cluster = start("--nodes 1 --shards 1");
+    block_on(async {
+        let config = cluster.config();
+        let (client, late) = (
+            connect(&config).await.exactly_once(),
+            join_all([(); 3].map(|()| connect(&config))).await,
+        );
+        let mut through = client.watch(KEY).patience(PATIENCE).start().await.unwrap();
+        // The clients do not run meanwhile, so the late ones keep their maps.
+        split(&cluster, 2);
+        client.incr(KEY, 1).await.unwrap();
+        let of_key = client.watch_key(KEY).with_entries().patience(PATIENCE);
+        let mut after = of_key.start().await.unwrap();
+        let counted = BTreeMap::from([(KEY.to_owned(), 1)]);
+        hear_counts(&mut through, &counted).await;
+        hear_counts(&mut after, &counted).await;
+        assert_eq!(after.try_next().await.unwrap(), Some(WatchEvent::Listed { shard: 1 }));
+
+        assert!(late.iter().all(|client| client.known_map().shards.len() == 1));
+        let watches = [
+            late[0].watch(KEY).resume(through.token().clone()),
+            late[1].watch_key(KEY).with_entries().resume(after.token().clone()),
+            late[2].watch(KEY),
+        ];
+        let watches = join_all(watches.map(|watch| watch.patience(PATIENCE).start())).await;
+        client.incr(KEY, 1).await.unwrap();
+        for watch in watches {
+            let event = tokio::time::timeout(PATIENCE, watch.unwrap().try_next()).await;
+            assert!(
+                matches!(&event, Ok(Ok(Some(WatchEvent::Change(change)))) if change.value == "2"),
+                "{event:?}"
+            );
+        }
+    });
+}
