@@ -9,6 +9,7 @@ use generation_engine::DATABASES;
 use generation_engine::databases::{Database, KeyPatterns, KeyRole, Setting};
 use generation_placement::cluster::databases::{ASK_ALL, setting_name};
 use generation_proto::cluster::{Verb, encode_setting};
+use generation_proto::keyspace::{KeyCount, KeyCounts};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Listed, Report};
@@ -62,7 +63,7 @@ pub async fn change(
     let wanted = settings.iter().copied().fold(before.settings, Database::with);
     wanted.check_quota(parts).map_err(ChangeError::Refused)?;
     let is_moving = wanted.is_unsharded != before.settings.is_unsharded;
-    if is_moving && count_keys(client, number).await.map_err(ChangeError::Failed)? > 0 {
+    if is_moving && !is_empty(client, number, deadline).await.map_err(ChangeError::Failed)? {
         return Err(ChangeError::NotEmpty {
             number,
             is_certain: true,
@@ -139,6 +140,9 @@ async fn advance_all(client: &Client, settings: &[Setting]) -> Result<Option<Str
         let missing = settings.iter().filter(|setting| !now.settings().contains(setting));
         for &setting in missing.filter(|_| !now.is_changing) {
             if matches!(setting, Setting::Unsharded(_)) && keys > 0 {
+                if !has_live_key(client, number).await {
+                    return Ok(Some(format!("the expired keys of database {number} are not removed")));
+                }
                 return Err(ChangeError::NotEmpty {
                     number,
                     is_certain: true,
@@ -235,8 +239,35 @@ fn request(number: u8, (name, value): &(&str, String)) -> BytesMut {
     body
 }
 
-async fn count_keys(client: &Client, number: u8) -> Result<u64, Error> {
-    let mut keys = 0;
+/// Whether a database has no keys. If all that it has have expired, it waits until the shards have removed them, or until the deadline.
+async fn is_empty(client: &Client, number: u8, deadline: Instant) -> Result<bool, Error> {
+    let mut count = count_keys(client, number).await?;
+    if count.keys > count.expiring || (count.keys > 0 && has_live_key(client, number).await) {
+        return Ok(false);
+    }
+    while count.keys > 0 && count.keys == count.expiring && Instant::now() < deadline {
+        sleep(POLL).await;
+        count = count_keys(client, number).await?;
+    }
+    Ok(count.keys == 0)
+}
+
+/// Whether a database has a key that has not expired, or cannot be listed.
+async fn has_live_key(client: &Client, number: u8) -> bool {
+    let scan = client.keys().database(number).page_size(1);
+    let mut cursor = Some(scan.first());
+    while let Some(at) = cursor {
+        match scan.page(at).await {
+            Ok(page) if page.entries.is_empty() => cursor = page.next,
+            _ => return true,
+        }
+    }
+    false
+}
+
+/// Counts a database's keys, with those that have expired and are not removed yet.
+async fn count_keys(client: &Client, number: u8) -> Result<KeyCount, Error> {
+    let mut total = KeyCount::default();
     // A reply can show that its shard was split.
     for shard in (0..=u16::MAX).take_while(|shard| usize::from(*shard) < client.known_map().shards.len()) {
         let count = generation_proto::Operation::Count {
@@ -247,10 +278,11 @@ async fn count_keys(client: &Client, number: u8) -> Result<u64, Error> {
             .ask_shard(shard, count, generation_proto::RequestOptions::default())
             .await?;
         client.catch_up_with(&meta).await?;
-        let counts = generation_proto::keyspace::KeyCounts::decode(&body);
-        keys += counts.map_or(0, |counts| counts.0[usize::from(number)].keys);
+        let count = KeyCounts::decode(&body).unwrap_or_default().0[usize::from(number)];
+        total.keys += count.keys;
+        total.expiring += count.expiring;
     }
-    Ok(keys)
+    Ok(total)
 }
 
 async fn send(client: &Client, number: u8, setting: (&str, String)) -> Result<Bytes, ChangeError> {

@@ -1,9 +1,10 @@
 //! The settings of databases for native clients: changes of placement under clients that do not know of them, and backups.
 
 use std::fs;
+use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
-use generation_client::{Client, Error, Op, Rejected, Transaction, WatchEvent};
+use generation_client::{Client, Error, Item, Op, Rejected, Transaction, WatchEvent};
 use generation_proto::{Operation, RequestOptions};
 use serde_json::Value;
 
@@ -80,6 +81,23 @@ fn clients_follow_a_change_of_placement_whatever_they_ask_first() {
         }
     });
     assert_fails(&cluster, "database set 1 --quota 1KiB", 1, "at least 256KiB");
+}
+
+#[test]
+fn a_key_that_has_expired_does_not_prevent_a_change_of_placement() {
+    let cluster = Cluster::start(&["--nodes", "1", "--shards", "1"]);
+    block_on(async {
+        let client = connect(&cluster.config()).await.exactly_once();
+        // The sweep examines a hundredth of these in a tick, so it takes seconds to come round.
+        for batch in 0..30 {
+            let entries =
+                (0..1_000).map(|number| Item::new(format!("{batch}:{number}"), "1").ttl(Duration::from_millis(1)));
+            let written = client.multi_put(entries).await;
+            assert!(written.iter().all(Result::is_ok));
+        }
+    });
+    json(&cluster, "database set 0 --unsharded");
+    assert_eq!(settings(&cluster, 0)[0], "unsharded");
 }
 
 #[test]
