@@ -48,6 +48,8 @@ enum Wait {
     Preparation(u16),
     Plan,
     Auto,
+    /// A node that is up, until it counts for automatic splits.
+    Node(u64),
 }
 
 /// What the leader remembers of splits.

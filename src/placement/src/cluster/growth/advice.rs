@@ -103,7 +103,22 @@ pub fn lasting_nodes<'c>(cluster: &'c Cluster, seen: &Observed) -> impl Iterator
 /// The splits that a cluster with `auto_split` needs, if any.
 #[must_use]
 pub fn automatic(cluster: &Cluster, seen: &Observed) -> Option<Wanted> {
-    let (nodes, count): (Vec<_>, _) = (lasting_nodes(cluster, seen).collect(), cluster.shard_count());
+    automatic_for(cluster, seen, |_| true)
+}
+
+/// The same as far as both all nodes that are up and those that are `steady` need them.
+#[must_use]
+pub fn automatic_with_steady(cluster: &Cluster, seen: &Observed, steady: impl Fn(u64) -> bool) -> Option<Wanted> {
+    match (automatic(cluster, seen)?, automatic_for(cluster, seen, steady)?) {
+        (Wanted::Count(of_all), Wanted::Count(of_steady)) => Some(Wanted::Count(of_all.min(of_steady))),
+        // A shard is too large whichever nodes count.
+        (Wanted::Count(_), large) | (large, _) => Some(large),
+    }
+}
+
+fn automatic_for(cluster: &Cluster, seen: &Observed, counts: impl Fn(u64) -> bool) -> Option<Wanted> {
+    let nodes: Vec<_> = lasting_nodes(cluster, seen).filter(|node| counts(node.id)).collect();
+    let count = cluster.shard_count();
     let most = AUTOMATIC_SHARDS_PER_CORE * nodes.iter().map(|node| u32::from(node.cores)).sum::<u32>();
     let (founding, capacity) = (cluster.config()?.shards, Capacity::of_nodes(cluster, &nodes)?);
     let most = u64::from(most).min((capacity.ideal_bytes / SMALL_SHARD_BYTES).max(FEW_SHARDS));

@@ -293,6 +293,14 @@ fn automatic_splits_count_only_the_nodes_that_stay_and_work() {
 }
 
 #[test]
+fn automatic_splits_go_no_further_than_the_steady_nodes_need() {
+    let world = world(7, 3, "lru");
+    let goal = |steady: u64| advice::automatic_with_steady(&world.cluster, &world.observe(), |node| node <= steady);
+    let wanted = [None, None, Some(Wanted::Count(6)), Some(Wanted::Count(12))];
+    assert_eq!([0, 3, 6, 7].map(goal), wanted);
+}
+
+#[test]
 fn a_dead_node_does_not_prevent_the_automatic_splits_that_the_others_need() {
     let mut world = world(7, 3, "lru");
     world.kill(7);
