@@ -19,7 +19,8 @@
 //! 18  u8   policy: 0 default, 1 evict, 2 no-evict, 3 volatile (from format 7)
 //! 19  u8   1 unsharded + 2 changing + 4 session reads + 8 followed (from format 8) + 16 lease on or 32 off (from format 9)
 //! ```
-//! A [`Rule`] adds u16 parts of the quota, and u8 1 if it is closed.
+//! A [`Rule`] adds u16 parts of the quota, and u8 1 if it is closed. From format 11, 0x8000 + N in place of the parts stands for N + 1
+//! [units](Rule::UNITS) of the quota.
 
 mod lease;
 mod room;
@@ -316,7 +317,7 @@ impl Database {
 pub struct Rule {
     /// The settings.
     pub database: Database,
-    /// The shard has one of so many equal parts of the quota.
+    /// The shard has one of so many equal parts of the quota, unless this is the code of a [fraction](Rule::fraction).
     pub shards: u16,
     /// Whether the shard takes none of its keys. In the log it says that the database is unsharded in another shard.
     pub is_closed: bool,
@@ -325,6 +326,30 @@ pub struct Rule {
 impl Rule {
     /// The length of the encoding.
     pub(crate) const BYTES: usize = Database::BYTES + 3;
+
+    /// The number of units in a whole quota.
+    pub const UNITS: u16 = 0x8000;
+
+    /// The value of [`Rule::shards`] that gives a shard so many [units](Self::UNITS) of the quota, and at least one.
+    pub fn fraction(units: u64) -> u16 {
+        Self::UNITS | (units.clamp(1, Self::UNITS.into()) - 1) as u16
+    }
+
+    /// Whether the shard's part is a [fraction](Self::fraction).
+    pub const fn has_fraction(&self) -> bool {
+        self.shards >= Self::UNITS
+    }
+
+    /// The shard's part of the quota; 0: no limit.
+    pub fn part_bytes(&self) -> u64 {
+        match self.shards.checked_sub(Self::UNITS) {
+            Some(code) if !self.database.is_unsharded => {
+                let scaled = u128::from(self.database.quota_bytes) * (u128::from(code) + 1);
+                scaled.div_ceil(Self::UNITS.into()) as u64
+            }
+            _ => self.database.shard_quota_bytes(self.shards),
+        }
+    }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         self.database.encode(out);
@@ -451,6 +476,28 @@ mod tests {
         });
         assert_eq!(shards, [1, 2, 0]);
         assert!(choose_slot(&databases, 15, &Slots::founded(SLOTS)) < SLOTS);
+    }
+
+    #[test]
+    fn a_part_of_a_quota_is_a_count_of_shards_or_a_fraction() {
+        let part = |database, shards| {
+            let rule = Rule {
+                database,
+                shards,
+                is_closed: false,
+            };
+            rule.part_bytes()
+        };
+        let limited = Database::default().with(Setting::Quota(32 << 20));
+        assert_eq!(part(limited, 4), 8 << 20);
+        for (units, bytes) in [(0, 1 << 10), (3 << 10, 3 << 20), (u64::MAX, 32 << 20)] {
+            assert_eq!(part(limited, Rule::fraction(units)), bytes);
+        }
+        assert_eq!(
+            part(limited.with(Setting::Unsharded(true)), Rule::fraction(1)),
+            32 << 20
+        );
+        assert_eq!(part(Database::default(), Rule::fraction(1)), 0);
     }
 
     #[test]

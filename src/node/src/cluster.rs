@@ -10,5 +10,6 @@ pub(crate) mod fitness;
 pub(crate) mod leadership;
 pub(crate) mod leases;
 pub(crate) mod notices;
+pub(crate) mod pools;
 pub(crate) mod quiescer;
 pub(crate) mod splitter;

@@ -802,6 +802,11 @@ impl Service {
         self.replies.flush(env, &mut self.counters.stats);
     }
 
+    /// Whether [`Service::routing`] follows the databases' record. Until then it has every database as sharded.
+    pub(crate) fn knows_databases(&self) -> bool {
+        self.databases.is_known()
+    }
+
     /// Whether there are notices for watchers.
     pub(crate) fn has_notices(&self) -> bool {
         self.watches.has_work(self.replies.channels())

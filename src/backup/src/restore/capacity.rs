@@ -1,5 +1,6 @@
 //! Whether the entries of a restore fit the cluster, node by node and by the engine's own accounting.
 
+mod parts;
 mod tight;
 
 use std::collections::BTreeMap;
@@ -14,12 +15,13 @@ use generation_proto::map::NodeState;
 use generation_proto::placement::Placement;
 use generation_proto::{Map, SlotTable, Status};
 
+use self::parts::QuotaParts;
 use self::tight::Projection;
 use super::collections::{self, Costs, cost_of_existing};
 use super::databases::{covered, slot_table};
 use super::settings::Plan;
 use super::{Existing, RestoreOptions, fill};
-use crate::cluster::{Shard, persist, quota_parts, shard_count};
+use crate::cluster::{Shard, persist, shard_count};
 use crate::entry::count_keys;
 use crate::progress::Observer;
 use crate::{Entry, Error, Source};
@@ -218,11 +220,12 @@ impl Demand {
                 self.longest_value
             )));
         }
-        let parts = quota_parts(&self.map, client.placement().founding());
         self.check_pins(source, target)?;
         let mut freed = Loads::new(&self.map, client.placement())?;
         let mut shrinkage = Loads::new(&self.map, client.placement())?;
         let counters = Counters::take(client, &self.map).await;
+        let has_pools = counters.supports(Feature::PooledQuotas);
+        let parts = QuotaParts::new(&self.map, client.placement().founding(), has_pools);
         let nodes = Node::all(&counters, &self.map);
         let project = |freed: &Loads| Projection::new(self, target, &counters, &parts, freed);
         if project(&freed).is_ample(&nodes, &shrinkage)
@@ -276,19 +279,16 @@ impl Demand {
         source: &Source,
         options: &RestoreOptions,
         target: &[Shard],
-        parts: &[u16],
+        parts: &QuotaParts,
     ) -> Result<bool, Error> {
         let shortage = |may_evict: bool| {
             let each = self.parts.iter().filter_map(|(&(shard, number), (all, pinned))| {
                 let (evicts, database) = (self.evicts(number, target), &self.databases[usize::from(number)]);
-                let bytes = if evicts && may_evict { 0 } else { all.bytes };
+                let held = |other| self.parts.get(&(other, number)).map_or(0, |(all, _)| all.bytes);
+                let fits = all.bytes <= parts.bytes(shard, database, evicts, held);
+                let bytes = if fits || (evicts && may_evict) { 0 } else { all.bytes };
                 let pinned_bytes = if evicts { pinned.bytes } else { 0 };
-                Shortage::of(
-                    (shard, parts[usize::from(shard)]),
-                    (number, database),
-                    bytes,
-                    pinned_bytes,
-                )
+                Shortage::of((shard, parts.divisor(shard)), (number, database), bytes, pinned_bytes)
             });
             each.reduce(Shortage::and)
         };
@@ -399,6 +399,12 @@ impl Counters {
             }
         }
         Self(nodes)
+    }
+
+    /// Whether a node says that the cluster's format has a feature.
+    fn supports(&self, feature: Feature) -> bool {
+        let mut formats = self.0.values().filter_map(|counters| counters.get("node.format"));
+        formats.any(|in_use| *in_use >= feature.format().into())
     }
 
     /// A counter of the shard's replica that has applied most.

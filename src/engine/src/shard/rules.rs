@@ -154,6 +154,11 @@ impl Shard {
         held.reduce(|a, b| (a.0 + b.0, a.1 + b.1))
     }
 
+    /// The bytes of each database's entries, as its quota counts them.
+    pub fn bytes_by_database(&self) -> [u64; DATABASES as usize] {
+        self.store.census().usage.each_ref().map(|usage| usage.bytes)
+    }
+
     /// The bytes of a database's entries that no eviction removes.
     pub fn unevictable_bytes(&self, database: u8) -> u64 {
         self.protected_in(database).0 + self.pinned_in(self.rules.evictable & 1 << database).0
@@ -203,8 +208,7 @@ impl Shard {
 
     /// This shard's part of a database's quota; 0: it has none.
     pub(super) fn quota(&self, database: u8) -> u64 {
-        let rule = &self.rules.each[usize::from(database)];
-        rule.database.shard_quota_bytes(rule.shards)
+        self.rules.each[usize::from(database)].part_bytes()
     }
 
     /// How far apply lets a database that evicts at its quota go.

@@ -151,8 +151,8 @@ pub fn is_elsewhere(shard: &Shard, database: u8) -> bool {
 }
 
 /// Appends `shard.S.database.N.NAME` for the databases that are set or used. A child that does not serve yet has none,
-/// because its entries are its parent's.
-pub fn encode_of_shard(number: u16, shard: &Shard, out: &mut BytesMut) {
+/// because its entries are its parent's. `quota_permille` says how full a database's quota is.
+pub fn encode_of_shard(number: u16, shard: &Shard, quota_permille: impl Fn(u8) -> u64, out: &mut BytesMut) {
     if shard.ownership().following.is_some() {
         return;
     }
@@ -173,7 +173,7 @@ pub fn encode_of_shard(number: u16, shard: &Shard, out: &mut BytesMut) {
             ("hits", held.hits),
             ("misses", held.misses),
             ("evictions", held.evictions),
-            ("quota_permille", shard.quota_permille(database)),
+            ("quota_permille", quota_permille(database)),
             ("revision", rule.database.revision),
         ] {
             stats::encode_of_shard(number, &[(&format!("database.{database}.{name}"), value)], out);
@@ -273,7 +273,7 @@ mod tests {
         let mut records = |first, end| {
             machine.adopt_slots(Slots { first, end });
             let mut out = BytesMut::new();
-            encode_of_shard(0, machine.shard(), &mut out);
+            encode_of_shard(0, machine.shard(), |_| 0, &mut out);
             let mut stats = Stat::decode_all(&out).flatten();
             stats
                 .find(|stat| stat.name == "shard.0.database.1.records")

@@ -24,7 +24,11 @@ use generation_env::types::databases::{
 };
 use generation_env::types::mesh::Agreed;
 use generation_env::types::splits::Partition;
+use generation_placement::cluster::growth::pools::Pool;
+use generation_placement::cluster::splits;
 use generation_proto::placement::{Placement, Routing};
+
+use super::pools::LedPools;
 
 /// How long a change of placement waits for the shards' votes. Those that have voted refuse the database's requests meanwhile.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -66,6 +70,7 @@ pub(crate) struct KnownDatabases {
     /// With a fixed node list: what shard 0 is to log next.
     next: Cell<Option<(u8, Database)>>,
     ballots: Ballots,
+    pub(crate) pools: LedPools,
     pub(crate) answered: Answered,
     follow_requests: FollowRequests,
     standalone: SharedRecord,
@@ -73,12 +78,19 @@ pub(crate) struct KnownDatabases {
     /// The databases that have a revision, and those that have a slot.
     set: Cell<u16>,
     placed: Cell<u16>,
+    /// Whether the settings have been read from the record since the start.
+    is_known: Cell<bool>,
 }
 
 /// The databases that something holds for, a bit for each.
 fn mask(databases: &Databases, holds: impl Fn(&Database) -> bool) -> u16 {
     let each = databases.iter().rev();
     each.fold(0, |mask, database| mask << 1 | u16::from(holds(database)))
+}
+
+/// Whether a database has a quota that its shards divide.
+const fn is_divided(database: &Database) -> bool {
+    database.quota_bytes > 0 && !database.is_unsharded
 }
 
 impl KnownDatabases {
@@ -92,6 +104,7 @@ impl KnownDatabases {
             worker_keys: RefCell::new(config.worker_keys.clone()),
             next: Cell::new(None),
             ballots: Ballots::default(),
+            pools: LedPools::default(),
             answered: config.answered.clone(),
             follow_requests: config.follow_requests.clone(),
             standalone: config.standalone.clone(),
@@ -101,6 +114,7 @@ impl KnownDatabases {
             }),
             set: Cell::new(0),
             placed: Cell::new(0),
+            is_known: Cell::new(false),
         };
         if is_standalone {
             let mut all = config.file;
@@ -119,6 +133,35 @@ impl KnownDatabases {
 
     pub(crate) fn get(&self) -> Databases {
         *self.current.borrow()
+    }
+
+    /// Whether the settings have been read from the record since the start.
+    pub(crate) const fn is_known(&self) -> bool {
+        self.is_known.get()
+    }
+
+    /// Whether any sharded database has a quota.
+    pub(crate) fn has_sharded_quota(&self) -> bool {
+        self.current.borrow().iter().any(is_divided)
+    }
+
+    /// [`Shard::quota_permille`]. In a pool, a database that does not evict is as full as the whole pool is.
+    pub(crate) fn quota_permille(&self, number: u16, shard: &Shard, database: u8) -> u64 {
+        let rule = &shard.rules()[usize::from(database)];
+        let pool = (rule.has_fraction() && !shard.is_evictable(database)).then(|| {
+            let partition = self.partition();
+            Pool::of(
+                number,
+                partition.founding,
+                &splits::ranges(partition.founding, &partition.cuts)?,
+            )
+        });
+        let Some(pool) = pool.flatten() else {
+            return shard.quota_permille(database);
+        };
+        let pool_bytes = pool.part_bytes(rule.database.quota_bytes);
+        let filled = pool_bytes.saturating_sub(rule.part_bytes()) + shard.unevictable_bytes(database);
+        filled.saturating_mul(1_000) / pool_bytes.max(1)
     }
 
     /// The role of a key, if only workers write it.
@@ -166,6 +209,7 @@ impl KnownDatabases {
     /// Takes the record's settings. The placement of the `pending` databases is about to change, although the record does not say so yet.
     pub(crate) fn replace(&self, databases: &Databases, pending: u16) {
         self.current.replace(*databases);
+        self.is_known.set(true);
         self.set.set(mask(databases, |database| database.revision > 0));
         self.placed.set(mask(databases, |database| database.slot.is_some()));
         self.routing.set(Routing {
@@ -304,15 +348,11 @@ impl KnownDatabases {
                 .exceeded_quota()
                 .map(|place| (place, shard.rules()[usize::from(place)].database))
         };
-        // A split shard has the part of a quota that goes with its slots, once it holds only their entries.
-        let ownership = shard.ownership();
-        let parts = |rule: &Rule| match ownership.slots {
-            Some(slots) if ownership.is_settled() => slots.parts(),
-            _ => rule.shards.max(self.shards),
-        };
+        let parts = |place: u8, database: &Database| self.parts(number, shard, place, database);
         let resized = || {
             let mut rules = (0..).zip(shard.rules());
-            let found = rules.find(|(_, rule)| rule.database.quota_bytes > 0 && rule.shards != parts(rule));
+            let found = rules
+                .find(|(place, rule)| rule.database.quota_bytes > 0 && rule.shards != parts(*place, &rule.database));
             found.map(|(place, rule)| (place, rule.database))
         };
         let (place, database) = (0..)
@@ -323,10 +363,30 @@ impl KnownDatabases {
             .or_else(exceeded)?;
         let rule = Rule {
             database,
-            shards: parts(&shard.rules()[usize::from(place)]),
+            shards: parts(place, &database),
             is_closed: database.home().is_some_and(|slot| self.shard_of_slot(slot) != number),
         };
         Some((place, rule))
+    }
+
+    /// [`Rule::shards`] for a shard in which the database at `place` is to have these settings.
+    ///
+    /// A split shard has what its pool leaves it. Without word from that, it keeps what it had of it, or has the part that goes with its slots
+    /// once it holds only their entries.
+    fn parts(&self, number: u16, shard: &Shard, place: u8, database: &Database) -> u16 {
+        let (ownership, current) = (shard.ownership(), &shard.rules()[usize::from(place)]);
+        let Some(slots) = ownership.slots.filter(|_| ownership.is_settled()) else {
+            return current.shards.max(self.shards);
+        };
+        if !is_divided(database) {
+            return slots.parts();
+        }
+        let evicts = database.retention_in_force().evicts(shard.config().policy);
+        match self.pools.fraction(number, place, database.quota_bytes, evicts) {
+            Some(fraction) => fraction,
+            None if current.has_fraction() => current.shards,
+            None => slots.parts(),
+        }
     }
 
     /// Whether a key belongs to a shard both by this node's placement and by the shard's own rule.

@@ -18,6 +18,7 @@ mod child;
 mod legacy;
 pub(crate) mod message;
 mod parent;
+mod pooling;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,6 +47,7 @@ use openraft_rt::{AsyncRuntime as _, Instant as _, Oneshot as _, OneshotSender a
 
 use self::message::{Ask, Reply};
 pub(crate) use self::parent::is_splitting;
+use super::agreement::Agreement;
 use super::quiescer::Quiescer;
 
 /// How long a reply may take. It can include a commit.
@@ -65,6 +67,7 @@ pub(crate) struct Parts {
     pub(crate) shards: Shards,
     pub(crate) transport: Transport,
     pub(crate) placement: Rc<Placement>,
+    pub(crate) agreement: Rc<Agreement>,
     pub(crate) quiescer: Rc<Quiescer>,
     pub(crate) histories: Rc<Histories>,
     pub(crate) signals: SplitSignals,
@@ -88,6 +91,7 @@ enum Task {
     HandOn,
     Start,
     Save,
+    Pool,
 }
 
 /// See the module.
@@ -135,6 +139,12 @@ impl Splitter {
         for (shard, replica) in self.parts.shards.replicas() {
             self.tend(shard, &replica);
             if replica.leads() {
+                if self.has_pool(&view, shard, &replica) {
+                    let own = replica.clone();
+                    self.work((shard, Task::Pool), async move |this| {
+                        Box::pin(this.share_usage(shard, &own)).await;
+                    });
+                }
                 self.lead(&view, shard, replica);
             }
         }

@@ -212,6 +212,7 @@ pub(super) async fn open_groups(
         shards: shards.clone(),
         transport: transport.clone(),
         placement,
+        agreement: Rc::clone(&agreement),
         quiescer: Rc::clone(&quiescer),
         histories: Rc::clone(&histories),
         signals: config.splits.clone(),

@@ -201,7 +201,8 @@ impl Counters {
             member.with(|shard| {
                 let state = state.unwrap_or_else(|| (shard.applied_index(), shard.state_hash()));
                 stats::encode_shard(number, shard, core, state, out);
-                databases::encode_of_shard(number, shard, out);
+                let quota_permille = |database| self.databases.quota_permille(number, shard, database);
+                databases::encode_of_shard(number, shard, quota_permille, out);
             });
         }
         databases::encode_of_core(core, &self.databases.get(), out);

@@ -2,6 +2,7 @@
 
 pub mod advice;
 mod planning;
+pub mod pools;
 pub mod quotas;
 #[cfg(test)]
 mod tests;

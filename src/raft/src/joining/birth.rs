@@ -2,13 +2,17 @@
 //!
 //! ```text
 //! parent's core   divides ─▶ its commit mark is durable ─▶ seed
-//! child's core    waits ───────────────────────────────────┴─▶ starts a voter   or, if no seed will come, joins like any other node
+//! child's core    waits ───────────────────────────────────┴─▶ starts a voter
 //! ```
 //!
+//! A node that gets no seed, because its parent has skipped the division by a snapshot, starts the same voter without a state. Such a
+//! *late voter* is like any other that is behind: it votes at once, and its leader sends it a snapshot.
+//!
 //! # Invariants
-//! - Only the replica that the division names starts the child's voter on its node, so an id is never used by two journals.
+//! - Only the replica that the division names starts the child's voter on its node, so an id is never used by two journals. A node
+//!   whose replica of the parent may be younger than the division joins the child like any other node.
 //! - A child starts only when a restart would divide the parent again. So a replica that has a log and no snapshot gets its seed again.
-//! - Such a replica never starts without its seed. If none comes, it is discarded like one whose disk was lost.
+//! - Such a replica never starts without its seed. If none comes, it is discarded like one whose disk was lost, unless its log is empty.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +24,7 @@ use generation_env::types::memory::Claim;
 use openraft::storage::RaftLogStorage as _;
 
 use crate::machine::{Carried, Hold, Lineage, MachineConfig, memory};
-use crate::replica::{Beginning, Replica};
+use crate::replica::{Beginning, Replica, ReplicaError};
 use crate::runtime::pass;
 use crate::shards::{Durability, Shards};
 use crate::snapshot;
@@ -110,10 +114,35 @@ impl Shards {
         (is_new && placement.is_wanted(shard)).then_some((attempt, false))
     }
 
-    /// Ends the wait for a seed that will not come. The node joins the child's group as a new replica.
-    pub async fn forgo_seed(&self, shard: u16, attempt: Attempt) {
+    /// Whether a majority of a child's nodes, without this one, say that they have a voter with a state.
+    pub async fn has_majority_elsewhere(&self, shard: u16, attempt: Attempt) -> bool {
+        let Some(placement) = self.placement(shard) else {
+            return false;
+        };
+        let targets = placement.views.with(|view| view.targets(shard).to_vec());
+        let others = targets.iter().copied().filter(|node| *node != placement.node);
+        let answers = self.standings(shard, placement.node, others).await;
+        let standings = answers.into_iter().filter_map(|(_, standing)| standing);
+        let voters = standings.filter(|standing| standing.votes && standing.recoveries() == attempt);
+        voters.count() * 2 > targets.len()
+    }
+
+    /// Ends the wait for a seed that will not come. `voter` is the child's [first voter](Replica::first_voter_on) on this node, if only this
+    /// disk can have run it. Without one, the node joins the child's group as a new replica.
+    pub async fn forgo_seed(&self, shard: u16, attempt: Attempt, voter: Option<ReplicaId>) {
+        if self.awaited_seed(shard).is_none_or(|(awaited, _)| awaited != attempt) {
+            return;
+        }
         let unsaved = self.0.births.borrow().unsaved.get(&shard).copied();
-        if let Some(id) = unsaved {
+        let late = match unsaved {
+            Some(id) => self.has_empty_log(shard, id).await.then_some(id),
+            None => voter.filter(|_| !active(Mutant::LateVoterUnused) && !active(Mutant::ChildStartsEmpty)),
+        };
+        if let Some(id) = late {
+            if let Err(error) = self.start_late_voter(shard, id).await {
+                return tracing::error!(shard, %error, "cannot start the new shard's replica; retrying");
+            }
+        } else if let Some(id) = unsaved {
             tracing::warn!(
                 shard,
                 replica = id,
@@ -128,6 +157,33 @@ impl Shards {
         let births = &mut *self.0.births.borrow_mut();
         births.unsaved.remove(&shard);
         births.forgone.insert(shard, attempt);
+    }
+
+    /// Whether a replica has stored no more than its votes.
+    async fn has_empty_log(&self, shard: u16, id: ReplicaId) -> bool {
+        let state = self.journal().shard(shard.into(), id).get_log_state().await;
+        state.is_ok_and(|state| state.last_log_id.is_none())
+    }
+
+    async fn start_late_voter(&self, shard: u16, id: ReplicaId) -> Result<(), ReplicaError> {
+        let Some(placed) = self.0.placed.borrow().get(&shard).cloned() else {
+            return Ok(());
+        };
+        // The shard keeps waiting while its replica starts, even if it is marked meanwhile.
+        self.0.births.borrow_mut().unsaved.insert(shard, id);
+        if placed.placement.durability != Durability::Sync {
+            self.mark(shard, id).await.map_err(|error| ReplicaError::Snapshots {
+                shard: shard.into(),
+                error,
+            })?;
+        }
+        tracing::info!(
+            shard,
+            replica = id,
+            "this node has missed the split: its voter fetches the new shard"
+        );
+        let machine = placed.machine.recovered(recoveries_of(id));
+        Box::pin(self.begin(&placed.placement, &machine, id, Beginning::Join)).await
     }
 
     /// Starts a child's voter from its seed, if the shard waits for that. Returns the replica, and whether it has run here before.
@@ -212,6 +268,19 @@ impl Shards {
             claim: None,
         };
         self.start_child(seed).await;
+    }
+}
+
+impl Replica {
+    /// The voter that this child was born with on `node`, or 0 if it has none there any more. `None`: this replica cannot tell.
+    pub fn first_voter_on(&self, node: u64, attempt: Attempt) -> Option<ReplicaId> {
+        let members = self.members();
+        let is_first = |id: &ReplicaId| {
+            FIRST_VOTERS.contains(&id.wrapping_sub(none_since(attempt)))
+                && members.all.get(id).is_some_and(|place| place.node == node)
+        };
+        let is_informed = recoveries_of(self.config().id) == attempt && !members.voters.is_empty();
+        is_informed.then(|| members.voters.iter().copied().find(is_first).unwrap_or(0))
     }
 }
 

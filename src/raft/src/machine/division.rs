@@ -29,7 +29,7 @@ use openraft_rt::AsyncRuntime as _;
 use super::memory::holding_of;
 use super::{BUSY, Life, Shared, State, StateMachine, memory};
 use crate::runtime::{Runtime, pass, spawn, yield_now};
-use crate::types::{Entry, Payload, Replies};
+use crate::types::{Entry, Payload, ReplicaId, Replies};
 
 /// Keeps a parent's replica from going past its division on disk. Clones are the same, on any core.
 #[derive(Debug, Clone, Default)]
@@ -80,6 +80,8 @@ pub(crate) struct Lineage {
     dividing: Option<Entry>,
     /// The highest index of a snapshot that was received. The next start would skip every division up to there.
     received_index: u64,
+    /// The last attempt that the shard had decided when its replica was first seen to be a member.
+    member_since: Option<Attempt>,
     /// Its hold on its parent, with the index of its first state.
     parent: Option<(Hold, u64)>,
     /// The claim of a state that comes from a parent or another core, until its replica has started. A cache lends memory by the sum of
@@ -155,6 +157,22 @@ impl StateMachine {
         if let Some(entries) = self.with(|machine| (!is_dividing).then(|| machine.shard_mut().abandon_child())?) {
             memory::free(entries, || ()).await;
         }
+    }
+
+    /// Remembers how far splits had come, if the applied state has the replica `id` as a member. Call it before a snapshot replaces that.
+    pub(crate) fn note_member(&self, id: ReplicaId) {
+        let state = &mut *self.0.state.borrow_mut();
+        if state.membership.get_node(&id).is_some() {
+            let decided = state.machine.shard().ownership().decided;
+            state.lineage.member_since.get_or_insert(decided);
+        }
+    }
+
+    /// Whether the replica `id` is known to have been a member before an attempt was decided.
+    pub(crate) fn predates(&self, id: ReplicaId, attempt: Attempt) -> bool {
+        self.note_member(id);
+        let member_since = self.0.state.borrow().lineage.member_since;
+        member_since.is_some_and(|decided| decided < attempt)
     }
 
     /// Whether a division is being applied.

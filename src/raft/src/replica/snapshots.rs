@@ -129,6 +129,7 @@ impl Replica {
             let index = file.index().unwrap_or(0);
             Ok((file, index))
         };
+        self.machine().note_member(self.0.config.id);
         let file = match self.machine().receive(finish).await {
             Ok(file) => file,
             Err(error) => {

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use generation_engine::batch::{BatchWriter, Operation};
-use generation_engine::split::{Ownership, Split};
+use generation_engine::split::{Attempt, Ownership, Split};
 
 use crate::replica::Replica;
 
@@ -16,6 +16,12 @@ impl Replica {
     /// Which slots its applied state has.
     pub fn ownership(&self) -> Ownership {
         self.machine().with(|machine| *machine.shard().ownership())
+    }
+
+    /// Whether it is known to have been in its group before an attempt was decided. No other disk can then have run this node's voter of
+    /// the child.
+    pub fn predates(&self, attempt: Attempt) -> bool {
+        self.machine().predates(self.config().id, attempt)
     }
 
     /// Logs an operation. Returns whether it was applied in time, whatever its effect.

@@ -6,7 +6,7 @@ use generation_engine::settings::Key;
 use generation_engine::{DATABASES, Shard as EngineShard};
 use generation_placement::budget::MIN_SHARE;
 
-use super::{Counters, Demand, Load, Loads, Node, UNLENT_SHARE};
+use super::{Counters, Demand, Load, Loads, Node, QuotaParts, UNLENT_SHARE};
 use crate::cluster::Shard;
 use crate::restore::RestoreOptions;
 use crate::{Error, Source};
@@ -15,8 +15,7 @@ use crate::{Error, Source};
 pub(super) struct Projection<'a> {
     demand: &'a Demand,
     target: &'a [Shard],
-    /// The quota divisor of each shard.
-    quota_parts: &'a [u16],
+    quota_parts: &'a QuotaParts,
     shards: Vec<Load>,
     /// Bytes by shard and database, where there are any.
     parts: BTreeMap<(u16, u8), u64>,
@@ -28,7 +27,7 @@ impl<'a> Projection<'a> {
         demand: &'a Demand,
         target: &'a [Shard],
         counters: &Counters,
-        quota_parts: &'a [u16],
+        quota_parts: &'a QuotaParts,
         freed: &Loads,
     ) -> Self {
         let (mut shards, mut parts) = (freed.rest_of(target), BTreeMap::new());
@@ -87,11 +86,12 @@ impl<'a> Projection<'a> {
             self.held_by(node) <= node.budget_bytes || (has_reserve && self.least_budget(node) <= node.budget_bytes)
         };
         let theirs = source.databases()?;
-        let of_quota = |(part @ (_, database), quota): ((u16, u8), u64)| {
+        let of_quota = |(part @ (shard, database), quota): ((u16, u8), u64)| {
             let former = theirs[usize::from(options.database.map_or(database, |one| one.from))].quota_bytes;
             let is_as_large = (1..=self.demand.databases[usize::from(database)].quota_bytes).contains(&former);
             let reserve = if is_as_large && !evicts(database) {
-                EngineShard::quota_reserve(quota)
+                let settings = &self.demand.databases[usize::from(database)];
+                EngineShard::quota_reserve(quota.max(settings.shard_quota_bytes(self.quota_parts.divisor(shard))))
             } else {
                 0
             };
@@ -125,8 +125,10 @@ impl<'a> Projection<'a> {
     /// The pairs of shard and database that are written and have a quota, each with its part of that.
     fn quotas(&self) -> impl Iterator<Item = ((u16, u8), u64)> {
         self.demand.incoming.parts.keys().filter_map(|&(shard, database)| {
-            let quota =
-                self.demand.databases[usize::from(database)].shard_quota_bytes(self.quota_parts[usize::from(shard)]);
+            let settings = &self.demand.databases[usize::from(database)];
+            let held = |other| self.parts.get(&(other, database)).copied().unwrap_or(0);
+            let evicts = self.demand.evicts(database, self.target);
+            let quota = self.quota_parts.bytes(shard, settings, evicts, held);
             (quota > 0).then_some(((shard, database), quota))
         })
     }

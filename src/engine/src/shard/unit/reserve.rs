@@ -54,6 +54,15 @@ impl Shard {
         quota_bytes.saturating_mul(QUOTAS)
     }
 
+    /// The reserve above this shard's part of a database's quota. The other shards of a split may have taken all of that part, so it
+    /// is at least the reserve that goes with the shard's slots.
+    pub fn reserve_of(&self, database: u8) -> u64 {
+        let rule = &self.rules()[usize::from(database)];
+        let slots = self.ownership().slots.filter(|_| rule.has_fraction());
+        let by_slots = slots.map_or(0, |slots| rule.database.shard_quota_bytes(slots.parts()));
+        Self::quota_reserve(by_slots.max(self.quota(database)))
+    }
+
     /// The most bytes by which a full shard exceeds its budget.
     pub fn most_excess(budget_bytes: u64) -> u64 {
         margin_of(budget_bytes).max(budget_bytes / crate::config::SLACK)
@@ -90,7 +99,7 @@ impl Unit {
             Claim::Restoring { excess_kib } => u64::from(excess_kib) << 10,
             _ => margin_of(budget.0),
         };
-        [fits(quota, Shard::quota_reserve(quota.0)), fits(budget, budget_reserve)]
+        [fits(quota, shard.reserve_of(number)), fits(budget, budget_reserve)]
     }
 
     /// Counts what a unit that stays has taken from, or put back into, a database that is about full.

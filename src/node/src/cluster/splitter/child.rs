@@ -3,11 +3,14 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
+use generation_engine::format::Feature;
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::split::Attempt;
 use generation_raft::history::History;
 use generation_raft::joining::birth::Seed;
 use generation_raft::runtime::{CoreInstant, Runtime};
+use generation_raft::types::ReplicaId;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::message::{Ask, Reply, SeedStatus};
@@ -16,8 +19,18 @@ use super::{PAUSE, Splitter};
 /// The interval at which the seed is looked for. The child's slots are not served meanwhile.
 const SEED_POLL: Duration = Duration::from_millis(1);
 
-/// How long a node waits for its replica of the parent to reach a split that is published. Then it fetches the child instead.
+/// How long a node waits for its replica of the parent to reach a split that is published. Then it fetches the child instead, once
+/// that has a majority without this node.
 const LAG_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The pause before other nodes are asked about the child again.
+const PEER_PAUSE: Duration = Duration::from_millis(100);
+
+/// How a node that gets no seed enters the child's group.
+struct Entrance {
+    /// The voter that the child was born with on this node. `None`: it joins as a new replica.
+    voter: Option<ReplicaId>,
+}
 
 impl Splitter {
     /// Runs while a shard of this core waits for its seed.
@@ -35,22 +48,60 @@ impl Splitter {
                 continue;
             }
             asked = Some(CoreInstant::now());
-            let is_lost = match self.ask_for_seed(shard, attempt).await {
+            let status = self.ask_for_seed(shard, attempt).await;
+            let is_published = self.pending(attempt).is_none();
+            let is_late = match status {
                 // Before the publication, the parent may merely be on its way to another core.
-                Some(SeedStatus::Never) => self.pending(attempt).is_none() || active(Mutant::SeedForgoneEarly),
-                Some(SeedStatus::Undecided) if self.pending(attempt).is_none() => {
+                Some(SeedStatus::Never | SeedStatus::Skipped) => is_published || active(Mutant::SeedForgoneEarly),
+                Some(SeedStatus::Undecided | SeedStatus::Lagging) if is_published => {
                     lagging_since.get_or_insert_with(CoreInstant::now).elapsed() >= LAG_TIMEOUT
                 }
                 _ => false,
             };
-            if self.parts.signals.seeds().contains(&(shard, attempt)) {
+            let has_seed = || self.parts.signals.seeds().contains(&(shard, attempt));
+            let entrance = match status.filter(|_| is_late && !has_seed()) {
+                Some(status) => Box::pin(self.entrance(shard, attempt, status)).await,
+                None => None,
+            };
+            if has_seed() {
                 Runtime::sleep(SEED_POLL).await;
-            } else if is_lost {
-                return Box::pin(shards.forgo_seed(shard, attempt)).await;
-            } else if self.pending(attempt).is_none() {
-                Runtime::sleep(PAUSE).await;
+            } else if let Some(Entrance { voter }) = entrance {
+                return Box::pin(shards.forgo_seed(shard, attempt, voter)).await;
+            } else if is_published {
+                Runtime::sleep(if is_late { PEER_PAUSE } else { PAUSE }).await;
             }
         }
+    }
+
+    /// How this node enters a child's group without the seed. `None`: it has to wait, for the seed or for an answer.
+    async fn entrance(self: &Rc<Self>, shard: u16, attempt: Attempt, status: SeedStatus) -> Option<Entrance> {
+        let (shards, placement) = (&self.parts.shards, &self.parts.placement);
+        // A seed that may still come may be the child's last copy, or the one that completes its majority.
+        if matches!(status, SeedStatus::Undecided | SeedStatus::Lagging)
+            && !active(Mutant::SeedForgoneUnchecked)
+            && !shards.has_majority_elsewhere(shard, attempt).await
+        {
+            return None;
+        }
+        let has_own_voter = matches!(status, SeedStatus::Skipped | SeedStatus::Lagging)
+            && shards.awaited_seed(shard) == Some((attempt, false))
+            && self.parts.agreement.get().supports(Feature::LateVoters);
+        let mut others = placement.views.with(|view| view.targets(shard).to_vec());
+        others.retain(|node| *node != placement.node);
+        if !has_own_voter || others.is_empty() || active(Mutant::SeedForgoneUnchecked) {
+            return Some(Entrance { voter: None });
+        }
+        let ask = Ask::FirstVoter(placement.node);
+        let replies = join_all(others.iter().map(|node| self.ask(*node, shard, attempt, &ask))).await;
+        let ids = replies.into_iter().filter_map(|reply| match reply {
+            Some(Reply::Number(id)) => Some(id),
+            _ => None,
+        });
+        // A replica that is behind may still name a voter that was removed. That is dismissed like any other.
+        let id = ids.max()?;
+        Some(Entrance {
+            voter: (id != 0).then_some(id),
+        })
     }
 
     /// The seed of a shard of this core, unless this core has yet to learn of its attempt.

@@ -5,14 +5,17 @@
 //! request  u16 attempt, u8 kind:  4 Cancel text · 5 Status · 6 IsSettled · 7 OldClients
 //!                                 8 Weigh u16 databases, u64 hash, (u16 first slot, u16 end)…
 //!                                 9 Prepared u16 first slot, u16 end · 10 Seed, both from format 10 on
+//!                                 11 FirstVoter u64 node · 12 Usage u16 shard, u64 bytes of each database, both from format 11 on
 //! reply    u8 kind:  1 Elsewhere u64 node · 2 Open text · 5 Committed · 6 Cancelled text
 //!                    7 Number u64 · 8 Weights u8 1 if there is more, u64 the hash to go on from, the weights
+//!                    10 Usage u64 bytes of each database
 //! ```
 //! The requests 1 to 3 and the replies 3, 4 and 9 carried a copy of the parent in the splits before format 10.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use generation_engine::slots::Slots;
 use generation_engine::split::Attempt;
+use generation_placement::cluster::growth::pools::Usage;
 
 /// The answer to [`Ask::Prepared`] of a replica that is ready for the division.
 pub(crate) const PREPARED: u64 = 100;
@@ -26,11 +29,15 @@ pub(super) enum SeedStatus {
     Undecided,
     /// It is being made or handed on, or the replica has yet to start.
     Coming,
+    /// Like [`SeedStatus::Never`], but the replica [predates](generation_raft::replica::Replica::predates) the attempt.
+    Skipped,
+    /// Like [`SeedStatus::Undecided`], but the replica predates the attempt.
+    Lagging,
 }
 
 impl SeedStatus {
     pub(super) fn of(code: u64) -> Option<Self> {
-        let all = [Self::Never, Self::Undecided, Self::Coming];
+        let all = [Self::Never, Self::Undecided, Self::Coming, Self::Skipped, Self::Lagging];
         all.into_iter().find(|status| *status as u64 == code)
     }
 }
@@ -44,6 +51,10 @@ pub(crate) enum Ask {
     Prepared(Slots),
     /// The [`SeedStatus`] at the parent's core. Only the node itself asks.
     Seed,
+    /// The id of the voter that the child was born with on this node; 0: it has none there.
+    FirstVoter(u64),
+    /// What a shard of the same pool holds. The reply says the same of the shard that is asked.
+    Usage(u16, Usage),
     /// The parent is to give the attempt up, for this reason.
     Cancel(String),
     /// What has become of the attempt.
@@ -73,6 +84,7 @@ pub(crate) enum Reply {
     Number(u64),
     /// The hash to go on from, and encoded `Weights`.
     Weights(Option<u64>, Bytes),
+    Usage(Usage),
 }
 
 impl Ask {
@@ -87,6 +99,15 @@ impl Ask {
                 out.put_u16_le(given.end);
             }
             Self::Seed => out.put_u8(10),
+            Self::FirstVoter(node) => {
+                out.put_u8(11);
+                out.put_u64_le(*node);
+            }
+            Self::Usage(shard, usage) => {
+                out.put_u8(12);
+                out.put_u16_le(*shard);
+                out.put_slice(usage.map(u64::to_le_bytes).as_flattened());
+            }
             Self::Cancel(reason) => {
                 out.put_u8(4);
                 out.put_slice(reason.as_bytes());
@@ -116,6 +137,8 @@ impl Ask {
                 end: bytes.try_get_u16_le().ok()?,
             }),
             10 => Self::Seed,
+            11 => Self::FirstVoter(bytes.try_get_u64_le().ok()?),
+            12 => Self::Usage(bytes.try_get_u16_le().ok()?, usage(&mut bytes)?),
             4 => Self::Cancel(text(&bytes)),
             5 => Self::Status,
             6 => Self::IsSettled,
@@ -142,6 +165,7 @@ impl Reply {
             Self::Elsewhere(node) => tagged(1, &node.to_le_bytes()),
             Self::Open(progress) => tagged(2, progress.as_bytes()),
             Self::Committed => tagged(5, &[]),
+            Self::Usage(usage) => tagged(10, usage.map(u64::to_le_bytes).as_flattened()),
             Self::Cancelled(reason) => tagged(6, reason.as_bytes()),
             Self::Number(number) => tagged(7, &number.to_le_bytes()),
             Self::Weights(next, weights) => {
@@ -156,6 +180,7 @@ impl Reply {
             1 => Self::Elsewhere(bytes.try_get_u64_le().ok()?),
             2 => Self::Open(text(&bytes)),
             5 => Self::Committed,
+            10 => Self::Usage(usage(&mut bytes)?),
             6 => Self::Cancelled(text(&bytes)),
             7 => Self::Number(bytes.try_get_u64_le().ok()?),
             8 => {
@@ -165,6 +190,14 @@ impl Reply {
             _ => return None,
         })
     }
+}
+
+fn usage(bytes: &mut Bytes) -> Option<Usage> {
+    let mut usage = Usage::default();
+    for held in &mut usage {
+        *held = bytes.try_get_u64_le().ok()?;
+    }
+    Some(usage)
 }
 
 fn text(bytes: &[u8]) -> String {

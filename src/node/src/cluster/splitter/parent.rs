@@ -142,6 +142,9 @@ impl Splitter {
         let is_about_attempt = matches!(ask, Ask::Status | Ask::Cancel(_) | Ask::Copying);
         if let Ask::Prepared(given) = ask {
             return Reply::Number(self.percent_prepared((shard, replica), attempt, given));
+        } else if let Ask::FirstVoter(node) = ask {
+            let voter = replica.first_voter_on(node, attempt);
+            return voter.map_or(Reply::Elsewhere(0), Reply::Number);
         } else if is_about_attempt && replica.is_sound() && replica.ownership().committed == attempt {
             // That is final, so any replica may say it.
             self.parts.signals.note_committed(attempt);
@@ -152,6 +155,7 @@ impl Splitter {
         let reason = match ask {
             Ask::IsSettled => return Reply::Number(replica.ownership().is_settled().into()),
             Ask::Weigh { databases, runs, from } => return weigh(replica, databases, &runs, from).await,
+            Ask::Usage(other, usage) => return self.answer_usage(replica, other, usage),
             Ask::Cancel(reason) => Some(reason),
             _ if self.pending(attempt).is_some_and(|pending| pending.founder.is_some()) => {
                 Some("it would copy the shard, which this release does not: split it after the upgrade".to_owned())
@@ -202,11 +206,14 @@ impl Splitter {
         };
         let machine = replica.machine();
         if machine.is_dividing() || machine.has_offspring() || self.handing_on.get() > 0 {
-            SeedStatus::Coming
-        } else if replica.ownership().decided < attempt && !replica.has_ended() {
-            SeedStatus::Undecided
-        } else {
-            SeedStatus::Never
+            return SeedStatus::Coming;
+        }
+        let is_behind = replica.ownership().decided < attempt && !replica.has_ended();
+        match (is_behind, replica.predates(attempt)) {
+            (true, true) => SeedStatus::Lagging,
+            (true, false) => SeedStatus::Undecided,
+            (false, true) => SeedStatus::Skipped,
+            (false, false) => SeedStatus::Never,
         }
     }
 }

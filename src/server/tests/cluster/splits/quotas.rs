@@ -61,6 +61,17 @@ fn a_split_is_made_only_if_every_piece_fits_its_part_of_a_quota() {
 }
 
 #[test]
+fn a_list_that_fitted_before_the_splits_is_stored_and_restored_after_them() {
+    let cluster = start("--nodes 1 --shards 1");
+    json(&cluster, "database set 2 --quota 4MiB --policy no-evict");
+    split(&cluster, 4);
+    store_list(&cluster);
+    json(&cluster, "backup create data/backups");
+    json(&cluster, "backup restore data/backups --replace");
+    assert_list_is_whole(&cluster);
+}
+
+#[test]
 fn a_cache_at_its_quota_is_split_and_keeps_its_size() {
     const QUOTA: usize = 1 << 20;
     let cluster = start("--nodes 3 --shards 1");

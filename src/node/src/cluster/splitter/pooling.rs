@@ -1,0 +1,119 @@
+//! Has the leaders of a [pool](generation_placement::cluster::growth::pools) report their usage to each other, so that each can log its
+//! part of the quotas.
+//!
+//! A leader reports at once when its usage has changed by more than the pool tolerates, and otherwise seldom. The reply carries the other
+//! shard's usage, so a new leader is informed after one round trip. A report wakes no quiesced group.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use generation_engine::format::Feature;
+use generation_env::types::view::View;
+use generation_placement::cluster::growth::pools::{Pool, Usage};
+use generation_raft::runtime::{CoreInstant, Runtime};
+use openraft_rt::{AsyncRuntime as _, Instant as _};
+
+use super::message::{Ask, Reply};
+use super::{Replica, Splitter};
+
+/// The least time between two looks at the usage, which follow the log.
+const LOOK_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The time after which a shard that has not answered is asked again.
+const RETRY: Duration = Duration::from_millis(200);
+
+/// The time after which a small change is reported, and for which a reply is awaited.
+const CHANGE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time after which an unchanged usage is reported.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+
+fn usage_of(replica: &Replica) -> Usage {
+    replica.machine().with(|machine| machine.shard().bytes_by_database())
+}
+
+impl Splitter {
+    /// Whether a shard has come out of a split, and shares a quota with the others that have.
+    pub(super) fn has_pool(&self, view: &View, shard: u16, replica: &Replica) -> bool {
+        let agreement = &self.parts.agreement;
+        agreement.databases.has_sharded_quota()
+            && agreement.get().supports(Feature::PooledQuotas)
+            && !self.parts.shards.journal().is_stopped()
+            && replica
+                .ownership()
+                .slots
+                .is_some_and(|slots| view.splits.ranges.get(usize::from(shard)) == Some(&slots))
+    }
+
+    /// Keeps a leader's pool informed, until the leadership or the cluster's shards change.
+    pub(super) async fn share_usage(self: &Rc<Self>, shard: u16, replica: &Replica) {
+        let (views, pools) = (&self.parts.placement.views, &self.parts.agreement.databases.pools);
+        let view = views.get();
+        let count = view.splits.ranges.len();
+        let Some(pool) = Pool::of(shard, (count - view.splits.cuts.len()) as u16, &view.splits.ranges) else {
+            return;
+        };
+        drop(view);
+        let is_current = || {
+            let view = views.get();
+            replica.leads() && view.splits.ranges.len() == count && self.has_pool(&view, shard, replica)
+        };
+        pools.insert(shard, pool.clone());
+        while is_current() {
+            let reported = usage_of(replica);
+            let report = async |other| self.report_usage(shard, other, reported).await;
+            let answered = join_all(pool.others().map(report)).await;
+            let longest = if answered.contains(&false) {
+                RETRY
+            } else {
+                IDLE_INTERVAL
+            };
+            let began = CoreInstant::now();
+            while is_current() && began.elapsed() < longest {
+                let next = replica.machine().applied().map_or(0, |applied| applied.index) + 1;
+                let usage = usage_of(replica);
+                if is_news(&pool, replica, &reported) || (usage != reported && began.elapsed() >= CHANGE_INTERVAL) {
+                    break;
+                }
+                // It ends early if the replica stops.
+                let _ = Runtime::timeout(longest.min(CHANGE_INTERVAL), replica.machine().reached(next)).await;
+                Runtime::sleep(LOOK_INTERVAL).await;
+            }
+        }
+        pools.remove(shard);
+    }
+
+    /// Tells another shard's leader the usage of `shard`, and records that one's. Returns whether it has answered.
+    async fn report_usage(self: &Rc<Self>, shard: u16, other: u16, usage: Usage) -> bool {
+        let ask = Ask::Usage(shard, usage);
+        let reply = Runtime::timeout(CHANGE_INTERVAL, Box::pin(self.ask_leader(other, 0, &ask))).await;
+        let Ok(Some((_, Reply::Usage(usage)))) = reply else {
+            return false;
+        };
+        self.parts.agreement.databases.pools.note(other, usage);
+        true
+    }
+
+    /// Answers the report of shard `other` as the leader of `replica`'s shard.
+    pub(super) fn answer_usage(&self, replica: &Replica, other: u16, usage: Usage) -> Reply {
+        self.parts.agreement.databases.pools.note(other, usage);
+        if replica.machine().is_emptied() {
+            return Reply::Elsewhere(0);
+        }
+        Reply::Usage(usage_of(replica))
+    }
+}
+
+/// Whether a database's usage has changed by more than the pool tolerates since it was `reported`.
+fn is_news(pool: &Pool, replica: &Replica, reported: &Usage) -> bool {
+    replica.machine().with(|machine| {
+        let shard = machine.shard();
+        let mut databases = shard.rules().iter().zip(shard.bytes_by_database()).zip(reported);
+        databases.any(|((rule, held), reported)| {
+            let free_bytes = rule.part_bytes().saturating_sub(held);
+            rule.has_fraction()
+                && held.abs_diff(*reported) > pool.tolerance_bytes(rule.database.quota_bytes, free_bytes)
+        })
+    })
+}
