@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use generation_proto::access::Verb;
 use generation_proto::diagnostics::SHARD_LOST;
-use generation_proto::placement::Routing;
+use generation_proto::placement::{Placement, Routing};
 use generation_proto::reply::ReplyError;
 use generation_proto::request::Scope;
 use generation_proto::retry::Attempt;
@@ -117,6 +117,22 @@ impl Caller {
     /// How the node treats the databases.
     pub(crate) fn routing(&self) -> Routing {
         self.pipe.routing()
+    }
+
+    /// The databases' placement, once that of `database` is settled. The node may be starting, or changing it.
+    pub(crate) async fn settled_placement(&self, database: u8, deadline: Instant) -> Result<Placement, ApiError> {
+        let mut pause = FIRST_PAUSE;
+        loop {
+            let routing = self.routing();
+            if routing.changing >> database & 1 == 0 {
+                return Ok(routing.placement);
+            }
+            if Instant::now() + pause >= deadline {
+                return Err(timed_out(self.timeout));
+            }
+            sleep(pause).await;
+            pause = (pause * 2).min(LONGEST_PAUSE);
+        }
     }
 
     /// Gives each call this much time instead of `http.request_timeout`.
@@ -363,6 +379,29 @@ mod tests {
         fn certificate_expiries(&self) -> Vec<(&'static str, u64)> {
             Vec::new()
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_starting_node_waits_for_the_placement_that_an_idempotency_key_is_bound_to() {
+        let (mailbox, mut deliveries) = Mailbox::new(1);
+        let node = Arc::new(Scripted(mailbox, Mutex::default()));
+        let exchange = Exchange::new(0, &node.0, 1);
+        let pipe = exchange.open(Credentials::Local, ([127, 0, 0, 1], 0).into());
+        tokio::spawn(exchange.run(node.clone(), deliveries.remove(0)));
+        let caller = Caller::on(pipe, None, Duration::from_secs(5)).await.unwrap();
+        let unknown = caller.settled_placement(3, caller.deadline()).await;
+        assert_eq!(unknown.unwrap_err().state, Outcome::NotSent);
+
+        let placement = Placement::new(std::array::from_fn(|number| (number == 3).then_some(77)));
+        let learn = async {
+            sleep(Duration::from_secs(1)).await;
+            node.0.set_routing(&Routing {
+                placement,
+                ..Routing::default()
+            });
+        };
+        let (settled, ()) = tokio::join!(caller.settled_placement(3, caller.deadline()), learn);
+        assert_eq!(settled.unwrap(), placement);
     }
 
     /// The outcome of a call whose attempts get `statuses`, all of which it must use.

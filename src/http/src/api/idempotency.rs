@@ -107,7 +107,7 @@ impl Keyed {
             owner: self.owner,
             request: u64::from_le_bytes(head(self.whole().finish().as_ref())),
         };
-        let binding = Binding::new(key, &caller.routing().placement, database);
+        let binding = Binding::new(key, &caller.settled_placement(database, deadline).await?, database);
         let home = ShardSession {
             id: self.key,
             shard: routes.founding.shard_of(&self.key.to_le_bytes()),

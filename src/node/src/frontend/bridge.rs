@@ -72,7 +72,7 @@ impl Pipes {
 
     /// Takes the thread's messages, and submits requests while the turn has room.
     pub(crate) fn read(&mut self, service: &mut Service, now: Instant, stopping: bool) {
-        if self.core == 0 && self.routing != *service.routing() {
+        if self.core == 0 && self.routing != *service.routing() && service.knows_databases() {
             self.routing = *service.routing();
             self.bridge.set_routing(self.routing);
         }
