@@ -297,7 +297,7 @@ class Changes(Base):
 
 
 class Failures(Base):
-    def test_what_cannot_be_followed_is_not_cached(self) -> None:
+    def test_keys_of_other_nodes_are_cached_until_a_node_fails(self) -> None:
         Failures.cluster = Cluster("--nodes", "4", "--shards", "4", env=STALL_TOLERANT)
         self.addCleanup(self.cluster.stop)
         keys, wire = [f"key:{n}" for n in range(24)], self.cluster.connect()
@@ -308,8 +308,8 @@ class Failures(Base):
             return sum(reply[1][0] == b"invalidate" for reply in drain(reader))
 
         # Each node lacks a replica of one shard.
-        wait_until("three shards of four", lambda: 0 < count_uncached(self.tracking()) < len(keys))
-        self.assertRegex(wire("CLIENT", "TRACKING", "ON", "BCAST"), "replica of each of its shards")
+        wait_until("all four shards", lambda: count_uncached(self.tracking()) == 0)
+        wait_until("tracking by prefix", lambda: not isinstance(wire("CLIENT", "TRACKING", "ON", "BCAST"), Error))
         reader = self.tracking()
         count_uncached(reader)
         self.cluster.signal(2, signal.SIGKILL)

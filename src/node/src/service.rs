@@ -125,6 +125,7 @@ use self::procedures::Procedures;
 use self::replies::Replies;
 use self::router::Router;
 use self::throttle::Throttle;
+pub(crate) use self::watches::polls;
 use self::watches::{NewWatch, Sink, Watches};
 use crate::cluster::databases::KnownDatabases;
 use crate::shard::assignment::Assignment;
@@ -473,7 +474,7 @@ impl Service {
         let mut service = Self {
             budgets: Budgets::default(),
             procedures: Procedures::new(runner.unbounded().slicing(config.node_limits.script_slice)),
-            blocking: Blocking::new((config.node, core), peers.clone(), mailbox),
+            blocking: Blocking::new((config.node, core), peers.clone(), mailbox.clone()),
             limits: config.limits,
             node_limits: NodeLimits {
                 max_long_len,
@@ -499,7 +500,7 @@ impl Service {
             packer: packing::Packer::default(),
             sweeper: Sweeper::new(config.node_limits.sweep_steps, config.node_limits.sweep_interval),
             map: ShardMap::new(config, cores, is_managed, peers.clone()),
-            watches: Watches::new(config.shards, &config.node_limits, histories),
+            watches: Watches::new(config.shards, &config.node_limits, histories, mailbox),
             admin: Admin::new(config, Rc::clone(&databases)),
             counters: Counters::new(config, core, peers.clone(), Rc::clone(&databases)),
             databases,
@@ -912,11 +913,7 @@ impl Service {
 
     /// Keeps the histories of the shards that are watched, here or at another replica.
     pub(crate) fn tick_watches(&mut self, now: Instant) {
-        for shard in self.watches.tick(now, &mut self.shards) {
-            if let Some(group) = self.shards.member(shard).group() {
-                group.announce_watched();
-            }
-        }
+        self.watches.tick(now, &mut self.shards);
     }
 
     /// Advances the expiry sweep, and after it the packing of memory. Returns whether more is left.

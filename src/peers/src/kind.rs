@@ -68,6 +68,8 @@ kinds! {
     Assignment = 66,
     /// A replica asks for retained changes that its watchers have missed.
     Backfill = 67,
+    /// A node polls the changes of shards of which it has no replica.
+    Changes = 68,
     /// A node asks for the controller's records above a u64 version.
     Records = 70,
     /// A node forwards an administrator's request to the controller's leader.

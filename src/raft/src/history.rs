@@ -15,9 +15,10 @@
 //! Not here: the watchers, and when a history is created and dropped (`service::watches`).
 
 pub mod backfill;
+pub(crate) mod transfer;
 
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use generation_engine::machine::Machine;
@@ -25,7 +26,7 @@ use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Change, ChangeKind, Pages, Prior, Text, Version};
 use generation_env::types::queue::TakeFront as _;
 
-use self::backfill::Backfill;
+use self::backfill::{Backfill, Offer};
 
 /// Approximate bytes per change, beside its key and value.
 const OVERHEAD: usize = 64;
@@ -47,6 +48,8 @@ pub struct Histories {
     news: RefCell<Vec<u16>>,
     /// Shards that another replica has announced as watched.
     elsewhere: RefCell<Vec<u16>>,
+    /// Those of them whose replicas are changing, each with the last such announcement.
+    offers: RefCell<BTreeMap<u16, Offer>>,
     /// Shards whose watchers wait for changes from before the start of their history.
     gaps: RefCell<Vec<u16>>,
     wake: Box<dyn Fn()>,
@@ -62,6 +65,7 @@ impl Histories {
             count: Cell::new(0),
             news: RefCell::default(),
             elsewhere: RefCell::default(),
+            offers: RefCell::default(),
             gaps: RefCell::default(),
             wake: Box::new(wake),
         })
@@ -124,6 +128,16 @@ impl Histories {
     /// Takes the shards that other replicas have announced as watched.
     pub fn take_watched_elsewhere(&self) -> Vec<u16> {
         self.elsewhere.take()
+    }
+
+    /// Records that another replica offers its history.
+    pub fn note_offer(&self, shard: u16, offer: Offer) {
+        self.offers.borrow_mut().insert(shard, offer);
+    }
+
+    /// Takes the offers, by shard.
+    pub fn take_offers(&self) -> BTreeMap<u16, Offer> {
+        self.offers.take()
     }
 }
 

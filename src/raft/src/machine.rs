@@ -63,6 +63,7 @@ use generation_env::types::progress::{StartProgress, Work};
 
 use super::types::{Entry, LeaderId, LogId, Membership, Payload, Replies, SnapshotMeta, StoredMembership, Types};
 use crate::history::History;
+use crate::history::transfer::Detached;
 use crate::journal::LogStore;
 use crate::runtime::pass;
 
@@ -204,6 +205,8 @@ pub struct Carried {
     applied: Option<LogId>,
     membership: StoredMembership,
     lineage: Box<Lineage>,
+    /// Whoever starts the replica gives it to the new core.
+    pub(crate) history: Option<Box<Detached>>,
 }
 
 impl Carried {
@@ -214,6 +217,7 @@ impl Carried {
             applied: *membership.log_id(),
             membership,
             lineage: Box::new(lineage),
+            history: None,
         }
     }
 }
@@ -606,11 +610,13 @@ impl StateMachine {
             machine = Machine::new(config.shard_config, config.sessions, config.next_replica_id);
             (state.applied, state.membership) = (None, StoredMembership::default());
         }
+        let history = state.history.take().filter(|_| !state.is_emptied);
         Carried {
             machine: Box::new(machine),
             applied: state.applied.take(),
             membership: std::mem::take(&mut state.membership),
             lineage: Box::new(std::mem::take(&mut state.lineage)),
+            history: history.and_then(History::detach).map(Box::new),
         }
     }
 

@@ -25,7 +25,7 @@ mod schedule;
 mod splitting;
 pub mod throttle;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::io;
@@ -47,6 +47,7 @@ use generation_env::disk::Disk;
 use generation_env::types::by_shard::ByShard;
 use generation_peers::Kind;
 
+use super::history::Histories;
 use super::journal::{Journal, JournalConfig, OpenError, has_segments};
 use super::machine::{Carried, StateMachine};
 use super::placement::{Placed, marks};
@@ -190,6 +191,8 @@ pub(crate) struct Inner {
     pub(crate) changes: RefCell<BTreeSet<u16>>,
     /// States that have come from another core, for the replicas that are about to be started.
     pub(crate) carried: RefCell<BTreeMap<u16, Carried>>,
+    /// Where such states keep their histories for watchers.
+    histories: OnceCell<Rc<Histories>>,
     /// States that the start has replayed, with the replicas that are to go on with them.
     replayed: RefCell<BTreeMap<u16, (ReplicaId, StateMachine)>>,
     pub(crate) progress: StartProgress,
@@ -296,6 +299,7 @@ impl Shards {
             has_stopped_joining: Cell::new(false),
             changes: RefCell::default(),
             carried: RefCell::default(),
+            histories: OnceCell::new(),
             legacy_leases: legacy::LegacyLeases::default(),
             replayed: RefCell::default(),
             progress: config.progress,
@@ -340,7 +344,14 @@ impl Shards {
         }
         let replayed = inner.replayed.borrow_mut().remove(&shard);
         let replayed = replayed.and_then(|(id, machine)| (id == config.id).then_some(Prepared::Replayed(machine)));
-        let prepared = carried.map(Prepared::Carried).or(replayed);
+        let carried = carried.map(|mut carried| {
+            let history = carried.history.take().zip(inner.histories.get());
+            Prepared::Carried(
+                carried,
+                history.map(|(history, histories)| Box::new(history.attach(histories))),
+            )
+        });
+        let prepared = carried.or(replayed);
         let transport = inner.transport.clone();
         // It is large, and so would be every future that holds it.
         let starting = Replica::start_with(ambient, &inner.journal, disk, transport, config, prepared);
@@ -350,6 +361,12 @@ impl Shards {
         inner.replicas.borrow_mut().insert(shard, replica.clone());
         inner.dormancy.disturb();
         Ok(replica)
+    }
+
+    /// Has replicas that come from other cores keep their histories among these. Once a core.
+    pub fn keep_histories_in(&self, histories: Rc<Histories>) {
+        // The first stays.
+        let _ = self.0.histories.set(histories);
     }
 
     /// Takes a replica out of the core's set.

@@ -73,7 +73,7 @@ pub use self::blocked::Wake;
 use self::connection::Connection;
 use self::delivery::Deliveries;
 pub use self::direct::Direct;
-pub use self::host::{Authority, CROWDED, Feed, Host, NO_POLICY_YET};
+pub use self::host::{Authority, CROWDED, Feed, FeedOrigin, Host, NO_POLICY_YET};
 use self::legacy::Rounds;
 pub use self::messages::notices::Preparation;
 pub use self::messages::outbox::{Broadcast, Scope};

@@ -36,8 +36,8 @@ pub use collections::hyperloglog::is_same_hyperloglog;
 pub use command::WriteLayout;
 pub use config::{Config, Node};
 pub use gateway::{
-    Authority, Broadcast, CROWDED, Counters, Feed, Gateway, Host, Memory, Moment, NO_POLICY_YET, Preparation, Scope,
-    State,
+    Authority, Broadcast, CROWDED, Counters, Feed, FeedOrigin, Gateway, Host, Memory, Moment, NO_POLICY_YET,
+    Preparation, Scope, State,
 };
 pub use gateway::{Direct, MovedClient, Refusal, Standing, Terms, Wait, WaitedKey, Wake};
 pub use generation_commands::{libraries, procedure};

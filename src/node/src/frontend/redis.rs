@@ -37,7 +37,8 @@ use generation_env::types::view::View;
 use generation_env::{CoreId, Env};
 use generation_proto::shares::Holder;
 use generation_redis::{
-    Authority, CROWDED, Carrier, Config, ConnectionId, Feed, Gateway, Host, Memory, Node, Port, Sender, Sharing, State,
+    Authority, CROWDED, Carrier, Config, ConnectionId, Feed, FeedOrigin, Gateway, Host, Memory, Node, Port, Sender,
+    Sharing, State,
 };
 use rustls::{ServerConfig, ServerConnection};
 
@@ -203,7 +204,7 @@ impl RedisFrontend {
             peers: Peers::new(cores.0, connections, ports),
             cluster: Cluster {
                 directory: Directory::new(nodes.clone()),
-                feeds: Feeds::new(config.node),
+                feeds: Feeds::new(config.node, nodes.clone()),
                 exchanges: Exchanges::new(nodes),
                 now: moment.now,
                 verdict: None,
@@ -247,6 +248,9 @@ impl RedisFrontend {
         }
         if self.broadcasts.has_work() {
             self.exchange(gateway, service);
+        }
+        if self.cluster.feeds.has_work() {
+            self.cluster.feeds.advance(gateway, service, now);
         }
         self.poll(gateway, service);
         if !self.handshakes.is_empty() {
@@ -325,6 +329,7 @@ impl RedisFrontend {
         let mut gateway = self.gateway.borrow_mut();
         gateway.has_work()
             || self.broadcasts.has_work()
+            || self.cluster.feeds.has_work()
             || !self.handshakes.is_empty()
             || !gateway.waits().is_empty()
             || !self.stalled.is_empty()
@@ -765,10 +770,10 @@ impl Host for NodeHost<'_> {
             .map_or(Authority::Node, |groups| groups.views.with(of))
     }
 
-    fn feed(&mut self, database: u8, shard: u16) -> Feed {
+    fn feed(&mut self, database: u8, shard: u16, origin: FeedOrigin) -> Feed {
         self.cluster
             .feeds
-            .want((database, shard), self.service, self.cluster.now)
+            .want((database, shard), origin, self.service, self.cluster.now)
     }
 
     fn majority(&self) -> usize {

@@ -25,7 +25,7 @@ use crate::cluster::quiescer::Quiescer;
 use crate::cluster::splitter::Splitter;
 use crate::frontend::redis::SharedListener;
 use crate::frontend::redis::broadcast::answer_without_listener;
-use crate::service::Mailbox;
+use crate::service::{Mailbox, polls};
 use crate::shard::assignment::Assignment;
 use crate::shard::confirmer;
 use crate::shard::relocator::Relocator;
@@ -170,6 +170,7 @@ impl PeerHandler {
                 | Kind::RolledBack
                 | Kind::Quiesce
                 | Kind::Watched
+                | Kind::Changes
                 | Kind::Assignment
                 | Kind::Records
                 | Kind::Admin
@@ -225,6 +226,10 @@ impl PeerHandler {
             Some(Kind::Quiesce) => self.quiescer.message(from, shard, &payload, self.env.now()),
             Some(Kind::Watched) => {
                 self.histories.watched_elsewhere(shard);
+                if let Ok(since) = payload[..].try_into().map(u64::from_le_bytes) {
+                    let node = from.node;
+                    self.histories.note_offer(shard, backfill::Offer { node, since });
+                }
                 if let Some(replica) = self.shards.replica(shard) {
                     replica.hurry_followers(WATCHED_FOR);
                 }
@@ -259,6 +264,7 @@ impl PeerHandler {
                 | Kind::Audit
                 | Kind::Standing
                 | Kind::Backfill
+                | Kind::Changes
                 | Kind::Records
                 | Kind::Admin
                 | Kind::Report
@@ -286,6 +292,15 @@ impl Handler for PeerHandler {
         let (from, shard, code) = (request.from, request.shard, request.kind);
         match (Kind::from_code(code), shard) {
             (Some(Kind::Forward), _) => self.mailbox.deliver(request),
+            (Some(Kind::Changes), _) => {
+                for shard in polls::shards_of(&request.payload) {
+                    // The poll reports a shard of another core as gone, and the sender then knows where it is.
+                    if shard < self.assignment.count() {
+                        self.is_here(from, shard);
+                    }
+                }
+                self.mailbox.polls.borrow_mut().push(request);
+            }
             (Some(kind @ (Kind::ConfirmBatch | Kind::LeaseBatch)), _) => {
                 let bitmap = confirmer::answer(&self.shards, kind, &request.payload);
                 request.reply(bitmap);

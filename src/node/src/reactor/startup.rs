@@ -204,6 +204,7 @@ pub(super) async fn open_groups(
         leadership.may_lead(),
     );
     let histories = Histories::new(config.node_limits.watch_history_bytes, tasks.turn_waker());
+    shards.keep_histories_in(Rc::clone(&histories));
     let ready = ReadySet::new(tasks.turn_waker());
     let (mesh, owners, marked_ready) = (env.clone(), assignment.clone(), Rc::clone(&ready));
     let made_with = (config.clone(), replication.clone());

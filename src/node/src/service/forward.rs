@@ -246,6 +246,8 @@ pub(crate) struct Mailbox {
     requests: RefCell<Vec<Request>>,
     /// Other nodes' messages about blocked clients.
     pub(crate) blocking: RefCell<Vec<Bytes>>,
+    /// Other nodes' polls for changes.
+    pub(crate) polls: RefCell<Vec<Request>>,
 }
 
 impl Mailbox {

@@ -17,7 +17,9 @@
 //!   they want. Those that have more to examine take turns.
 //! - A shard that has not been watched at any replica for [`NodeLimits::watch_linger`] keeps no history.
 //! - Replicas announce to each other that they are watched, so that a watcher can resume at another one. One that resumes before the
-//!   start of this history waits while the other replicas are asked for the rest.
+//!   start of this history waits while the other replicas are asked for the rest. While the replicas change, the announcement offers
+//!   the history to the new ones.
+//! - Other nodes' [polls] count as watchers.
 //! - A replica that cannot know of new changes, or has stopped applying them, has no watchers: they are told that it is
 //!   gone.
 //!
@@ -26,6 +28,7 @@
 mod delivery;
 mod followers;
 mod pacer;
+pub(crate) mod polls;
 mod shared;
 mod watcher;
 
@@ -47,11 +50,13 @@ use generation_raft::history::{Histories, History};
 use self::delivery::{Delivery, REPLY_BYTES};
 use self::followers::{Follower, Followers};
 use self::pacer::Pacer;
+use self::polls::Polls;
 use self::shared::SharedChannels;
 pub(super) use self::watcher::Sink;
 use self::watcher::{PREFIX_BYTES, Wanted, Watcher};
 use super::accounts::Account;
 use super::channels::Channels;
+use super::forward::Mailbox;
 use super::replies::{LONG, Replies};
 use crate::shard::local::LocalShards;
 
@@ -102,6 +107,14 @@ struct Watched {
     until: Option<Instant>,
     /// The replica was cut off, unsound or stalled when it was last checked.
     is_uninformed: bool,
+    /// Until when it counts as watched for another node's poll.
+    polled_until: Option<Instant>,
+}
+
+impl Watched {
+    fn is_watched(&self, now: Instant) -> bool {
+        !self.followers.is_empty() || self.polled_until.is_some_and(|until| now < until)
+    }
 }
 
 /// The watchers of one core.
@@ -125,6 +138,7 @@ pub(super) struct Watches {
     ready: Vec<u64>,
     pacer: Pacer,
     shared: SharedChannels,
+    polls: Polls,
     /// Bytes of short notices from other cores that wait for their channels.
     relayed_bytes: Gauge,
     next_marks: Option<Instant>,
@@ -147,7 +161,12 @@ impl Watches {
         &self.histories
     }
 
-    pub(super) fn new(shards: u16, limits: &NodeLimits, histories: Rc<Histories>) -> Self {
+    pub(super) fn new(
+        shards: u16,
+        limits: &NodeLimits,
+        histories: Rc<Histories>,
+        mailbox: Option<Rc<Mailbox>>,
+    ) -> Self {
         Self {
             histories,
             linger: limits.watch_linger,
@@ -164,6 +183,7 @@ impl Watches {
             ready: Vec::new(),
             pacer: Pacer::new(limits.unread_bytes),
             shared: SharedChannels::default(),
+            polls: Polls::new(mailbox),
             relayed_bytes: Gauge::default(),
             next_marks: None,
             next_announcement: None,
@@ -187,6 +207,7 @@ impl Watches {
         !self.ready.is_empty()
             || self.shared.has_turn()
             || self.histories.has_news()
+            || self.polls.has_work()
             || channels.has_watcher_events()
             || self.pacer.has_turn(channels)
     }
@@ -404,12 +425,21 @@ impl Watches {
                 make_ready(&mut self.ready, number, watcher);
             }
         }
+        for shard in self.polls.take_arrivals(now) {
+            if let Some(watched) = self.shards.get_mut(usize::from(shard)) {
+                watched.polled_until = Some(now + ANNOUNCE_INTERVAL);
+                self.remember(shard, now, shards);
+            }
+        }
         for shard in self.histories.take_news() {
+            self.polls.note_news(shard);
             let (followers, mut woken) = (&mut self.shards[usize::from(shard)].followers, None);
             shards.with_history(shard, &mut |history, reached| {
                 if let Some(history) = history {
                     history.told();
-                    woken = Some(followers.wake_concerned(history, reached.epoch));
+                    let mut numbers = followers.wake_if_split(reached.end_slot);
+                    numbers.extend(followers.wake_concerned(history, reached.epoch));
+                    woken = Some(numbers);
                 }
             });
             for number in woken.unwrap_or_else(|| followers.wake_all()) {
@@ -437,6 +467,7 @@ impl Watches {
         }
         // Watchers that were skipped go first in the next pass.
         self.ready.splice(..0, ready);
+        self.polls.serve(shards, self.shards.len(), self.scan, now);
         for shard in self.histories.take_gaps() {
             if !shards.member(shard).group().is_some_and(|group| group.backfill(now)) {
                 shards.with_history(shard, &mut |history, _| {
@@ -532,6 +563,9 @@ impl Watches {
                     is_done = delivery.append(history, reached);
                 });
             if !is_here || matches!(delivery.watcher.wanted, Wanted::Moved) {
+                if !is_here {
+                    delivery.mark_position();
+                }
                 delivery.notice(NoticeKind::Gone, 0, 0);
                 followers.remove(number);
             } else if !is_done {
@@ -564,17 +598,26 @@ impl Watches {
         !self.remembered.is_empty()
     }
 
-    /// Schedules progress notices, and drops the histories of unwatched shards. Returns the shards to announce as watched to their other
-    /// replicas.
-    pub(super) fn tick(&mut self, now: Instant, shards: &mut LocalShards) -> Vec<u16> {
+    /// Schedules progress notices, and drops the histories of unwatched shards. Announces the watched shards to their other replicas.
+    pub(super) fn tick(&mut self, now: Instant, shards: &mut LocalShards) {
         self.pacer.tick(now);
+        self.polls.tick(now);
         for shard in self.histories.take_watched_elsewhere() {
             if usize::from(shard) < self.shards.len() {
                 self.remember(shard, now, shards);
             }
         }
+        for (shard, offer) in self.histories.take_offers() {
+            if usize::from(shard) < self.shards.len() {
+                shards.with_history(shard, &mut |history, _| {
+                    if let Some(history) = history {
+                        history.accept(offer);
+                    }
+                });
+            }
+        }
         if self.remembered.is_empty() {
-            return Vec::new();
+            return;
         }
         if self.next_marks.is_none_or(|next| next <= now) {
             self.next_marks = Some(now + self.marks);
@@ -621,12 +664,23 @@ impl Watches {
             }
             !is_over
         });
-        if self.next_announcement.is_some_and(|next| next > now) {
-            return Vec::new();
+        self.announce(now, shards);
+    }
+
+    fn announce(&mut self, now: Instant, shards: &LocalShards) {
+        let is_due = self.next_announcement.is_none_or(|next| next <= now);
+        if is_due {
+            self.next_announcement = Some(now + ANNOUNCE_INTERVAL);
         }
-        self.next_announcement = Some(now + ANNOUNCE_INTERVAL);
-        let is_watched = |shard: &&u16| !self.shards[usize::from(**shard)].followers.is_empty();
-        self.remembered.iter().filter(is_watched).copied().collect()
+        for &shard in &self.remembered {
+            if self.shards[usize::from(shard)].is_watched(now)
+                && let Some(group) = shards.member(shard).group()
+                && !group.offer_history()
+                && is_due
+            {
+                group.announce_watched();
+            }
+        }
     }
 }
 

@@ -3,6 +3,9 @@
 //! A history begins when its replica is first watched, restarts or installs a snapshot. A watcher that resumes before that point waits
 //! while the missing changes are fetched, newest first, a page at a time.
 //!
+//! The replicas that have those changes may all leave the group. So while its members change, a watched replica makes the others an
+//! [`Offer`], and they fetch what they lack before any watcher asks.
+//!
 //! # Peer message
 //! [`Kind::Backfill`](generation_peers::Kind::Backfill), from format 6 on. Numbers are little-endian.
 //! ```text
@@ -60,6 +63,15 @@ impl Gap {
         let (after, until) = (request.try_get_u64_le().ok()?, request.try_get_u64_le().ok()?);
         (after < until).then_some(Self { after, until })
     }
+}
+
+/// A replica's announcement that it has all changes after a version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Offer {
+    /// Its node.
+    pub node: u64,
+    /// That version.
+    pub since: u64,
 }
 
 /// Another replica's answer.
@@ -131,6 +143,8 @@ pub(super) struct Backfill {
     wanted: Option<u64>,
     /// The newest position that no replica could serve lately.
     unavailable: Option<u64>,
+    /// The node that has last made an offer, which may have left the group since.
+    offered_by: Option<u64>,
     /// The history has dropped changes for lack of room, so it has none for older ones.
     pub(super) is_trimmed: bool,
 }
@@ -149,6 +163,24 @@ impl History {
         // A position that nobody can serve must not fail a later one.
         backfill.wanted = backfill.wanted.max(Some(after));
         true
+    }
+
+    /// The version after which it has every change.
+    pub const fn since(&self) -> u64 {
+        self.since
+    }
+
+    /// Has the next page of an offer fetched, if the offer reaches further back than this history and no fetch is under way.
+    pub fn accept(&mut self, offer: Offer) {
+        if offer.since < self.since && self.backfill.wanted.is_none() && self.ask_for(offer.since) {
+            self.backfill.offered_by = Some(offer.node);
+            self.wake();
+        }
+    }
+
+    /// The node whose offer was last accepted.
+    pub const fn offered_by(&self) -> Option<u64> {
+        self.backfill.offered_by
     }
 
     /// What is to be fetched for the watchers that wait.

@@ -31,6 +31,7 @@ use super::snapshot_receiver::SnapshotReceiver;
 use super::sole_voter::SoleVoter;
 use super::status::KnownMembers;
 use super::{Inner, Replica};
+use crate::history::History;
 use crate::journal::Journal;
 use crate::machine::{Carried, Hurry, StateMachine};
 use crate::network::Network;
@@ -97,8 +98,8 @@ impl Ended {
 
 /// The state that a replica starts from, if that need not be read from the disk.
 pub(crate) enum Prepared {
-    /// It has come from another core.
-    Carried(Carried),
+    /// It has come from another core, with its history for watchers if it had one.
+    Carried(Carried, Option<Box<History>>),
     /// It was opened, and has replayed as much of its log as it could.
     Replayed(StateMachine),
 }
@@ -144,12 +145,7 @@ impl Replica {
         if (defers || config.beginning == Beginning::Resume) && !journal.replicas().contains(&(shard, id)) {
             return Err(ReplicaError::Lost { shard, id });
         }
-        let open = |carried| StateMachine::open_with(ambient, disk, config.machine.clone(), carried);
-        let machine = match prepared {
-            Some(Prepared::Replayed(machine)) => Ok(machine),
-            Some(Prepared::Carried(carried)) => open(Some(carried)).await,
-            None => open(None).await,
-        };
+        let machine = open_machine(ambient, disk, &config, prepared).await;
         let machine = machine.map_err(|error| ReplicaError::Snapshots { shard, error })?;
         let retention = Rc::<Retention>::default();
         let hurries = hurries(Rc::clone(&retention), journal.clone());
@@ -318,6 +314,23 @@ impl Replica {
             Err(Fatal::Panicked) | Ok(()) => Ended::Lost,
         })
     }
+}
+
+/// The state machine that a replica starts with.
+async fn open_machine(
+    ambient: Rc<dyn Ambient>,
+    disk: Disk,
+    config: &ReplicaConfig,
+    prepared: Option<Prepared>,
+) -> io::Result<StateMachine> {
+    let (carried, history) = match prepared {
+        Some(Prepared::Replayed(machine)) => return Ok(machine),
+        Some(Prepared::Carried(carried, history)) => (Some(carried), history),
+        None => (None, None),
+    };
+    let machine = StateMachine::open_with(ambient, disk, config.machine.clone(), carried).await?;
+    machine.with_history(|own, _| *own = history.map(|history| *history));
+    Ok(machine)
 }
 
 /// Whether a replica and the followers that count are a majority. Never in a joint configuration.

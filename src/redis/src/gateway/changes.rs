@@ -6,7 +6,7 @@ use generation_proto::watch::Notice;
 
 use super::Gateway;
 use super::coverage::Coverage;
-use super::host::{Feed, Host};
+use super::host::{Feed, FeedOrigin, Host};
 use crate::notifications::KeyspaceEvents;
 
 impl Gateway {
@@ -51,8 +51,15 @@ impl Gateway {
             .set_events(flags.unwrap_or(shared.config.keyspace_events), shared.now);
         let (notified, now) = (shared.messages.notified_databases(), shared.now);
         let (mut blind, mut is_starting) = ([0; 2], false);
-        for database in databases_in(notified | shared.messages.tracking().databases()) {
-            let coverage = Coverage::of(database, &self.shared, host);
+        let followed = notified | shared.messages.tracking().databases();
+        let of_standalone = if followed == 0 {
+            0
+        } else {
+            self.standalone_databases(notified)
+        };
+        for database in databases_in(followed) {
+            let origin = FeedOrigin::for_port(of_standalone >> database & 1 == 0);
+            let coverage = Coverage::of(database, origin, &self.shared, host);
             let feeds = [false, true].map(|is_cluster| coverage.for_port(is_cluster));
             for (blind, feed) in blind.iter_mut().zip(feeds) {
                 *blind |= u16::from(feed != Feed::Ready) << database;
@@ -68,5 +75,16 @@ impl Gateway {
         self.shared.messages.flush_blind(blind, now, is_cluster);
         self.shared.messages.tick_events(is_starting, now);
         self.wake_trackers();
+    }
+
+    /// The databases whose changes clients of the standalone port need, a bit for each. Subscribers count only for those `notified`.
+    fn standalone_databases(&self, notified: u16) -> u16 {
+        let messages = &self.shared.messages;
+        let reaches = messages.registry().subscribers().values().map(|own| own.reach);
+        let subscribed = reaches
+            .filter(|reach| !reach.is_per_master)
+            .fold(0, |all, reach| all | reach.notifications);
+        let is_standalone = |id: usize| !self.connections[id].client.is_cluster();
+        subscribed & notified | messages.tracking().databases_of(is_standalone)
     }
 }

@@ -1,6 +1,6 @@
-//! Whether the changes of a database's shards are followed at this node's replicas.
+//! Whether the changes of a database's shards are followed.
 
-use super::host::{Feed, Host};
+use super::host::{Feed, FeedOrigin, Host};
 use super::shared::Shared;
 use crate::value::Error;
 
@@ -14,10 +14,10 @@ pub(super) struct Coverage {
 
 impl Coverage {
     /// That of a database. Asking starts to follow its changes, and keeps that up for a while.
-    pub(super) fn of(database: u8, shared: &Shared, host: &mut dyn Host) -> Self {
+    pub(super) fn of(database: u8, origin: FeedOrigin, shared: &Shared, host: &mut dyn Host) -> Self {
         let (mut all, mut own) = (Feed::Ready, Feed::Ready);
         for shard in shared.shards_of(database) {
-            let feed = host.feed(database, shard);
+            let feed = host.feed(database, shard, origin);
             all = all.max(feed);
             // Cluster clients connect to any node that is listed, so one that is listed as a replica refuses none.
             if shared.discovery.announces(shard) || (feed == Feed::Starting && shared.is_of_own_group(database, shard))
@@ -35,8 +35,8 @@ impl Coverage {
     /// The error for a client that needs what is [unavailable](Feed::Unavailable).
     pub(super) fn refusal(what: &str, database: u8) -> Error {
         format!(
-            "ERR {what} of database {database} need a node with a current replica of each of its shards, or the Redis Cluster port, \
-             see docs/pubsub.md"
+            "ERR {what} of database {database} need a current replica of each of its shards, and this node cannot follow one: try \
+             again, or see docs/pubsub.md"
         )
         .into()
     }

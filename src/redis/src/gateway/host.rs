@@ -100,7 +100,7 @@ pub trait Host {
 
     /// Has a database's changes given to [`Gateway::notify`](super::Gateway::notify), for as long as this is asked at every tick. Returns
     /// the state of one of its shards.
-    fn feed(&mut self, _database: u8, _shard: u16) -> Feed {
+    fn feed(&mut self, _database: u8, _shard: u16, _origin: FeedOrigin) -> Feed {
         Feed::Unavailable
     }
 
@@ -119,6 +119,21 @@ pub enum Authority {
     Files,
     /// This node, which is the only one.
     Node,
+}
+
+/// From where the changes of a shard may be taken.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FeedOrigin {
+    /// From this node's replica. Clients of the Redis Cluster port ask other nodes for the other shards.
+    Local,
+    /// From another node too, if this one has no replica.
+    Anywhere,
+}
+
+impl FeedOrigin {
+    pub(crate) const fn for_port(is_cluster: bool) -> Self {
+        if is_cluster { Self::Local } else { Self::Anywhere }
+    }
 }
 
 /// Whether the changes of a database in a shard are followed.

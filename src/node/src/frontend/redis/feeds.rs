@@ -1,16 +1,21 @@
 //! The watches behind keyspace notifications and client-side caching: for each database that this core's clients need, at the node's own
-//! replicas. A shard that is lost is reported to the gateway, and watched again once the node has a replica of it.
+//! replicas. A shard that is lost is reported to the gateway, and watched again once the node has a replica of it. The other shards are
+//! followed at [other nodes](remote), for the clients that need them.
+
+mod remote;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use generation_env::types::origin::ChannelRef;
+use generation_peers::Peers;
 use generation_proto::frame::{Decoder, Side};
 use generation_proto::watch::{Notice, NoticeKind, Place, PlaceList, Watch};
 use generation_proto::{Frame, Operation, Reply, Request, RequestOptions, Status};
-use generation_redis::{Feed, Gateway};
+use generation_redis::{Feed, FeedOrigin, Gateway};
 
+use self::remote::RemoteFeeds;
 use crate::service::{ClientId, Frontend, Intake, Service};
 
 /// For how long a watch outlasts the last demand for it, and the pause between attempts at the shards that it lacks.
@@ -43,18 +48,38 @@ struct Follower {
 pub(super) struct Feeds {
     node: u64,
     followers: BTreeMap<u8, Follower>,
+    remote: RemoteFeeds,
 }
 
 impl Feeds {
-    pub(super) const fn new(node: u64) -> Self {
+    pub(super) fn new(node: u64, peers: Peers) -> Self {
         Self {
             node,
             followers: BTreeMap::new(),
+            remote: RemoteFeeds::new(peers),
         }
     }
 
+    /// Whether [`Feeds::advance`] has something to do.
+    #[inline]
+    pub(super) fn has_work(&self) -> bool {
+        self.remote.has_work()
+    }
+
+    /// Gives the gateway the changes that other nodes have sent, and asks for more.
+    #[cold]
+    pub(super) fn advance(&mut self, gateway: &mut Gateway, service: &Service, now: Instant) {
+        self.remote.advance(gateway, service, now);
+    }
+
     /// The state of a shard in a database's watch, which is started if there is none.
-    pub(super) fn want(&mut self, (database, shard): (u8, u16), service: &mut Service, now: Instant) -> Feed {
+    pub(super) fn want(
+        &mut self,
+        (database, shard): (u8, u16),
+        origin: FeedOrigin,
+        service: &mut Service,
+        now: Instant,
+    ) -> Feed {
         let follower = self.followers.entry(database).or_insert_with(|| Follower {
             streams: vec![Stream::new(database, &last_slots(database, service), service, now)],
             wanted_at: now,
@@ -63,7 +88,10 @@ impl Feeds {
         follower.wanted_at = now;
         let mut streams = follower.streams.iter_mut();
         let Some(stream) = streams.find(|stream| stream.shards.contains_key(&shard)) else {
-            return Feed::Unavailable;
+            return match origin {
+                FeedOrigin::Local => self.remote.state((database, shard)).unwrap_or(Feed::Unavailable),
+                FeedOrigin::Anywhere => self.remote.want((database, shard), service, now),
+            };
         };
         stream.submit(service, now);
         if stream.shards[&shard].1 {
@@ -95,6 +123,7 @@ impl Feeds {
 
     /// Gives up the shards that nobody wants, that do not start, or whose slots have changed, and takes on those that are missing.
     pub(super) fn tick(&mut self, gateway: &mut Gateway, service: &mut Service, now: Instant, is_stopping: bool) {
+        self.remote.tick(gateway, service, now, is_stopping);
         self.followers.retain(|&database, follower| {
             let is_wanted = follower.wanted_at + LINGER > now && !is_stopping;
             let mut wanted = if is_wanted {
@@ -111,13 +140,8 @@ impl Feeds {
                 stream.submit(service, now);
             }
             follower.end_empty_streams(service);
-            wanted.retain(|shard, _| {
-                let replicas = service
-                    .map()
-                    .shards
-                    .get(usize::from(*shard))
-                    .map_or(&[][..], |shard| &shard.replicas);
-                replicas.iter().any(|replica| replica.node == self.node)
+            wanted.retain(|&shard, _| {
+                has_replica(service, self.node, shard) && self.remote.state((database, shard)).is_none()
             });
             if !wanted.is_empty() && follower.attempted_at + LINGER <= now {
                 follower.attempted_at = now;
@@ -199,9 +223,7 @@ impl Stream {
                 let Some((last, is_ready)) = self.shards.get_mut(&notice.shard) else {
                     continue;
                 };
-                // A mark names the end of the slots of a shard that was split.
-                let has_shrunk = !notice.kind.is_change() && (1..=u64::from(*last)).contains(&notice.expires_at_ms);
-                if has_shrunk || notice.kind == NoticeKind::Gone {
+                if has_shrunk(&notice, *last) || notice.kind == NoticeKind::Gone {
                     self.lose(database, gateway, |shard, _| shard == notice.shard);
                     continue;
                 }
@@ -221,6 +243,17 @@ impl Stream {
             }
         }
     }
+}
+
+/// Whether a notice shows that its shard no longer has `last_slot`. A mark names the end of the slots of a shard that was split.
+fn has_shrunk(notice: &Notice<'_>, last_slot: u16) -> bool {
+    !notice.kind.is_change() && (1..=u64::from(last_slot)).contains(&notice.expires_at_ms)
+}
+
+/// Whether the map shows a replica of a shard on `node`.
+fn has_replica(service: &Service, node: u64, shard: u16) -> bool {
+    let shard = service.map().shards.get(usize::from(shard));
+    shard.is_some_and(|shard| shard.replicas.iter().any(|replica| replica.node == node))
 }
 
 fn last_slots(database: u8, service: &Service) -> LastSlots {

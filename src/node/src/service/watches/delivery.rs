@@ -155,6 +155,14 @@ impl Delivery<'_> {
         true
     }
 
+    /// Appends a mark of how far the changes were examined, if the watcher does not know that. It then resumes no further back.
+    pub(super) fn mark_position(&mut self) {
+        let Follower { sent, marked, .. } = *self.follower;
+        if let Some(sent) = sent.filter(|sent| marked != 0 && marked < *sent) {
+            self.notice(NoticeKind::Mark, sent, 0);
+        }
+    }
+
     /// Appends a notice that the watcher has reached `version`.
     fn mark(&mut self, kind: NoticeKind, version: u64) {
         self.notice(kind, version, self.end_slot);

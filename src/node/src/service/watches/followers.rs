@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use generation_engine::ChangeKind;
+use generation_engine::mutants::{Mutant, active};
 use generation_proto::watch::Place;
 use generation_raft::history::{History, end_of};
 
@@ -86,6 +87,8 @@ pub(super) struct Followers {
     matched: Option<Position>,
     /// The follower at which the next round of paced marks begins.
     next_paced: u64,
+    /// The end of the shard's slots at the last news; 0: it was never split.
+    end_slot: u16,
 }
 
 impl Followers {
@@ -154,6 +157,18 @@ impl Followers {
 
     pub(super) fn wake_all(&mut self) -> Vec<u64> {
         self.wake_each(self.numbers())
+    }
+
+    /// Wakes all followers for a mark if the shard has been split since the last call. Those of the keys that have left wait for that mark
+    /// before they go on in the child.
+    pub(super) fn wake_if_split(&mut self, end_slot: u16) -> Vec<u64> {
+        if std::mem::replace(&mut self.end_slot, end_slot) == end_slot || active(Mutant::SplitUnmarked) {
+            return Vec::new();
+        }
+        for follower in self.all.values_mut() {
+            follower.is_due = true;
+        }
+        self.wake_all()
     }
 
     /// Wakes the followers that the news of a history may concern.

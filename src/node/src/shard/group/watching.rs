@@ -1,5 +1,7 @@
 //! What a group does for its watchers: it has the other replicas retain changes, fetches those that it lacks, and says whether it can know
 //! of new ones.
+//!
+//! [`Kind::Watched`] is empty, or from format 11 an offer: the little-endian u64 version after which the sender has every change.
 
 use std::time::{Duration, Instant};
 
@@ -27,6 +29,28 @@ impl Group {
         self.notify_replicas(Kind::Watched, &Bytes::new());
     }
 
+    /// Announces that with an offer of the history, if the shard's replicas are changing. Returns whether it has.
+    pub(crate) fn offer_history(&self) -> bool {
+        let Some(replica) = self.replica() else { return false };
+        let members = replica.members();
+        let is_as_placed = self.context.views.with(|view| {
+            let targets = view.targets(self.shard);
+            members.voters.len() == members.all.len() && members.all.values().all(|place| targets.contains(&place.node))
+        });
+        if is_as_placed
+            || !self.context.agreement.get().supports(Feature::RemoteChanges)
+            || active(Mutant::HistoryLeftBehind)
+        {
+            return false;
+        }
+        let since = replica
+            .machine()
+            .with_history(|history, _| history.as_ref().map(History::since));
+        let Some(since) = since else { return false };
+        self.notify_replicas(Kind::Watched, &Bytes::copy_from_slice(&since.to_le_bytes()));
+        true
+    }
+
     /// Whether the shard may change without this replica's knowledge, so that its silence would mislead a watcher.
     pub(crate) fn is_uninformed(&self, now: Instant) -> bool {
         let is_uninformed = |replica: Replica| {
@@ -45,16 +69,13 @@ impl Group {
         let Some(replica) = self.replica().filter(|_| may_ask) else {
             return false;
         };
-        let gap = replica
+        let wanted = replica
             .machine()
-            .with_history(|history, _| history.as_ref().and_then(History::gap));
-        let Some(gap) = gap else { return false };
-        let nodes = replica
-            .members()
-            .all
-            .values()
-            .map(|place| place.node)
-            .collect::<Vec<_>>();
+            .with_history(|history, _| Some((history.as_ref()?.gap()?, history.as_ref()?.offered_by())));
+        let Some((gap, offered_by)) = wanted else { return false };
+        let members = replica.members();
+        let mut nodes: Vec<u64> = members.all.values().map(|place| place.node).collect();
+        nodes.extend(offered_by.filter(|node| !nodes.contains(node) && self.context.transport.is_alive(*node)));
         let others = nodes.into_iter().filter(|node| *node != self.context.node).collect();
         let (transport, shard) = (self.context.transport.clone(), self.shard);
         self.context.shards.spawn(async move {

@@ -11,7 +11,7 @@ use super::{CUT_OFF, Dispatcher, Progress};
 use crate::command::{Command, Word};
 use crate::gateway::coverage::Coverage;
 use crate::gateway::discovery::events::Masters;
-use crate::gateway::host::Feed;
+use crate::gateway::host::{Feed, FeedOrigin};
 use crate::gateway::messages::outbox::{LOOK_UP, MATCH, MATCH_WITHIN, Publication, Question, Scope, Waiting};
 use crate::gateway::messages::registry::{Reach, Topic};
 use crate::gateway::messages::tracking;
@@ -300,7 +300,8 @@ impl Dispatcher<'_> {
             return Ok(true);
         }
         for database in databases_in(databases).filter(|_| self.shared.messages.events().current.is_on()) {
-            match Coverage::of(database, self.shared, self.host).for_port(is_cluster) {
+            match Coverage::of(database, FeedOrigin::for_port(is_cluster), self.shared, self.host).for_port(is_cluster)
+            {
                 Feed::Ready => {}
                 Feed::Starting => is_waiting = true,
                 Feed::Unavailable if reach.required >> database & 1 == 0 => {}

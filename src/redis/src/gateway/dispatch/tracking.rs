@@ -7,7 +7,7 @@ use generation_proto::keyspace::databases_in;
 use super::{Dispatcher, Progress};
 use crate::command::{Command, Kind, Word, integer, selected};
 use crate::gateway::coverage::Coverage;
-use crate::gateway::host::Feed;
+use crate::gateway::host::{Feed, FeedOrigin};
 use crate::gateway::messages::outbox::Question;
 use crate::gateway::messages::tracking::{Mode, Options, Tracker};
 use crate::parser::Args;
@@ -47,7 +47,8 @@ impl Dispatcher<'_> {
             options.databases = databases;
         } else {
             // It is then ready for the first read.
-            Coverage::of(self.client.database, self.shared, self.host);
+            let origin = FeedOrigin::for_port(self.client.is_cluster());
+            Coverage::of(self.client.database, origin, self.shared, self.host);
         }
         let identity = self.client.identity.clone().unwrap_or_default();
         if let Some(target) = options.redirect {
@@ -169,11 +170,12 @@ impl Dispatcher<'_> {
             Mode::OptIn => self.client.modes.has_chosen,
             Mode::OptOut => !self.client.modes.has_chosen,
         };
+        let origin = FeedOrigin::for_port(self.client.is_cluster());
         if kind == Kind::Script && is_cached && mode != Mode::Broadcast {
             // It may read keys that it does not declare.
             if shared
                 .shards_of(database)
-                .any(|shard| self.host.feed(database, shard) == Feed::Starting)
+                .any(|shard| self.host.feed(database, shard, origin) == Feed::Starting)
             {
                 return false;
             }
@@ -189,7 +191,7 @@ impl Dispatcher<'_> {
             let shard = shared
                 .scheduler
                 .shard_of(shared.context.routing.placement.slot_of(database, key));
-            match (self.host.feed(database, shard), mode) {
+            match (self.host.feed(database, shard, origin), mode) {
                 (Feed::Starting, _) => return false,
                 (Feed::Ready, Mode::Broadcast) if databases >> database & 1 == 1 => {}
                 (Feed::Unavailable, _) | (_, Mode::Broadcast) => {
@@ -212,8 +214,9 @@ impl Dispatcher<'_> {
             }
         }
         let mut is_known = !self.client.is_cluster() || self.shared.discovery.is_known();
+        let origin = FeedOrigin::for_port(self.client.is_cluster());
         for database in databases_in(databases) {
-            match Coverage::of(database, self.shared, self.host).for_port(self.client.is_cluster()) {
+            match Coverage::of(database, origin, self.shared, self.host).for_port(self.client.is_cluster()) {
                 Feed::Ready => {}
                 Feed::Starting => is_known = false,
                 Feed::Unavailable if database == selected => {

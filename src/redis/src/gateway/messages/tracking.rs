@@ -452,7 +452,13 @@ impl Tracking {
 
     /// The databases whose changes are needed, a bit for each.
     pub(crate) fn databases(&self) -> u16 {
-        self.trackers.values().fold(0, |all, tracker| all | tracker.databases)
+        self.databases_of(|_| true)
+    }
+
+    /// The same for some connections.
+    pub(crate) fn databases_of(&self, is_meant: impl Fn(ConnectionId) -> bool) -> u16 {
+        let meant = self.trackers.iter().filter(|(id, _)| is_meant(**id));
+        meant.fold(0, |all, (_, tracker)| all | tracker.databases)
     }
 
     pub(crate) fn next_woken(&mut self) -> Option<ConnectionId> {
