@@ -8,7 +8,7 @@ use crate::common::*;
 use crate::redis::{call, cluster, connect, ok, setup};
 
 /// A connection that tracks, and the one that its invalidations are redirected to.
-fn tracking(sim: &mut Sim, node: usize, options: &[&str]) -> [RespConnection; 2] {
+pub(crate) fn tracking(sim: &mut Sim, node: usize, options: &[&str]) -> [RespConnection; 2] {
     let [reader, target] = [0; 2].map(|_| connect(sim, node));
     let Resp::Integer(id) = call(sim, target, &["CLIENT", "ID"]) else {
         panic!("it has no id")
@@ -30,7 +30,7 @@ fn text(resp: &Resp) -> String {
 
 /// The messages that a subscriber gets within some milliseconds. Each is its payload, behind the name of its keyspace
 /// event if it is one.
-fn messages(sim: &mut Sim, subscriber: RespConnection, wait_ms: u64) -> Vec<String> {
+pub(crate) fn messages(sim: &mut Sim, subscriber: RespConnection, wait_ms: u64) -> Vec<String> {
     sim.run_for(Duration::from_millis(wait_ms));
     let describe = |message| match message {
         Resp::Array(parts) => match text(&parts[parts.len() - 2]).strip_prefix("__keyevent@0__:") {
@@ -58,7 +58,7 @@ fn notifying(flags: &str, pattern: &str) -> (Sim, [RespConnection; 2]) {
     (sim, [writer, subscriber])
 }
 
-fn run(sim: &mut Sim, connection: RespConnection, line: &str) {
+pub(crate) fn run(sim: &mut Sim, connection: RespConnection, line: &str) {
     let reply = call(sim, connection, &line.split(' ').collect::<Vec<_>>());
     assert!(!matches!(reply, Resp::Error(_)), "{line}: {reply:?}");
 }

@@ -5,6 +5,7 @@ mod administration;
 mod cache;
 mod cores;
 mod disks;
+mod growth;
 mod load;
 mod moves;
 mod recovery;

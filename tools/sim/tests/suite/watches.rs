@@ -15,21 +15,23 @@ use generation_sim::{Host, Kill, NodeSetup, Sim, Weather};
 
 /// A notice that outlives its reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Told {
-    kind: NoticeKind,
-    place: Place,
-    key: Vec<u8>,
+pub(crate) struct Told {
+    pub(crate) kind: NoticeKind,
+    pub(crate) place: Place,
+    pub(crate) key: Vec<u8>,
     value: Vec<u8>,
+    /// In a mark: the end of the shard's slots, if it was split.
+    pub(crate) end_slot: u64,
 }
 
 /// A watch of keys that begin with `prefix`, on a stream of its own.
-struct Watching {
+pub(crate) struct Watching {
     lane: Lane,
     id: u64,
 }
 
 impl Watching {
-    fn begin(sim: &mut Sim, lane: Lane, prefix: &[u8], places: impl IntoIterator<Item = Place>) -> Self {
+    pub(crate) fn begin(sim: &mut Sim, lane: Lane, prefix: &[u8], places: impl IntoIterator<Item = Place>) -> Self {
         let lane = sibling(sim, lane);
         let mut buffer = BytesMut::new();
         let watch = Watch {
@@ -43,7 +45,7 @@ impl Watching {
     }
 
     /// What has arrived, and the status of the last reply.
-    fn take(&self, sim: &mut Sim) -> (Vec<Told>, Option<Status>) {
+    pub(crate) fn take(&self, sim: &mut Sim) -> (Vec<Told>, Option<Status>) {
         let (mut told, mut last) = (Vec::new(), None);
         for reply in sim.clients[self.lane.client].told(self.lane.key, self.id) {
             last = Some(status(&reply));
@@ -58,6 +60,7 @@ impl Watching {
                     },
                     key: notice.key.to_vec(),
                     value: notice.value.to_vec(),
+                    end_slot: notice.expires_at_ms,
                 });
             }
         }
@@ -65,7 +68,7 @@ impl Watching {
     }
 
     /// Waits until what was told, all of it, is enough.
-    fn until(&self, sim: &mut Sim, is_enough: impl Fn(&[Told]) -> bool) -> Vec<Told> {
+    pub(crate) fn until(&self, sim: &mut Sim, is_enough: impl Fn(&[Told]) -> bool) -> Vec<Told> {
         let mut told = Vec::new();
         sim.until(|sim| {
             told.extend(self.take(sim).0);
@@ -74,7 +77,7 @@ impl Watching {
     }
 }
 
-fn place(shard: u16) -> Place {
+pub(crate) fn place(shard: u16) -> Place {
     Place {
         shard,
         epoch: 0,

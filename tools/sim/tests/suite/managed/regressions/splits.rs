@@ -6,13 +6,13 @@ use generation_node::raft::replica::Replica;
 use generation_node::records::growth::REQUEST_SETTING;
 use generation_node::records::splits::Splits;
 use generation_node::{MemoryBound, MemoryProbe};
-use generation_proto::cluster::encode_setting;
 use generation_proto::reply::{Page, Stat};
 use generation_proto::request::Scan;
 use generation_sim::{Ambush, Host, Strike};
 
 use super::*;
 use crate::backups::image_of;
+use crate::managed::growth::configure;
 
 /// A cluster of one shard, which has the keys of [`write_all`].
 fn filled(nodes: usize, replication_factor: u8) -> (Sim, Vec<Lane>) {
@@ -24,15 +24,6 @@ fn filled(nodes: usize, replication_factor: u8) -> (Sim, Vec<Lane>) {
 
 fn begin_split(sim: &mut Sim, lane: Lane) {
     configure(sim, lane, REQUEST_SETTING, "to 2");
-}
-
-fn configure(sim: &mut Sim, lane: Lane, name: &str, value: &str) {
-    let mut body = BytesMut::new();
-    encode_setting(name, value, &mut body);
-    // It is refused until the nodes have agreed on their format.
-    eventually(sim, |sim| {
-        (status(&ask(sim, lane, Verb::Configure, &body)) == Status::Ok).then_some(())
-    });
 }
 
 fn await_split(sim: &mut Sim, lane: Lane) -> Map {
@@ -220,25 +211,91 @@ fn the_entries_of_a_child_stay_claimed_until_it_starts() {
     assert!(claimed(&sim) < before + before / 8, "{} of {before}", claimed(&sim));
 }
 
+/// Splits shard 0 while a follower crashes: it has said that it is prepared, and never gets the entry.
+fn split_without(sim: &mut Sim, lanes: &[Lane], leader: usize, absent: usize) -> Map {
+    begin_split(sim, lanes[leader]);
+    let before = eventually(sim, |sim| {
+        let replica = sim.replicas(leader)[0].replica(0).unwrap();
+        (sim.points_passed().get(SPLIT_PREPARED) == Some(&3)).then(|| replica.last_index())
+    });
+    sim.until(|sim| (sim.replicas(leader)[0].replica(0).unwrap().last_index() > before).then_some(()));
+    sim.kill(absent, Kill::Power);
+    await_split(sim, lanes[leader])
+}
+
+/// Writes to shard 0 until its log no longer has the division.
+fn purge_parent(sim: &mut Sim, lanes: &[Lane], leader: usize, map: &Map) {
+    let filler = [b"{", &key_of(map, 0)[..], b"}"].concat();
+    for _ in 0..200 {
+        write(sim, lanes, leader, &filler, &[7; 4_000]);
+    }
+}
+
+/// Waits until the child takes a write, and requires it to have its keys. Only the `up` nodes are asked.
+fn assert_child_serves(sim: &mut Sim, map: &Map, up: [usize; 2]) {
+    let (lanes, key) = (up.map(|node| admin(sim, node)), key_of(map, 1));
+    let get = Operation::Get { key: &key };
+    let deadline = sim.now() + Duration::from_secs(15);
+    let lane = eventually(sim, |sim| {
+        assert!(sim.now() < deadline, "the child takes no write");
+        let put = Operation::Put {
+            key: &[b"{", &key[..], b"}"].concat(),
+            value: b"later",
+        };
+        lanes
+            .into_iter()
+            .find(|lane| status(&call(sim, *lane, put)) == Status::Ok)
+    });
+    assert!(call(sim, lane, get).body.starts_with(b"value-"));
+}
+
+#[test]
+fn a_node_that_crashed_at_the_division_completes_the_majority_of_the_child() {
+    guards_against(Mutant::LateVoterUnused, || {
+        let (mut sim, lanes) = filled(3, 3);
+        let leader = map_of(&mut sim, lanes[0]).shards[0].leader as usize - 1;
+        let (absent, lost) = ((leader + 1) % 3, (leader + 2) % 3);
+        let map = split_without(&mut sim, &lanes, leader, absent);
+        purge_parent(&mut sim, &lanes, leader, &map);
+        sim.kill(lost, Kill::Power);
+        sim.start(absent);
+        assert_child_serves(&mut sim, &map, [leader, absent]);
+        assert_eq!(sim.points_passed()[SPLIT_STARTED], 2, "it has divided its own copy");
+    });
+}
+
+/// The node learns of the child from the records, while its replica of the parent has no leader to learn the division from.
+#[test]
+fn a_node_whose_parent_lags_keeps_its_voter_while_the_child_needs_it() {
+    guards_against(Mutant::SeedForgoneUnchecked, || {
+        let (mut sim, lanes) = filled(4, 3);
+        eventually(&mut sim, |sim| progress(sim, lanes[0]).steps.is_empty().then_some(()));
+        let shard = settled(&mut sim, lanes[0], 3).shards.remove(0);
+        let leader = shard.leader as usize - 1;
+        let mut followers = shard.replicas.iter().map(|replica| replica.node as usize - 1);
+        let [absent, other] = [(); 2].map(|()| followers.find(|node| *node != leader).unwrap());
+        let map = split_without(&mut sim, &lanes, leader, absent);
+        sim.run_for(Duration::from_secs(3));
+        sim.kill(leader, Kill::Power);
+        sim.kill(other, Kill::Power);
+        sim.start(absent);
+        let lane = admin(&mut sim, absent);
+        until(&mut sim, lane, |map| map.shards.len() == 2);
+        sim.run_for(Duration::from_secs(15));
+        assert_eq!(sim.replicas(absent)[0].replica(0).unwrap().ownership().committed, 0);
+        sim.start(other);
+        assert_child_serves(&mut sim, &map, [absent, other]);
+    });
+}
+
 #[test]
 fn a_replica_that_skips_the_division_by_a_snapshot_fetches_the_child() {
     guards_against(Mutant::ChildStartsEmpty, || {
         let (mut sim, lanes) = filled(3, 3);
         let leader = map_of(&mut sim, lanes[0]).shards[0].leader as usize - 1;
         let absent = (leader + 1) % 3;
-        begin_split(&mut sim, lanes[leader]);
-        // Every replica has said that it is prepared, and this one never gets the entry.
-        let before = eventually(&mut sim, |sim| {
-            let replica = sim.replicas(leader)[0].replica(0).unwrap();
-            (sim.points_passed().get(SPLIT_PREPARED) == Some(&3)).then(|| replica.last_index())
-        });
-        sim.until(|sim| (sim.replicas(leader)[0].replica(0).unwrap().last_index() > before).then_some(()));
-        sim.kill(absent, Kill::Power);
-        let map = await_split(&mut sim, lanes[leader]);
-        let filler = [b"{", &key_of(&map, 0)[..], b"}"].concat();
-        for _ in 0..200 {
-            write(&mut sim, &lanes, leader, &filler, &[7; 4_000]);
-        }
+        let map = split_without(&mut sim, &lanes, leader, absent);
+        purge_parent(&mut sim, &lanes, leader, &map);
         let started = sim.points_passed()[SPLIT_STARTED];
         sim.start(absent);
         await_all_on(&mut sim, absent);
