@@ -174,6 +174,8 @@ pub enum Feature {
     RemoteChanges,
     /// Parts of a quota that follow what the other shards of a split hold, and the peer message that reports that.
     PooledQuotas,
+    /// Pinned collections, which need no expiry.
+    PinnedCollections,
 }
 
 impl Feature {
@@ -239,7 +241,8 @@ impl Feature {
             | Self::FaultComparisons
             | Self::LateVoters
             | Self::RemoteChanges
-            | Self::PooledQuotas => PINS,
+            | Self::PooledQuotas
+            | Self::PinnedCollections => PINS,
         }
     }
 }

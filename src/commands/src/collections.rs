@@ -170,6 +170,11 @@ pub trait Keyspace {
         Err(Error::SYNTAX.0.into())
     }
 
+    /// Exempts a collection from eviction for as long as it exists.
+    fn pin(&mut self, _key: usize) -> Result<(), String> {
+        Err(Error::SYNTAX.0.into())
+    }
+
     /// Sets a key's expiry, in milliseconds since the Unix epoch.
     fn expire(&mut self, key: usize, at_ms: u64) -> Result<(), String>;
 
@@ -242,6 +247,8 @@ enum Shape {
 pub struct Setting {
     /// The selected database.
     pub database: u8,
+    /// The cluster's format. Only a write may rely on it.
+    pub format: u8,
     /// The wall clock, in milliseconds since the Unix epoch.
     pub unix_ms: u64,
     /// The longest key and value.

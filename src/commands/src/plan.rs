@@ -147,6 +147,7 @@ impl Context {
     pub const fn setting(self, database: u8, seed: u64) -> Setting {
         Setting {
             database,
+            format: self.format,
             unix_ms: self.unix_ms,
             limits: self.limits,
             seed,

@@ -19,16 +19,20 @@ pub(crate) struct Usage {
     pub(crate) bytes: u64,
     /// Cost of those with an expiry.
     pub(crate) expiring_bytes: u64,
-    /// Cost and number of the pinned ones.
+    /// Cost and number of the pinned ones with an expiry.
     pub(crate) pinned: (u64, u64),
+    /// Cost and number of the pinned ones without an expiry.
+    pub(crate) lasting: (u64, u64),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Census {
     pub(crate) databases: [KeyCount; DATABASES as usize],
     pub(crate) usage: [Usage; DATABASES as usize],
-    /// Cost and number of the pinned entries.
+    /// Cost and number of the pinned entries with an expiry.
     pub(crate) pinned: (u64, u64),
+    /// Cost and number of the pinned entries without an expiry.
+    pub(crate) lasting: (u64, u64),
 }
 
 impl Census {
@@ -40,13 +44,19 @@ impl Census {
         );
         count.keys += 1;
         usage.bytes += cost;
-        if flags & EXPIRES != 0 {
+        if flags & (EXPIRES | PINNED) == 0 {
+            return;
+        }
+        let pins = if flags & EXPIRES == 0 {
+            [&mut self.lasting, &mut usage.lasting]
+        } else {
             count.expiring += 1;
             usage.expiring_bytes += cost;
-            if flags & PINNED != 0 {
-                for pinned in [&mut self.pinned, &mut usage.pinned] {
-                    *pinned = (pinned.0 + cost, pinned.1 + 1);
-                }
+            [&mut self.pinned, &mut usage.pinned]
+        };
+        if flags & PINNED != 0 {
+            for pinned in pins {
+                *pinned = (pinned.0 + cost, pinned.1 + 1);
             }
         }
     }
@@ -59,13 +69,19 @@ impl Census {
         );
         count.keys -= 1;
         usage.bytes -= cost;
-        if flags & EXPIRES != 0 {
+        if flags & (EXPIRES | PINNED) == 0 {
+            return;
+        }
+        let pins = if flags & EXPIRES == 0 {
+            [&mut self.lasting, &mut usage.lasting]
+        } else {
             count.expiring -= 1;
             usage.expiring_bytes -= cost;
-            if flags & PINNED != 0 {
-                for pinned in [&mut self.pinned, &mut usage.pinned] {
-                    *pinned = (pinned.0 - cost, pinned.1 - 1);
-                }
+            [&mut self.pinned, &mut usage.pinned]
+        };
+        if flags & PINNED != 0 {
+            for pinned in pins {
+                *pinned = (pinned.0 - cost, pinned.1 - 1);
             }
         }
     }
@@ -74,12 +90,14 @@ impl Census {
     pub(crate) fn take(&mut self, database: u8) -> (KeyCount, Usage) {
         let usage = std::mem::take(&mut self.usage[usize::from(database)]);
         self.pinned = (self.pinned.0 - usage.pinned.0, self.pinned.1 - usage.pinned.1);
+        self.lasting = (self.lasting.0 - usage.lasting.0, self.lasting.1 - usage.lasting.1);
         (std::mem::take(&mut self.databases[usize::from(database)]), usage)
     }
 
     /// Gives a database without entries the counts that were [taken](Census::take).
     pub(crate) fn put_back(&mut self, database: u8, (count, usage): (KeyCount, Usage)) {
         self.pinned = (self.pinned.0 + usage.pinned.0, self.pinned.1 + usage.pinned.1);
+        self.lasting = (self.lasting.0 + usage.lasting.0, self.lasting.1 + usage.lasting.1);
         self.databases[usize::from(database)] = count;
         self.usage[usize::from(database)] = usage;
     }
@@ -94,8 +112,10 @@ impl Census {
             usage.bytes -= other.bytes;
             usage.expiring_bytes -= other.expiring_bytes;
             usage.pinned = less(usage.pinned, other.pinned);
+            usage.lasting = less(usage.lasting, other.lasting);
         }
         self.pinned = less(self.pinned, other.pinned);
+        self.lasting = less(self.lasting, other.lasting);
     }
 
     /// The cost and the number of all entries.

@@ -25,6 +25,28 @@ pub(crate) struct View<'a> {
     pub(crate) flags: u8,
 }
 
+/// Whether an entry is pinned, and which share of the budget it then counts against.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum Pin {
+    #[default]
+    None,
+    /// It has an expiry, as a lock has.
+    Expiring,
+    /// It is a collection without an expiry, as a queue is.
+    Lasting,
+}
+
+impl Pin {
+    #[inline]
+    pub(crate) const fn of(is_pinned: bool, expires_at_ms: u64) -> Self {
+        match (is_pinned, expires_at_ms) {
+            (false, _) => Self::None,
+            (true, 0) => Self::Lasting,
+            (true, _) => Self::Expiring,
+        }
+    }
+}
+
 impl<'a> View<'a> {
     /// The stored form of a collection.
     #[inline]
@@ -35,6 +57,11 @@ impl<'a> View<'a> {
     #[inline]
     pub(crate) const fn is_pinned(&self) -> bool {
         self.flags & entry::PINNED != 0
+    }
+
+    #[inline]
+    pub(crate) const fn pin(&self) -> Pin {
+        Pin::of(self.is_pinned(), self.expires_at_ms)
     }
 
     /// What it counts against the budget, under a key of this length.

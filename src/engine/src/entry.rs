@@ -19,7 +19,7 @@ use crate::classes::{MAX_STRIDE, MIN_STRIDE};
 
 /// It has a tag: it is in a database other than 0, or a collection.
 pub(crate) const TAGGED: u8 = 1;
-/// It is never evicted. Only an entry with an expiry can be pinned.
+/// It is never evicted. Only a collection, or a string with an expiry, can be pinned.
 pub(crate) const PINNED: u8 = 1 << 1;
 /// Which snapshots have seen it: compared with the store's parity.
 pub(crate) const PARITY: u8 = 1 << 2;

@@ -36,7 +36,7 @@ use self::ahead::Ahead;
 use self::closed_undo::Name;
 use self::collections::{FREED_PER_ENTRY, Readers};
 use self::long_units::{Hold, Long};
-use self::rules::{Delta, Rules};
+use self::rules::{Delta, Rules, Shares};
 use self::undo::{Old, Stamp};
 use self::uses::Executors;
 use crate::arena::{NIL, Ref};
@@ -46,7 +46,7 @@ use crate::collection::pages::{FLAT_BYTES, Text};
 use crate::command::{Command, Condition, Outcome, Victim};
 use crate::config::{self, DATABASES, MAX_COUNTER_LEN, MAX_KEY_BYTES, MAX_VALUE_BYTES, Policy, SLACK, ShardConfig};
 use crate::digest::{self, Digests};
-use crate::entries::View;
+use crate::entries::{Pin, View};
 use crate::entry::Form;
 use crate::hash::KeyHasher;
 use crate::memory::PlainChunk;
@@ -687,7 +687,9 @@ impl Shard {
     pub fn exceeds_lowered_limit(&self) -> bool {
         let max_records = self.config.max_records.unwrap_or(u64::MAX);
         let was_cut = self.tolerated.bytes > self.config.budget_bytes || self.tolerated.records > max_records;
-        was_cut && self.over_budget(0, 0) && (!self.is_governed() || self.store.kept().1 > self.fixed().1)
+        was_cut
+            && self.over_budget(0, 0)
+            && ((!self.is_governed() && self.lasting_pins().1 == 0) || self.store.kept().1 > self.fixed().1)
     }
 
     /// Offers entries whose time is at or before `now_ms`, looking at some `max_work` entries (a page of them at least; pages in
@@ -1085,7 +1087,7 @@ impl Shard {
         };
         let lifetime = Lifetime {
             expires_at_ms,
-            is_pinned: expires_at_ms != 0 && self.store.is_pinned(entry),
+            is_pinned: self.store.is_pinned(entry) && (expires_at_ms != 0 || self.store.is_collection(entry)),
         };
         self.retime(hash, entry, Stamp { version, lifetime });
         Outcome::Applied { version }
@@ -1169,7 +1171,7 @@ impl Shard {
         let old_cost = found.map_or(0, |entry| self.store.cost(entry));
         // What does not grow is never refused: it makes nothing worse, and a budget that was cut must not block updates.
         let grows = cost > old_cost || is_pinned;
-        if grows && self.refuses_entry(old.map(|old| (old_cost, old.is_pinned())), cost, is_pinned) {
+        if grows && self.refuses_entry(old.map(|old| (old_cost, old.pin())), cost, is_pinned) {
             self.counters.refused += 1;
             return Outcome::OutOfMemory;
         }
@@ -1184,9 +1186,9 @@ impl Shard {
         Outcome::Applied { version }
     }
 
-    /// Whether a limit refuses an entry of this cost. `old` is the cost of the one that it replaces, and whether that is pinned.
+    /// Whether a limit refuses an entry of this cost. `old` is the cost of the one that it replaces, and its pin.
     #[inline]
-    fn refuses_entry(&self, old: Option<(u64, bool)>, cost: u64, is_pinned: bool) -> bool {
+    fn refuses_entry(&self, old: Option<(u64, Pin)>, cost: u64, is_pinned: bool) -> bool {
         let old_cost = old.map_or(0, |(cost, _)| cost);
         let bytes = self.store.used_bytes() - old_cost + cost;
         let over = bytes > self.ceiling(self.config.budget_bytes, self.tolerated.bytes);
@@ -1197,8 +1199,8 @@ impl Shard {
             .is_some_and(|max| old.is_none() && self.store.len() >= self.ceiling(max, self.tolerated.records));
         let breaks_rules = (is_pinned || self.is_governed()) && {
             let mut delta = Delta::default();
-            delta.add(old, Some((cost, is_pinned)));
-            self.refusal(std::iter::once((self.store.database, delta)), false)
+            delta.add(old, Some((cost, if is_pinned { Pin::Expiring } else { Pin::None })));
+            self.refusal(std::iter::once((self.store.database, delta)), false, Shares::Enforced)
                 .is_some()
         };
         refused || too_many || breaks_rules

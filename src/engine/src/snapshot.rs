@@ -78,6 +78,13 @@ pub struct SnapshotEntry<'a> {
     pub recency: u8,
 }
 
+impl SnapshotEntry<'_> {
+    /// Whether it is unpinned, has an expiry, or belongs to a collection.
+    pub(crate) fn has_possible_pin(&self) -> bool {
+        !self.is_pinned || self.expires_at_ms != 0 || self.part.is_some_and(|part| part.kind != STRING)
+    }
+}
+
 /// A part of a collection. All parts of one have the same key, version and expiry, and nothing comes between them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Part {

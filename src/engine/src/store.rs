@@ -52,7 +52,7 @@ use crate::collection::pages::Text;
 use crate::config::{DATABASES, Policy};
 use crate::cpu;
 use crate::curve::{Curve, Stored};
-use crate::entries::{Entries, View};
+use crate::entries::{Entries, Pin, View};
 use crate::entry::{self, EXPIRES, Form, Header, MAIN, OFFERED, PARITY, PINNED};
 use crate::ghost::Ghost;
 use crate::hash::KeyHasher;
@@ -127,7 +127,7 @@ impl Scout {
 pub(crate) struct Lifetime {
     /// 0 = never.
     pub(crate) expires_at_ms: u64,
-    /// Only with an expiry.
+    /// A string is pinned only with an expiry.
     pub(crate) is_pinned: bool,
 }
 
@@ -279,6 +279,15 @@ impl Store {
     #[inline]
     pub(crate) fn is_pinned(&self, entry: Ref) -> bool {
         self.entries.header(entry).has(PINNED)
+    }
+
+    #[inline]
+    pub(crate) fn pin(&self, entry: Ref) -> Pin {
+        if self.is_pinned(entry) {
+            Pin::of(true, self.expires_at_ms(entry))
+        } else {
+            Pin::None
+        }
     }
 
     pub(crate) const fn census(&self) -> &Census {
@@ -689,8 +698,8 @@ impl Store {
     ) -> Ref {
         self.before_change(entry);
         let flags = self.entries.header(entry).flags();
-        // Without an expiry there is no pin either, and only the bytes of the census change.
-        let has_lifetime = flags & EXPIRES != 0 || expires_at_ms != 0;
+        // Without an expiry or a pin, only the bytes of the census change.
+        let has_lifetime = flags & (EXPIRES | PINNED) != 0 || expires_at_ms | u64::from(is_pinned) != 0;
         if has_lifetime {
             self.census.remove(self.entries.database(entry), flags, old_cost);
         }
@@ -1290,7 +1299,10 @@ impl Store {
                     self.snapshot.is_some() || flags & PARITY == self.parity,
                     "a snapshot missed an entry"
                 );
-                assert!(flags & (PINNED | EXPIRES) != PINNED, "a pinned entry has no expiry");
+                assert!(
+                    flags & (PINNED | EXPIRES) != PINNED || self.is_collection(entry),
+                    "a pinned string has no expiry"
+                );
                 if self.is_flushed(entry) {
                     assert!(flags & OFFERED == 0, "a flushed entry is offered");
                     flushed = (flushed.0 + self.entries.cost(entry), flushed.1 + 1);

@@ -348,6 +348,11 @@ impl Keyspace for Recorder<'_> {
         self.edit(key).pin_empty(key, until_ms)
     }
 
+    fn pin(&mut self, key: usize) -> Result<(), String> {
+        // A pin changes no value, so it has no event.
+        self.keys.pin(key)
+    }
+
     fn expire(&mut self, key: usize, at_ms: u64) -> Result<(), String> {
         self.edit(key).expire(key, at_ms)
     }

@@ -194,6 +194,7 @@ impl Bench {
             budget_bytes: u64::MAX,
             free_bytes: usize::MAX,
             database: 0,
+            format: generation_proto::format::NEWEST,
             unix_ms: 1_000,
             limits: Limits::default(),
             seed: 1,

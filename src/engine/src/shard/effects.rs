@@ -126,9 +126,13 @@ impl Shard {
         copy: Option<Copied>,
         version: Version,
     ) -> Option<()> {
+        let is_collection = || match new.value {
+            NewValue::Same => found.is_some_and(|entry| self.store.is_collection(entry)),
+            value => matches!(value, NewValue::Collection(_)),
+        };
         let lifetime = Lifetime {
             expires_at_ms: new.expires_at_ms.min(MAX_EXPIRY_MS),
-            is_pinned: new.pinned && new.expires_at_ms != 0,
+            is_pinned: new.pinned && (new.expires_at_ms != 0 || is_collection()),
         };
         match new.value {
             NewValue::Same => self.retime(hash, found?, Stamp { version, lifetime }),

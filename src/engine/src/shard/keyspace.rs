@@ -3,10 +3,16 @@
 //! A key belongs to one of [`DATABASES`] databases. Every method of [`Shard`] that takes or visits keys means database 0, except inside
 //! [`Shard::in_database`]. The database is part of a key's hash, so evictions, expiries and the state hash need nothing else to name it.
 //!
-//! A pinned entry has an expiry and is never evicted. Pinned entries take at most one [`crate::PINNED_SHARE`]th of the budget,
+//! A pinned entry is never evicted. Those with an expiry take at most one [`crate::PINNED_SHARE`]th of the budget,
 //! apart from those of databases with [rules](super::rules) of their own. What does not grow is allowed even above that, so that a cut of the
 //! budget does not keep a lock from being renewed.
+//!
+//! Only a collection can be pinned without an expiry. Such *lasting* pins hold queues. They have a second share of the same size, so that a
+//! full queue leaves room for locks, and no share in a database that would not evict them anyway. A collection that exists can be pinned
+//! at any size, and a unit that takes jobs may grow it beyond the share, so that every queue can be protected and drained.
 
+#[cfg(test)]
+mod lasting_tests;
 #[cfg(test)]
 mod tests;
 
@@ -55,8 +61,13 @@ impl Shard {
             .is_some_and(|entry| self.store.is_pinned(entry))
     }
 
-    /// The bytes, by [`Shard::cost`], and the number of pinned entries in all databases.
+    /// The bytes, by [`Shard::cost`], and the number of pinned entries with an expiry in all databases.
     pub const fn pinned(&self) -> (u64, u64) {
         self.store.census().pinned
+    }
+
+    /// The bytes and the number of the pinned entries without an expiry in all databases.
+    pub const fn lasting_pins(&self) -> (u64, u64) {
+        self.store.census().lasting
     }
 }

@@ -104,7 +104,7 @@ impl Restore {
             && entry.version.index() <= shard.index
             && entry.expires_at_ms <= MAX_EXPIRY_MS
             && entry.database < DATABASES
-            && (!entry.is_pinned || entry.expires_at_ms != 0);
+            && entry.has_possible_pin();
         if !possible {
             return Err(RestoreError::Entry);
         }

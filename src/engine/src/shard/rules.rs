@@ -16,6 +16,7 @@ use crate::atomic::StepOutcome;
 use crate::config::{DATABASES, PINNED_SHARE, Policy, SLACK};
 use crate::databases::{Retention, Rule, Vote};
 use crate::digest;
+use crate::entries::Pin;
 use crate::mutants::{Mutant, active};
 
 /// The rules of all databases, and what follows from them: a bit for each database.
@@ -41,25 +42,48 @@ pub(super) struct Rules {
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Delta {
     pub(super) bytes: i64,
-    records: i64,
+    /// To the pinned entries with an expiry.
     pinned_bytes: i64,
-    pinned_records: i64,
+    /// To the pinned entries without an expiry.
+    lasting_bytes: i64,
+    records: i32,
+    pinned_records: i32,
+}
+
+/// Whether the shares of pinned entries limit a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Shares {
+    Enforced,
+    /// The write drains a queue.
+    Waived,
 }
 
 impl Delta {
     /// Whether any limit could refuse it.
     pub(super) const fn grows(self) -> bool {
-        self.bytes > 0 || self.records > 0 || self.pinned_bytes > 0 || self.pinned_records > 0
+        self.bytes > 0 || self.records > 0 || self.pinned_bytes > 0 || self.pinned_records > 0 || self.lasting_bytes > 0
     }
 
-    /// Counts the replacement of one entry by another, each given by its cost and whether it is pinned.
-    pub(super) fn add(&mut self, old: Option<(u64, bool)>, new: Option<(u64, bool)>) {
+    /// Whether it adds bytes only to pinned entries without an expiry.
+    pub(super) const fn is_of_lasting_pins(self) -> bool {
+        self.lasting_bytes > 0 && self.lasting_bytes >= self.bytes
+    }
+
+    /// Counts the replacement of one entry by another, each given by its cost and its pin.
+    pub(super) fn add(&mut self, old: Option<(u64, Pin)>, new: Option<(u64, Pin)>) {
         for (side, sign) in [(new, 1), (old, -1)] {
-            let Some((cost, is_pinned)) = side else { continue };
-            self.bytes += sign * cost.cast_signed();
+            let Some((cost, pin)) = side else { continue };
+            let bytes = i64::from(sign) * cost.cast_signed();
+            self.bytes += bytes;
             self.records += sign;
-            self.pinned_bytes += i64::from(is_pinned) * sign * cost.cast_signed();
-            self.pinned_records += i64::from(is_pinned) * sign;
+            match pin {
+                Pin::None => {}
+                Pin::Expiring => {
+                    self.pinned_bytes += bytes;
+                    self.pinned_records += sign;
+                }
+                Pin::Lasting => self.lasting_bytes += bytes,
+            }
         }
     }
 }
@@ -161,7 +185,7 @@ impl Shard {
 
     /// The bytes of a database's entries that no eviction removes.
     pub fn unevictable_bytes(&self, database: u8) -> u64 {
-        self.protected_in(database).0 + self.pinned_in(self.rules.evictable & 1 << database).0
+        self.protected_in(database).0 + self.kept_by_pins(self.rules.evictable & 1 << database).0
     }
 
     fn protected_in(&self, database: u8) -> (u64, u64) {
@@ -183,24 +207,40 @@ impl Shard {
     /// The bytes and the number of the pinned entries that are not [protected](Self::protected) anyway.
     pub fn evictable_pins(&self) -> (u64, u64) {
         match self.protected() {
-            Some(_) => self.pinned_in(self.rules.evictable),
-            None => self.pinned(),
+            Some(_) => self.kept_by_pins(self.rules.evictable),
+            None => self.kept_by_pins(u16::MAX),
         }
     }
 
     /// The bytes and the number of the entries that an evicting shard cannot evict.
     pub fn fixed(&self) -> (u64, u64) {
         let Some(protected) = self.protected() else {
-            return self.pinned();
+            return self.kept_by_pins(u16::MAX);
         };
-        let pins = self.pinned_in(self.rules.evictable);
+        let pins = self.kept_by_pins(self.rules.evictable);
         (protected.0 + pins.0, protected.1 + pins.1)
     }
 
-    /// The bytes and the number of the pinned entries of some databases.
-    pub(super) fn pinned_in(&self, databases: u16) -> (u64, u64) {
-        if self.pinned().1 == 0 {
+    /// The bytes and the number of the entries of some databases that only a pin keeps from eviction.
+    fn kept_by_pins(&self, databases: u16) -> (u64, u64) {
+        let (expiring, lasting) = (self.pinned_in(databases), self.lasting_in(databases));
+        (expiring.0 + lasting.0, expiring.1 + lasting.1)
+    }
+
+    /// The bytes and the number of the pinned entries without an expiry in those of some databases that would evict them.
+    fn lasting_in(&self, databases: u16) -> (u64, u64) {
+        if self.lasting_pins().1 == 0 {
             return (0, 0);
+        }
+        let evicting = numbers(databases & self.rules.evictable & !self.rules.volatile);
+        let lasting = evicting.map(|number| self.store.census().usage[usize::from(number)].lasting);
+        lasting.fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1))
+    }
+
+    /// The bytes and the number of the pinned entries with an expiry in some databases.
+    pub(super) fn pinned_in(&self, databases: u16) -> (u64, u64) {
+        if self.pinned().1 == 0 || databases == u16::MAX {
+            return self.pinned();
         }
         let pinned = numbers(databases).map(|number| self.store.census().usage[usize::from(number)].pinned);
         pinned.fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1))
@@ -251,17 +291,25 @@ impl Shard {
 
     /// Why the rules refuse a write that adds this much to each of its databases, if they do. What does not grow is never refused.
     /// The write `is_applied` already, or is not.
-    pub(super) fn refusal(&self, deltas: impl Iterator<Item = (u8, Delta)>, is_applied: bool) -> Option<StepOutcome> {
+    pub(super) fn refusal(
+        &self,
+        deltas: impl Iterator<Item = (u8, Delta)>,
+        is_applied: bool,
+        shares: Shares,
+    ) -> Option<StepOutcome> {
         let before = |held: u64, added: i64| held.saturating_sub_signed(i64::from(is_applied) * added);
         // Whether an amount grows, and ends above a limit.
         let exceeds =
             |held: u64, added: i64, limit: u64| added > 0 && before(held, added).saturating_add_signed(added) > limit;
         let (budget, max_records) = (self.config.budget_bytes, self.config.max_records.unwrap_or(u64::MAX));
         let (mut fixed, mut shared_pins) = ((0, 0), (0, 0));
+        let mut shared_lasting = 0;
         for (number, delta) in deltas {
             let (usage, quota) = (self.store.census().usage[usize::from(number)], self.quota(number));
             let has = |mask: u16| mask >> number & 1 == 1;
-            let pins = (delta.pinned_bytes, delta.pinned_records);
+            let pins = (delta.pinned_bytes, i64::from(delta.pinned_records));
+            let evicts_any = has(self.rules.evictable & !self.rules.volatile);
+            let lasting = if evicts_any { delta.lasting_bytes } else { 0 };
             let limit = if has(self.rules.evictable) {
                 self.quota_ceiling(number)
             } else {
@@ -277,17 +325,20 @@ impl Shard {
             let room = if quota == 0 { budget } else { quota.min(budget) };
             if !has(self.rules.governed) {
                 shared_pins = (shared_pins.0 + pins.0, shared_pins.1 + pins.1);
+                shared_lasting += lasting;
             } else if has(self.rules.evictable)
+                && shares == Shares::Enforced
                 && (exceeds(usage.pinned.0, pins.0, room / PINNED_SHARE)
+                    || exceeds(usage.lasting.0, lasting, room / PINNED_SHARE)
                     || exceeds(usage.pinned.1, pins.1, max_records.div_ceil(PINNED_SHARE)))
             {
                 return Some(StepOutcome::PinLimit);
             }
             // With or without an expiry, a write to a volatile database must fit beside what stays.
-            let added = if has(self.rules.evictable & !self.rules.volatile) {
-                pins
+            let added = if evicts_any {
+                (pins.0 + lasting, pins.1)
             } else {
-                (delta.bytes, delta.records)
+                (delta.bytes, delta.records.into())
             };
             fixed = (fixed.0 + added.0, fixed.1 + added.1);
         }
@@ -296,9 +347,15 @@ impl Shard {
         } else {
             (0, 0)
         };
-        if exceeds(pinned.0, shared_pins.0, budget / PINNED_SHARE)
+        let exceeds_share = exceeds(pinned.0, shared_pins.0, budget / PINNED_SHARE)
             || exceeds(pinned.1, shared_pins.1, max_records.div_ceil(PINNED_SHARE))
-        {
+            || (shared_lasting > 0
+                && exceeds(
+                    self.lasting_in(!self.rules.governed).0,
+                    shared_lasting,
+                    budget / PINNED_SHARE,
+                ));
+        if exceeds_share && shares == Shares::Enforced {
             return Some(StepOutcome::PinLimit);
         }
         let held = if fixed.0 > 0 || fixed.1 > 0 {

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use generation_proto::txn::Abort;
 
 use self::draft::{Draft, Row, Value};
-use super::rules::{Delta, numbers};
+use super::rules::{Delta, Shares, numbers};
 use super::undo::Stamp;
 use super::uses::Executors;
 use super::{Change, ChangeKind, Prior, Shard, Tell};
@@ -23,6 +23,7 @@ use crate::collection::Collection;
 use crate::collection::pages::Text;
 use crate::command::Victim;
 use crate::config::DATABASES;
+use crate::entries::Pin;
 use crate::mutants::{Mutant, active};
 use crate::store::Lifetime;
 use crate::version::Version;
@@ -122,11 +123,12 @@ impl Shard {
         let (mut bytes, mut records) = (self.store.used_bytes(), self.store.len());
         let (mut deltas, mut changed) = ([Delta::default(); DATABASES as usize], 0);
         for row in rows.iter().filter(|row| row.is_modified()) {
-            let old = row
-                .stored
-                .map(|entry| (self.store.cost(entry), self.store.is_pinned(entry)));
-            let new = row.entry.as_ref().map(|entry| (row.cost(self), entry.pinned));
-            if self.is_governed() || [old, new].into_iter().flatten().any(|(_, pinned)| pinned) {
+            let old = row.stored.map(|entry| (self.store.cost(entry), self.store.pin(entry)));
+            let new = row
+                .entry
+                .as_ref()
+                .map(|entry| (row.cost(self), Pin::of(entry.pinned, entry.expires_at_ms)));
+            if self.is_governed() || [old, new].into_iter().flatten().any(|(_, pin)| pin != Pin::None) {
                 deltas[usize::from(row.database)].add(old, new);
                 changed |= 1 << row.database;
             }
@@ -142,6 +144,7 @@ impl Shard {
             && let Some(reason) = self.refusal(
                 numbers(changed).map(|number| (number, deltas[usize::from(number)])),
                 false,
+                Shares::Enforced,
             )
         {
             return Some(reason);

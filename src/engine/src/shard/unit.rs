@@ -27,6 +27,7 @@ use super::{Cursor, Shard};
 use crate::arena::Ref;
 use crate::atomic::effects::{Origin, Unchanged};
 use crate::collection::element::{Element, put_varint};
+use crate::entries::Pin;
 use crate::version::Version;
 
 /// The positions of a log entry that units may use. The others are left for the evictions that follow them.
@@ -81,7 +82,7 @@ struct Touched {
     name: Name,
     hash: u64,
     /// The version, the cost and the pin of the entry that it had, expired or not.
-    before: Option<(Version, u64, bool)>,
+    before: Option<(Version, u64, Pin)>,
     was: Was,
     source: Source,
     /// The edits of a collection, or the patches of a long string.
@@ -366,7 +367,7 @@ impl Unit {
             let touched = Touched {
                 name: self.name(name),
                 hash,
-                before: stored.map(|entry| (store.version(entry), store.cost(entry), store.is_pinned(entry))),
+                before: stored.map(|entry| (store.version(entry), store.cost(entry), store.pin(entry))),
                 was: Was::of(shard, stored),
                 source: Source::Same,
                 edits: self.buffers.pop().unwrap_or_default(),

@@ -103,6 +103,7 @@ impl<'a, 'k> Keys<'a, 'k> {
     pub(super) fn setting(&self, seed: u64) -> Setting {
         Setting {
             database: self.opened.first().map_or(0, |key| key.name().0),
+            format: generation_proto::format::FIRST,
             unix_ms: self.time.to_wall(self.time.now_ms),
             limits: self.lengths.limits,
             max_long_len: self.lengths.max_long_len,
@@ -251,6 +252,12 @@ impl Keyspace for Keys<'_, '_> {
     fn pin_empty(&mut self, key: usize, until_ms: u64) -> Result<(), String> {
         let (value, expiry, pin) = (&[][..], Expiry::At(until_ms), true);
         self.step(key, Action::Put { value, expiry, pin })
+    }
+
+    fn pin(&mut self, key: usize) -> Result<(), String> {
+        let (place, unit) = (self.place(key), self.unit.as_mut().ok_or(READ_ONLY)?);
+        let pinned = unit.pin(self.shard, &mut self.opened[place]);
+        pinned.map_err(|limit| stopped(&limit))
     }
 
     fn expire(&mut self, key: usize, at_ms: u64) -> Result<(), String> {

@@ -2,13 +2,14 @@
 
 use std::ops::Range;
 
-use generation_proto::collection::Kind::Stream;
+use generation_proto::collection::Kind::{SortedSet, Stream};
 use generation_proto::collection::stream::{
     BY_CONSUMER, CONSUMER, Consumer, GROUP, Group, Id, MAX_NAME_LEN, PENDING, Pending, Record, name_in_group,
 };
+use generation_proto::format::{Feature, supports};
 
 use super::{Head, parse_bound, parse_id, parse_ids, put};
-use crate::collections::{Call, Outcome, count, reply};
+use crate::collections::{Call, Held, Outcome, count, reply};
 use crate::value::{Error, Value, shown};
 use crate::word::integer;
 
@@ -199,6 +200,7 @@ pub(crate) fn manage(call: &mut Call<'_>) -> Outcome {
     let (args, word) = (call.args, call.word(1));
     let verb = word.as_str();
     let (makes, entries_read) = match (verb, args.len()) {
+        ("pin", 3) if supports(call.setting.format, Feature::PinnedCollections) => return pin(call),
         ("create" | "setid", 5..) => options(call, verb == "create")?,
         ("destroy", 4) | ("createconsumer" | "delconsumer", 5) => (false, None),
         ("create" | "setid" | "destroy" | "createconsumer" | "delconsumer", _) => {
@@ -242,6 +244,16 @@ pub(crate) fn manage(call: &mut Call<'_>) -> Outcome {
     }
     put(call, 0, &Record::Group(group.name, Group { last_id, entries_read }))?;
     reply(Value::OK)
+}
+
+/// `XGROUP PIN key`, by which the typed queue of the native client exempts its stream, or its sorted set of delayed jobs, from eviction.
+/// Replies whether the key exists. Below its format it is an unknown subcommand, as it is to earlier releases.
+fn pin(call: &mut Call<'_>) -> Outcome {
+    match call.held(0) {
+        Held::Absent => count(0),
+        Held::Collection(Stream | SortedSet, _) => call.edit(|keys| keys.pin(0)).and_then(|()| count(1)),
+        Held::Collection(..) | Held::String(_) => Err(Error::WRONG_TYPE),
+    }
 }
 
 pub(super) fn no_group(group: &[u8], key: &[u8]) -> Error {

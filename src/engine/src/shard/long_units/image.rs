@@ -224,7 +224,7 @@ impl LongLoader {
 
     fn add(&mut self, written: Version, entry: &SnapshotEntry<'_>) -> Option<()> {
         let is_in_order = Part::may_follow(entry.part, self.partial.is_some(), &self.string);
-        let is_possible = valid_key(entry.key) && (!entry.is_pinned || entry.expires_at_ms != 0);
+        let is_possible = valid_key(entry.key) && entry.has_possible_pin();
         let saved = self.parts.last_mut().filter(|_| is_in_order && is_possible)?;
         let (name, expires_at_ms, is_pinned) = ((entry.database, entry.key), entry.expires_at_ms, entry.is_pinned);
         let stamp = Stamp {

@@ -545,10 +545,12 @@ impl<'s, 'a> Draft<'s, 'a> {
     /// An expiry that has passed removes the entry, unless its database is followed.
     fn write(&mut self, row: usize, value: Value<'a>, (expires_at_ms, pinned): (u64, bool)) {
         let entry = Entry {
+            pinned: pinned
+                && (expires_at_ms != 0 || matches!(value, Value::Collection(_)))
+                && !active(Mutant::PinIgnored),
             value,
             version: self.next_version(),
             expires_at_ms,
-            pinned: pinned && expires_at_ms != 0 && !active(Mutant::PinIgnored),
         };
         let stays =
             expires_at_ms == 0 || expires_at_ms > self.now_ms || self.shard.is_followed(self.rows[row].database);

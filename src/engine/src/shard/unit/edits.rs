@@ -266,20 +266,27 @@ impl Unit {
         Ok(())
     }
 
-    /// Pins a key, if it is present and has an expiry.
-    pub fn pin(&mut self, shard: &mut Shard, database: u8, key: &[u8]) -> Result<(), UnitLimit> {
-        let opened = self.open(shard, (database, key), false);
-        let Some(entry) = opened.live() else { return Ok(()) };
-        Self::check_positions(shard, 1)?;
-        let (_, version) = self.touch(shard, opened.name(), opened.hash, opened.stored);
+    /// Pins a key that is a collection, which needs [`crate::format::Feature::PinnedCollections`], or a string with an expiry. Any other
+    /// key, and one that is pinned already, is not written.
+    pub fn pin(&mut self, shard: &mut Shard, key: &mut Opened<'_>) -> Result<(), UnitLimit> {
+        self.close(shard, key);
+        let Some(entry) = key.live().filter(|entry| !shard.store.is_pinned(*entry)) else {
+            return Ok(());
+        };
         let expires_at_ms = shard.store.expires_at_ms(entry);
+        if expires_at_ms == 0 && !shard.store.is_collection(entry) {
+            return Ok(());
+        }
+        Self::check_positions(shard, 1)?;
+        let (_, version) = self.touch(shard, key.name(), key.hash, key.stored);
         let lifetime = Lifetime {
             expires_at_ms,
-            is_pinned: expires_at_ms != 0,
+            is_pinned: true,
         };
-        shard.in_database(database, |shard| {
-            shard.retime(opened.hash, entry, Stamp { version, lifetime });
+        shard.in_database(key.database, |shard| {
+            shard.retime(key.hash, entry, Stamp { version, lifetime });
         });
+        key.refresh(shard);
         Ok(())
     }
 

@@ -8,13 +8,13 @@ use crate::collection::pages::Text;
 use crate::collection::put_whole;
 use crate::command::Victim;
 use crate::config::DATABASES;
-use crate::entries::View;
+use crate::entries::{Pin, View};
 use crate::mutants::{Mutant, active};
 use crate::shard::Shard;
 use crate::shard::changes::{Tell, Was, Written};
 use crate::shard::long_units::Saved;
 use crate::shard::need::Need;
-use crate::shard::rules::{Delta, numbers};
+use crate::shard::rules::{Delta, Shares, numbers};
 use crate::version::Version;
 
 /// Edits that are longer than twice their collection and this many bytes are logged as that collection.
@@ -73,6 +73,8 @@ pub(super) struct Growth {
     /// The databases that have a delta, a bit for each.
     databases: u16,
     pub(super) total: (i64, i64),
+    /// Some written key is a pinned collection.
+    has_pinned_collection: bool,
 }
 
 impl Growth {
@@ -84,6 +86,7 @@ impl Growth {
         numbers(std::mem::take(&mut self.databases))
             .for_each(|number| self.deltas[usize::from(number)] = Delta::default());
         self.total = (0, 0);
+        self.has_pinned_collection = false;
     }
 }
 
@@ -210,8 +213,13 @@ impl Unit {
             let (database, key) = (touched.name.0, &self.names[touched.name.1.clone()]);
             let found = shard.store.find_in(database, touched.hash, key);
             let found = found.map(|entry| (entry, shard.store.view(entry)));
-            let old = touched.before.map(|(_, cost, is_pinned)| (cost, is_pinned));
-            let new = found.map(|(_, view)| (view.cost(key.len()), view.is_pinned()));
+            let mut old = touched.before.map(|(_, cost, pin)| (cost, pin));
+            let new = found.map(|(_, view)| (view.cost(key.len()), view.pin()));
+            if let Some((_, view)) = found.filter(|(_, view)| view.is_pinned() && view.is_collection) {
+                // What a collection held before it was pinned is not refused.
+                old = old.map(|(cost, pin)| (cost, if pin == Pin::None { view.pin() } else { pin }));
+                self.growth.has_pinned_collection = true;
+            }
             self.growth.deltas[usize::from(database)].add(old, new);
             self.growth.databases |= 1 << database;
             let added_cost = new.unwrap_or_default().0.saturating_sub(old.unwrap_or_default().0);
@@ -244,8 +252,17 @@ impl Unit {
         let most_bytes = shard.ceiling(shard.config.budget_bytes, shard.tolerated.bytes);
         let most_records = shard.ceiling(shard.config.max_records.unwrap_or(u64::MAX), shard.tolerated.records);
         let is_over = |most_bytes| growth.total.0 > 0 && bytes > most_bytes && !active(Mutant::BudgetIgnored);
-        let has_rules = shard.is_governed() || shard.pinned().1 > 0;
-        let refusal = has_rules.then(|| shard.refusal(growth.each(), true)).flatten();
+        let has_rules = shard.is_governed() || shard.pinned().1 > 0 || growth.has_pinned_collection;
+        let shares = || {
+            if growth.has_pinned_collection && self.takes(admission) {
+                Shares::Waived
+            } else {
+                Shares::Enforced
+            }
+        };
+        let refusal = has_rules
+            .then(|| shard.refusal(growth.each(), true, shares()))
+            .flatten();
         let is_full = refusal.is_some() || is_over(most_bytes);
         match refusal {
             Some(StepOutcome::PinLimit) => Err(Misfit::Pins),

@@ -9,7 +9,8 @@
 //! | puts back a job with the credit of its identity | 3/4 |
 //! | schedules a job or stores a result with the credit of its database | 1/2 |
 //!
-//! No other write may use it, but for the loads of a restore that puts back what a full cluster held.
+//! In a database that evicts, only what is added to pinned collections may use it. No other write may, but for the loads of a restore
+//! that puts back what a full cluster held.
 
 use super::credits::{Addition, Claimant, Payer};
 use super::{Admission, Claim, Unit};
@@ -90,7 +91,8 @@ impl Unit {
     /// Whether what it has added to a database may use, and fits, the reserve above its quota and that above the budget.
     pub(super) fn fits_reserves(&self, shard: &Shard, admission: Admission, (number, delta): (u8, Delta)) -> [bool; 2] {
         let parts = self.parts(shard, admission, (number, delta));
-        let may_use = !admission.is_checked && !shard.is_evictable(number) && parts > 0;
+        let is_kept = !shard.is_evictable(number) || delta.is_of_lasting_pins();
+        let may_use = !admission.is_checked && is_kept && parts > 0;
         let fits = |(limit, used): (u64, u64), reserve: u64| {
             may_use && (limit == 0 || used.saturating_sub(limit) <= reserve / PARTS * parts)
         };
@@ -161,7 +163,7 @@ impl Unit {
         }
     }
 
-    fn takes(&self, admission: Admission) -> bool {
+    pub(super) fn takes(&self, admission: Admission) -> bool {
         admission.claim == Claim::Taking || self.met.has_taken
     }
 

@@ -129,7 +129,8 @@ impl ProcedureDraft<'_, '_> {
             } if cancellations == moves.cancellations => {
                 if is_pinned {
                     let (unit, shard) = self.admit((database, Some(key)), |_| Ok(()))?;
-                    unit.pin(shard, database, key).map_err(|limit| stopped(&limit))?;
+                    let mut opened = unit.open(shard, (database, key), false);
+                    unit.pin(shard, &mut opened).map_err(|limit| stopped(&limit))?;
                 }
                 (Change::Arrive { source_shard, id }, 1)
             }
