@@ -19,11 +19,12 @@
 //! - A shard's entries are not used while the shard is not watched, and are discarded if changes were missed.
 //! - Hits that no node sees would let the cluster evict the hottest keys. So a hit of an entry that was last read from a node a second
 //!   ago or more is repeated there in the background, for at most one in 64 hits.
-//! - Keys and values stay within the byte limit; the least recently read entries are evicted first.
+//! - Keys, values and their bookkeeping stay within the byte limit; the least recently read entries are evicted first.
 //!
 //! The caller provides the clock and the watch, and sends misses to the cluster.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,8 +32,9 @@ use generation_proto::Consistency;
 
 use super::reply::{Entry, GetReply, Meta};
 
-/// What an entry takes beside its key and value.
-const OVERHEAD: usize = 200;
+/// What an entry takes beside its key and value: its [`Kept`]; 25 bytes in a hash table that may be a quarter full; 24 in a tree that may be
+/// half full; and the reference counts and the allocator's headers of its key and its value.
+const OVERHEAD: usize = size_of::<Kept>() + 4 * 25 + 2 * 24 + 80;
 
 /// The longest that a read is in flight before others stop sharing it.
 pub const SHARE_LIMIT: Duration = Duration::from_secs(1);
@@ -58,7 +60,7 @@ pub struct NearMetrics {
     pub invalidations: u64,
     /// The number of cached entries.
     pub entries: usize,
-    /// Their size in bytes.
+    /// Their size in bytes, with their bookkeeping.
     pub bytes: usize,
 }
 
@@ -168,9 +170,10 @@ impl Load {
 #[derive(Debug)]
 pub struct NearCache {
     limit: usize,
-    kept: HashMap<Bytes, Kept>,
+    /// Boxed, so that the free places of the table take little.
+    kept: HashMap<Arc<[u8]>, Box<Kept>>,
     /// Keys by when they were read.
-    recency: BTreeMap<u64, Bytes>,
+    recency: BTreeMap<u64, Arc<[u8]>>,
     loading: HashMap<Bytes, Reads>,
     shards: Vec<Shard>,
     clock: u64,
@@ -408,20 +411,25 @@ impl NearCache {
         }
         self.make_room(cost);
         self.metrics.bytes += cost;
-        let key = Bytes::copy_from_slice(key);
+        // The reply's value is a part of a receive buffer, all of which it would keep alive.
+        let entry = reply.entry.as_ref().map(|entry| Entry {
+            value: Bytes::copy_from_slice(&entry.value),
+            ..*entry
+        });
+        let key = Arc::<[u8]>::from(key);
         self.recency.insert(load.number, key.clone());
         self.kept.insert(
             key,
-            Kept {
+            Box::new(Kept {
                 shard: load.shard,
                 generation: load.generation,
                 stamp: load.number,
-                entry: reply.entry.clone(),
+                entry,
                 meta: reply.meta,
                 at: now.min(load.begun + MAX_TRANSIT),
                 reported_at: load.begun,
                 fresh: load.fresh(reply),
-            },
+            }),
         );
     }
 
@@ -432,6 +440,10 @@ impl NearCache {
             };
             let oldest = oldest.clone();
             self.forget(&oldest);
+        }
+        // A few large entries may have replaced many small ones.
+        if self.kept.capacity() > 64.max(8 * self.kept.len()) {
+            self.kept.shrink_to(2 * self.kept.len());
         }
     }
 
@@ -477,7 +489,7 @@ impl NearCache {
             ..Shard::default()
         };
         let of_shard = self.kept.iter().filter(|(_, kept)| kept.shard == shard);
-        let gone: Vec<Bytes> = of_shard.map(|(key, _)| key.clone()).collect();
+        let gone: Vec<Arc<[u8]>> = of_shard.map(|(key, _)| key.clone()).collect();
         for key in gone {
             self.forget(&key);
         }

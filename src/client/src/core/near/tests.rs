@@ -201,6 +201,16 @@ fn the_least_recently_read_make_room() {
 }
 
 #[test]
+fn an_entry_does_not_keep_its_receive_buffer() {
+    let (mut cache, buffer) = (cache(10_000), Bytes::from(vec![b'v'; 4_096]));
+    let (read, mut received) = (load(&mut cache, b"k", 0), reply(5, "one", 0));
+    received.entry.as_mut().unwrap().value = buffer.slice(..3);
+    cache.loaded(read, b"k", Some(&received), ms(0));
+    drop(received);
+    assert!(cache.metrics().entries == 1 && buffer.is_unique());
+}
+
+#[test]
 fn nothing_is_served_past_its_time() {
     let mut cache = cache(10_000);
     let read = load(&mut cache, b"k", 0);
