@@ -78,16 +78,44 @@ impl Codec for Utf8 {
 }
 
 /// Stores a `T` as JSON. It needs the feature `json`. With `Json<Option<T>>` a cache also remembers that something does not exist.
+///
+/// Like a unit struct, its name is also its value: `Zstd::new(Json)`, or `Zstd::new(Json::<Product>)`.
 #[cfg(feature = "json")]
-#[derive(Debug)]
-pub struct Json<T>(std::marker::PhantomData<fn() -> T>);
+#[derive(Debug, Default)]
+#[allow(
+    clippy::manual_non_exhaustive,
+    reason = "the second variant is there for the type parameter"
+)]
+pub enum Json<T> {
+    /// The only value.
+    #[default]
+    #[doc(hidden)]
+    Json,
+    /// Uses the type parameter, which a unit struct cannot.
+    #[doc(hidden)]
+    Never(std::convert::Infallible, std::marker::PhantomData<fn() -> T>),
+}
 
 #[cfg(feature = "json")]
-impl<T> Default for Json<T> {
-    fn default() -> Self {
-        Self(std::marker::PhantomData)
+mod value {
+    #[doc(hidden)]
+    pub use super::Json::Json;
+}
+
+// The enum hides this import as a type, and leaves it as a value.
+#[cfg(feature = "json")]
+#[doc(hidden)]
+pub use self::value::*;
+
+#[cfg(feature = "json")]
+impl<T> Clone for Json<T> {
+    fn clone(&self) -> Self {
+        *self
     }
 }
+
+#[cfg(feature = "json")]
+impl<T> Copy for Json<T> {}
 
 #[cfg(feature = "json")]
 impl<T: serde::Serialize + serde::de::DeserializeOwned> Codec for Json<T> {

@@ -4,15 +4,15 @@
 //! compressed    0xff "GZ1", then a zstd frame without its magic number
 //! uncompressed  the inner codec's bytes
 //! ```
-//! The frame has the decoded length and the id of its dictionary. The marker replaces zstd's own magic number, because an uncompressed value
-//! may itself be a zstd frame.
+//! The frame has the decoded length and the id of its dictionary. A damaged copy of a dictionary has the same id, so such a frame also has a
+//! checksum of the decoded bytes. The marker replaces zstd's own magic number, because an uncompressed value may itself be a zstd frame.
 
 use std::cell::RefCell;
 use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use zstd::zstd_safe::{self, CCtx, CDict, DCtx, DDict};
+use zstd::zstd_safe::{self, CCtx, CDict, CParameter, DCtx, DDict, ResetDirective};
 
 use super::codec::{Codec, CodecError};
 
@@ -168,7 +168,16 @@ impl<C> Zstd<C> {
         }
         let mut frame = Vec::with_capacity(zstd_safe::compress_bound(plain.len()));
         let compressed = COMPRESSOR.with_borrow_mut(|context| match &self.dictionary {
-            Some(dictionary) => context.compress_using_cdict(&mut frame, &plain, &dictionary.0.compression),
+            Some(dictionary) => {
+                let mut compress = || {
+                    context.set_parameter(CParameter::ChecksumFlag(true))?;
+                    context.ref_cdict(&dictionary.0.compression)?;
+                    context.compress2(&mut frame, &plain)
+                };
+                let compressed = compress();
+                // The context must not refer to a dictionary that may be dropped.
+                context.reset(ResetDirective::SessionAndParameters).and(compressed)
+            }
             None => context.compress(&mut frame, &plain, LEVEL),
         });
         if compressed.map_err(invalid)? >= plain.len() && !must_compress {
@@ -270,6 +279,26 @@ mod tests {
             Dictionary::train(&["one"], usize::MAX),
             Err(ZstdError::Training { .. })
         ));
+    }
+
+    #[test]
+    fn a_damaged_dictionary_gives_no_other_value() {
+        let whole = trained("tea");
+        let (writer, bytes) = (Zstd::new(Raw).dictionary(whole.clone()), whole.as_bytes());
+        for damaged in [[bytes, b"\n"].concat(), bytes[..bytes.len() - 1].to_vec()] {
+            let reader = Zstd::new(Raw).dictionary(Dictionary::new(damaged).unwrap());
+            let stored = writer.encode(&record("tea", 7_777)).unwrap();
+            assert!(matches!(reader.decompress(&stored), Err(ZstdError::Invalid(_))));
+        }
+    }
+
+    #[cfg(feature = "json")]
+    #[test]
+    fn json_is_a_value_too() {
+        use crate::front::cache::Json;
+
+        let stored = Zstd::new(Json).encode(&[1, 2]).unwrap();
+        assert_eq!(Zstd::new(Json::<Vec<u8>>).decode(&stored).unwrap(), [1, 2]);
     }
 
     #[test]
