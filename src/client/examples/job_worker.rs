@@ -13,7 +13,6 @@ use generation_client::queue::QueueError;
 use generation_client::{Client, Queue};
 use tokio::time::timeout;
 
-/// In production a queue belongs in a database that does not evict.
 const WORDS: &str = "example:words";
 const LENGTHS: &str = "example:lengths";
 
@@ -35,7 +34,11 @@ async fn work(client: &Client, words: &Queue<Utf8>) -> Result<u64, QueueError> {
                     .arg(word.len())
                     .run()
                     .await?;
-                done += u64::from(job.ack().await?);
+                // In an outage the client goes on acknowledging it in the background, so the worker goes on too.
+                match job.ack().await {
+                    Ok(is_first) => done += u64::from(is_first),
+                    Err(error) => eprintln!("{error}"),
+                }
             }
             Err(_) if words.backlog().await? == 0 => return Ok(done),
             Err(_) => {}

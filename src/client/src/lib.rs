@@ -70,6 +70,7 @@
 //! - **A write is never executed twice.** A request that was not executed ([`Error::NotSent`]) is retried within its timeout and a retry
 //!   budget that all requests share. A write that may have been executed returns [`Error::InDoubt`], even a put, because another client
 //!   may have written the key in between. [`Client::exactly_once`] retries such writes safely, with sequence numbers.
+//!   [`Retryable::is_retryable`] says for every error whether its call may be repeated.
 //! - **Requests can be cancelled.** Dropping a future frees its resources in the client. Its request may or may not be executed. A future
 //!   that is not polled holds up no other request.
 //! - **Resources are bounded**: the number and size of requests in flight on each connection, retries, and time.
@@ -77,12 +78,14 @@
 //!
 //! # Features
 //!
-//! The default feature `tokio` provides [`Client`], on tokio and quinn. With `default-features = false` only the sans-IO [`core`] remains,
+//! The default feature `tokio` provides [`Client`], on tokio and quinn. With `default-features = false` only the sans-IO module `core` remains,
 //! for the simulator and for other runtimes. `tokio-aws-lc-rs` replaces `tokio` in a program that uses rustls with aws-lc-rs instead of
 //! ring. `json` adds the codec `cache::Json`, and `zstd` the codec `cache::Zstd`.
 
 #![forbid(unsafe_code)]
 
+// For the simulator and for other runtimes. What programs need of it is re-exported below.
+#[doc(hidden)]
 pub mod core;
 #[cfg(feature = "_front")]
 mod front;
@@ -96,6 +99,7 @@ pub use self::core::metrics::{DetourMetrics, Metrics, NodeMetrics, SocketMetrics
 pub use self::core::near::NearMetrics;
 pub use self::core::reply::{Entry, GetReply, Meta, NodeStats, ScanEntry, SwapReply, WriteReply};
 pub use self::core::retry::RetryPolicy;
+pub use self::core::retryable::Retryable;
 pub use self::core::session::{ParseTokenError, SessionToken};
 pub use self::core::transaction::{Condition, Op, OpResult, Transaction, TransactionReply};
 pub use self::core::watch::WatchToken;

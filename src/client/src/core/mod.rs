@@ -23,6 +23,7 @@ pub mod pending;
 pub mod refresh;
 pub mod reply;
 pub mod retry;
+pub(crate) mod retryable;
 pub mod routing;
 pub mod session;
 pub mod silence;

@@ -34,15 +34,12 @@
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
-use std::thread;
 use std::time::{Duration, SystemTime};
 
 use futures_util::StreamExt;
 use generation_proto::Map;
-use tokio::runtime::{Builder, Handle};
-use tokio::sync::oneshot;
+use tokio::runtime::Handle;
 use tokio::task::coop;
-use tokio::time::sleep;
 
 pub use self::atomic::{Election, Lock, LockGuard, Observer};
 pub use self::cache::Cache;
@@ -52,6 +49,7 @@ use super::client::ClientBuilder;
 use super::events::WatchEvent;
 use super::multi::{MultiDelete, MultiGet, MultiPut, PutItem};
 use super::ops::{Delete, Get, Incr, Put, Touch};
+use super::runtime_thread::RuntimeThread;
 use super::scan::{Cursor, Listing, ScanPage, ScanStream};
 use super::watch::WatchStream;
 use crate::core::consistency::Consistency;
@@ -61,42 +59,19 @@ use crate::core::reply::{GetReply, NodeStats, ScanEntry, SwapReply, WriteReply};
 use crate::core::session::SessionToken;
 use crate::core::watch::WatchToken;
 
-/// How long the thread goes on after the last client is gone, so that nodes hear of it.
-const LAST_WORDS: Duration = Duration::from_millis(50);
-
 /// The thread on which everything runs that nobody waits for.
 #[derive(Debug)]
-struct Background {
-    handle: Handle,
-    /// Ends the thread when it is dropped.
-    _stop: oneshot::Sender<()>,
-}
+struct Background(RuntimeThread);
 
 impl Background {
     fn start() -> Result<Arc<Self>, ConnectError> {
-        let failed =
-            |error: std::io::Error| ConnectError::Config(format!("the client's thread cannot be started: {error}"));
-        let runtime = Builder::new_current_thread().enable_all().build().map_err(failed)?;
-        let handle = runtime.handle().clone();
-        let (stop, stopped) = oneshot::channel::<()>();
-        thread::Builder::new()
-            .name("generation-client".to_owned())
-            .spawn(move || {
-                runtime.block_on(async {
-                    // An error, since nobody sends: the other side is gone.
-                    let _ = stopped.await;
-                    sleep(LAST_WORDS).await;
-                });
-                runtime.shutdown_background();
-            })
-            .map_err(failed)?;
-        Ok(Arc::new(Self { handle, _stop: stop }))
+        Ok(Arc::new(Self(RuntimeThread::start("generation-client")?)))
     }
 
     /// Waits for `work` on this thread.
     fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, ConnectError> {
         outside_of_async()?;
-        Ok(self.handle.block_on(work))
+        Ok(self.0.handle.block_on(work))
     }
 }
 

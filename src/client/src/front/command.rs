@@ -18,6 +18,7 @@ mod pipeline;
 mod requests;
 mod subscription;
 
+pub(super) use self::execution::take_until;
 pub use self::requests::{Batch, Encoded, Request};
 pub(super) use self::subscription::is_transient;
 pub use self::subscription::{Event, Message, Subscription};

@@ -2,11 +2,9 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
 
 /// Aborts a task when dropped.
 pub(super) struct AbortOnDrop<T = ()>(pub(super) JoinHandle<T>);
@@ -97,8 +95,8 @@ impl Cleanups {
         }
     }
 
-    /// Waits until all have ended, for at most `limit`.
-    pub(super) async fn wait(&self, limit: Duration) {
-        let _ = timeout(limit, self.0.closed()).await;
+    /// Waits until all have ended.
+    pub(super) async fn wait(&self) {
+        self.0.closed().await;
     }
 }

@@ -4,13 +4,13 @@
 //!
 //! | layer | files, in order |
 //! |---|---|
-//! | transport | [`lifetime`], [`tasks`], [`config`], [`tls`], [`mtu`], [`probe`], [`health`], [`mailbox`], [`streams`], [`idle`], [`socket`], [`quic`] |
+//! | transport | [`lifetime`], [`tasks`], [`runtime_thread`], [`config`], [`tls`], [`mtu`], [`probe`], [`health`], [`mailbox`], [`streams`], [`idle`], [`socket`], [`quic`] |
 //! | connections | [`watch_table`], [`connection`], [`seed_routes`], [`pool`], [`answer`], [`subscriptions`] |
-//! | cluster state | [`seeds`], [`sessions`], [`running`], [`command_keys`], [`outages`], [`own_changes`], [`first_map`], [`state`], [`leaders`], [`maps`], [`lazy`], [`announcements`], [`background`] |
+//! | cluster state | [`seeds`], [`sessions`], [`running`], [`command_keys`], [`outages`], [`own_changes`], [`queue_state`], [`first_map`], [`state`], [`leaders`], [`maps`], [`lazy`], [`announcements`], [`background`] |
 //! | requests | [`detours`], [`admission`], [`attempt`], [`targets`], [`hedging`], [`dispatch`], [`direct`], [`get`], [`once`], [`scatter`] |
 //! | listing and watching | [`options`], [`scan`], [`events`], [`outbox`], [`feeds`], [`watch`], [`near`], [`flight`], [`hints`] |
 //! | operations | [`handle`], [`transaction`], [`staging`], [`collection`], [`long`], [`ops`], [`multi`], [`prefix`] |
-//! | interface | [`lease`], [`lock`], [`client`], [`cache`], [`command`], [`queue`], [`blocking`] |
+//! | interface | [`lease`], [`lock`], [`client`], [`cache`], [`command`], [`queue`], [`retryable`], [`blocking`] |
 
 mod acknowledgements;
 mod admission;
@@ -64,9 +64,12 @@ mod pool;
 mod prefix;
 mod probe;
 pub mod queue;
+mod queue_state;
 mod quic;
 mod renewal;
+mod retryable;
 mod running;
+mod runtime_thread;
 mod scan;
 mod scatter;
 mod seed_routes;

@@ -17,6 +17,9 @@
 
 mod delivery;
 mod job;
+mod owner;
+mod scripts;
+mod search;
 mod stream;
 mod typed;
 mod worker;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use generation_proto::{Map, splitmix};
 use tokio::sync::{Notify, Semaphore};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::command_keys::CommandKeys;
 use super::first_map::FirstMap;
@@ -18,6 +18,7 @@ use super::lifetime::{Cleanups, Restartable, Signal};
 use super::outages::Outages;
 use super::own_changes::OwnChanges;
 use super::pool::Pool;
+use super::queue_state::QueueState;
 use super::running::Running;
 use super::seeds::{Resolver, Seeds};
 use super::sessions::Sessions;
@@ -35,7 +36,7 @@ use crate::core::silence::Hearing;
 /// Effectively unlimited, but safe to add to an `Instant`.
 pub(super) const FOREVER: Duration = Duration::from_hours(24 * 365 * 10);
 
-/// How long a closing client waits for the releases of locks.
+/// How long a closing client waits for the releases of locks and the acknowledgements of jobs.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How many watches of near caches get a stream of their own, of a connection's 64. Further ones share a stream.
@@ -88,6 +89,7 @@ pub(crate) struct Inner {
     pub(super) sessions: Arc<Sessions>,
     /// What its typed caches have put and invalidated.
     pub(super) cache_changes: Mutex<OwnChanges>,
+    pub(super) queues: QueueState,
     /// The requests of its typed caches that are known to fail.
     pub(super) outages: Arc<Outages>,
     /// Permits for [`NEAR_STREAMS`].
@@ -195,6 +197,7 @@ impl Inner {
             moved: Notify::new(),
             sessions: Arc::default(),
             cache_changes: Mutex::default(),
+            queues: QueueState::default(),
             outages: Arc::default(),
             near_streams: Semaphore::new(NEAR_STREAMS),
             background: Restartable::default(),
@@ -317,7 +320,11 @@ impl Inner {
     /// would otherwise keep them until the idle timeout.
     pub(crate) async fn close(self: &Arc<Self>) {
         self.closing.raise();
-        join(self.cleanups.wait(CLEANUP_TIMEOUT), self.close_sessions(&self.sessions)).await;
+        let cleanups = async {
+            self.cleanups.wait().await;
+            self.close_sessions(&self.queues.sessions).await;
+        };
+        let _ = join(timeout(CLEANUP_TIMEOUT, cleanups), self.close_sessions(&self.sessions)).await;
         let connections = self.pool.close();
         self.moved.notify_waiters();
         join_all(connections.iter().map(|connection| connection.told())).await;

@@ -49,6 +49,42 @@ impl<C: Codec> Queue<C> {
         Self { jobs, ..self }
     }
 
+    /// As [`crate::Queue::backoff`].
+    pub fn backoff(self, first_pause: Duration) -> Self {
+        let jobs = self.jobs.backoff(first_pause);
+        Self { jobs, ..self }
+    }
+
+    /// As [`crate::Queue::max_deliveries`].
+    pub fn max_deliveries(self, count: u32) -> Self {
+        let jobs = self.jobs.max_deliveries(count);
+        Self { jobs, ..self }
+    }
+
+    /// As [`crate::Queue::accept_loss`].
+    pub fn accept_loss(self) -> Self {
+        let jobs = self.jobs.accept_loss();
+        Self { jobs, ..self }
+    }
+
+    /// As [`crate::Queue::dead_letters`].
+    pub fn dead_letters(&self) -> Self {
+        Self {
+            jobs: self.jobs.dead_letters(),
+            background: Arc::clone(&self.background),
+        }
+    }
+
+    /// As [`crate::Queue::send_after`].
+    pub fn send_after(&self, job: &C::Value, delay: Duration) -> Result<(), QueueError> {
+        self.background.work(self.jobs.send_after(job, delay))
+    }
+
+    /// As [`crate::Queue::delayed`].
+    pub fn delayed(&self) -> Result<u64, QueueError> {
+        self.background.work(self.jobs.delayed())
+    }
+
     /// As [`crate::Queue::send`].
     pub fn send(&self, job: &C::Value) -> Result<String, QueueError> {
         self.background.work(self.jobs.send(job))
@@ -133,6 +169,11 @@ impl<T> Job<T> {
     /// As [`queue::Job::deliveries`].
     pub const fn deliveries(&self) -> u64 {
         self.job.deliveries()
+    }
+
+    /// As [`queue::Job::is_held`].
+    pub fn is_held(&self) -> bool {
+        self.job.is_held()
     }
 
     /// As [`queue::Job::ack`].

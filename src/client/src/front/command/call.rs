@@ -2,10 +2,13 @@
 //!
 //! A [`Call`] holds a number, a permit and a place among a key's waiters, so only a task may poll it.
 
+use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::future::{Either, select};
 use generation_proto::command::{RUNNING_HOLD, WAITING_HOLD};
 use generation_proto::keyspace::DATABASES;
 use generation_proto::limits::SLOTS;
@@ -101,18 +104,37 @@ impl<'c> Call<'c> {
     }
 
     /// Goes on until the reply is complete, or a subscription has listened once more.
-    pub(super) async fn advance(&mut self) -> Result<Step, Error> {
-        let mut retries = self.retries();
+    pub(super) fn advance(&mut self) -> impl Future<Output = Result<Step, Error>> {
+        self.advance_until(std::future::pending())
+    }
+
+    /// As [`Call::advance`], but fails as [`NotSent::Closed`] if a blocking command is waiting once `cancel` has completed. Unlike
+    /// dropping the call, that never happens while the command may be taking an element.
+    pub(super) async fn advance_until(&mut self, cancel: impl Future<Output = ()>) -> Result<Step, Error> {
+        let (mut retries, mut cancel) = (self.retries(), pin!(cancel));
         loop {
             if let Some(caller) = self.caller.filter(|_| self.exchange.is_ready()) {
-                self.confirm(caller).await;
+                if let Either::Left(_) = select(cancel.as_mut(), pin!(self.confirm(caller))).await {
+                    return Err(NotSent::Closed.into());
+                }
                 retries.start = Instant::now();
             }
             if self.permit.is_none() && !self.exchange.is_waiting() {
                 self.take_permit(&mut retries).await?;
             }
             let (was_waiting, deadline) = (self.exchange.is_waiting(), retries.start + self.allowed);
-            let failure = match self.send(retries.attempts, deadline).await {
+            let cancelled = poll_fn(|cx| {
+                if was_waiting {
+                    cancel.as_mut().poll(cx)
+                } else {
+                    Poll::Pending
+                }
+            });
+            let sent = match select(cancelled, pin!(self.send(retries.attempts, deadline))).await {
+                Either::Left(_) => return Err(NotSent::Closed.into()),
+                Either::Right((sent, _)) => sent,
+            };
+            let failure = match sent {
                 Err(failure) => failure,
                 Ok(answer) => {
                     let step = self.exchange.replied(&answer.body());

@@ -8,7 +8,7 @@ use generation_proto::reply::ReplyError;
 use tracing::Instrument as _;
 
 use super::call::Call;
-use crate::core::command::{Step, StreamEnds, Value, name_of};
+use crate::core::command::{Command, Step, StreamEnds, Value, name_of};
 use crate::core::error::{Error, Rejected};
 use crate::front::answer::protocol_error;
 use crate::front::handle::Client;
@@ -75,6 +75,23 @@ async fn exchange(
         return Err(Rejected::InvalidArgument(message.to_owned()).into());
     }
     Ok(std::mem::take(call.exchange.reply()))
+}
+
+/// Runs a blocking command that takes an element, in the calling task. It takes one only while `caller` is polling, and gives up
+/// waiting when `stop` completes.
+pub(in crate::front) async fn take_until(
+    client: &Client,
+    command: &Command,
+    caller: &Caller,
+    stop: impl Future<Output = ()>,
+) -> Result<Value, Error> {
+    let mut encoded = Vec::new();
+    command.encode(&mut encoded);
+    let span = tracing::debug_span!("command", name = label(&encoded, 0), database = client.database);
+    let mut call = Call::new(client, &encoded, 0, command.first_key(), None).await?;
+    call.caller = Some(caller);
+    call.advance_until(stop).instrument(span).await?;
+    Value::decode(call.exchange.reply()).map_err(malformed)
 }
 
 fn label(commands: &[u8], flags: u8) -> String {

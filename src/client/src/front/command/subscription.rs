@@ -13,6 +13,7 @@ use super::execution::malformed;
 use crate::core::command::{Command, CommandError, ToArg, Value};
 use crate::core::error::{Error, NotSent, Rejected};
 use crate::core::retry::jittered;
+use crate::core::retryable::Retryable as _;
 use crate::front::handle::Client;
 use crate::front::lifetime::AbortOnDrop;
 
@@ -210,7 +211,7 @@ fn message(push: &[Value]) -> Option<Event> {
 /// Whether a command may succeed later, because its error may be that of an outage.
 pub(in crate::front) fn is_transient(error: &CommandError) -> bool {
     match error {
-        CommandError::Server(error) => matches!(error.code(), "TRYAGAIN" | "CLUSTERDOWN" | "MASTERDOWN"),
+        CommandError::Server(error) => error.is_retryable(),
         CommandError::Request(error) => may_pass(error),
         CommandError::Type { .. } => false,
     }

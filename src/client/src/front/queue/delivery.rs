@@ -1,72 +1,94 @@
 //! The lease of a job that this process has taken: its renewal, and its end.
+//!
+//! The holder counts a lease from before it sent the request that began it, so it doubts its job before another worker can take that.
 
-use tokio::runtime::Handle;
-use tokio::time::sleep;
+use std::time::{Duration, Instant};
 
-use super::stream::{Stream, Taken};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::owner::{Owner, spawn_on};
+use super::stream::{Ending, Stream, Taken};
 use crate::core::command::CommandError;
+use crate::core::error::{Error, NotSent};
 use crate::front::lifetime::AbortOnDrop;
+
+/// The part of a lease, as a divisor, by which the holder's count is shorter. It covers rounding, and clocks that run at different rates.
+const MARGIN: u32 = 50;
 
 /// A job that has been taken. Its lease is renewed until this is dropped.
 pub(super) struct Delivery {
-    stream: Stream,
+    pub(super) owner: Owner,
     pub(super) job: Taken,
-    /// The application has received it. Until then, dropping it gives the job back as if it had not been taken.
-    pub(super) is_received: bool,
-    renewal: AbortOnDrop,
+    /// The start of the last lease that was confirmed. The channel closes when the job is known to be lost.
+    leased_at: watch::Receiver<Instant>,
+    _renewal: AbortOnDrop,
 }
 
 impl Delivery {
-    pub(super) fn new(stream: Stream, job: Taken) -> Self {
-        let renewal = AbortOnDrop(tokio::spawn(renew(stream.clone(), job.id.clone())));
+    /// `leased_at` is a time before the job was taken.
+    pub(super) fn new(owner: Owner, job: Taken, leased_at: Instant) -> Self {
+        let (confirmed, leased_at) = watch::channel(leased_at);
+        let renewal = spawn_on(
+            &owner.runtime,
+            renew(owner.stream.clone(), owner.name.clone(), confirmed),
+        );
         Self {
-            stream,
+            owner,
             job,
-            is_received: false,
-            renewal,
+            leased_at,
+            _renewal: AbortOnDrop(renewal),
         }
     }
 
-    pub(super) async fn ack(self) -> Result<bool, CommandError> {
-        self.stream.remove(&self.job.id).await
+    /// For how much longer no other worker can take the job. `None`: one may have taken it.
+    pub(super) fn time_left(&self) -> Option<Duration> {
+        self.leased_at.has_changed().ok()?;
+        let lease = self.owner.stream.options.lease;
+        lease
+            .saturating_sub(lease / MARGIN)
+            .checked_sub(self.leased_at.borrow().elapsed())
     }
 
-    pub(super) async fn release(self) -> Result<(), CommandError> {
-        self.renewal.0.abort();
-        self.stream.release(&self.job.id, self.job.deliveries).await
-    }
-}
-
-impl Drop for Delivery {
-    fn drop(&mut self) {
-        if !self.is_received
-            && let Ok(runtime) = Handle::try_current()
-        {
-            let (stream, id, deliveries) = (
-                self.stream.clone(),
-                std::mem::take(&mut self.job.id),
-                self.job.deliveries - 1,
-            );
-            // If this fails, the lease expires.
-            let release = async move { drop(stream.release(&id, deliveries).await) };
-            runtime.spawn(self.stream.client.inner.cleanups.track(release));
+    /// Completes when [`Delivery::time_left`] is `None`.
+    pub(super) async fn lost(&self) {
+        let mut leased_at = self.leased_at.clone();
+        while let Some(left) = self.time_left() {
+            drop(timeout(left, leased_at.changed()).await);
         }
     }
+
+    /// Waits for a renewal if the lease may have ended while the job was on its way. Returns whether the job is still this owner's.
+    pub(super) async fn confirm(&mut self) -> bool {
+        self.time_left().is_some() || self.leased_at.changed().await.is_ok()
+    }
+
+    /// See [`Owner::end`].
+    pub(super) async fn end(mut self, ending: Ending) -> Result<bool, CommandError> {
+        let first_attempt = self.owner.end(ending);
+        drop(self);
+        first_attempt
+            .await
+            .unwrap_or_else(|_| Err(Error::from(NotSent::Closed).into()))
+    }
 }
 
-async fn renew(stream: Stream, id: String) {
+/// It goes on after the lease has expired, because the job stays with its owner until another worker takes it.
+async fn renew(stream: Stream, owner: String, confirmed: watch::Sender<Instant>) {
+    let lease = stream.options.lease;
     let renewing = async {
-        let mut delay = stream.lease / 3;
         loop {
+            let delay = (lease / 3).saturating_sub(confirmed.borrow().elapsed());
             sleep(delay).await;
-            delay = match Box::pin(stream.renew(&id)).await {
-                Ok(true) => stream.lease / 3,
+            let sent_at = Instant::now();
+            match Box::pin(stream.renew(&owner)).await {
+                Ok(true) => _ = confirmed.send_replace(sent_at),
                 Ok(false) => return,
                 Err(error) => {
-                    tracing::debug!(%error, id, "cannot renew the lease of a job");
-                    stream.lease / 10
+                    tracing::debug!(%error, "cannot renew the lease of a job");
+                    sleep(lease / 10).await;
                 }
-            };
+            }
         }
     };
     tokio::select! {

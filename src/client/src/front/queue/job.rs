@@ -5,6 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 
 use super::delivery::Delivery;
+use super::stream::Ending;
 use crate::core::command::CommandError;
 use crate::core::error::Error;
 use crate::front::cache::CodecError;
@@ -36,7 +37,7 @@ impl From<Error> for QueueError {
     }
 }
 
-/// A job that no other worker gets while this exists, because its lease is renewed in the background.
+/// A job that no other worker gets while this exists, because a thread of the client renews its lease.
 ///
 /// If it is dropped, for example by a panic, it is delivered again when its lease has expired.
 #[must_use = "a job is delivered again unless it is acknowledged"]
@@ -61,14 +62,34 @@ impl<T> Job<T> {
         self.delivery.job.deliveries
     }
 
-    /// Removes the job from the queue. `false`: it was gone, because another worker has got it too and has acknowledged it first.
-    pub async fn ack(self) -> Result<bool, QueueError> {
-        Ok(self.delivery.ack().await?)
+    /// Whether it is certain that no other worker has the job. It is `false` from the end of the last lease that was confirmed, and becomes
+    /// `true` again if a later renewal finds that nobody has taken the job.
+    pub fn is_held(&self) -> bool {
+        self.delivery.time_left().is_some()
     }
 
-    /// Gives the job back, so that it is delivered again without waiting for its lease to expire.
+    /// Completes when [`Job::is_held`] is `false`. Use it in `tokio::select!` to end work that another worker may be repeating.
+    pub fn lost(&self) -> impl Future<Output = ()> + Send {
+        self.delivery.lost()
+    }
+
+    /// Removes the job from the queue. `false`: it was gone, because another worker has got it too and has acknowledged it first.
+    ///
+    /// Once this has been polled, the client sends the acknowledgement whatever becomes of the call. If the cluster is out of reach, the call
+    /// fails after the client's timeout, and the client goes on trying until it is closed or the lease has been over for ten minutes.
+    pub async fn ack(self) -> Result<bool, QueueError> {
+        let ending = Ending::Acknowledged(self.delivery.job.id.clone());
+        Ok(self.delivery.end(ending).await?)
+    }
+
+    /// Gives the job back, so that it is delivered again after a [pause](super::Queue::backoff), or becomes a
+    /// [dead letter](super::Queue::max_deliveries). It does nothing if another worker has taken the job.
+    ///
+    /// As with [`Job::ack`], the client goes on trying after an outage has failed the call.
     pub async fn release(self) -> Result<(), QueueError> {
-        Ok(self.delivery.release().await?)
+        let ending = Ending::Released(self.delivery.job.deliveries);
+        self.delivery.end(ending).await?;
+        Ok(())
     }
 }
 

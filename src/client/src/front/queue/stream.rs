@@ -1,23 +1,40 @@
-//! The commands by which a stream serves as a queue.
+//! The commands by which a stream serves as a queue. Workers of 0.7.0 share this state.
 //!
-//! A job is an entry with one field. A job that was taken is pending in the stream's one consumer group, and its idle time is the time since
-//! its lease was last renewed. All workers use the same consumer name, so those that die leave nothing behind.
+//! | a job that is | is stored as |
+//! |---|---|
+//! | new | an entry with the field `job` |
+//! | held | a pending entry of the group `workers`, whose consumer is the delivery's [owner](super::owner). Its idle time is the time since its lease was renewed. |
+//! | released | a pending entry of the consumer `worker:0000000000000000`, whose idle time reaches the lease when its pause ends |
+//! | delayed | a member of a sorted set: 16 random digits and the job, with the time at which it is due as its score |
+//! | dead | an entry of a second stream |
+//!
+//! The sorted set and the second stream are in the stream's slot. An empty group `delayed` tells workers that the sorted set is in use.
+//!
+//! Every request that may create one of these keys also pins it, so that no key holds a job while it can be evicted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use generation_proto::slot::slot_of;
 
+use super::scripts;
 use crate::core::command::{Command, CommandError, Value};
+use crate::core::error::{Error, Rejected};
+use crate::core::retry::jittered;
+use crate::front::command::take_until;
 use crate::front::handle::Client;
+use crate::front::queue_state::KnownQueue;
+use crate::front::state::FOREVER;
+use crate::front::tasks::Caller;
 
 const GROUP: &str = "workers";
-const CONSUMER: &str = "worker";
 const FIELD: &str = "job";
 
-/// The jobs with an expired lease that a worker chooses from. It takes one at random, so that workers seldom want the same.
-const CANDIDATES: usize = 64;
+/// The longest delayed job, which a script has to copy.
+const MAX_DELAYED_BYTES: usize = 1 << 20;
 
 /// An entry's id and fields.
 type Entry = (String, BTreeMap<Vec<u8>, Bytes>);
@@ -32,9 +49,53 @@ pub(super) struct Taken {
 }
 
 impl Taken {
-    fn new((id, mut fields): Entry, deliveries: u64) -> Self {
-        let bytes = fields.remove(FIELD.as_bytes());
-        Self { id, bytes, deliveries }
+    /// Reads the reply of `XREADGROUP`.
+    fn of_reply(reply: Value, deliveries: u64) -> Result<Option<Self>, CommandError> {
+        let streams: Option<Vec<(Bytes, Vec<Entry>)>> = reply.convert()?;
+        let mut entries = streams.into_iter().flatten().flat_map(|(_, entries)| entries);
+        Ok(entries.next().map(|(id, mut fields)| {
+            let bytes = fields.remove(FIELD.as_bytes());
+            Self { id, bytes, deliveries }
+        }))
+    }
+}
+
+/// The result of [`Stream::check`].
+#[derive(Debug)]
+pub(super) struct Checked {
+    pub(super) job: Option<Taken>,
+    /// The time until another check has something to do, if that is known.
+    pub(super) next_in: Option<Duration>,
+}
+
+/// How an owner gives up its job.
+#[derive(Debug)]
+pub(super) enum Ending {
+    /// The job with this id is done.
+    Acknowledged(String),
+    /// It has failed in its delivery of this number.
+    Released(u64),
+    /// The program has not seen it, so its delivery does not count.
+    Unreceived,
+}
+
+/// The options of a queue's handle.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Options {
+    pub(super) lease: Duration,
+    /// The pause after a job's first release.
+    pub(super) backoff: Duration,
+    /// 0: there is no limit.
+    pub(super) max_deliveries: u32,
+    /// The program knows that its cluster may lose jobs.
+    pub(super) accepts_loss: bool,
+}
+
+impl Options {
+    /// The pause after the release of a job in its delivery of this number.
+    fn pause(self, deliveries: u64, random: u64) -> Duration {
+        let factor = 1_u32 << deliveries.saturating_sub(1).min(31);
+        jittered(self.backoff.saturating_mul(factor).min(self.lease), random)
     }
 }
 
@@ -44,98 +105,216 @@ pub(super) struct Stream {
     /// An exactly-once client.
     pub(super) client: Client,
     pub(super) key: Arc<[u8]>,
-    pub(super) lease: Duration,
+    pub(super) options: Options,
+    known: Arc<KnownQueue>,
 }
 
 impl Stream {
+    pub(super) fn new(client: &Client, key: &[u8], options: Options) -> Self {
+        let key = key.into();
+        Self {
+            client: client.exactly_once(),
+            known: client.inner.queues.known(client.database, &key),
+            key,
+            options,
+        }
+    }
+
     pub(super) async fn add(&self, job: &[u8]) -> Result<String, CommandError> {
-        self.client
-            .call(self.command("XADD").args(["*", FIELD]).arg(job))
-            .fetch()
-            .await
+        self.send(self.command("XADD").args(["*", FIELD]).arg(job))
+            .await?
+            .convert()
+    }
+
+    pub(super) async fn add_delayed(&self, job: &[u8], delay: Duration) -> Result<(), CommandError> {
+        if job.len() > MAX_DELAYED_BYTES {
+            let reason = format!(
+                "a delayed job has at most {MAX_DELAYED_BYTES} bytes, and this one has {}",
+                job.len()
+            );
+            return Err(Error::from(Rejected::InvalidArgument(reason)).into());
+        }
+        let member = [format!("{:016x}", self.client.inner.random()).as_bytes(), job].concat();
+        let script = self.script(scripts::DELAY).arg(self.delayed_key());
+        let script = script.arg(whole_ms(delay.min(FOREVER))).arg(member);
+        self.send(script.arg(u8::from(self.pins().await?))).await.map(drop)
+    }
+
+    /// Runs a command that adds a job, and returns its reply.
+    async fn send(&self, command: Command) -> Result<Value, CommandError> {
+        // Workers of 0.7.0 cannot create the group once the queue is full.
+        let create = (!self.known.has_group.load(Ordering::Relaxed)).then(|| self.create());
+        let pins = self.pins().await?;
+        let commands = [Some(command), create, pins.then(|| self.pin())];
+        let replies = self.client.block(commands.into_iter().flatten()).fetch::<Vec<Value>>();
+        let sent = replies.await.and_then(|replies| {
+            let reply = match replies.first() {
+                Some(Value::Error(error)) => return Err(error.clone().into()),
+                reply => reply.cloned().unwrap_or(Value::Nil),
+            };
+            self.known.has_group.store(true, Ordering::Relaxed);
+            self.warn_unless_pinned(replies.last().filter(|_| pins));
+            Ok(reply)
+        });
+        if pins && matches!(&sent, Err(CommandError::Server(error)) if error.code() == "OOM") {
+            // The pin was refused with the job. Alone it is never refused, and it protects the jobs that are there.
+            drop(self.client.call(self.pin()).run().await);
+        }
+        sent
     }
 
     pub(super) async fn len(&self) -> Result<u64, CommandError> {
         self.client.call(self.command("XLEN")).fetch().await
     }
 
-    /// Creates the stream and its group, unless they exist.
-    pub(super) async fn create(&self) -> Result<(), CommandError> {
-        let create = self.client.command("XGROUP").arg("CREATE").key(&*self.key);
-        match create.args([GROUP, "0", "MKSTREAM"]).run().await {
-            Err(CommandError::Server(error)) if error.code() == "BUSYGROUP" => Ok(()),
-            result => result,
-        }
+    pub(super) async fn delayed_len(&self) -> Result<u64, CommandError> {
+        self.client.command("ZCARD").key(self.delayed_key()).fetch().await
     }
 
-    /// Takes the oldest job that was never delivered, and waits for one for at most `wait`.
-    pub(super) async fn take_new(&self, wait: Duration) -> Result<Option<Taken>, CommandError> {
-        let read = self
-            .client
-            .command("XREADGROUP")
-            .args(["GROUP", GROUP, CONSUMER, "COUNT", "1"]);
-        let read = if wait.is_zero() {
-            read
-        } else {
-            read.arg("BLOCK").arg(whole_ms(wait))
-        };
-        let read = read.arg("STREAMS").key(&*self.key).arg(">");
-        let streams: Option<Vec<(Bytes, Vec<Entry>)>> = read.fetch().await?;
-        let mut entries = streams.into_iter().flatten().flat_map(|(_, entries)| entries);
-        Ok(entries.next().map(|entry| Taken::new(entry, 1)))
+    /// Creates and pins the queue if that is needed, runs [`scripts::CHECK`], and reads the job that this has given to `owner`. It prefers
+    /// one with an id above `after`. All that is one write, which may use the reserve of a full queue because it takes jobs.
+    pub(super) async fn check(&self, owner: &str, after: Option<&str>) -> Result<Checked, CommandError> {
+        let pins = self.pins().await?;
+        let script = self.script_of(scripts::CHECK, owner).arg(whole_ms(self.options.lease));
+        let script = script.arg(after.map_or_else(|| "-".to_owned(), |id| format!("({id}")));
+        let script = script.arg(self.delayed_key()).arg(u8::from(self.known.begin_sweep()));
+        // The job does not pass through the script, whose memory is limited. Reading it counts its delivery.
+        let read = self.read(owner, Duration::ZERO).arg("0");
+        let commands = [Some(self.create()), pins.then(|| self.pin()), Some(script), Some(read)];
+        let client = self.worker_client();
+        let mut replies: Vec<Value> = client.block(commands.into_iter().flatten()).fetch().await?;
+        let mut last = || replies.pop().unwrap_or(Value::Nil);
+        let job = Taken::of_reply(last(), 1)?;
+        let (deliveries, wait_ms): (u64, i64) = last().convert()?;
+        self.warn_unless_pinned(replies.last().filter(|_| pins));
+        Ok(Checked {
+            job: job.map(|job| Taken { deliveries, ..job }),
+            next_in: u64::try_from(wait_ms).ok().map(Duration::from_millis),
+        })
     }
 
-    /// Takes a job whose lease has expired.
-    pub(super) async fn take_expired(&self) -> Result<Option<Taken>, CommandError> {
-        let lease_ms = whole_ms(self.lease);
-        let list = self
-            .command("XPENDING")
-            .args([GROUP, "IDLE"])
-            .arg(lease_ms)
-            .args(["-", "+"])
-            .arg(CANDIDATES);
-        loop {
-            let mut expired: Vec<(String, Value, Value, u64)> = self.client.call(list.clone()).fetch().await?;
-            let Some(chosen) = (self.client.inner.random() as usize).checked_rem(expired.len()) else {
-                return Ok(None);
-            };
-            let (id, _, _, deliveries) = expired.swap_remove(chosen);
-            // It gets nothing if another worker has been quicker, or if the entry was deleted. Either way the id is not listed again.
-            let mut claimed: Vec<Entry> = self.client.call(self.claim(&id, lease_ms)).fetch().await?;
-            if let Some(entry) = claimed.pop() {
-                return Ok(Some(Taken::new(entry, deliveries + 1)));
+    /// Takes the oldest job that was never delivered. It waits for one for at most `wait`, as [`take_until`] does.
+    pub(super) async fn take_new(
+        &self,
+        owner: &str,
+        wait: Duration,
+        caller: &Caller,
+        stop: impl Future<Output = ()>,
+    ) -> Result<Option<Taken>, CommandError> {
+        let read = self.read(owner, wait).arg(">");
+        Taken::of_reply(take_until(&self.worker_client(), &read, caller, stop).await?, 1)
+    }
+
+    /// Begins the lease of an owner's job anew. Returns whether it still has one.
+    pub(super) async fn renew(&self, owner: &str) -> Result<bool, CommandError> {
+        self.worker_client()
+            .call(self.script_of(scripts::RENEW, owner))
+            .fetch()
+            .await
+    }
+
+    /// Ends a delivery, and removes its owner. Returns whether that has changed a job. It is safe to repeat.
+    pub(super) async fn end(&self, owner: &str, ending: &Ending) -> Result<bool, CommandError> {
+        let (client, release) = (self.worker_client(), || self.script_of(scripts::RELEASE, owner));
+        let release = match ending {
+            Ending::Acknowledged(id) => {
+                let forget = Command::new("XGROUP")
+                    .arg("DELCONSUMER")
+                    .key(&*self.key)
+                    .args([GROUP, owner]);
+                let commands = [
+                    self.command("XACK").args([GROUP, id]),
+                    self.command("XDEL").arg(id),
+                    forget,
+                ];
+                // The last fails if the queue was deleted.
+                let (was_pending, (), _): (bool, (), Value) = client.block(commands).fetch().await?;
+                return Ok(was_pending);
             }
+            Ending::Released(_) if self.options.backoff.is_zero() => release().args(["TIME", "1", "0"]),
+            Ending::Released(deliveries) => {
+                let pause = self.options.pause(*deliveries, client.inner.random());
+                release()
+                    .arg("IDLE")
+                    .arg(whole_ms(self.options.lease.saturating_sub(pause)))
+                    .arg(0)
+            }
+            Ending::Unreceived => release().args(["TIME", "1", "1"]),
+        };
+        client.call(release).fetch().await
+    }
+
+    pub(super) fn dead_key(&self) -> &[u8] {
+        self.known.dead_key.get_or_init(|| key_beside(&self.key, "dead"))
+    }
+
+    fn delayed_key(&self) -> &[u8] {
+        self.known.delayed_key.get_or_init(|| key_beside(&self.key, "delayed"))
+    }
+
+    /// The client for the requests of the queues' thread. A closing client opens no session.
+    fn worker_client(&self) -> Client {
+        let inner = &self.client.inner;
+        Client {
+            sessions: (!inner.closing.is_raised()).then(|| Arc::clone(&inner.queues.sessions)),
+            ..self.client.clone()
         }
     }
 
-    /// Begins a job's lease anew. Returns whether the job is still in the queue.
-    pub(super) async fn renew(&self, id: &str) -> Result<bool, CommandError> {
-        let ids: Vec<String> = self.client.call(self.claim(id, 0).arg("JUSTID")).fetch().await?;
-        Ok(!ids.is_empty())
+    /// Whether the queue's keys are to be pinned. A cache loses jobs anyway, so there the share of pins would only refuse some.
+    async fn pins(&self) -> Result<bool, Error> {
+        let inner = &self.client.inner;
+        if !inner.first_map.is_known() {
+            Box::pin(inner.wait_for_map(None)).await?;
+        }
+        Ok(!inner.pool.is_cache())
     }
 
-    /// Ends a job's lease, and sets how often it has been delivered.
-    pub(super) async fn release(&self, id: &str, deliveries: u64) -> Result<(), CommandError> {
-        let release = self
-            .claim(id, 0)
-            .args(["TIME", "1", "RETRYCOUNT"])
-            .arg(deliveries)
-            .arg("JUSTID");
-        self.client.call(release).run().await
+    /// `pinned` is the reply to [`Stream::pin`], unless the cluster is a cache.
+    fn warn_unless_pinned(&self, pinned: Option<&Value>) {
+        let reason = match pinned {
+            None => "the cluster is a cache, which evicts jobs and loses them with a node: keep the queue in a store",
+            Some(Value::Error(_)) => {
+                "the cluster cannot pin queues until every node is upgraded: until then keep the queue in a database that does not evict"
+            }
+            Some(_) => return,
+        };
+        if !self.options.accepts_loss && self.known.begin_warning() {
+            let queue = String::from_utf8_lossy(&self.key);
+            tracing::warn!(%queue, "jobs can be lost, because {reason}, or call `Queue::accept_loss`");
+        }
     }
 
-    /// Removes a job. Returns whether it was there.
-    pub(super) async fn remove(&self, id: &str) -> Result<bool, CommandError> {
-        let commands = [self.command("XACK").args([GROUP, id]), self.command("XDEL").arg(id)];
-        let (was_pending, ()): (bool, ()) = self.client.block(commands).fetch().await?;
-        Ok(was_pending)
+    /// Its error says that the group exists.
+    fn create(&self) -> Command {
+        let create = Command::new("XGROUP").arg("CREATE").key(&*self.key);
+        create.args([GROUP, "0", "MKSTREAM"])
     }
 
-    fn claim(&self, id: &str, least_idle_ms: u64) -> Command {
-        self.command("XCLAIM")
-            .args([GROUP, CONSUMER])
-            .arg(least_idle_ms)
-            .arg(id)
+    /// Its error says that the cluster's format has no such pins.
+    fn pin(&self) -> Command {
+        Command::new("XGROUP").arg("PIN").key(&*self.key)
+    }
+
+    /// `XREADGROUP` without its last argument.
+    fn read(&self, owner: &str, wait: Duration) -> Command {
+        let mut read = Command::new("XREADGROUP").args(["GROUP", GROUP, owner, "COUNT", "1"]);
+        if !wait.is_zero() {
+            read = read.arg("BLOCK").arg(whole_ms(wait));
+        }
+        read.arg("STREAMS").key(&*self.key)
+    }
+
+    fn script(&self, source: &str) -> Command {
+        Command::new("EVAL").arg(source).arg(1).key(&*self.key)
+    }
+
+    /// A script with the arguments that all scripts of an owner begin with.
+    fn script_of(&self, source: &str, owner: &str) -> Command {
+        let limit = self.options.max_deliveries;
+        let dead_key: &[u8] = if limit == 0 { &[] } else { self.dead_key() };
+        let pins = u8::from(!self.client.inner.pool.is_cache());
+        self.script(source).arg(owner).arg(pins).arg(limit).arg(dead_key)
     }
 
     fn command(&self, name: &str) -> Command {
@@ -143,6 +322,46 @@ impl Stream {
     }
 }
 
+/// The name of a further key of a queue. It has the queue's slot, and begins with the queue's key, so that a grant for a prefix covers it.
+fn key_beside(key: &[u8], role: &str) -> Vec<u8> {
+    let (slot, name) = (slot_of(key), [key, b":", role.as_bytes()].concat());
+    let tagged = [&name[..], b":{", key, b"}"].concat();
+    // Only a key with stray braces needs a number.
+    let numbered = (0..u64::MAX).map(|number| [&name[..], format!(":{number}").as_bytes()].concat());
+    let mut candidates = [name.clone(), tagged].into_iter().chain(numbered);
+    let found = candidates.find(|candidate| slot_of(candidate) == slot);
+    found.expect("invariant: some number gives each slot")
+}
+
 fn whole_ms(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX).max(1)
+    u64::try_from(duration.as_nanos().div_ceil(1_000_000))
+        .unwrap_or(u64::MAX)
+        .max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_further_keys_of_a_queue_have_its_slot_and_its_prefix() {
+        assert_eq!(key_beside(b"jobs", "dead"), b"jobs:dead:{jobs}");
+        assert_eq!(key_beside(b"{app}:jobs", "delayed"), b"{app}:jobs:delayed");
+        for key in ["{}{x}", "a{b", "a}b"].map(str::as_bytes) {
+            let beside = key_beside(key, "dead");
+            assert!(slot_of(&beside) == slot_of(key) && beside.starts_with(key));
+        }
+    }
+
+    #[test]
+    fn a_pause_doubles_up_to_the_lease() {
+        let options = Options {
+            lease: Duration::from_secs(30),
+            backoff: Duration::from_secs(2),
+            max_deliveries: 0,
+            accepts_loss: false,
+        };
+        let shortest = [1, 2, 3, 4, 5, u64::MAX].map(|deliveries| options.pause(deliveries, 0).as_secs());
+        assert_eq!(shortest, [1, 2, 4, 8, 15, 15]);
+    }
 }

@@ -1,18 +1,22 @@
 //! The typed queue.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
+use futures_util::future::join_all;
 use generation_client::cache::{Json, Utf8};
 use generation_client::command::Value;
 use generation_client::queue::{Job, QueueError, Worker};
+use generation_client::{Client, ClientConfig};
 use generation_testkit::PATIENCE;
+use generation_testkit::processes::Cluster;
 use tokio::time::{sleep, timeout};
 
 use super::commands::ask;
-use super::{HOUR, builder, connect, start_in_memory, until};
+use super::{HOUR, builder, connect, start, start_in_memory, until};
+use crate::backups::json;
 
-async fn next(worker: &mut Worker<Json<u32>>) -> Job<u32> {
+pub(super) async fn next(worker: &mut Worker<Json<u32>>) -> Job<u32> {
     timeout(PATIENCE, worker.recv()).await.unwrap().unwrap()
 }
 
@@ -53,7 +57,11 @@ async fn a_job_that_nobody_has_received_goes_back_to_the_queue() {
     queue.send(&0).await.unwrap();
     next(&mut idle).await.ack().await.unwrap();
     queue.send(&1).await.unwrap();
-    assert!(idle.recv().now_or_never().is_none());
+    // The search runs on another thread, which may be done before the first poll is.
+    while let Some(job) = idle.recv().now_or_never() {
+        job.unwrap().ack().await.unwrap();
+        queue.send(&1).await.unwrap();
+    }
     until(async || ask::<Vec<Value>>(&client, "XPENDING q workers - + 1").await.len() == 1).await;
     let job = next(&mut queue.worker()).await;
     assert_eq!((*job.value(), job.deliveries()), (1, 1));
@@ -125,6 +133,185 @@ async fn failing_and_foreign_jobs_hold_up_no_other() {
             .to_string()
             .contains("100 ms")
     );
+}
+
+/// The consumers of the queue `q`.
+async fn consumers(client: &Client) -> usize {
+    ask::<Vec<Value>>(client, "XINFO CONSUMERS q workers").await.len()
+}
+
+#[tokio::test]
+async fn a_worker_learns_that_it_has_lost_its_job_and_cannot_release_it() {
+    let cluster = start_in_memory();
+    let client = connect(&cluster).await;
+    let queue = client.queue::<Json<u32>>("q").backoff(Duration::ZERO);
+    let id = queue.send(&7).await.unwrap();
+    let first = next(&mut queue.clone().lease(Duration::from_secs(1)).worker()).await;
+    // A worker of 0.7.0 takes it over, and releases it.
+    ask::<()>(&client, &format!("XCLAIM q workers worker 0 {id} TIME 1")).await;
+    let second = next(&mut queue.lease(HOUR).worker()).await;
+    timeout(PATIENCE, first.lost()).await.unwrap();
+    assert_eq!(
+        (first.is_held(), second.is_held(), second.deliveries()),
+        (false, true, 3)
+    );
+    first.release().await.unwrap();
+    assert_eq!(
+        ask::<Vec<Value>>(&client, "XPENDING q workers IDLE 3600000 - + 1").await,
+        []
+    );
+    assert!(second.ack().await.unwrap());
+    assert_eq!(consumers(&client).await, 1, "only the old worker's is left");
+}
+
+#[tokio::test]
+async fn a_failing_job_pauses_and_becomes_a_dead_letter() {
+    const PAUSE: Duration = Duration::from_millis(400);
+    let cluster = start_in_memory();
+    let client = connect(&cluster).await;
+    let queue = client
+        .queue::<Json<u32>>("q")
+        .lease(PAUSE * 4)
+        .backoff(PAUSE)
+        .max_deliveries(3);
+    let (mut worker, dead) = (queue.worker(), queue.dead_letters());
+    queue.send(&7).await.unwrap();
+    let began = Instant::now();
+    for delivery in 1..=3 {
+        let job = next(&mut worker).await;
+        assert_eq!(job.deliveries(), delivery);
+        job.release().await.unwrap();
+    }
+    assert!(began.elapsed() + Duration::from_millis(5) >= PAUSE * 3 / 2);
+    assert_eq!((queue.backlog().await.unwrap(), dead.backlog().await.unwrap()), (0, 1));
+
+    // The second job's worker dies.
+    let mut worker = queue.clone().max_deliveries(1).worker();
+    queue.send(&8).await.unwrap();
+    drop(next(&mut worker).await);
+    tokio::select! {
+        job = worker.recv() => panic!("{job:?} was delivered again"),
+        () = until(async || dead.backlog().await.unwrap() == 2) => {}
+    }
+    for value in [7, 8] {
+        let job = next(&mut dead.worker()).await;
+        assert!(*job.value() == value && job.ack().await.unwrap());
+    }
+}
+
+#[tokio::test]
+async fn delayed_jobs_come_when_they_are_due_and_no_old_worker_sees_them_before() {
+    const DELAY: Duration = Duration::from_millis(300);
+    let cluster = start_in_memory();
+    let client = connect(&cluster).await;
+    let (queue, began) = (client.queue::<Json<u32>>("q"), Instant::now());
+    for (job, delay) in [(1, HOUR), (2, DELAY), (2, DELAY)] {
+        queue.send_after(&job, delay).await.unwrap();
+    }
+    assert_eq!((queue.delayed().await.unwrap(), queue.backlog().await.unwrap()), (3, 0));
+    for _ in 0..2 {
+        let job = next(&mut queue.worker()).await;
+        assert!(*job.value() == 2 && began.elapsed() >= DELAY && job.ack().await.unwrap());
+    }
+    assert_eq!(queue.delayed().await.unwrap(), 1);
+    let old: Option<Vec<Value>> = ask(&client, "XREADGROUP GROUP workers worker STREAMS q >").await;
+    assert_eq!(old, None);
+}
+
+#[tokio::test]
+async fn a_job_longer_than_a_frame_is_sent_and_delivered_again() {
+    let cluster = start(1, &["--durability", "memory", "--memory", "512MiB"]);
+    let queue = connect(&cluster).await.queue::<Utf8>("q").backoff(Duration::ZERO);
+    let long = "j".repeat(9 << 20);
+    queue.send(&long).await.unwrap();
+    for _ in 0..2 {
+        let job = timeout(PATIENCE, queue.worker().recv()).await.unwrap().unwrap();
+        assert!(*job.value() == long);
+        job.release().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_job_stays_with_a_worker_whose_thread_is_blocked() {
+    const LEASE: Duration = Duration::from_secs(3);
+    let cluster = start_in_memory();
+    let client = connect(&cluster).await;
+    let queue = client.queue::<Json<u32>>("q").lease(LEASE);
+    queue.send(&7).await.unwrap();
+    let job = next(&mut queue.worker()).await;
+    let other = builder(&cluster);
+    let receive = move || {
+        let queue = other.connect_blocking().unwrap().queue::<Json<u32>>("q").lease(LEASE);
+        queue.worker().recv_timeout(LEASE * 2).unwrap().is_some()
+    };
+    assert!(!std::thread::spawn(receive).join().unwrap());
+    assert!(job.ack().await.unwrap());
+}
+
+#[tokio::test]
+async fn an_acknowledgement_outlasts_its_timeout() {
+    let mut cluster = Cluster::start(&["--shards", "1"]);
+    let builder = Client::builder().config(ClientConfig::load(cluster.config()).unwrap());
+    let patient = builder
+        .clone()
+        .timeout(PATIENCE)
+        .connect()
+        .await
+        .unwrap()
+        .queue::<Json<u32>>("q");
+    patient.send(&7).await.unwrap();
+    let client = builder.timeout(Duration::from_secs(1)).connect().await.unwrap();
+    let job = next(&mut client.queue("q").lease(Duration::from_secs(5)).worker()).await;
+    cluster.stop();
+    assert!(job.ack().await.is_err());
+    cluster.start_again();
+    until(async || patient.backlog().await.unwrap() == 0).await;
+}
+
+#[tokio::test]
+async fn an_orderly_stop_gives_back_every_job_that_nobody_has_begun() {
+    let cluster = start_in_memory();
+    let (client, other) = (connect(&cluster).await, connect(&cluster).await);
+    let queue = client.queue::<Json<u32>>("q").lease(HOUR);
+    for job in 0..40 {
+        queue.send(&job).await.unwrap();
+    }
+    let mut workers: Vec<_> = (0..20).map(|_| queue.worker()).collect();
+    let first_jobs = join_all(workers.iter_mut().map(next)).await;
+    join_all(first_jobs.into_iter().map(Job::ack)).await;
+    // All have a request under way. Half of them are dropped, and the others outlive the client.
+    let begun: Vec<_> = workers
+        .iter_mut()
+        .filter_map(|worker| worker.recv().now_or_never())
+        .collect();
+    workers.truncate(10);
+    client.close().await;
+    let mut worker = other.queue::<Json<u32>>("q").lease(HOUR).worker();
+    for _ in begun.len()..20 {
+        let job = next(&mut worker).await;
+        assert!(job.deliveries() == 1 && job.ack().await.unwrap());
+    }
+}
+
+#[tokio::test]
+async fn a_producer_needs_only_to_write_and_a_worker_to_read_and_write() {
+    let cluster = Cluster::start(&["--shards", "1"]);
+    for line in [
+        "access role set producer --grant write:q",
+        "access role set worker --grant read,write:q",
+        "access bind client/web producer",
+        "access bind client/view worker",
+        "access unbind client/*",
+    ] {
+        json(&cluster, line);
+    }
+    let producer = crate::access::client(&cluster, "web", "web").await;
+    let worker = crate::access::client(&cluster, "view", "view").await;
+    until(async || producer.get("q").await.is_err()).await;
+    producer.queue::<Json<u32>>("q").send(&7).await.unwrap();
+    let mut worker = worker.queue::<Json<u32>>("q").backoff(Duration::ZERO).worker();
+    next(&mut worker).await.release().await.unwrap();
+    assert!(next(&mut worker).await.ack().await.unwrap());
 }
 
 #[test]

@@ -1,0 +1,118 @@
+//! The Lua scripts of a queue. `KEYS[1]` is its stream. [`super::stream`] describes the stored state.
+//!
+//! Other keys are passed as arguments, so that a queue which does not use them needs no permission for them.
+
+/// The start of the scripts that act for an owner. `ARGV` begins with the owner's name, 1 if keys are to be pinned, the limit of
+/// deliveries or 0, and the key of the dead-letter queue.
+macro_rules! prelude {
+    () => {
+        "
+local queue, owner, pins, limit, dead = KEYS[1], ARGV[1], ARGV[2] == '1', tonumber(ARGV[3]), ARGV[4]
+local nobody = 'worker:0000000000000000'
+local function pending_of(consumer)
+  local rows = redis.pcall('XPENDING', queue, 'workers', '-', '+', 1, consumer)
+  if rows.err and string.sub(rows.err, 1, 7) ~= 'NOGROUP' then error(rows) end
+  return rows[1]
+end
+local function forget(consumer)
+  redis.pcall('XGROUP', 'DELCONSUMER', queue, 'workers', consumer)
+end
+local function move_to_dead_letters(id, deliveries)
+  local entry = redis.call('XRANGE', queue, id, id)[1]
+  if entry then
+    redis.call('XADD', dead, '*', 'id', id, 'deliveries', deliveries, unpack(entry[2]))
+    if pins then redis.pcall('XGROUP', 'PIN', dead) end
+  end
+  redis.call('XACK', queue, 'workers', id)
+  redis.call('XDEL', queue, id)
+end
+"
+    };
+}
+
+/// Moves delayed jobs that are due to the stream, and gives the owner a job whose lease or pause has ended.
+///
+/// Further arguments: the lease in milliseconds, the id from which to look, the key of the delayed jobs, and 1 to remove the consumers that
+/// have had no job and no request for a minute. Returns the number of the job's delivery or 0, and the milliseconds until there is more
+/// to do or -1. One call moves at most 100 jobs or about 1 MiB, and looks at 64 expired ones.
+pub(super) const CHECK: &str = concat!(
+    prelude!(),
+    "
+local lease, from, delayed, wait = ARGV[5], ARGV[6], ARGV[7], -1
+if ARGV[8] == '1' then
+  for _, consumer in ipairs(redis.call('XINFO', 'CONSUMERS', queue, 'workers')) do
+    if consumer[4] == 0 and consumer[6] > 60000 and string.sub(consumer[2], 1, 7) == 'worker:' then forget(consumer[2]) end
+  end
+end
+if not redis.pcall('XPENDING', queue, 'delayed').err then
+  if pins then redis.pcall('XGROUP', 'PIN', delayed) end
+  local time, bytes = redis.call('TIME'), 0
+  local now = time[1] * 1000 + math.floor(time[2] / 1000)
+  for _ = 1, 100 do
+    local first = redis.call('ZRANGE', delayed, 0, 0, 'WITHSCORES')
+    wait = first[1] and math.max(first[2] - now, 0) or -1
+    if wait ~= 0 or bytes > 1048576 then break end
+    redis.call('XADD', queue, '*', 'job', string.sub(first[1], 17))
+    redis.call('ZREMRANGEBYRANK', delayed, 0, 0)
+    bytes = bytes + #first[1]
+  end
+end
+for _ = 1, 64 do
+  local row = redis.call('XPENDING', queue, 'workers', 'IDLE', lease, from, '+', 1)[1]
+  if row then
+    local id, previous, deliveries, is_taken = row[1], row[2], row[4], false
+    if limit > 0 and deliveries >= limit then
+      move_to_dead_letters(id, deliveries)
+    else
+      is_taken = #redis.call('XCLAIM', queue, 'workers', owner, 0, id, 'JUSTID') > 0
+    end
+    if previous ~= nobody and string.sub(previous, 1, 7) == 'worker:' and not pending_of(previous) then forget(previous) end
+    if is_taken then return {deliveries + 1, wait} end
+    from = '(' .. id
+  elseif from == '-' then
+    return {0, wait}
+  else
+    from = '-'
+  end
+end
+return {0, 0}
+"
+);
+
+/// Begins the lease of the owner's job anew. Returns whether it still has one.
+pub(super) const RENEW: &str = concat!(
+    prelude!(),
+    "
+local row = pending_of(owner)
+if row and #redis.call('XCLAIM', queue, 'workers', owner, 0, row[1], 'JUSTID') > 0 then return 1 end
+forget(owner)
+return 0
+"
+);
+
+/// Gives up the owner's job, and removes the owner. Returns whether it had one.
+///
+/// Further arguments: an option of `XCLAIM` with its value, which sets the job's idle time, and 1 if the delivery does not count.
+pub(super) const RELEASE: &str = concat!(
+    prelude!(),
+    "
+local row, uncounted = pending_of(owner), tonumber(ARGV[7])
+if row and uncounted == 0 and limit > 0 and row[4] >= limit then
+  move_to_dead_letters(row[1], row[4])
+elseif row then
+  redis.call('XCLAIM', queue, 'workers', nobody, 0, row[1], ARGV[5], ARGV[6], 'RETRYCOUNT', row[4] - uncounted, 'JUSTID')
+end
+forget(owner)
+return row and 1 or 0
+"
+);
+
+/// Adds a delayed job. Arguments: the key of the delayed jobs, the delay in milliseconds, the member, and 1 if that key is to be pinned.
+pub(super) const DELAY: &str = "
+local created = redis.pcall('XGROUP', 'CREATE', KEYS[1], 'delayed', '$', 'MKSTREAM')
+if created.err and string.sub(created.err, 1, 9) ~= 'BUSYGROUP' then return created end
+local time = redis.call('TIME')
+redis.call('ZADD', ARGV[1], time[1] * 1000 + math.ceil(time[2] / 1000) + ARGV[2], ARGV[3])
+if ARGV[4] == '1' then redis.pcall('XGROUP', 'PIN', ARGV[1]) end
+return 1
+";
