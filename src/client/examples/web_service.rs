@@ -130,7 +130,9 @@ pub(crate) async fn serve(client: Client, listener: TcpListener) -> std::io::Res
             .ttl(Duration::from_mins(5))
             .near(16 << 20, Duration::from_secs(1))
             .when_unavailable(WhenUnavailable::Load),
-        sessions: client.cache("example:session:").ttl(Duration::from_hours(12)),
+        sessions: client
+            .cache("example:session:")
+            .expire_after_idle(Duration::from_hours(12)),
     };
     let routes = Router::new()
         .route("/session", post(sign_in).delete(sign_out))

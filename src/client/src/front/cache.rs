@@ -23,6 +23,7 @@ mod codec;
 mod compression;
 mod error;
 mod expiry;
+mod invalidation;
 mod load;
 mod metrics;
 mod miss;

@@ -6,7 +6,7 @@
 //! |---|---|
 //! | transport | [`lifetime`], [`tasks`], [`runtime_thread`], [`config`], [`tls`], [`mtu`], [`probe`], [`health`], [`mailbox`], [`streams`], [`idle`], [`socket`], [`quic`] |
 //! | connections | [`watch_table`], [`connection`], [`seed_routes`], [`pool`], [`answer`], [`subscriptions`] |
-//! | cluster state | [`seeds`], [`sessions`], [`running`], [`command_keys`], [`outages`], [`own_changes`], [`queue_state`], [`first_map`], [`state`], [`leaders`], [`maps`], [`lazy`], [`announcements`], [`background`] |
+//! | cluster state | [`seeds`], [`sessions`], [`running`], [`command_keys`], [`outages`], [`own_changes`], [`invalidations`], [`queue_state`], [`first_map`], [`state`], [`leaders`], [`maps`], [`lazy`], [`announcements`], [`background`] |
 //! | requests | [`detours`], [`admission`], [`attempt`], [`targets`], [`hedging`], [`dispatch`], [`direct`], [`get`], [`once`], [`scatter`] |
 //! | listing and watching | [`options`], [`scan`], [`events`], [`outbox`], [`feeds`], [`watch`], [`near`], [`flight`], [`hints`] |
 //! | operations | [`handle`], [`transaction`], [`staging`], [`collection`], [`long`], [`ops`], [`multi`], [`prefix`] |
@@ -40,6 +40,7 @@ mod health;
 mod hedging;
 mod hints;
 mod idle;
+mod invalidations;
 mod lazy;
 mod leaders;
 mod lease;

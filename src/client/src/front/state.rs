@@ -14,6 +14,7 @@ use tokio::time::{Instant, timeout};
 use super::command_keys::CommandKeys;
 use super::first_map::FirstMap;
 use super::health::Health;
+use super::invalidations::Invalidations;
 use super::lifetime::{Cleanups, Restartable, Signal};
 use super::outages::Outages;
 use super::own_changes::OwnChanges;
@@ -89,6 +90,8 @@ pub(crate) struct Inner {
     pub(super) sessions: Arc<Sessions>,
     /// What its typed caches have put and invalidated.
     pub(super) cache_changes: Mutex<OwnChanges>,
+    /// The invalidations of its typed caches that have yet to be delivered.
+    pub(super) invalidations: Invalidations,
     pub(super) queues: QueueState,
     /// The requests of its typed caches that are known to fail.
     pub(super) outages: Arc<Outages>,
@@ -197,6 +200,7 @@ impl Inner {
             moved: Notify::new(),
             sessions: Arc::default(),
             cache_changes: Mutex::default(),
+            invalidations: Invalidations::default(),
             queues: QueueState::default(),
             outages: Arc::default(),
             near_streams: Semaphore::new(NEAR_STREAMS),

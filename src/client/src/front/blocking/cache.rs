@@ -1,6 +1,8 @@
 //! The typed cache in the blocking client.
 
+use std::collections::HashMap;
 use std::fmt;
+use std::hash::Hash;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,6 +36,7 @@ pub struct Cache<C> {
 impl<C: Codec> Cache<C> {
     options! { Cache:
         ttl(ttl: Duration);
+        expire_after_idle(idle: Duration);
         ttl_with(ttl_of: impl Fn(&C::Value) -> Option<Duration> + Send + Sync + 'static);
         ttl_jitter(fraction: f64);
         refresh_ahead(time: Duration);
@@ -75,6 +78,27 @@ impl<C: Codec> Cache<C> {
             self.run(batch.finish(Some(values)))?;
         }
         Ok(batch.into_values())
+    }
+
+    /// As [`crate::Cache::get_or_load_by_key`], with a loader like that of [`Cache::get_or_load`].
+    pub fn get_or_load_by_key<K, E, R>(
+        &self,
+        keys: impl IntoIterator<Item = K>,
+        mut loader: impl FnMut(Vec<K>) -> Result<R, E>,
+    ) -> Result<HashMap<K, C::Value>, LoadError<E>>
+    where
+        K: AsRef<[u8]> + Eq + Hash + Clone,
+        R: IntoIterator<Item = (K, C::Value)>,
+        E: Send + Sync + 'static,
+    {
+        let keys = Keys::distinct(keys)?;
+        let mut batch = self.look_up_all(&keys)?;
+        while let Some(positions) = self.run(batch.next())? {
+            let values =
+                batch.run_blocking(|| loader(keys.copy(&positions)).map(|rows| keys.arrange(&positions, rows)));
+            self.run(batch.finish(Some(values)))?;
+        }
+        Ok(keys.into_map(batch.into_found()))
     }
 
     fn look_up_all<K: AsRef<[u8]>>(&self, keys: &Keys<K>) -> Result<Batch<C>, Error> {

@@ -148,7 +148,10 @@ impl<C: Codec> Batch<C> {
     /// Records how far each of the waiting keys has got.
     async fn advance<E>(&mut self, progress: Vec<Progress<C::Value, E>>) -> Result<(), LoadError<E>> {
         let (mut failed, mut first_error) = (Vec::new(), None);
-        for (pending, progress) in std::mem::take(&mut self.waiting).into_iter().zip(progress) {
+        for (mut pending, progress) in std::mem::take(&mut self.waiting).into_iter().zip(progress) {
+            if matches!(progress, Ok(Some(Resolved::Found(_))) | Err(_)) {
+                pending.1.end_wait();
+            }
             match progress {
                 Ok(None) => self.waiting.push(pending),
                 Ok(Some(Resolved::Found(value))) => self.values[pending.0] = Some(value),
@@ -185,10 +188,11 @@ impl<C: Codec> Batch<C> {
         Ok(())
     }
 
-    /// Runs the loader of the keys that [`Batch::next`] has returned, and stores its values.
+    /// Runs the loader of the keys that [`Batch::next`] has returned, and stores its values. A key for which it returns `None` stays
+    /// without a value.
     pub(super) async fn load<E: Send + Sync + 'static>(
         &mut self,
-        loader: impl Future<Output = Result<Vec<C::Value>, E>>,
+        loader: impl Future<Output = Result<Vec<impl Into<Option<C::Value>>>, E>>,
     ) -> Result<(), LoadError<E>> {
         let values = load::run(&self.loads, loader).await;
         self.finish(values).await
@@ -202,9 +206,12 @@ impl<C: Codec> Batch<C> {
     /// Stores the loader's result, and gives it to the callers that wait.
     pub(in crate::front) async fn finish<E: Send + Sync + 'static>(
         &mut self,
-        loaded: Loaded<C::Value, E>,
+        loaded: Loaded<impl Into<Option<C::Value>>, E>,
     ) -> Result<(), LoadError<E>> {
-        let (claimed, loads) = (std::mem::take(&mut self.claimed), std::mem::take(&mut self.loads));
+        let (mut claimed, loads) = (std::mem::take(&mut self.claimed), std::mem::take(&mut self.loads));
+        for (_, miss) in &mut claimed {
+            miss.end_wait();
+        }
         let mut endings = Vec::new();
         let error = match loaded {
             Some(Ok(values)) if values.len() != loads.len() => {
@@ -213,6 +220,10 @@ impl<C: Codec> Batch<C> {
             }
             Some(Ok(values)) => {
                 for (((position, _), load), value) in claimed.iter().zip(loads).zip(values) {
+                    let Some(value) = value.into() else {
+                        self.values[*position] = None;
+                        continue;
+                    };
                     let encoded = Bytes::from(self.codec.encode(&value).map_err(CacheError::Encode)?);
                     let own_ttl = self.ttl_of.as_ref().and_then(|function| function.ttl_of(&value));
                     endings.push(load.finish(Outcome::Value(encoded, self.store.stored_ttl(own_ttl))));
@@ -245,6 +256,11 @@ impl<C: Codec> Batch<C> {
         values
             .map(|value| value.expect("invariant: every key has a value at the end"))
             .collect()
+    }
+
+    /// The same, with `None` for the keys that the loader has left out.
+    pub(in crate::front) fn into_found(self) -> Vec<Option<C::Value>> {
+        self.values
     }
 
     /// The value of a batch of one.

@@ -75,11 +75,13 @@ pub(super) struct Site {
     pub(super) store: Store,
     pub(super) key: Vec<u8>,
     pub(super) state: Arc<LockState>,
+    /// The version that the call has found expired.
+    expired: Option<u64>,
 }
 
 impl Site {
     /// The callers of a refresh are apart from those of a miss, so that nobody waits for a refresh after an invalidation.
-    pub(super) fn new(store: &Store, key: Vec<u8>, known: &Known) -> Self {
+    pub(super) fn new(store: &Store, key: Vec<u8>, known: &Known, expired: Option<u64>) -> Self {
         let state = match known {
             Known::Old(_) => store.state_of(&refresh_key(&key)),
             _ => store.state_of(&key),
@@ -88,7 +90,16 @@ impl Site {
             store: store.clone(),
             key,
             state,
+            expired,
         }
+    }
+
+    /// The phase of the value in a later reply.
+    pub(super) fn age(&self, reply: &GetReply) -> Age {
+        if self.expired == Some(reply.version()) {
+            return Age::Expired;
+        }
+        self.store.expiry.age(reply.ttl())
     }
 
     /// Asks the cluster for all waiters, until there is a result, one of them may load, or none is left.
@@ -131,7 +142,7 @@ impl Site {
         let Some(encoded) = reply.value().and_then(unescape) else {
             return Some(Known::without_value(&reply));
         };
-        if self.store.expiry.age(reply.ttl()) == Age::Expired {
+        if self.age(&reply) == Age::Expired {
             return Some(Known::Old(reply.version()));
         }
         self.state

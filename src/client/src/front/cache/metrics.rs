@@ -24,6 +24,8 @@ pub struct CacheMetrics {
     pub refreshes: u64,
     /// Expired values that were served because their loader failed.
     pub stale: u64,
+    /// Invalidations that failed and were not kept for later, because the client had kept too many.
+    pub lost_invalidations: u64,
     /// The metrics of the cache's near cache, or else of its client's.
     pub near: Option<NearMetrics>,
 }
@@ -53,6 +55,7 @@ pub(super) struct Counters {
     pub(super) undecodable: Counter,
     pub(super) refreshes: Counter,
     pub(super) stale: Counter,
+    pub(super) lost_invalidations: Counter,
 }
 
 impl Counters {
@@ -66,6 +69,7 @@ impl Counters {
             undecodable: self.undecodable.get(),
             refreshes: self.refreshes.get(),
             stale: self.stale.get(),
+            lost_invalidations: self.lost_invalidations.get(),
             near,
         }
     }

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use super::claim::{Claim, Known, Site, Target};
 use super::codec::Codec;
 use super::error::{CacheError, LoadError};
-use super::expiry::Age;
+use super::expiry::{Age, TtlOf};
 use super::load::Load;
 use super::store::Store;
 use super::stored::unescape;
@@ -32,8 +32,13 @@ pub(super) enum Resolved<V> {
 }
 
 /// Reads a key, and counts a hit or a miss.
-pub(super) async fn look_up<C: Codec>(store: &Store, codec: &C, key: Vec<u8>) -> Lookup<C::Value> {
-    let since = Instant::now();
+pub(super) async fn look_up<C: Codec>(
+    store: &Store,
+    codec: &C,
+    ttl_of: Option<&dyn TtlOf<C>>,
+    key: Vec<u8>,
+) -> Lookup<C::Value> {
+    let (since, mut expired) = (Instant::now(), None);
     let known = match store.read_for_load(&key).await {
         Err(error) => Known::Refused(error),
         Ok(reply) => match reply
@@ -44,7 +49,9 @@ pub(super) async fn look_up<C: Codec>(store: &Store, codec: &C, key: Vec<u8>) ->
             None => Known::without_value(&reply),
             Some(Err(_)) => Known::Vacant(reply.version()),
             Some(Ok(value)) => {
-                let (age, old) = (store.expiry.age(reply.ttl()), Known::Old(reply.version()));
+                let age = store.note_read(&key, &reply, || ttl_of?.ttl_of(&value));
+                let old = Known::Old(reply.version());
+                expired = (age == Age::Expired).then_some(reply.version());
                 if age != Age::Expired || store.refreshes.has_failed(&key, reply.version()) {
                     store.counters.hits.increment();
                     if age == Age::Expired {
@@ -53,14 +60,16 @@ pub(super) async fn look_up<C: Codec>(store: &Store, codec: &C, key: Vec<u8>) ->
                     if age == Age::Fresh || !store.refreshes.try_begin(&key, store.expiry.retry_interval()) {
                         return Lookup::Hit(value);
                     }
-                    return Lookup::Due(value, Miss::new(store, key, old, since));
+                    return Lookup::Due(value, Miss::new(store, key, old, since, expired));
                 }
                 old
             }
         },
     };
     store.counters.misses.increment();
-    Lookup::Miss(Miss::new(store, key, known, since))
+    let mut miss = Miss::new(store, key, known, since, expired);
+    miss.wait = expired.map(|version| (version, Instant::now()));
+    Lookup::Miss(miss)
 }
 
 /// A key that has to be loaded, for one call.
@@ -71,16 +80,33 @@ pub(super) struct Miss {
     since: Instant,
     /// The key had a value, which may serve the call if the loader fails.
     has_old_value: bool,
+    /// The expired version whose successor the call is waiting for, and the start of that wait.
+    wait: Option<(u64, Instant)>,
+}
+
+impl Drop for Miss {
+    fn drop(&mut self) {
+        if let Some((version, since)) = self.wait {
+            let Site { store, key, .. } = &self.site;
+            store.refreshes.record_abandoned(key, version, since..Instant::now());
+        }
+    }
 }
 
 impl Miss {
-    fn new(store: &Store, key: Vec<u8>, known: Known, since: Instant) -> Box<Self> {
+    fn new(store: &Store, key: Vec<u8>, known: Known, since: Instant, expired: Option<u64>) -> Box<Self> {
         Box::new(Self {
-            site: Site::new(store, key, &known),
+            site: Site::new(store, key, &known, expired),
             has_old_value: matches!(known, Known::Old(_)),
             known,
             since,
+            wait: None,
         })
+    }
+
+    /// Records that the call has a result for this key, and so has not given up.
+    pub(super) const fn end_wait(&mut self) {
+        self.wait = None;
     }
 
     /// Waits for another loader's result, or for the right to load. It is safe to cancel.
@@ -200,7 +226,7 @@ impl Miss {
         }
         let reply = store.read_latest(key).await.ok()?;
         let encoded = reply.value().and_then(unescape)?;
-        let age = store.expiry.age(reply.ttl());
+        let age = self.site.age(&reply);
         if age != Age::Fresh {
             store.refreshes.record_failure(key, reply.version());
         }

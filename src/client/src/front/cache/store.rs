@@ -8,18 +8,23 @@ use tokio::time::Instant;
 
 use super::availability::{WhenUnavailable, is_full, is_unavailable, unless_known_to_fail};
 use super::codec::{Codec, CodecError};
-use super::expiry::{Expiry, Refreshes};
+use super::expiry::{Age, Expiry, LongestTtl, Refreshes};
+use super::invalidation;
 use super::metrics::Counters;
 use super::stored;
 use crate::core::consistency::Consistency;
 use crate::core::error::{Error, Rejected};
 use crate::core::reply::{GetReply, Meta};
+use crate::core::transaction::{Condition, Op};
 use crate::front::handle::Client;
 use crate::front::hints::LockState;
-use crate::front::lease::{Lease, LockGuard};
+use crate::front::invalidations::Extent;
+use crate::front::lease::{Lease, LockGuard, is_transient};
+use crate::front::lifetime::OnDrop;
 use crate::front::ops::Put;
 use crate::front::outages::Access;
 use crate::front::own_changes::OwnChanges;
+use crate::front::transaction::execute_alone;
 
 const DEFAULT_LEASE: Duration = Duration::from_secs(5);
 const DEFAULT_LOAD_TIMEOUT: Duration = Duration::from_mins(1);
@@ -45,6 +50,7 @@ pub(super) struct Store {
     pub(super) when_unavailable: WhenUnavailable,
     pub(super) counters: Arc<Counters>,
     pub(super) refreshes: Arc<Refreshes>,
+    longest_ttl: Arc<LongestTtl>,
 }
 
 impl Store {
@@ -60,6 +66,7 @@ impl Store {
             when_unavailable: WhenUnavailable::default(),
             counters: Arc::default(),
             refreshes: Arc::default(),
+            longest_ttl: Arc::default(),
         }
     }
 
@@ -81,7 +88,42 @@ impl Store {
 
     /// How long the cluster is to keep a value, which may have its `own` time to live.
     pub(super) fn stored_ttl(&self, own: Option<Duration>) -> Option<Duration> {
+        if let Some(ttl) = own.or(self.expiry.ttl) {
+            self.longest_ttl.record(ttl);
+        }
         self.expiry.stored_ttl(own, self.client.inner.random())
+    }
+
+    /// The phase of a value that has been read, which may have its `own` time to live. If it is fresh, this read counts as its use.
+    pub(super) fn note_read(&self, key: &[u8], reply: &GetReply, own: impl Fn() -> Option<Duration>) -> Age {
+        let Some(remaining) = reply.ttl() else {
+            return Age::Fresh;
+        };
+        if self.expiry.is_of_longer_grace(remaining, &self.longest_ttl, &own) {
+            return Age::Expired;
+        }
+        let age = self.expiry.age(Some(remaining));
+        if age == Age::Fresh
+            && let Some(renewal) = self.expiry.renewal(remaining, own)
+            && self.refreshes.try_begin(key, renewal.interval)
+        {
+            self.renew(key, reply.version(), renewal.ttl);
+        }
+        age
+    }
+
+    /// Gives this version of a key a new time to live, in the background. After a failure, a later read tries again.
+    fn renew(&self, key: &[u8], version: u64, ttl: Duration) {
+        let client = Client {
+            sessions: None,
+            ..self.client.clone()
+        };
+        let (touch, timeout) = (
+            Op::touch(key).ttl(ttl).only_if(Condition::version(version)),
+            self.timeout,
+        );
+        let renewing = async move { drop(execute_alone(&client, &touch, Some(timeout)).await) };
+        tokio::spawn(self.client.inner.cleanups.track(renewing));
     }
 
     /// Whether a call goes on to its loader after this error.
@@ -104,6 +146,7 @@ impl Store {
 
     /// Reads at the cache's consistency level, but nothing older than this client's own changes.
     pub(super) async fn read(&self, key: &[u8]) -> Result<GetReply, Error> {
+        self.catch_up(key).await?;
         let reply = self.get(key, &self.consistency).await?;
         if self.may_lack_own_change(key, &reply.meta) {
             return self.get(key, &Consistency::Linearizable).await;
@@ -116,6 +159,7 @@ impl Store {
         if self.when_unavailable == WhenUnavailable::Fail {
             return self.read(key).await;
         }
+        self.catch_up_for_load(key).await?;
         let access = Access::Read(self.consistency.clone());
         // Boxed, so that it does not make the future of every hit larger.
         let reply = match Box::pin(self.guarded(key, access, self.get(key, &self.consistency))).await {
@@ -131,6 +175,7 @@ impl Store {
 
     /// Reads linearizably, for a call that has a loader.
     pub(super) async fn read_latest(&self, key: &[u8]) -> Result<GetReply, Error> {
+        self.catch_up_for_load(key).await?;
         let level = Consistency::Linearizable;
         self.guarded(key, Access::Read(level.clone()), self.get(key, &level))
             .await
@@ -183,6 +228,7 @@ impl Store {
         ttl: Option<Duration>,
         expected: Expected<'_>,
     ) -> Result<(), Error> {
+        self.catch_up_for_load(key).await?;
         let put = match expected {
             Expected::Value(placeholder) => self.put(key, encoded, ttl).if_value(placeholder),
             Expected::Version(version) => self.put(key, encoded, ttl).if_version(version),
@@ -192,28 +238,73 @@ impl Store {
         Ok(())
     }
 
-    /// Deletes all keys with the prefix. A deletion by prefix may skip a placeholder that is filled meanwhile, and a scan does not.
-    pub(super) async fn delete_all(&self) -> Result<(), Error> {
+    pub(super) async fn invalidate(&self, key: &[u8]) -> Result<(), Error> {
+        let delete = self.client.delete(key).timeout(self.timeout).send();
+        let deleted = self.keep_unless_confirmed(Extent::Key, key, delete).await?;
+        self.note_change(key, &deleted.meta);
+        Ok(())
+    }
+
+    pub(super) async fn invalidate_all(&self) -> Result<(), Error> {
         if self.prefix.is_empty() {
             let reason = "the cache's prefix is empty; use the client's `delete_all` to delete every key";
             return Err(Rejected::InvalidArgument(reason.to_owned()).into());
         }
-        let scan = self
-            .client
-            .keys()
-            .prefix(&self.prefix)
-            .linearizable()
-            .timeout(self.timeout);
-        let mut next = Some(scan.first());
-        while let Some(cursor) = next {
-            let page = scan.page(cursor).await?;
-            self.changes().record_shard(&page.meta);
-            let keys: Vec<Bytes> = page.entries.into_iter().map(|entry| entry.key).collect();
-            for deleted in self.client.multi_delete(keys).timeout(self.timeout).await {
-                let meta = deleted?.meta;
-                self.changes().record_shard(&meta);
+        let delete = invalidation::delete_all(&self.client, &self.prefix, self.timeout);
+        self.keep_unless_confirmed(Extent::Prefix, &self.prefix, delete).await
+    }
+
+    /// Awaits the request of an invalidation, and keeps that for later if it meets an outage or is cancelled.
+    async fn keep_unless_confirmed<T>(
+        &self,
+        extent: Extent,
+        key: &[u8],
+        request: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let unconfirmed = OnDrop::new(|| {
+            let inner = &self.client.inner;
+            if inner.invalidations.keep(extent, self.client.database, key) {
+                return invalidation::deliver_in_background(inner);
             }
-            next = page.next;
+            let count = self.counters.lost_invalidations.increment();
+            // An outage must not flood the log.
+            if count.is_power_of_two() {
+                tracing::warn!(
+                    count,
+                    "too many invalidations have failed to keep them all: old values may be served until they expire"
+                );
+            }
+        });
+        let result = request.await;
+        if !result.as_ref().is_err_and(is_transient) {
+            unconfirmed.cancel();
+        }
+        result
+    }
+
+    /// Whether an invalidation of this key is kept.
+    #[inline]
+    fn is_invalidated(&self, key: &[u8]) -> bool {
+        let inner = &self.client.inner;
+        !inner.invalidations.is_empty() && {
+            invalidation::deliver_in_background(inner);
+            inner.invalidations.of_key(self.client.database, key).is_some()
+        }
+    }
+
+    /// Delivers an invalidation of the key that is kept. It must precede every read and write of a key.
+    pub(super) async fn catch_up(&self, key: &[u8]) -> Result<(), Error> {
+        if self.is_invalidated(key) {
+            Box::pin(invalidation::deliver(&self.client, key, self.timeout)).await?;
+        }
+        Ok(())
+    }
+
+    /// As [`Store::catch_up`], for a call that has a loader.
+    async fn catch_up_for_load(&self, key: &[u8]) -> Result<(), Error> {
+        if self.is_invalidated(key) {
+            let delivery = invalidation::deliver(&self.client, key, self.timeout);
+            Box::pin(self.guarded(key, Access::Write, delivery)).await?;
         }
         Ok(())
     }

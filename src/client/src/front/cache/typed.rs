@@ -1,6 +1,8 @@
 //! The typed cache as callers hold it.
 
+use std::collections::{HashMap, HashSet};
 use std::fmt;
+use std::hash::Hash;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,6 +49,37 @@ impl<K> Keys<K> {
     }
 }
 
+/// For a loader that returns its values by key. It gets copies of the keys, so they stay.
+impl<K: Eq + Hash + Clone> Keys<K> {
+    pub(in crate::front) fn distinct(keys: impl IntoIterator<Item = K>) -> Result<Self, Error> {
+        let mut seen = HashSet::new();
+        Self::new(keys.into_iter().filter(|key| seen.insert(key.clone())))
+    }
+
+    pub(in crate::front) fn copy(&self, positions: &[usize]) -> Vec<K> {
+        positions
+            .iter()
+            .filter_map(|position| self.0[*position].clone())
+            .collect()
+    }
+
+    /// The values of the keys at these positions, among those that a loader has returned.
+    pub(in crate::front) fn arrange<V>(
+        &self,
+        positions: &[usize],
+        rows: impl IntoIterator<Item = (K, V)>,
+    ) -> Vec<Option<V>> {
+        let mut rows: HashMap<K, V> = rows.into_iter().collect();
+        let value = |position: &usize| rows.remove(self.0[*position].as_ref()?);
+        positions.iter().map(value).collect()
+    }
+
+    pub(in crate::front) fn into_map<V>(self, values: Vec<Option<V>>) -> HashMap<K, V> {
+        let pairs = self.0.into_iter().zip(values);
+        pairs.filter_map(|(key, value)| key.zip(value)).collect()
+    }
+}
+
 impl Client {
     /// A typed cache of the keys that begin with `prefix`, in this client's database; see [`Cache`].
     pub fn cache<C: Codec + Default>(&self, prefix: impl AsRef<[u8]>) -> Cache<C> {
@@ -80,6 +113,17 @@ impl<C: Codec> Cache<C> {
     /// The time to live of the values that are stored. Without it they stay until they are invalidated or evicted.
     pub const fn ttl(mut self, ttl: Duration) -> Self {
         self.store.expiry.ttl = Some(ttl);
+        self.store.expiry.is_idle_time = false;
+        self
+    }
+
+    /// Lets a value expire when it has not been read or written for this long, as a session does. It replaces [`Cache::ttl`], so a value
+    /// that is in use never expires, and [`Cache::ttl_with`] then gives a value its own idle time.
+    ///
+    /// A value may stay for an eighth longer. A hit renews it in the background once that eighth has passed.
+    pub const fn expire_after_idle(mut self, idle: Duration) -> Self {
+        self.store.expiry.ttl = Some(idle);
+        self.store.expiry.is_idle_time = true;
         self
     }
 
@@ -103,10 +147,11 @@ impl<C: Codec> Cache<C> {
         self
     }
 
-    /// Keeps values for this long after they have expired, and returns them while their loader fails or exceeds its time. A value that was
-    /// invalidated is never returned.
+    /// Keeps values for this long after they have expired, and returns them while their loader fails or exceeds its time, or once
+    /// callers that were cancelled have waited 3 s for it. A value that was invalidated is never returned.
     ///
-    /// The time is added to the one that the cluster is given, so readers without this option take such a value for current.
+    /// The time is added to the one that the cluster is given, so readers without this option take such a value for current. A value
+    /// with more time left than this cache gives any was stored with a longer setting, and counts as expired.
     pub fn stale_if_error(mut self, time: Duration) -> Self {
         self.store.expiry.grace = time.min(FOREVER);
         self
@@ -259,8 +304,41 @@ impl<C: Codec> Cache<C> {
         Ok(batch.into_values())
     }
 
+    /// As [`Cache::get_or_load_many`], with a loader that returns pairs of a key and its value in any order, such as the rows of a query
+    /// or a `HashMap`.
+    ///
+    /// A key that the loader leaves out is left out of the result, and nothing is stored for it.
+    pub async fn get_or_load_by_key<K, E, F, R>(
+        &self,
+        keys: impl IntoIterator<Item = K>,
+        mut loader: impl FnMut(Vec<K>) -> F,
+    ) -> Result<HashMap<K, C::Value>, LoadError<E>>
+    where
+        K: AsRef<[u8]> + Eq + Hash + Clone,
+        F: IntoFuture<Output = Result<R, E>>,
+        R: IntoIterator<Item = (K, C::Value)>,
+        E: Send + Sync + 'static,
+    {
+        let keys = Keys::distinct(keys)?;
+        let mut batch = self.look_up_all(&keys).await;
+        while let Some(positions) = batch.next().await? {
+            let (keys, loader) = (&keys, &mut loader);
+            let load = async move {
+                let rows = loader(keys.copy(&positions)).await?;
+                Ok::<_, E>(keys.arrange(&positions, rows))
+            };
+            batch.load(load).await?;
+        }
+        Ok(keys.into_map(batch.into_found()))
+    }
+
     fn look_up(&self, key: &[u8]) -> impl Future<Output = Lookup<C::Value>> + use<'_, C> {
-        miss::look_up(&self.store, &*self.codec, self.store.full_key(key))
+        miss::look_up(
+            &self.store,
+            &*self.codec,
+            self.ttl_of.as_deref(),
+            self.store.full_key(key),
+        )
     }
 
     /// Reads all keys concurrently.
@@ -282,14 +360,16 @@ impl<C: Codec> Cache<C> {
 
     /// Returns the cached value. It does not wait for one that is being loaded, and returns none that has expired.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<C::Value>, CacheError> {
-        let store = &self.store;
-        let read = store.read(&store.full_key(key.as_ref())).await;
+        let (store, key) = (&self.store, self.store.full_key(key.as_ref()));
+        let read = store.read(&key).await;
         let found = read.map_err(CacheError::from).and_then(|reply| {
             let stored = reply.value().filter(|_| store.expiry.age(reply.ttl()) != Age::Expired);
             let decoded = stored
                 .and_then(unescape)
                 .map(|encoded| store.decode(&*self.codec, &encoded));
-            decoded.transpose().map_err(CacheError::Decode)
+            let value = decoded.transpose().map_err(CacheError::Decode)?;
+            Ok(value
+                .filter(|value| store.note_read(&key, &reply, || self.ttl_of.as_ref()?.ttl_of(value)) != Age::Expired))
         });
         let counter = if matches!(found, Ok(Some(_))) {
             &store.counters.hits
@@ -308,6 +388,7 @@ impl<C: Codec> Cache<C> {
             .store
             .stored_ttl(self.ttl_of.as_ref().and_then(|function| function.ttl_of(value)));
         let key = self.store.full_key(key.as_ref());
+        self.store.catch_up(&key).await?;
         let written = self.store.put(&key, encoded.into(), ttl).await?;
         self.store.note_change(&key, &written.meta);
         Ok(())
@@ -315,17 +396,17 @@ impl<C: Codec> Cache<C> {
 
     /// Removes a value, and keeps a load that is under way from storing one. Call it after the change of the source is committed.
     ///
-    /// After an error the old value may remain, whatever [`Cache::when_unavailable`] says. It is always safe to call again.
+    /// In an outage it fails, whatever [`Cache::when_unavailable`] says. The client then keeps the invalidation, as it does if the call is
+    /// cancelled, and delivers it when the cluster is back and before it uses the key again. It keeps up to 65,536 keys or 8 MiB, in its
+    /// memory. It is always safe to call again.
     pub async fn invalidate(&self, key: impl AsRef<[u8]>) -> Result<(), Error> {
-        let key = self.store.full_key(key.as_ref());
-        let deleted = self.store.client.delete(&key).timeout(self.store.timeout).await?;
-        self.store.note_change(&key, &deleted.meta);
-        Ok(())
+        self.store.invalidate(&self.store.full_key(key.as_ref())).await
     }
 
-    /// Invalidates every key with the prefix, which must not be empty. It scans the whole database, and is not atomic.
+    /// Invalidates every key with the prefix, which must not be empty. It scans the whole database, and is not atomic. After an outage it
+    /// is kept like [`Cache::invalidate`].
     pub async fn invalidate_all(&self) -> Result<(), Error> {
-        Box::pin(self.store.delete_all()).await
+        Box::pin(self.store.invalidate_all()).await
     }
 
     /// The counters of this cache and its clones. It sends no request.

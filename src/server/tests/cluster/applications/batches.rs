@@ -82,3 +82,22 @@ async fn a_batch_stores_nothing_that_was_invalidated_or_miscounted() {
     });
     assert_eq!(values.join().unwrap().unwrap(), ["C", "d"]);
 }
+
+#[tokio::test]
+async fn a_loader_may_return_its_rows_in_any_order_and_leave_some_out() {
+    let cluster = start_in_memory();
+    let cache = cache_of(&connect(&cluster).await);
+    cache.put("b", &"stored".to_owned()).await.unwrap();
+    let clone = cache.clone();
+    let loader = |missing: Vec<&'static str>| async move {
+        assert_eq!(missing, ["a", "absent", "c"]);
+        Ok::<_, ()>(["c", "unasked", "a"].map(|key| (key, key.to_uppercase())))
+    };
+    let call = tokio::spawn(async move { clone.get_or_load_by_key(["a", "b", "absent", "c", "a"], loader).await });
+    let expected = [("a", "A"), ("b", "stored"), ("c", "C")].map(|(key, value)| (key, value.to_owned()));
+    assert_eq!(call.await.unwrap().unwrap(), expected.into());
+    for (key, value) in [("c", Some("C")), ("absent", None), ("unasked", None)] {
+        assert_eq!(cache.get(key).await.unwrap().as_deref(), value);
+    }
+    assert_eq!(super::load(&cache, "absent", "later").await.unwrap(), "later");
+}

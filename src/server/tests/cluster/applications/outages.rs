@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::{FutureExt as _, TryStreamExt as _};
-use generation_client::cache::{CacheError, LoadError, WhenUnavailable};
+use generation_client::cache::{CacheError, LoadError, Utf8, WhenUnavailable};
 use generation_client::{Client, ClientConfig, State};
 use generation_testkit::PATIENCE;
 use generation_testkit::processes::Cluster;
@@ -133,4 +133,34 @@ async fn any_request_can_be_the_first_of_a_lazy_client() {
     until(async || idle.known_map().shards.len() == 2).await;
     let misconfigured = builder(&cluster).cluster("another").connect_lazy().unwrap();
     assert_eq!(misconfigured.get("k").await.unwrap_err().code(), "server_certificate");
+}
+
+#[tokio::test]
+async fn invalidations_of_an_outage_take_effect_after_it() {
+    let mut cluster = Cluster::start(&["--shards", "2"]);
+    let builder = Client::builder().config(ClientConfig::load(cluster.config()).unwrap());
+    let client = builder.timeout(PATIENCE).connect().await.unwrap();
+    let (cache, all) = (cache_of(&client), client.cache::<Utf8>("all:"));
+    for key in ["read", "unread", "cancelled", "put", "other"] {
+        load(&cache, key, "old").await.unwrap();
+    }
+    load(&all, "k", "old").await.unwrap();
+    cluster.stop();
+    let hasty = Duration::from_millis(100);
+    for key in ["read", "unread", "put"] {
+        assert!(cache.clone().timeout(hasty).invalidate(key).await.is_err());
+    }
+    assert!(cache.invalidate("cancelled").now_or_never().is_none());
+    assert!(all.clone().timeout(hasty).invalidate_all().await.is_err());
+    cluster.start_again();
+
+    assert_eq!(load(&cache, "read", "new").await.unwrap(), "new");
+    assert_eq!(all.get("k").await.unwrap(), None);
+    cache.put("put", &"new".to_owned()).await.unwrap();
+    for key in ["c:unread", "c:cancelled"] {
+        until(async || !client.get(key).await.unwrap().is_found()).await;
+    }
+    for (key, value) in [("read", "new"), ("put", "new"), ("other", "old")] {
+        assert_eq!(cache.get(key).await.unwrap().unwrap(), value);
+    }
 }

@@ -127,3 +127,57 @@ async fn an_expired_value_is_served_only_while_its_loader_fails_and_never_after_
     reload.result.send(Err("no database")).unwrap();
     assert!(matches!(reload.call.await.unwrap(), Err(LoadError::Loader(_))));
 }
+
+#[tokio::test]
+async fn callers_with_deadlines_get_the_old_value_while_the_loader_hangs() {
+    let cluster = start_in_memory();
+    let client = connect(&cluster).await;
+    let cache = cache_of(&client).ttl(HOUR).stale_if_error(HOUR).load_timeout(HOUR);
+    put_old(&client, "k").await;
+    until(async || {
+        let call = cache.get_or_load("k", std::future::pending::<Result<String, ()>>);
+        let result = tokio::time::timeout(Duration::from_millis(500), call).await;
+        result.is_ok_and(|value| value.unwrap() == "old")
+    })
+    .await;
+    until(async || load(&cache, "k", "new").await.unwrap() == "new").await;
+}
+
+#[tokio::test]
+async fn a_value_that_was_stored_with_a_longer_grace_is_served_only_while_its_loader_fails() {
+    let cluster = start_in_memory();
+    let client = connect(&cluster).await;
+    let [before, after] = [24, 1].map(|hours| {
+        cache_of(&client)
+            .ttl(Duration::from_millis(1))
+            .stale_if_error(hours * HOUR)
+    });
+    for key in ["loaded", "failed"] {
+        load(&before, key, "old").await.unwrap();
+        assert_eq!(after.get(key).await.unwrap(), None);
+    }
+    assert_eq!(load(&after, "loaded", "new").await.unwrap(), "new");
+    assert_eq!(fail(&after, "failed").await.unwrap(), "old");
+
+    after.clone().ttl(9 * HOUR).put("long", &"v".to_owned()).await.unwrap();
+    assert_eq!(after.get("long").await.unwrap().unwrap(), "v");
+}
+
+#[tokio::test]
+async fn a_hit_renews_the_idle_time_of_a_value_only_when_some_has_passed() {
+    let cluster = start_in_memory();
+    let client = connect(&cluster).await;
+    let sessions = cache_of(&client).expire_after_idle(HOUR);
+    for key in ["got", "loaded"] {
+        put_old(&client, key).await;
+    }
+    sessions.put("new", &"v".to_owned()).await.unwrap();
+    let version = client.get("c:new").await.unwrap().version();
+    assert!(sessions.get("new").await.unwrap().is_some() && sessions.get("got").await.unwrap().is_some());
+    assert_eq!(fail(&sessions, "loaded").await.unwrap(), "old");
+    for key in ["got", "loaded", "new"] {
+        until(async || ttl(&client, key).await > HOUR).await;
+        assert!(ttl(&client, key).await <= HOUR * 9 / 8);
+    }
+    assert_eq!(client.get("c:new").await.unwrap().version(), version);
+}
