@@ -120,6 +120,7 @@ pub(crate) async fn take(
         keys: KeyCounts::default(),
         collections: 0,
         has_expiring_fields: false,
+        has_pinned_collections: false,
         founding: client.founding_shards(),
         copied: Vec::new(),
         recency: BTreeMap::new(),
@@ -158,6 +159,8 @@ struct Copier<'a> {
     collections: u64,
     /// Whether one of them has fields that expire.
     has_expiring_fields: bool,
+    /// Whether one of them is pinned.
+    has_pinned_collections: bool,
     /// How many shards the cluster was founded with.
     founding: u16,
     /// The slots of each image so far. Each slot comes from the first image that has it.
@@ -207,6 +210,7 @@ impl Copier<'_> {
                 .chain([Section::of_keys(&self.keys)])
                 .chain(Section::of_collections(self.collections))
                 .chain(self.has_expiring_fields.then(Section::of_expiring_fields))
+                .chain(self.has_pinned_collections.then(Section::of_pinned_collections))
                 .chain(recency::section(&self.recency))
                 .collect(),
         };
@@ -313,6 +317,7 @@ impl Copier<'_> {
         self.catalog = libraries::newer(&self.catalog, download.catalog()).clone();
         let collections = self.collections + download.collections();
         self.has_expiring_fields |= download.has_expiring_fields();
+        self.has_pinned_collections |= download.has_pinned_collections();
         let slots = download
             .slots()
             .or_else(|| (shard < self.founding).then(|| Slots::even(shard, self.founding)));

@@ -143,6 +143,11 @@ impl Download {
         self.parser.has_expiring_fields
     }
 
+    /// Whether a pinned collection has come.
+    pub(crate) const fn has_pinned_collections(&self) -> bool {
+        self.parser.has_pinned_collections
+    }
+
     /// The number of collections that have come.
     pub(crate) const fn collections(&self) -> u64 {
         self.parser.collections

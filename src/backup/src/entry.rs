@@ -26,7 +26,7 @@ pub struct Entry {
     pub expires_at_ms: Option<u64>,
     /// The database of the key, from 0 to 15, plus [`Entry::PART`] for a part of a collection.
     pub database: u8,
-    /// Whether it is exempt from eviction. Only a string with an expiry is.
+    /// Whether it is exempt from eviction. A string without an expiry is not.
     pub is_pinned: bool,
 }
 
@@ -135,7 +135,7 @@ impl Entry {
     /// Whether it is a string, or a part that can be read.
     pub(crate) fn is_readable(&self) -> bool {
         let is_run = |part: Part<'_>| element::count(part.elements).is_some();
-        self.database & Self::PART == 0 || (!self.is_pinned && self.part().is_some_and(is_run))
+        self.database & Self::PART == 0 || self.part().is_some_and(is_run)
     }
 
     /// Whether it is a string or the first part of a collection.

@@ -33,6 +33,9 @@ pub(crate) const COLLECTIONS_SECTION: &str = "collections";
 /// The name of the section that says that the backup has fields that expire.
 const EXPIRING_FIELDS_SECTION: &str = "expiring_fields";
 
+/// The name of the section that says that the backup has pinned collections.
+const PINNED_COLLECTIONS_SECTION: &str = "pinned_collections";
+
 /// The name of the section that holds the [`KeyCounts`].
 pub(crate) const KEYS_SECTION: &str = "keys";
 
@@ -43,10 +46,11 @@ pub(crate) const CIPHERTEXT_SECTION: &str = "ciphertext";
 pub(crate) const ENCRYPTED_MANIFEST_SECTION: &str = "encrypted_manifest";
 
 /// The required sections that this release knows.
-const KNOWN_SECTIONS: [&str; 5] = [
+const KNOWN_SECTIONS: [&str; 6] = [
     ACCESS_SECTION,
     FUNCTIONS_SECTION,
     EXPIRING_FIELDS_SECTION,
+    PINNED_COLLECTIONS_SECTION,
     CIPHERTEXT_SECTION,
     ENCRYPTED_MANIFEST_SECTION,
 ];
@@ -134,6 +138,12 @@ impl Section {
     pub(crate) fn of_expiring_fields() -> (String, Self) {
         let (required, data) = (true, true.into());
         (EXPIRING_FIELDS_SECTION.to_owned(), Self { required, data })
+    }
+
+    /// The section of a backup with pinned collections, with its name. An older release would take them for damage.
+    pub(crate) fn of_pinned_collections() -> (String, Self) {
+        let (required, data) = (true, true.into());
+        (PINNED_COLLECTIONS_SECTION.to_owned(), Self { required, data })
     }
 
     /// The section with the databases' sizes, with its name. Only retention reads it.

@@ -21,6 +21,7 @@ use crate::{Entry, Error, Item, LongEntry, Spool};
 
 /// A snapshot that is being read. It holds at most one incomplete chunk, and one long value.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct Parser {
     /// What errors call it.
     part: String,
@@ -46,6 +47,8 @@ pub(crate) struct Parser {
     /// Whether any collection was a marked hash, and whether the last one is.
     pub(crate) has_expiring_fields: bool,
     is_marked: bool,
+    /// Whether any collection was pinned.
+    pub(crate) has_pinned_collections: bool,
     is_complete: bool,
 }
 
@@ -66,6 +69,7 @@ impl Parser {
             recency: None,
             collections: 0,
             has_expiring_fields: false,
+            has_pinned_collections: false,
             is_marked: false,
             is_complete: false,
         }
@@ -220,7 +224,8 @@ impl Parser {
             self.has_expiring_fields |= self.is_marked;
             let shifted = (self.is_marked && lead_ms != 0).then(|| on_wall_clock(part.elements, lead_ms));
             part.elements = shifted.as_deref().unwrap_or(part.elements);
-            (taken.value, taken.database, taken.is_pinned) = (part.encode(), entry.database | Entry::PART, false);
+            self.has_pinned_collections |= entry.is_pinned;
+            (taken.value, taken.database) = (part.encode(), entry.database | Entry::PART);
         }
         (self.sequence.admits(&taken) && taken.is_readable()).then_some(taken)
     }

@@ -48,7 +48,7 @@ pub(super) fn is_file_name(name: &str) -> bool {
 pub(super) fn check_entry(entry: &Entry) -> Result<(), Error> {
     if !is_consistent(entry) {
         return Err(Error::Usage(format!(
-            "cannot back up an entry of database {}: there are {DATABASES} databases, a pinned entry has an expiry, and a part \
+            "cannot back up an entry of database {}: there are {DATABASES} databases, a pinned string has an expiry, and a part \
              of a collection holds elements",
             entry.database
         )));
@@ -63,9 +63,11 @@ pub(super) fn check_entry(entry: &Entry) -> Result<(), Error> {
     )))
 }
 
-/// Whether its database exists, it has an expiry if it is pinned, and it can be read if it is a part of a collection.
+/// Whether its database exists, it has an expiry if it is a pinned string, and it can be read if it is a part of a collection.
 pub(super) fn is_consistent(entry: &Entry) -> bool {
-    entry.database_number() < DATABASES && (!entry.is_pinned || entry.expires_at_ms.is_some()) && entry.is_readable()
+    entry.database_number() < DATABASES
+        && (!entry.is_pinned || entry.expires_at_ms.is_some() || entry.part().is_some())
+        && entry.is_readable()
 }
 
 /// Refuses a manifest that could not be read back.

@@ -65,7 +65,7 @@ pub(super) struct Demand {
     incoming: Loads,
     /// Those that the cluster will not evict.
     protected: Loads,
-    /// By shard and database: all entries, and the pinned ones.
+    /// By shard and database: all entries, and the pinned strings.
     parts: BTreeMap<(u16, u8), (Load, Load)>,
     databases: Databases,
     longest_value: usize,
@@ -113,7 +113,8 @@ pub(super) async fn measure(
             let shard = demand.incoming.add(database, key, bytes);
             let (all, pinned) = demand.parts.entry((shard, database)).or_default();
             all.add(bytes);
-            if entry.is_pinned {
+            // A collection is pinned after it was written, which no share limits.
+            if entry.is_pinned && entry.part().is_none() {
                 pinned.add(bytes);
             }
             let is_volatile = demand.is_volatile(database);

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
-use generation_client::{Client, Collection, CollectionItem, Error as ClientError, NotSent, Rejected};
+use generation_client::command::CommandError;
+use generation_client::{Client, Collection, CollectionItem, Error as ClientError, NotSent, Rejected, Retryable as _};
 use generation_engine::collection::{Size, element};
 use generation_proto::collection::expiry::Indexed;
 use generation_proto::collection::{Kind, POSITION_LEN, stream};
@@ -80,7 +81,30 @@ pub(super) async fn load(client: &Client, entry: &Entry, part: Part<'_>) -> Resu
     if let Some(at_ms) = entry.expires_at_ms {
         request = request.expires_at(UNIX_EPOCH + Duration::from_millis(at_ms));
     }
-    request.await.map(drop).map_err(|error| named(error, entry, part.kind))
+    request.await.map_err(|error| named(error, entry, part.kind))?;
+    pin(&client, entry).await
+}
+
+/// Pins a collection that has just been written to `client`'s database, if it was pinned in the backup. A cluster below the format that
+/// has such pins keeps it unpinned, and the queue's next user warns of that.
+pub(super) async fn pin(client: &Client, entry: &Entry) -> Result<(), ClientError> {
+    if !entry.is_pinned {
+        return Ok(());
+    }
+    let refused = |reason: &str| {
+        let key = entry.key.escape_ascii();
+        Err(Rejected::InvalidArgument(format!("cannot pin the queue \"{key}\": {reason}")).into())
+    };
+    let request = client.command("XGROUP").arg("PIN").key(&entry.key);
+    match request.timeout(REQUEST_TIMEOUT).fetch::<bool>().await {
+        Ok(false) if entry.expires_at_ms.is_none() => refused("it was evicted or deleted while it was written"),
+        Ok(_) => Ok(()),
+        Err(CommandError::Server(error)) if error.code() == "ERR" => Ok(()),
+        Err(CommandError::Request(error)) if is_unsupported(&error) => Ok(()),
+        Err(CommandError::Request(error)) => Err(error),
+        Err(error) if error.is_retryable() => Err(NotSent::Timeout { after: REQUEST_TIMEOUT }.into()),
+        Err(error) => refused(&error.to_string()),
+    }
 }
 
 /// Adds the key to a refusal of its items.

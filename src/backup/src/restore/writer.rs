@@ -238,6 +238,7 @@ impl<'a> Writer<'a> {
                 "the parts of \"{key}\" were evicted or deleted while it was written"
             )));
         }
+        self.repeat_one(async || collections::pin(&client, entry).await).await?;
         self.report(Stage::Restoring, &self.written, 1, self.total);
         Ok(())
     }

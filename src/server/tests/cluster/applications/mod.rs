@@ -13,6 +13,7 @@ mod paused;
 mod pipelines;
 mod processes;
 mod queue;
+mod queue_pins;
 mod refreshes;
 mod service;
 mod values;
