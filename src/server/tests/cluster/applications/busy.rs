@@ -1,9 +1,11 @@
-//! A busy service: 1,000 tasks make every kind of call on a link with delay, through outages, and drop and pause their futures at random.
+//! A busy service: 1,000 tasks make every kind of call to full nodes, on a link with delay and through outages, and drop and pause their
+//! futures at random.
 //!
 //! Some futures stay paused until all tasks have ended, and requests have no timeout that the test could reach. So a task that waited for
 //! a paused one would never end. `TEST_SEED` chooses the calls and the faults; their timing still varies.
 
 mod calls;
+mod jobs;
 
 use std::cell::RefCell;
 use std::fs;
@@ -21,7 +23,7 @@ use generation_testkit::PATIENCE;
 use tokio::task::{LocalSet, spawn_local};
 use tokio::time::{sleep, timeout};
 
-use self::calls::{KINDS, Service};
+use self::calls::{BUDGET_BYTES, KINDS, Service};
 use super::HOUR;
 use super::link::Link;
 use crate::load::block_on;
@@ -33,6 +35,9 @@ const CALLS_PER_TASK: usize = 6;
 /// The delay in each direction.
 const DELAY: Duration = Duration::from_millis(1);
 const OUTAGE: Duration = Duration::from_millis(1_500);
+
+/// The settings of the database that has all keys but the queue and the pages.
+const NO_EVICTION: &str = "[[databases]]\nnumber = 0\npolicy = \"no-evict\"\n";
 
 /// The calls that have begun.
 static BEGUN: AtomicUsize = AtomicUsize::new(0);
@@ -67,7 +72,12 @@ fn start() -> (Site, Link, ClientConfig) {
             format!("listen = \"127.0.0.1:{port}\"\nadvertise = \"{addr}\"\nshards = 2\n{MANAGED}nodes = [{nodes}]");
         site.configure(id, &text);
         let file = format!("node-{id}.toml");
-        fs::write(site.path(&file), site.read(&file).replace("16KiB", "128KiB")).unwrap();
+        let text = site.read(&file).replace("16KiB", "128KiB") + NO_EVICTION;
+        fs::write(
+            site.path(&file),
+            text.replace("64MiB", &format!("{}KiB", BUDGET_BYTES >> 10)),
+        )
+        .unwrap();
         site.start(id);
     }
     let config = ClientConfig::load(site.seeds(&addrs)).unwrap();

@@ -9,22 +9,28 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use futures_util::TryStreamExt as _;
-use futures_util::future::{FutureExt as _, LocalBoxFuture, join_all};
+use futures_util::future::{FutureExt as _, LocalBoxFuture, try_join_all};
 use generation_client::cache::Json;
 use generation_client::command::{Command, Value};
-use generation_client::queue::Worker;
-use generation_client::{Cache, Client, ClientBuilder, GetReply, Op, Queue, Transaction};
+use generation_client::{Cache, Client, ClientBuilder, GetReply, Op, Transaction};
 use generation_redis_rs::Connection;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
+use super::jobs::Jobs;
 use crate::applications::HOUR;
 
 /// How many keys of each kind there are.
 const KEYS: usize = 16;
 const MAX_AGE: Duration = Duration::from_millis(500);
 const LEASE: Duration = Duration::from_secs(2);
-/// How long a call waits for a job, an element or an event.
+/// How long a call waits for an element or an event.
 const WAIT: Duration = Duration::from_millis(300);
+
+/// The memory budget of a node.
+pub(super) const BUDGET_BYTES: usize = 8 << 20;
+/// The database of the queue, and of the pages that fill the memory. The other keys are in one that does not evict.
+const EVICTING: u8 = 1;
+const PAGE_BYTES: usize = 24 << 10;
 
 /// A call fails if it meets an outage, unless it is numbered.
 type Outcome = Result<(), Box<dyn Error>>;
@@ -60,7 +66,8 @@ pub(super) const KINDS: &[(&str, Call)] = kinds![
     read_stream,
     publish,
     send_job,
-    receive_job
+    receive_job,
+    put_page
 ];
 
 /// The history of a number that only grows.
@@ -110,17 +117,16 @@ pub(super) struct Service {
     once: Client,
     /// Without and with a near cache.
     caches: [Cache<Json<u64>>; 2],
-    queue: Queue<Json<u64>>,
+    /// An exactly-once client of the database that evicts.
+    evicting: Client,
+    jobs: Rc<Jobs>,
     counters: [Counter; KEYS],
     /// The rows that the caches load. A row is acknowledged when its invalidation is.
     rows: [Counter; KEYS],
     tokens: [Cell<u64>; KEYS],
-    /// The last number that was given to a job, an element or a key.
+    /// The last number that was given to an element or a key.
     serial: Cell<u64>,
     popped: RefCell<BTreeSet<u64>>,
-    sent: RefCell<BTreeSet<u64>>,
-    /// The jobs that were received, with their ids.
-    received: RefCell<BTreeMap<u64, String>>,
     tallies: RefCell<BTreeMap<&'static str, Tally>>,
 }
 
@@ -139,18 +145,24 @@ impl Service {
         let service = Self {
             once: client.exactly_once(),
             caches: [cache("far:"), cache("near:").near(1 << 20, MAX_AGE)],
-            queue: client.queue("jobs").lease(LEASE),
+            evicting: client.in_database(EVICTING).exactly_once(),
+            jobs: Jobs::new(&client.in_database(EVICTING)),
             counters: Default::default(),
             rows: Default::default(),
             tokens: Default::default(),
             serial: Cell::default(),
             popped: RefCell::default(),
-            sent: RefCell::default(),
-            received: RefCell::default(),
             tallies: RefCell::default(),
             client,
         };
+        // The queue is older than any page, and is not used again until the nodes are full.
         service.send_job(0).await.unwrap();
+        service.evicting.put("unpinned", "").await.unwrap();
+        for _ in 0..BUDGET_BYTES.div_ceil(16 * PAGE_BYTES) {
+            try_join_all((0..16).map(|choice| service.put_page(choice)))
+                .await
+                .unwrap();
+        }
         service
     }
 
@@ -176,15 +188,11 @@ impl Service {
 
     /// Works the queue off, and checks the final state.
     pub(super) async fn check(&self) {
-        let work = async |mut worker| {
-            while self.queue.backlog().await.unwrap() > 0 {
-                self.work(&mut worker).await;
-            }
-        };
-        join_all([(); 16].map(|()| work(self.queue.worker()))).await;
-        for job in self.sent.borrow().iter() {
-            assert!(self.received.borrow().contains_key(job), "job {job} was lost");
-        }
+        self.jobs.check().await;
+        assert!(
+            !self.evicting.get("unpinned").await.unwrap().is_found(),
+            "the nodes were not full"
+        );
         for choice in 0..KEYS {
             self.get(choice).await.unwrap();
             self.load(choice).await.unwrap();
@@ -396,7 +404,11 @@ impl Service {
     }
 
     async fn read_stream(&self, _: usize) -> Outcome {
-        let read = self.client.command("XREAD").arg("BLOCK").arg(WAIT.as_secs_f64() * 1e3);
+        let read = self
+            .evicting
+            .command("XREAD")
+            .arg("BLOCK")
+            .arg(WAIT.as_secs_f64() * 1e3);
         read.arg("STREAMS").key("jobs").arg("$").fetch::<Value>().await?;
         Ok(())
     }
@@ -411,31 +423,19 @@ impl Service {
     }
 
     async fn send_job(&self, _: usize) -> Outcome {
-        let job = self.next_serial();
-        self.queue.send(&job).await.unwrap();
-        self.sent.borrow_mut().insert(job);
+        self.jobs.send().await;
         Ok(())
     }
 
     async fn receive_job(&self, _: usize) -> Outcome {
-        self.work(&mut self.queue.worker()).await;
+        self.jobs.receive().await;
         Ok(())
     }
 
-    /// Does one job if there is one, and cancels `recv` until then.
-    async fn work(&self, worker: &mut Worker<Json<u64>>) {
-        for _ in 0..10 {
-            if let Ok(job) = timeout(WAIT / 10, worker.recv()).await {
-                let job = job.unwrap();
-                let earlier = self.received.borrow_mut().insert(*job.value(), job.id().to_owned());
-                assert!(
-                    earlier.is_none_or(|id| id == job.id()),
-                    "job {} was added twice",
-                    job.value()
-                );
-                job.ack().await.unwrap();
-                return;
-            }
-        }
+    /// Makes the nodes evict.
+    async fn put_page(&self, _: usize) -> Outcome {
+        let key = format!("page:{}", self.next_serial());
+        self.evicting.put(key, vec![7; PAGE_BYTES]).await.unwrap();
+        Ok(())
     }
 }
