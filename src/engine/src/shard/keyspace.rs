@@ -12,8 +12,6 @@
 //! at any size, and a unit that takes jobs may grow it beyond the share, so that every queue can be protected and drained.
 
 #[cfg(test)]
-mod lasting_tests;
-#[cfg(test)]
 mod tests;
 
 use super::Shard;

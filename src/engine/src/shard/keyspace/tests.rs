@@ -1,3 +1,5 @@
+mod lasting;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
@@ -10,7 +12,7 @@ use crate::{Command, Condition, Cursor, Outcome, Policy, Progress, Shard, ShardC
 
 const POLICIES: [Policy; 3] = [Policy::Lru, Policy::S3Fifo, Policy::NoEvict];
 
-pub(super) fn config(policy: Policy, budget_bytes: u64) -> ShardConfig {
+fn config(policy: Policy, budget_bytes: u64) -> ShardConfig {
     ShardConfig {
         budget_bytes,
         policy,
@@ -28,12 +30,12 @@ fn put<'a>(key: &'a [u8], value: &'a [u8], expires_at_ms: u64) -> Command<'a> {
     }
 }
 
-pub(super) fn apply(shard: &mut Shard, command: &Command<'_>) -> Outcome {
+fn apply(shard: &mut Shard, command: &Command<'_>) -> Outcome {
     shard.begin(shard.applied_index() + 1, 0);
     shard.apply(command)
 }
 
-pub(super) fn pin(shard: &mut Shard, key: &[u8], value: &[u8], expires_at_ms: u64) -> Outcome {
+fn pin(shard: &mut Shard, key: &[u8], value: &[u8], expires_at_ms: u64) -> Outcome {
     shard.begin(shard.applied_index() + 1, 0);
     let (version, hash) = (Version::new(shard.applied_index(), 0), shard.hash(key));
     let found = shard.find_for_write(hash, key);
@@ -41,7 +43,7 @@ pub(super) fn pin(shard: &mut Shard, key: &[u8], value: &[u8], expires_at_ms: u6
 }
 
 /// Evicts every entry that can be evicted.
-pub(super) fn evict_all(shard: &mut Shard) {
+fn evict_all(shard: &mut Shard) {
     let mut victims = Vec::new();
     shard.propose_victims(u64::MAX, 0, &mut victims);
     for Victim { hash, version } in victims {
@@ -50,7 +52,7 @@ pub(super) fn evict_all(shard: &mut Shard) {
 }
 
 /// A copy through the encoding of a snapshot. `meanwhile` runs after the snapshot has begun.
-pub(super) fn copy(shard: &mut Shard, meanwhile: impl FnOnce(&mut Shard)) -> Shard {
+fn copy(shard: &mut Shard, meanwhile: impl FnOnce(&mut Shard)) -> Shard {
     let (config, head) = (*shard.config(), shard.snapshot_begin().unwrap());
     meanwhile(shard);
     let mut bytes = Vec::new();

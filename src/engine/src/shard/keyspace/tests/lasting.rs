@@ -2,7 +2,7 @@
 
 use generation_proto::txn::Expiry;
 
-use super::tests::{apply, config, copy, evict_all, pin};
+use super::{apply, config, copy, evict_all, pin};
 use crate::atomic::{Action, Bounds, EffectsWriter, ExpireIf, Stage, Step, StepContext};
 use crate::collection::STREAM;
 use crate::databases::{Database, Retention, Rule};
