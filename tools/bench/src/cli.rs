@@ -14,7 +14,9 @@ use crate::peers::{Durability, Kind, Reads};
 use crate::schedule::{Arrival, LatenessLimit};
 use crate::target::options::ReadLevel;
 use crate::threshold::Threshold;
-use crate::workload::{CommandTemplate, KeyDistribution, Mix, Preset, SizeDistribution, TraceFormat, WorkloadSpec};
+use crate::workload::{
+    CommandTemplate, KeyDistribution, Mix, Preset, SizeDistribution, TraceColumn, TraceFormat, WorkloadSpec,
+};
 
 const EXAMPLES: &str = "Examples:
   generation-bench                                              the canonical workload against a temporary node
@@ -23,12 +25,12 @@ const EXAMPLES: &str = "Examples:
   generation-bench compare --scenario failover --peers etcd     availability when a node is killed
   generation-bench run --target redis --rate 20000 --report out.html
   generation-bench run --target generation --closed --connections 50 --depth 64 --mix get
-  generation-bench run --trace web.trace.xz --trace-format u32be --refill --mix get
+  generation-bench run --trace web.trace.xz --trace-format u32be --refill --mix get --closed --once
   generation-bench sweep --target memcached --addr 127.0.0.1:11211 --bound 1ms
   generation-bench diff before.json after.json
 
 Exit codes: 0 ok, 1 the run is invalid or a comparison has failures, 2 usage, 3 a threshold was not met,
-5 a server was unreachable, did not start or was lost.";
+5 a server was unreachable, did not start or was lost and did not come back.";
 
 const RUN_EXAMPLES: &str = "Examples:
   20,000 operations per second, regardless of replies (open loop):
@@ -263,12 +265,24 @@ pub struct WorkloadArgs {
     /// Send each put as a transaction: one comparison, then puts of two keys
     #[arg(long, conflicts_with = "ttl")]
     pub transactions: bool,
-    /// Replay a trace instead of generating keys (.gz, .zst, .xz are decompressed)
+    /// Replay a trace instead of generating keys, with any operations, sizes and TTLs that it has (.gz, .zst, .xz are decompressed)
     #[arg(long, value_name = "FILE")]
     pub trace: Option<PathBuf>,
-    /// Format of the trace, if it cannot be inferred from the file name
+    /// Format of the trace, if it cannot be inferred from the file's name or first lines
     #[arg(long, value_name = "FORMAT", requires = "trace")]
     pub trace_format: Option<TraceFormat>,
+    /// Columns of a text trace whose header does not name them, such as time,key,size,ttl
+    #[arg(
+        long,
+        value_name = "COLUMNS",
+        value_delimiter = ',',
+        requires = "trace",
+        conflicts_with = "trace_format"
+    )]
+    pub trace_columns: Vec<TraceColumn>,
+    /// Read only the first N accesses of the trace
+    #[arg(long, value_name = "N", requires = "trace", value_parser = clap::value_parser!(u64).range(1..))]
+    pub trace_limit: Option<u64>,
     /// Random seed
     #[arg(long, default_value_t = 42)]
     pub seed: u64,
@@ -317,6 +331,10 @@ impl WorkloadArgs {
             transactions: self.transactions,
             trace: self.trace.clone(),
             trace_format: self.trace_format,
+            trace_columns: self.trace_columns.clone(),
+            trace_limit: self.trace_limit,
+            trace_summary: None,
+            accesses: None,
             seed: self.seed,
         })
     }
@@ -470,6 +488,10 @@ pub struct RunArgs {
     /// Exit with 3 unless this holds: 'p99<=5ms', 'get.max<1s', 'failed<=0.1%', 'rate>=9000' or 'hits>=90%'. Repeatable
     #[arg(long, value_name = "THRESHOLD")]
     pub require: Vec<Threshold>,
+    /// Connect again for so long when a server is lost, and count the failures. With 0s, the first loss ends the run
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = "1m")]
+    #[arg(help_heading = "Server")]
+    pub reconnect_for: Duration,
 }
 
 /// Arguments of `canonical`.

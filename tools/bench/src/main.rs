@@ -23,6 +23,7 @@ use generation_bench::scenario::{self, ScenarioSettings, Watch};
 use generation_bench::schedule::Arrival;
 use generation_bench::sweep::{SweepContext, SweepSettings, Verdict, conclusion, sweep};
 use generation_bench::system::{self, Environment, Probe, ProcessProbe, RelayedProbe};
+use generation_bench::target::reconnect::Recovery;
 use generation_bench::target::{Connector, TargetError, resolve};
 use generation_bench::threshold::Threshold;
 use generation_bench::workload::{CommandTemplate, KeyDistribution, Mix, WorkloadSpec};
@@ -159,9 +160,17 @@ impl Observer for Screen {
     }
 }
 
-/// Returns the workload, checked together with the thresholds on it.
-fn workload(args: &cli::WorkloadArgs, thresholds: &[Threshold]) -> Result<WorkloadSpec, BenchError> {
+/// Returns the workload with its trace, checked together with the thresholds on it.
+fn workload(
+    args: &cli::WorkloadArgs,
+    thresholds: &[Threshold],
+    screen: &mut Screen,
+) -> Result<WorkloadSpec, BenchError> {
     let spec = args.spec().map_err(BenchError::Settings)?;
+    if let Some(path) = &spec.trace {
+        screen.step(&format!("reading {}", path.display()));
+    }
+    let spec = spec.read_trace(system::available_memory_bytes)?;
     for threshold in thresholds {
         threshold
             .validate(&spec)
@@ -180,14 +189,12 @@ fn prepare(
     screen: &mut Screen,
 ) -> Result<(), BenchError> {
     connector.check(spec)?;
-    let keys = spec.key_count(spec.load_trace()?.as_deref());
-    let loading = format!("loading {keys} keys");
-    let spec = WorkloadSpec { keys, ..spec.clone() };
+    let loading = format!("loading {} keys", spec.keys);
     let strings = spec.commands.is_empty().then_some(None);
     for command in strings.into_iter().chain(commands.iter().map(Some)) {
         screen.step(&loading);
         let mut progress = |progress| screen.progress(progress);
-        compare::load_with(command, connector, &spec, &settings.client_cpus, stop, &mut progress)?;
+        compare::load_with(command, connector, spec, &settings.client_cpus, stop, &mut progress)?;
     }
     if stop.load(Ordering::Relaxed) {
         return Err(BenchError::Stopped(loading));
@@ -197,24 +204,30 @@ fn prepare(
 
 fn run_one(args: &RunArgs, stop: &AtomicBool) -> Result<ExitCode, BenchError> {
     let environment = Environment::capture();
-    let (spec, mut settings) = (
-        workload(&args.workload, &args.require)?,
-        args.load.settings(&args.closed),
-    );
-    let connector = connector(&args.target)?;
-    spec.validate()?;
+    let mut settings = args.load.settings(&args.closed);
+    let connector: Arc<dyn Connector> = connector(&args.target)?.into();
     settings.validate().map_err(BenchError::Settings)?;
+    let mut screen = Screen::new(args.output.quiet);
+    let spec = workload(&args.workload, &args.require, &mut screen)?;
     if args.closed.once {
-        settings.operations = spec.load_trace()?.map(|trace| trace.len() as u64);
+        settings.operations = spec.trace_summary.as_ref().map(|trace| trace.accesses);
         (settings.warmup, settings.duration) = (Duration::ZERO, Duration::from_hours(24));
     }
-    let mut screen = Screen::new(args.output.quiet);
     if !args.no_load && !spec.refill {
         let commands = args.workload.load_commands().map_err(BenchError::Settings)?;
         prepare(&*loader(&args.target)?, &commands, &spec, &settings, stop, &mut screen)?;
     }
     let probe = probe(&args.target);
-    let mut result = measure(&*connector, &spec, &settings, probe.as_deref(), stop, &mut screen)?;
+    let recovery = (!args.reconnect_for.is_zero()).then(|| Recovery::new(Arc::clone(&connector), args.reconnect_for));
+    let mut result = measure(
+        &*connector,
+        &spec,
+        &settings,
+        probe.as_deref(),
+        recovery.as_ref(),
+        stop,
+        &mut screen,
+    )?;
     apply(&args.require, &mut result);
     out!("{}", table::machine(&environment));
     let code = exit_code(&result);
@@ -234,6 +247,7 @@ fn measure(
     spec: &WorkloadSpec,
     settings: &RunSettings,
     probe: Option<&dyn Probe>,
+    recovery: Option<&Recovery>,
     stop: &AtomicBool,
     screen: &mut Screen,
 ) -> Result<RunResult, BenchError> {
@@ -241,6 +255,7 @@ fn measure(
     let mut progress = |progress| screen.progress(progress);
     let context = RunContext {
         probe,
+        recovery,
         ..RunContext::plain(stop, &mut progress)
     };
     let result = run(connector, spec, settings, context)?;
@@ -380,6 +395,7 @@ fn canonical(args: &CanonicalArgs, stop: &AtomicBool) -> Result<ExitCode, BenchE
         &spec,
         &settings,
         Some(server.probe()),
+        None,
         stop,
         &mut screen,
     )?;
@@ -420,13 +436,11 @@ fn print_step(search: &SweepSettings, result: &RunResult, verdict: Verdict) {
 
 fn sweep_rates(args: &SweepArgs, stop: &AtomicBool) -> Result<ExitCode, BenchError> {
     let environment = Environment::capture();
-    let (spec, settings) = (
-        workload(&args.workload, &args.require)?,
-        args.load.settings(&ClosedArgs::default()),
-    );
+    let settings = args.load.settings(&ClosedArgs::default());
     let connector = connector(&args.target)?;
-    spec.validate()?;
     settings.validate().map_err(BenchError::Settings)?;
+    let mut screen = Screen::new(args.output.quiet);
+    let spec = workload(&args.workload, &args.require, &mut screen)?;
     let search = SweepSettings {
         start_per_s: args.load.rate,
         max_per_s: args.max_rate.clamp(1.0, 1e9),
@@ -437,7 +451,6 @@ fn sweep_rates(args: &SweepArgs, stop: &AtomicBool) -> Result<ExitCode, BenchErr
         arrival: args.load.arrival,
         past_saturation: args.past_saturation,
     };
-    let mut screen = Screen::new(args.output.quiet);
     if !args.no_load && !spec.refill {
         let commands = args.workload.load_commands().map_err(BenchError::Settings)?;
         prepare(&*loader(&args.target)?, &commands, &spec, &settings, stop, &mut screen)?;

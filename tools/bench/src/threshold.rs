@@ -104,7 +104,7 @@ impl Threshold {
         else {
             return Ok(());
         };
-        let mut names: Vec<_> = spec.weights().map(|(series, _)| spec.name_of(series)).collect();
+        let mut names: Vec<_> = spec.operations().into_iter().map(|(name, _)| name).collect();
         names.extend(spec.refill.then_some(Class::Refill.name()));
         if names.contains(&operation.as_str()) {
             return Ok(());

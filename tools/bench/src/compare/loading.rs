@@ -110,12 +110,7 @@ fn every_key(
     let spec = WorkloadSpec {
         mix,
         commands: command.into_iter().cloned().collect(),
-        read_modify_write: false,
-        distribution: KeyDistribution::Sequential,
-        refill: false,
-        trace: None,
-        ttl_ms: 0,
-        ..workload.clone()
+        ..workload.data_set()
     };
     let settings = in_batches(spec.keys, 64, client_cpus);
     let result = run(connector, &spec, &settings, RunContext::plain(stop, progress))?;

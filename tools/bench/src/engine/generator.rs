@@ -6,20 +6,22 @@
 //!
 //! Every operation that has not ended when the warm-up does is recorded exactly once, as a success or a failure, however the run ends.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use slab::Slab;
 
+use super::order::{KeyOrder, Placed};
 use super::record::{Classes, Recorder};
-use super::{Mode, RunSettings};
+use super::{Mode, Part, RunSettings};
 use crate::clock::{Clock, duration_ns};
 use crate::measurement::{Counters, Ended};
+use crate::result::Event;
 use crate::schedule::{Lateness, Schedule};
 use crate::system::{CpuSample, Probe};
+use crate::target::reconnect::Recovery;
 use crate::target::{Completion, Failure, Outcome, Request, Target, TargetError, Token};
-use crate::workload::{Class, KeyBuffer, Operation, Trace, ValuePool, Words, Workload, WorkloadSpec};
+use crate::workload::{Class, KeyBuffer, Operation, ValuePool, Words, Workload, WorkloadSpec};
 
 /// What a target that has refused operations is left alone for before they are repeated.
 const REPEAT_PAUSE: Duration = Duration::from_millis(2);
@@ -62,11 +64,21 @@ pub(super) struct ThreadResult {
     pub(super) error: Option<TargetError>,
     pub(super) interrupted: bool,
     pub(super) first_refusal: Option<String>,
+    /// The starts and ends of outages.
+    pub(super) events: Vec<Event>,
 }
 
 pub(super) struct Generator<'a> {
     target: Box<dyn Target>,
+    /// Present until it is used.
+    recovery: Option<&'a Recovery>,
+    /// Whether any reply has come. A server that closes before its first has not been lost, but refuses this client.
+    answered: bool,
     workload: Workload,
+    order: Option<KeyOrder>,
+    /// Whether the workload has deletions.
+    deletes: bool,
+    ttls_ms: Vec<u64>,
     spec: &'a WorkloadSpec,
     settings: &'a RunSettings,
     clock: Clock,
@@ -119,7 +131,7 @@ pub(super) struct GeneratorParts<'a> {
     pub(super) target: Box<dyn Target>,
     pub(super) spec: &'a WorkloadSpec,
     pub(super) settings: &'a RunSettings,
-    pub(super) trace: Option<Arc<Trace>>,
+    pub(super) recovery: Option<&'a Recovery>,
     pub(super) thread: usize,
     pub(super) clock: Clock,
     pub(super) stop: &'a AtomicBool,
@@ -135,7 +147,7 @@ impl<'a> Generator<'a> {
             target,
             spec,
             settings,
-            trace,
+            recovery,
             thread,
             clock,
             stop,
@@ -143,15 +155,30 @@ impl<'a> Generator<'a> {
             recorder,
             keep,
         } = parts;
-        let max_value = trace.as_deref().and_then(Trace::max_size).unwrap_or(0);
+        let trace = spec.accesses.clone();
+        let max_value = trace.as_ref().and_then(|trace| trace.summary().max_size).unwrap_or(0);
         let max_value = max_value
             .max(spec.value_size.max_bytes())
             .min(crate::workload::MAX_VALUE_BYTES);
-        let stream = settings.stream_of(thread);
+        let order = KeyOrder::of(spec, settings, thread);
+        let (stream, budget) = match settings.stream_of(thread) {
+            stream if order.is_none() || trace.is_none() => {
+                let budget = settings.operations.map(|total| share(total, thread, settings.threads));
+                (stream, budget)
+            }
+            // It goes through the whole trace for its keys, unless it has none.
+            stream if (stream.index as u64) < spec.keys => (Part::WHOLE, settings.operations),
+            _ => (Part::WHOLE, Some(0)),
+        };
         Self {
             outstanding: vec![0; target.connections()],
             target,
+            recovery,
+            answered: false,
             workload: Workload::new(spec, trace, stream.index, stream.count),
+            order,
+            deletes: spec.has(Class::Delete),
+            ttls_ms: spec.ttls_ms(),
             spec,
             settings,
             clock,
@@ -164,7 +191,7 @@ impl<'a> Generator<'a> {
             completions: Vec::with_capacity(4_096),
             recorder,
             lateness: Lateness::default(),
-            budget: settings.operations.map(|total| share(total, thread, settings.threads)),
+            budget,
             phase: Phase::WarmUp,
             measured_ns: (0, 0),
             observed_end_ns: 0,
@@ -184,7 +211,7 @@ impl<'a> Generator<'a> {
         }
     }
 
-    /// Runs to the end of the measured time, a stop or a lost target; always brings back what was measured.
+    /// Runs to the end of the measured time, a stop or a target that stays lost; always brings back what was measured.
     pub(super) fn run(mut self, thread: usize) -> ThreadResult {
         // Without a warm-up the first operation is measured already.
         let start_ns = match self.advance_phase(self.clock.now_ns()) {
@@ -196,17 +223,72 @@ impl<'a> Generator<'a> {
                 let rate = rate_per_s / self.settings.threads as f64;
                 let stream = self.settings.stream_of(thread);
                 let mut schedule = Schedule::of_stream(arrival, rate, start_ns, self.spec.seed, stream);
-                let outcome = self.open_loop(&mut schedule);
+                let outcome = self.recovering(|generator| generator.open_loop(&mut schedule));
                 self.end_early();
                 self.record_unsent(&mut schedule);
                 self.finish(outcome)
             }
             Mode::Closed { depth, window } => {
-                let outcome = self.closed_loop(depth, window);
+                let outcome = self.recovering(|generator| generator.closed_loop(depth, window));
                 self.end_early();
                 self.finish(outcome)
             }
         }
+    }
+
+    /// Runs a loop, and after a lost connection runs the rest of it with a target that reconnects.
+    fn recovering(&mut self, mut run: impl FnMut(&mut Self) -> Result<bool, TargetError>) -> Result<bool, TargetError> {
+        loop {
+            let outcome = run(self);
+            let (Err(cause @ TargetError::Lost { .. }), Some(recovery)) = (&outcome, self.recovery.take()) else {
+                return outcome;
+            };
+            if !self.answered || self.phase == Phase::Drain {
+                return outcome;
+            }
+            self.abandon(Failure::ConnectionLost);
+            self.target = recovery.replace(&*self.target, cause);
+        }
+    }
+
+    /// Fails every operation that has not ended. Replies that came before the target was lost still count.
+    fn abandon(&mut self, failure: Failure) {
+        let now_ns = self.clock.now_ns();
+        let mut left = Vec::new();
+        for completion in std::mem::take(&mut self.completions) {
+            let unended = self.account(&completion, now_ns).map(|(operation, _)| operation);
+            // A get has ended, although its refill is not sent. Any other operation that has only read has not.
+            left.extend(unended.filter(|unended| unended.operation.series.class != Class::Get));
+        }
+        left.extend(self.in_flight.drain());
+        self.outstanding.fill(0);
+        let waiting: Vec<_> = self.order.iter_mut().flat_map(KeyOrder::clear).collect();
+        if self.phase == Phase::WarmUp {
+            self.sent -= left.len() as u64;
+            return;
+        }
+        self.unfinished += (left.len() + waiting.len()) as u64;
+        for operation in left {
+            self.record(&operation, now_ns, Outcome::Failed(failure));
+        }
+        for Placed { operation, .. } in waiting {
+            self.recorder.record_unsent(operation.series, 0);
+        }
+    }
+
+    /// The starts and ends of the target's outages, in measured time.
+    fn events(&self) -> Vec<Event> {
+        let now_s = (self.clock.now_ns() - self.measured_ns.0) as f64 / 1e9;
+        let event = |at: Instant, text: &str| Event {
+            at_s: now_s - at.elapsed().as_secs_f64(),
+            text: text.to_owned(),
+        };
+        let mut events = Vec::new();
+        for outage in self.target.outages() {
+            events.push(event(outage.began, &outage.cause));
+            events.extend(outage.ended.map(|ended| event(ended, "served again")));
+        }
+        events
     }
 
     /// Records the arrivals that were due and never sent. They were still asked for, so they are unanswered, not absent.
@@ -223,22 +305,15 @@ impl<'a> Generator<'a> {
 
     /// Closes the account, whatever ended the run.
     fn finish(mut self, outcome: Result<bool, TargetError>) -> ThreadResult {
-        let now_ns = self.clock.now_ns();
         let (interrupted, error, failure) = match outcome {
             Ok(interrupted) => (interrupted, None, Failure::Unanswered),
             Err(error) => (false, Some(error), Failure::ConnectionLost),
         };
-        let mut left = Vec::new();
-        // Replies that came before the target was lost still count. An operation that has only read has not ended.
-        for completion in std::mem::take(&mut self.completions) {
-            left.extend(self.account(&completion, now_ns).map(|(operation, _)| operation));
-        }
-        left.extend(self.in_flight.drain());
-        for operation in left {
-            self.unfinished += 1;
-            self.record(&operation, now_ns, Outcome::Failed(failure));
-        }
+        let unended = self.target.outages().last().filter(|outage| outage.ended.is_none());
+        let error = error.or_else(|| unended.map(crate::target::Outage::error));
+        self.abandon(failure);
         self.recorder.end_interval(self.next_interval, true);
+        let events = self.events();
         // Ends the recorder, and with it the channel: the monitor waits for that.
         let (classes, counters) = self.recorder.finish();
         ThreadResult {
@@ -256,6 +331,7 @@ impl<'a> Generator<'a> {
             error,
             interrupted,
             first_refusal: self.target.first_refusal(),
+            events,
         }
     }
 
@@ -370,6 +446,20 @@ impl<'a> Generator<'a> {
 
     /// Sends until `depth` operations stand on the connection.
     fn fill(&mut self, connection: usize, depth: u32, now_ns: u64) -> Result<(), TargetError> {
+        if self.order.is_some() {
+            self.fill_with::<true>(connection, depth, now_ns)
+        } else {
+            self.fill_with::<false>(connection, depth, now_ns)
+        }
+    }
+
+    /// [`Self::fill`], compiled apart for runs with a [`KeyOrder`], so that no operation of the others pays for it.
+    fn fill_with<const ORDERED: bool>(
+        &mut self,
+        connection: usize,
+        depth: u32,
+        now_ns: u64,
+    ) -> Result<(), TargetError> {
         while self.outstanding[connection] < depth {
             match &mut self.budget {
                 Some(0) => break,
@@ -377,6 +467,25 @@ impl<'a> Generator<'a> {
                 None => {}
             }
             let operation = self.workload.next_operation();
+            if ORDERED && let Some(order) = &mut self.order {
+                if !order.has(operation.key) {
+                    continue;
+                }
+                if !order.begin(Placed { connection, operation }) {
+                    self.outstanding[connection] += 1;
+                    continue;
+                }
+            }
+            self.send(connection, operation, now_ns, now_ns)?;
+        }
+        Ok(())
+    }
+
+    /// Sends the operations that have waited for the end of one on `key`. Their latency starts here.
+    fn release(&mut self, key: u64, outcome: Outcome, now_ns: u64) -> Result<(), TargetError> {
+        let Some(order) = &mut self.order else { return Ok(()) };
+        for Placed { connection, operation } in order.end(key, outcome) {
+            self.outstanding[connection] -= 1;
             self.send(connection, operation, now_ns, now_ns)?;
         }
         Ok(())
@@ -451,7 +560,10 @@ impl<'a> Generator<'a> {
             Class::Put | Class::Refill => Request::Put {
                 key: self.keys.as_bytes(),
                 value: self.values.value(operation.key, operation.value_len),
-                ttl_ms: self.spec.ttl_ms,
+                ttl_ms: self.ttls_ms[usize::from(operation.ttl)],
+            },
+            Class::Delete => Request::Delete {
+                key: self.keys.as_bytes(),
             },
             Class::Command => {
                 let value = self.values.value(operation.key, operation.value_len);
@@ -501,10 +613,37 @@ impl<'a> Generator<'a> {
         depth: Option<u32>,
         freed: &mut Vec<usize>,
     ) -> Result<bool, TargetError> {
-        self.target.poll(wait, &mut self.completions)?;
+        let polled = self.target.poll(wait, &mut self.completions);
         if self.completions.is_empty() {
-            return Ok(false);
+            return polled.map(|()| false);
         }
+        self.answered = true;
+        if self.deletes {
+            self.acknowledge_deletions();
+        }
+        polled?;
+        if self.order.is_some() {
+            self.handle::<true>(depth, freed)?;
+        } else {
+            self.handle::<false>(depth, freed)?;
+        }
+        Ok(true)
+    }
+
+    /// Makes a success of each deletion of an absent key, which some protocols answer like a read that missed.
+    fn acknowledge_deletions(&mut self) {
+        for completion in &mut self.completions {
+            let sent = self.in_flight.get(completion.token as usize);
+            if completion.outcome == Outcome::Miss
+                && sent.is_some_and(|sent| sent.operation.series.class == Class::Delete)
+            {
+                completion.outcome = Outcome::Stored;
+            }
+        }
+    }
+
+    /// Accounts the completions that were polled, and sends what follows them. It is compiled twice, like [`Self::fill_with`].
+    fn handle<const ORDERED: bool>(&mut self, depth: Option<u32>, freed: &mut Vec<usize>) -> Result<(), TargetError> {
         let now_ns = self.clock.now_ns();
         let mut completions = std::mem::take(&mut self.completions);
         let (mut repeats, mut handled) = (false, 0);
@@ -517,8 +656,15 @@ impl<'a> Generator<'a> {
                 self.sent -= 1;
                 return self.send(completion.connection, refused.operation, refused.intended_ns, now_ns);
             }
+            let mut ordered_key = None;
+            if ORDERED && let Some(sent) = self.in_flight.get(completion.token as usize) {
+                ordered_key = Some(sent.operation.key);
+            }
             if let Some((operation, version)) = self.account(completion, now_ns) {
                 return self.follow_up(completion.connection, operation, version, now_ns);
+            }
+            if let Some(key) = ordered_key {
+                self.release(key, completion.outcome, now_ns)?;
             }
             let left = self.outstanding[completion.connection];
             if depth.map_or(left == 0, |depth| left < depth) {
@@ -534,7 +680,7 @@ impl<'a> Generator<'a> {
             // They leave with the next flush.
             std::thread::sleep(REPEAT_PAUSE);
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Takes an operation out of flight that has failed and is to be repeated.
@@ -600,7 +746,11 @@ impl<'a> Generator<'a> {
             }
             self.record(&operation, now_ns, completion.outcome);
         }
-        if self.spec.refill && class == Class::Get && completion.outcome == Outcome::Miss && self.phase != Phase::Drain
+        if self.spec.refill
+            && class == Class::Get
+            && completion.outcome == Outcome::Miss
+            // Reads may still wait for the refill.
+            && (self.phase != Phase::Drain || self.order.is_some())
         {
             return Some((operation, None));
         }
@@ -631,7 +781,7 @@ impl<'a> Generator<'a> {
         let value = self
             .values
             .value(operation.operation.key, operation.operation.value_len);
-        let (key, ttl_ms) = (self.keys.as_bytes(), self.spec.ttl_ms);
+        let (key, ttl_ms) = (self.keys.as_bytes(), self.ttls_ms[usize::from(operation.operation.ttl)]);
         let request = match version {
             Some(version) => Request::PutIfVersion { key, value, version },
             None => Request::Put { key, value, ttl_ms },

@@ -5,6 +5,7 @@
 //! or a generator that fell behind leave what was measured, and say so in it.
 
 mod generator;
+mod order;
 mod record;
 mod script;
 
@@ -21,6 +22,7 @@ use crate::clock::Clock;
 use crate::result::{IntervalResult, RunResult, ServerCpu};
 use crate::schedule::Lateness;
 use crate::system::{self, Probe};
+use crate::target::reconnect::Recovery;
 use crate::target::{Connector, TargetError};
 use crate::workload::WorkloadSpec;
 use generator::{Generator, GeneratorParts, ThreadResult};
@@ -33,7 +35,7 @@ pub struct Progress {
     pub elapsed_s: f64,
     /// Measured seconds planned.
     pub planned_s: f64,
-    /// Operations that ended so far.
+    /// Operations that ended so far, without refills.
     pub operations: u64,
     /// Operations planned, in a run that ends by their number.
     pub planned_operations: Option<u64>,
@@ -57,6 +59,8 @@ pub struct RunContext<'a> {
     pub script: Option<Script<'a>>,
     /// Whether to keep every operation, for who must know what became of each (24 bytes or so an operation).
     pub keep_operations: bool,
+    /// How to go on after a lost connection, which otherwise ends the run.
+    pub recovery: Option<&'a Recovery>,
 }
 
 impl<'a> RunContext<'a> {
@@ -68,6 +72,7 @@ impl<'a> RunContext<'a> {
             progress,
             script: None,
             keep_operations: false,
+            recovery: None,
         }
     }
 }
@@ -83,22 +88,16 @@ pub fn run(
     settings: &RunSettings,
     context: RunContext<'_>,
 ) -> Result<RunResult, crate::BenchError> {
-    spec.validate()?;
     settings.validate().map_err(crate::BenchError::Settings)?;
+    let spec = &spec.clone().read_trace(system::available_memory_bytes)?;
     connector.check(spec)?;
-    let trace = spec.load_trace()?;
-    // A trace brings its own number of keys, which the report must name and a key must hold.
-    let spec = &WorkloadSpec {
-        keys: spec.key_count(trace.as_deref()),
-        ..spec.clone()
-    };
-    spec.validate()?;
     let RunContext {
         stop,
         probe,
         progress,
         script,
         keep_operations: keep,
+        recovery,
     } = context;
     // Every thread connects before any of them starts its clock.
     let mut targets = Vec::new();
@@ -109,7 +108,7 @@ pub fn run(
     }
     let (outlet, intervals) = channel();
     let (clock, wall, ticks) = (Clock::start(), SystemTime::now(), system::Ticks::now());
-    let mut timeline = Timeline::new(settings);
+    let mut timeline = Timeline::new(settings, spec.refill);
     let mut results: Vec<ThreadResult> = Vec::new();
     let notes = Notes::new(clock, settings.warmup, stop);
     std::thread::scope(|scope| {
@@ -123,7 +122,6 @@ pub fn run(
             let (give_back, returned) = channel();
             returns.push(give_back);
             let recorder = Recorder::new(thread, outlet.clone(), returned);
-            let trace = trace.clone();
             let probe = if thread == 0 { probe } else { None };
             let cpu = settings
                 .client_cpus
@@ -137,7 +135,7 @@ pub fn run(
                     target,
                     spec,
                     settings,
-                    trace,
+                    recovery,
                     thread,
                     clock,
                     stop,
@@ -159,13 +157,15 @@ pub fn run(
             }
         }
     });
+    // All threads lose the same servers.
+    let outages = results.iter().map(|thread| thread.events.clone()).max_by_key(Vec::len);
     let mut result = merge(&connector.name(), spec, settings, results, timeline);
     result.client = connector.options();
     result.stolen = system::Ticks::now().stolen_since(ticks);
     result.start_unix_s += wall
         .duration_since(SystemTime::UNIX_EPOCH)
         .map_or(0.0, |since| since.as_secs_f64());
-    result.events = notes.into_events();
+    result.events = outages.into_iter().flatten().chain(notes.into_events()).collect();
     Ok(result)
 }
 
@@ -176,19 +176,22 @@ struct Timeline {
     planned_s: f64,
     operations: u64,
     planned_operations: Option<u64>,
+    /// Whether a refill follows each miss.
+    refills: bool,
     open: BTreeMap<u64, (usize, Distribution, Counters)>,
     done: Vec<IntervalResult>,
     failed: u64,
 }
 
 impl Timeline {
-    fn new(settings: &RunSettings) -> Self {
+    fn new(settings: &RunSettings, refills: bool) -> Self {
         Self {
             threads: settings.threads,
             interval_s: settings.interval.as_secs_f64(),
             planned_s: settings.duration.as_secs_f64(),
             operations: 0,
             planned_operations: settings.operations,
+            refills,
             open: BTreeMap::new(),
             done: Vec::new(),
             failed: 0,
@@ -233,7 +236,8 @@ impl Timeline {
 
     fn close(&mut self, index: u64, latency: &Distribution, counters: &Counters) -> Progress {
         self.failed += counters.failed();
-        self.operations += counters.completed + counters.failed();
+        let refills = if self.refills { counters.misses } else { 0 };
+        self.operations += (counters.completed + counters.failed()).saturating_sub(refills);
         let start_s = index as f64 * self.interval_s;
         let result = IntervalResult::new(start_s, self.interval_s, latency, counters);
         let progress = Progress {
@@ -380,10 +384,13 @@ mod tests {
     #[test]
     fn the_interval_in_which_a_run_ends_has_its_true_length_and_rate() {
         let intervals = |measured_s, completed: [u64; 2]| {
-            let mut timeline = Timeline::new(&RunSettings {
-                interval: std::time::Duration::from_secs(1),
-                ..RunSettings::default()
-            });
+            let mut timeline = Timeline::new(
+                &RunSettings {
+                    interval: std::time::Duration::from_secs(1),
+                    ..RunSettings::default()
+                },
+                false,
+            );
             for (index, completed) in (0..).zip(completed) {
                 let mut counters = Counters::default();
                 counters.completed += completed;

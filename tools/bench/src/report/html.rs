@@ -1,4 +1,4 @@
-//! One self-contained page: latency by percentile, latency and rate over time with an event line, and the
+//! One self-contained page: latency by percentile, latency, rate and hits over time with an event line, and the
 //! figures as tables. Charts are inline SVG; nothing is loaded from anywhere, nothing runs.
 
 pub mod scaling;
@@ -149,6 +149,9 @@ fn of_all(runs: &[RunResult]) -> Result<String, String> {
             escape(&run.target),
             escape(&table::headline(run))
         );
+        for line in table::trace_notes(run).lines() {
+            let _ = write!(body, "<p class=\"small\">{}</p>", escape(line));
+        }
         verdict(&mut body, run);
         figures(&mut body, run);
     }
@@ -427,7 +430,7 @@ fn by_rate(runs: &[RunResult]) -> Result<String, String> {
         rate_curve("failed/s", |_, run| run.failed() as f64 / run.measured_s),
         rate_curve("successes/s", |_, run| run.rate_per_s),
     ];
-    let successes = rates_over(&curves, *right, OFFERED, &[])?;
+    let successes = linear_over(&curves, *right, OFFERED, Measure::Rate, &[])?;
     Ok(format!(
         "<h2>Successes by rate</h2>{successes}<h2>Latency by rate</h2>{latency}"
     ))
@@ -501,7 +504,7 @@ fn percentile_label(x: f64) -> String {
     }
 }
 
-/// Latency and rate by interval, with the events as vertical lines.
+/// Latency, rate and hit ratio by interval, with the events as vertical lines.
 fn over_time(run: &RunResult) -> Result<String, String> {
     let mut latencies = PERCENTILES.map(|(name, _)| Curve {
         name: name.to_owned(),
@@ -567,14 +570,33 @@ fn over_time(run: &RunResult) -> Result<String, String> {
             interval.failed as f64 / interval.length_s
         }));
     }
-    Ok(latency + &rates_over(&rates, end_s, "seconds", &run.events)?)
+    let mut charts = latency + &linear_over(&rates, end_s, "seconds", Measure::Rate, &run.events)?;
+    if run.hit_ratio().is_some() {
+        // An interval in which no read was answered is a gap.
+        let hits = rate_curve("hits, % of the answered reads", &|interval| {
+            100.0 * interval.hits as f64 / (interval.hits + interval.misses) as f64
+        });
+        charts += &linear_over(&[hits], end_s, "seconds", Measure::Hits, &run.events)?;
+    }
+    Ok(charts)
 }
 
-/// Draws rates over something else that runs from 0 to `end`, both axes linear.
-fn rates_over(rates: &[Curve], end: f64, what: &str, events: &[Event]) -> Result<String, String> {
-    svg(rates, |area| {
-        let values = rates.iter().flat_map(|curve| &curve.points).map(|point| point.1);
-        let high = values.fold(1.0, f64::max) * (1.1 + LABELS);
+/// The quantity on a linear vertical axis.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Measure {
+    Rate,
+    Hits,
+}
+
+/// Draws a measure over something else that runs from 0 to `end`, both axes linear.
+fn linear_over(curves: &[Curve], end: f64, what: &str, measure: Measure, events: &[Event]) -> Result<String, String> {
+    svg(curves, |area| {
+        let values = curves.iter().flat_map(|curve| &curve.points).map(|point| point.1);
+        let (name, top) = match measure {
+            Measure::Rate => ("operations/s", values.fold(1.0, f64::max)),
+            Measure::Hits => ("hits, %", 100.0),
+        };
+        let high = top * (1.1 + LABELS);
         let mut chart = ChartBuilder::on(area)
             .margin(12)
             .margin_right(44)
@@ -586,8 +608,11 @@ fn rates_over(rates: &[Curve], end: f64, what: &str, events: &[Event]) -> Result
             .configure_mesh()
             .x_desc(what)
             .x_label_formatter(&|x| round_number(*x))
-            .y_desc("operations/s")
-            .y_label_formatter(&|y| round_number(*y))
+            .y_desc(name)
+            .y_label_formatter(&|y| match measure {
+                Measure::Hits if *y > top => String::new(),
+                _ => round_number(*y),
+            })
             .bold_line_style(RGBColor(215, 215, 215))
             .light_line_style(RGBColor(242, 242, 242))
             .max_light_lines(0)
@@ -595,7 +620,7 @@ fn rates_over(rates: &[Curve], end: f64, what: &str, events: &[Event]) -> Result
             .axis_desc_style((FONT, 14))
             .draw()
             .map_err(|error| error.to_string())?;
-        draw_curves(&mut chart, rates)?;
+        draw_curves(&mut chart, curves)?;
         draw_events(&mut chart, events, end, |share| high * share)
     })
 }

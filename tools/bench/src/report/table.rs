@@ -11,6 +11,7 @@ use crate::engine::Mode;
 use crate::result::{Finding, Latencies, RunResult, Unit};
 use crate::system::Environment;
 use crate::target::Failure;
+use crate::workload::TraceColumn;
 
 fn table(header: &[&str]) -> Table {
     let mut table = Table::new();
@@ -53,15 +54,16 @@ pub fn time(us: f64) -> String {
 /// What a run asked of its target, in a line.
 pub fn headline(result: &RunResult) -> String {
     let workload = &result.workload;
-    let operations = match &workload.weights().collect::<Vec<_>>()[..] {
-        [(only, _)] => vec![workload.name_of(*only).to_owned()],
-        all => all
-            .iter()
-            .map(|(series, weight)| format!("{}={weight}", workload.name_of(*series)))
-            .collect(),
+    let operations = match &workload.operations()[..] {
+        [(only, _)] => vec![(*only).to_owned()],
+        all => all.iter().map(|(name, weight)| format!("{name}={weight}")).collect(),
+    };
+    let sizes = match workload.trace_summary.as_ref().and_then(|trace| trace.max_size) {
+        Some(max_size) => format!("up to {max_size}"),
+        None => workload.value_size.to_string(),
     };
     format!(
-        "{} {} over {} connections, {} keys ({}), values of {} B{}",
+        "{} {} over {} connections, {} keys ({}), values of {sizes} B{}",
         operations.join(","),
         result.settings.mode,
         result.settings.connections,
@@ -70,9 +72,38 @@ pub fn headline(result: &RunResult) -> String {
             || result.workload.distribution.to_string(),
             |path| path.display().to_string()
         ),
-        result.workload.value_size,
         result.client,
     )
+}
+
+/// How a run's trace was understood, and what limits the meaning of its hit ratio, a line each.
+pub fn trace_notes(result: &RunResult) -> String {
+    let workload = &result.workload;
+    let Some(trace) = &workload.trace_summary else {
+        return String::new();
+    };
+    let mut text = format!("trace: {} accesses to {} keys", trace.accesses, workload.keys);
+    if !trace.columns.is_empty() {
+        let _ = write!(text, ", in the columns {}", TraceColumn::list(&trace.columns));
+    }
+    if trace.header_lines > 0 {
+        let _ = write!(text, ", below line {}", trace.header_lines);
+    }
+    if trace.comments > 0 {
+        let _ = write!(text, ", without {} lines of comments", trace.comments);
+    }
+    if workload.traced_operations().is_some() {
+        text += "; its operations replace --mix";
+    }
+    text.push('\n');
+    if trace.accesses == workload.keys {
+        text += "warning: no key occurs twice in the trace: check its columns, and name them with --trace-columns\n";
+    }
+    if workload.depends_on_order() && matches!(result.settings.mode, Mode::Open { .. }) {
+        text +=
+            "note: in an open loop, reads can overtake writes: for the cache's own hit ratio, pass --closed --once\n";
+    }
+    text
 }
 
 /// What a run yielded apart from latencies, in a line: rate, processor time, and how busy and how late the generator was.
@@ -84,7 +115,7 @@ pub fn yielded(result: &RunResult) -> String {
     );
     if let Some(ratio) = result
         .hit_ratio()
-        .filter(|_| result.misses > 0 || result.workload.refill)
+        .filter(|_| result.misses > 0 || result.workload.depends_on_order())
     {
         let _ = write!(text, ", hit ratio {:.2} %", ratio * 100.0);
     }
@@ -172,6 +203,7 @@ pub(super) fn latency_row(name: &str, times: &Latencies) -> Vec<String> {
 /// One run: failures, latencies by class, rate, verdict.
 pub fn run(result: &RunResult) -> String {
     let mut text = format!("{}{}: {}\n", failures(result), result.target, headline(result));
+    text += &trace_notes(result);
     let mut latencies = table(&LATENCY_COLUMNS);
     let open = matches!(result.settings.mode, Mode::Open { .. });
     for class in &result.classes {

@@ -54,6 +54,7 @@ pub fn failover(server: &Server, settings: &ScenarioSettings, watch: &mut Watch<
         progress: &mut *watch.progress,
         script: Some(Box::new(script)),
         keep_operations: true,
+        recovery: None,
     };
     let mut result = run(&connector, &workload, &settings.run_settings(), context)?;
     server.name().clone_into(&mut result.target);

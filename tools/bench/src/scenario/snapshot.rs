@@ -47,6 +47,7 @@ pub fn snapshot(server: &Server, settings: &ScenarioSettings, watch: &mut Watch<
         progress: &mut *watch.progress,
         script: Some(Box::new(script)),
         keep_operations: false,
+        recovery: None,
     };
     let mut result = run(
         server.connector(),

@@ -2,11 +2,13 @@
 //! about where it was measured. Linux only, from `/proc`.
 
 mod environment;
+mod memory;
 
 use std::fs;
 use std::path::Path;
 
 pub use environment::Environment;
+pub use memory::available_memory_bytes;
 
 /// Processor time a server has used since its start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! A cluster whose nodes may die during a run: operations go on to whoever serves their keys now.
 //!
-//! Every other target ends the run with its first lost connection, which is right where nothing is meant to die. Here a node is
+//! A plain target ends with its first lost connection, which is right where nothing is meant to die. Here a node is
 //! a target of its own; what is lost with it, or unanswered for [`TIMEOUT`], fails, and the cluster is asked for its layout until
 //! the keys have a server again. What each system needs for that is a [`Cluster`]: how to ask one node for the layout, and how
 //! to connect to one node alone. Operations are never sent twice.
@@ -103,6 +103,7 @@ impl Connector for ClusterConnector {
                 members.push(Member {
                     place: *place,
                     target: Some(self.cluster.connect_to(*place, connections)?),
+                    reopened: None,
                 });
             }
             let mut scouts = Scouts::new(&self.cluster, connections);
@@ -119,6 +120,8 @@ struct Member {
     place: Place,
     /// Absent from its loss until a scout has reached it again.
     target: Option<Box<dyn Target>>,
+    /// When it was reached again, until its first reply.
+    reopened: Option<Instant>,
 }
 
 /// An operation under way, by the token that its member knows it by.
@@ -216,53 +219,89 @@ impl Scout {
             {
                 return;
             }
-            let place = self
-                .missing
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .iter()
-                .copied()
-                .find(|place| place.addr == self.node);
-            if let Some(place) = place
-                && let Ok(target) = self.cluster.connect_to(place, self.connections)
-                && self.out.send(News::Opened(place, target)).is_err()
-            {
-                return;
+            let missing = self.missing.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            for place in missing.into_iter().filter(|place| place.addr == self.node) {
+                let Ok(target) = self.cluster.connect_to(place, self.connections) else {
+                    break;
+                };
+                if self.out.send(News::Opened(place, target)).is_err() {
+                    return;
+                }
             }
         }
     }
 }
 
-struct ClusterTarget {
+pub(super) struct ClusterTarget {
     layout: Layout,
+    /// The slots of the layout that have no connection.
+    unserved_slots: usize,
     members: Vec<Member>,
     connections: usize,
     scouts: Scouts,
     under: Slab<Under>,
-    /// Tokens in the order of their sending, for time-outs.
-    sent: VecDeque<(usize, u64, Instant)>,
+    /// Tokens in the order of their sending, for time-outs; `None` if operations have none.
+    sent: Option<VecDeque<(usize, u64, Instant)>>,
     serial: u64,
     /// Failed before they were sent.
     ended: Vec<Completion>,
     arrived: Vec<Completion>,
     /// Until when the layout is asked for: some time after the last failure.
     trouble_until: Option<Instant>,
+    /// The cause of the latest loss, until it is taken.
+    loss: Option<TargetError>,
+    /// The first error reply of the members that were lost.
+    first_refusal: Option<String>,
 }
 
 impl ClusterTarget {
     fn new(layout: Layout, members: Vec<Member>, connections: usize, scouts: Scouts) -> Self {
         Self {
+            unserved_slots: layout.owner.iter().filter(|owner| owner.is_none()).count(),
             layout,
             members,
             connections,
             scouts,
             under: Slab::new(),
-            sent: VecDeque::new(),
+            sent: Some(VecDeque::new()),
             serial: 0,
             ended: Vec::new(),
             arrived: Vec::new(),
             trouble_until: None,
+            loss: None,
+            first_refusal: None,
         }
+    }
+
+    /// A target that has yet to learn the layout, from the cluster's nodes or from `known` ones. Its operations have no time-out.
+    pub(super) fn disconnected(cluster: &Arc<dyn Cluster>, known: &[SocketAddr], connections: usize) -> Self {
+        let mut scouts = Scouts::new(cluster, connections);
+        for node in cluster.nodes().iter().chain(known) {
+            scouts.send_to(*node);
+        }
+        let layout = Layout {
+            version: 0,
+            places: Vec::new(),
+            owner: vec![None; SLOTS],
+        };
+        let mut target = Self::new(layout, Vec::new(), connections, scouts);
+        target.sent = None;
+        target.trouble();
+        target
+    }
+
+    /// Whether every slot has a server with a connection.
+    ///
+    /// A proxy accepts connections while its server is away. A new one therefore counts after its first reply, or else when it has
+    /// lasted for [`TIMEOUT`], since a member may have none of the run's keys.
+    pub(super) fn serves_every_key(&self) -> bool {
+        let is_proven = |member: &Member| member.reopened.is_none_or(|at| at.elapsed() > TIMEOUT);
+        self.unserved_slots == 0 && self.members.iter().all(is_proven)
+    }
+
+    /// The cause of the latest loss of a member, once.
+    pub(super) const fn take_loss(&mut self) -> Option<TargetError> {
+        self.loss.take()
     }
 
     /// Asks for the layout from now on until all has been well for as long as an operation may take.
@@ -278,8 +317,12 @@ impl ClusterTarget {
     }
 
     /// Fails everything that was under way on a member and forgets its connections.
-    fn lose(&mut self, lost: usize) {
+    fn lose(&mut self, lost: usize, cause: TargetError) {
+        self.first_refusal = self.first_refusal();
         self.members[lost].target = None;
+        self.members[lost].reopened = None;
+        self.unserved_slots = self.unserved(&self.layout);
+        self.loss = Some(cause);
         let gone: Vec<usize> = self
             .under
             .iter()
@@ -334,6 +377,7 @@ impl ClusterTarget {
                         && member.target.is_none()
                     {
                         member.target = Some(target);
+                        member.reopened = Some(Instant::now());
                         self.publish_missing();
                     }
                 }
@@ -345,6 +389,7 @@ impl ClusterTarget {
                             self.members.push(Member {
                                 place: *place,
                                 target: None,
+                                reopened: None,
                             });
                             self.publish_missing();
                         }
@@ -359,16 +404,19 @@ impl ClusterTarget {
                     }
                 }
             }
+            self.unserved_slots = self.unserved(&self.layout);
         }
     }
 
     /// Gives up what has waited too long.
     fn time_out(&mut self, now: Instant) {
-        while let Some((inner, serial, at)) = self.sent.front().copied() {
+        while let Some(sent) = &mut self.sent
+            && let Some((inner, serial, at)) = sent.front().copied()
+        {
             if now.saturating_duration_since(at) < TIMEOUT {
                 break;
             }
-            self.sent.pop_front();
+            sent.pop_front();
             let Some(under) = self.under.get_mut(inner).filter(|under| under.serial == serial) else {
                 continue;
             };
@@ -385,6 +433,12 @@ impl ClusterTarget {
 }
 
 impl Target for ClusterTarget {
+    fn first_refusal(&self) -> Option<String> {
+        let mut connected = self.members.iter().filter_map(|member| member.target.as_ref());
+        let first = self.first_refusal.clone();
+        first.or_else(|| connected.find_map(|target| target.first_refusal()))
+    }
+
     fn connections(&self) -> usize {
         self.connections
     }
@@ -395,6 +449,7 @@ impl Target for ClusterTarget {
             | Request::Put { key, .. }
             | Request::PutIfVersion { key, .. }
             | Request::Transaction { keys: [key, _], .. }
+            | Request::Delete { key }
             | Request::Incr { key } => key,
             Request::MultiGet { keys, key_len } => &keys[..key_len],
             Request::Command(words) => words.key(),
@@ -418,14 +473,16 @@ impl Target for ClusterTarget {
             member,
             serial: self.serial,
         });
-        self.sent.push_back((inner, self.serial, Instant::now()));
+        if let Some(sent) = &mut self.sent {
+            sent.push_back((inner, self.serial, Instant::now()));
+        }
         let Some(target) = &mut self.members[member].target else {
             return Ok(());
         };
         match target.submit(connection, inner as Token, request) {
             Err(unsupported @ TargetError::Unsupported { .. }) => Err(unsupported),
-            Err(_) => {
-                self.lose(member);
+            Err(cause) => {
+                self.lose(member, cause);
                 Ok(())
             }
             Ok(()) => Ok(()),
@@ -435,9 +492,9 @@ impl Target for ClusterTarget {
     fn flush(&mut self) -> Result<(), TargetError> {
         for index in 0..self.members.len() {
             if let Some(target) = &mut self.members[index].target
-                && target.flush().is_err()
+                && let Err(cause) = target.flush()
             {
-                self.lose(index);
+                self.lose(index, cause);
             }
         }
         Ok(())
@@ -447,7 +504,7 @@ impl Target for ClusterTarget {
         let now = Instant::now();
         self.learn();
         self.time_out(now);
-        if self.trouble_until.is_some_and(|until| now > until) {
+        if self.trouble_until.is_some_and(|until| now > until) && self.serves_every_key() {
             self.trouble_until = None;
             self.scouts.wanted.store(false, Ordering::Relaxed);
         }
@@ -457,11 +514,17 @@ impl Target for ClusterTarget {
         } else {
             Duration::ZERO
         };
+        if self.members.iter().all(|member| member.target.is_none()) {
+            std::thread::sleep(wait);
+        }
         for index in 0..self.members.len() {
             let Some(target) = &mut self.members[index].target else {
                 continue;
             };
             let polled = target.poll(wait, &mut self.arrived);
+            if !self.arrived.is_empty() {
+                self.members[index].reopened = None;
+            }
             for completion in std::mem::take(&mut self.arrived) {
                 let Some(under) = self.under.try_remove(completion.token as usize) else {
                     continue;
@@ -477,8 +540,8 @@ impl Target for ClusterTarget {
                     });
                 }
             }
-            if polled.is_err() {
-                self.lose(index);
+            if let Err(cause) = polled {
+                self.lose(index, cause);
             }
         }
         completions.append(&mut self.ended);

@@ -104,6 +104,7 @@ impl HttpConnector {
 enum Reply {
     Value,
     Written,
+    Deleted,
     Transaction,
     Batch,
 }
@@ -241,6 +242,7 @@ impl Pool {
                 let put = self.write(Method::PUT, &route("kv", key), "").body(value.to_vec());
                 (put.header("If-Match", format!("\"{version}\"")), Reply::Written)
             }
+            Request::Delete { key } => (self.write(Method::DELETE, &route("kv", key), ""), Reply::Deleted),
             Request::Incr { key } => (self.write(Method::POST, &route("incr", key), ""), Reply::Written),
             Request::Transaction { keys, value } => {
                 let (keys, value) = (keys.map(|key| STANDARD.encode(key)), STANDARD.encode(value));
@@ -281,7 +283,7 @@ impl Pool {
             (200, Reply::Value) => {
                 version.map_or(Outcome::Failed(Failure::Rejected), |version| Outcome::Hit { version })
             }
-            (200..=299, Reply::Written) => Outcome::Stored,
+            (200..=299, Reply::Written | Reply::Deleted) => Outcome::Stored,
             (200, Reply::Transaction) => match parse(&body)["succeeded"].as_bool() {
                 Some(true) => Outcome::Stored,
                 Some(false) => Outcome::Conflict,
@@ -289,7 +291,7 @@ impl Pool {
             },
             // Its body has values, so it is no error text.
             (200, Reply::Batch) => return Ok(self.batch(&parse(&body))),
-            (404, Reply::Value) if is_miss(&body) => Outcome::Miss,
+            (404, Reply::Value | Reply::Deleted) if is_miss(&body) => Outcome::Miss,
             (412, _) => Outcome::Conflict,
             (429, _) => Outcome::Failed(Failure::Busy),
             (503, _) => Outcome::Failed(Failure::Unavailable),

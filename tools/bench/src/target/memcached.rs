@@ -3,8 +3,11 @@
 //! Meta commands instead of `get`: older servers send one packet for each pipelined `get`, which would
 //! measure their packets and not their cache. The protocol is protocol.txt in memcached's source.
 
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use super::cluster::{Cluster, Layout, Place, SLOTS};
 use super::stream::{Expected, StreamProtocol, StreamTarget};
 use super::tls::{TlsFiles, client_config};
 use super::{Completion, Connector, Failure, Outcome, Request, Target, TargetError, Token, resolve, try_requests};
@@ -16,6 +19,8 @@ pub struct Meta;
 
 /// A reply's first line is never longer than this.
 const MAX_LINE_BYTES: usize = 2_048;
+/// The server takes a longer time to live than 30 days for a time since 1970.
+const MAX_TTL_S: u64 = 30 * 86_400;
 
 impl StreamProtocol for Meta {
     fn encode(&mut self, request: &Request<'_>, out: &mut Vec<u8>) -> Result<Expected, &'static str> {
@@ -36,10 +41,17 @@ impl StreamProtocol for Meta {
                 out.extend_from_slice(if version { b" v c\r\n" } else { b" v\r\n" });
             }
             Request::Put { key, value, ttl_ms: 0 } => set(out, key, value, ""),
-            Request::Put { key, value, ttl_ms } => set(out, key, value, &format!(" T{}", ttl_ms.div_ceil(1_000))),
+            Request::Put { key, value, ttl_ms } => {
+                set(out, key, value, &format!(" T{}", ttl_ms.div_ceil(1_000).min(MAX_TTL_S)));
+            }
             Request::PutIfVersion { key, value, version } => set(out, key, value, &format!(" C{version}")),
             Request::Command(_) => return Err(super::COMMANDS),
             Request::Transaction { .. } => return Err("transaction with a comparison"),
+            Request::Delete { key } => {
+                out.extend_from_slice(b"md ");
+                out.extend_from_slice(key);
+                out.extend_from_slice(b"\r\n");
+            }
             Request::Incr { key } => {
                 out.extend_from_slice(b"ma ");
                 out.extend_from_slice(key);
@@ -157,6 +169,7 @@ fn key_of<'r>(request: &Request<'r>) -> Result<&'r [u8], &'static str> {
         Request::Get { key, .. }
         | Request::Put { key, .. }
         | Request::PutIfVersion { key, .. }
+        | Request::Delete { key }
         | Request::Incr { key } => Ok(key),
         Request::Command(_) => Err(super::COMMANDS),
         Request::Transaction { .. } => Err("transaction with a comparison"),
@@ -174,11 +187,56 @@ impl Connector for MemcachedShards {
         try_requests(&self.name(), spec, |request| key_of(request).map(drop))
     }
 
+    fn cluster(&self) -> Option<Arc<dyn Cluster>> {
+        let places = self.addrs.iter().map(|addr| {
+            let addr = resolve(addr).ok()?;
+            Some(Place { addr, core: 0 })
+        });
+        Some(Arc::new(Servers {
+            places: places.collect::<Option<_>>()?,
+            shards: self.clone(),
+        }))
+    }
+
     fn connect(&self, connections: usize) -> Result<Box<dyn Target>, TargetError> {
         Ok(Box::new(ShardedTarget {
             streams: open(&self.name(), &self.addrs, self.tls.as_ref(), connections)?,
             servers: self.addrs.len(),
         }))
+    }
+}
+
+/// The servers of [`MemcachedShards`] one by one. The keys of one that is lost stay with it.
+struct Servers {
+    shards: MemcachedShards,
+    places: Vec<Place>,
+}
+
+impl Cluster for Servers {
+    fn name(&self) -> String {
+        self.shards.name()
+    }
+
+    fn nodes(&self) -> Vec<SocketAddr> {
+        self.places.iter().map(|place| place.addr).collect()
+    }
+
+    fn layout(&self, _: SocketAddr) -> Result<Layout, TargetError> {
+        Ok(Layout {
+            version: 0,
+            places: self.places.clone(),
+            owner: (0..SLOTS).map(|slot| Some((slot % self.places.len()) as u16)).collect(),
+        })
+    }
+
+    fn connect_to(&self, place: Place, connections: usize) -> Result<Box<dyn Target>, TargetError> {
+        let tls = self.shards.tls.as_ref();
+        Ok(Box::new(open(
+            &self.name(),
+            &[place.addr.to_string()],
+            tls,
+            connections,
+        )?))
     }
 }
 

@@ -13,6 +13,7 @@ pub mod http;
 pub mod memcached;
 pub mod native;
 pub mod options;
+pub mod reconnect;
 pub mod resp;
 pub mod stream;
 mod tasks;
@@ -20,7 +21,8 @@ pub mod tls;
 pub mod url;
 
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
@@ -67,6 +69,11 @@ pub enum Request<'a> {
     },
     /// Add one to a counter; a missing one starts at zero.
     Incr {
+        /// The key.
+        key: &'a [u8],
+    },
+    /// Delete one key. If it is absent, the outcome may be [`Outcome::Miss`].
+    Delete {
         /// The key.
         key: &'a [u8],
     },
@@ -220,6 +227,14 @@ pub enum TargetError {
         /// What was seen.
         message: String,
     },
+    /// A server that was lost has not come back.
+    #[error("{cause}; it was not back after {after_s:.1} s")]
+    Absent {
+        /// How it was lost.
+        cause: String,
+        /// The time since then, in seconds.
+        after_s: f64,
+    },
     /// The other end does not speak the protocol, or is not to be spoken to in this way.
     #[error("no usable answer from {name} at {addr}: {message}")]
     Protocol {
@@ -246,6 +261,27 @@ pub enum TargetError {
     Loop(#[source] std::io::Error),
 }
 
+/// A time in which a server was lost.
+#[derive(Clone, Debug)]
+pub struct Outage {
+    /// When the loss was noticed.
+    pub began: Instant,
+    /// When every key was served again, if it was.
+    pub ended: Option<Instant>,
+    /// How it was lost.
+    pub cause: String,
+}
+
+impl Outage {
+    /// The error of a run that ends during the outage.
+    pub(crate) fn error(&self) -> TargetError {
+        TargetError::Absent {
+            cause: self.cause.clone(),
+            after_s: self.began.elapsed().as_secs_f64(),
+        }
+    }
+}
+
 /// One benchmarked system, seen from one generator thread.
 pub trait Target: Send {
     /// Number of connections that requests can be submitted on.
@@ -263,6 +299,16 @@ pub trait Target: Send {
     /// The first error reply, if the protocol has them as text.
     fn first_refusal(&self) -> Option<String> {
         None
+    }
+
+    /// The nodes of a cluster that it has found, any of which can be asked for the others after a loss.
+    fn nodes(&self) -> Vec<SocketAddr> {
+        Vec::new()
+    }
+
+    /// The losses through which it has gone on, in their order.
+    fn outages(&self) -> &[Outage] {
+        &[]
     }
 }
 
@@ -283,6 +329,11 @@ pub trait Connector: Send + Sync {
         } else {
             Err(no_commands(&self.name()))
         }
+    }
+
+    /// The way to each node alone, if the others serve while one is lost.
+    fn cluster(&self) -> Option<Arc<dyn cluster::Cluster>> {
+        None
     }
 
     /// Opens `connections` connections; blocks until all of them stand or one failed.
@@ -321,7 +372,7 @@ fn try_requests(
     let put = Request::Put {
         key,
         value: key,
-        ttl_ms: spec.ttl_ms,
+        ttl_ms: spec.ttls_ms().into_iter().max().unwrap_or(0),
     };
     let get = |version| Request::Get { key, version };
     let swap = Request::PutIfVersion {
@@ -333,10 +384,10 @@ fn try_requests(
     let words = Words::default();
     let sent = [
         (!spec.commands.is_empty(), Request::Command(&words)),
-        (spec.mix.has(Class::Get), get(false)),
-        (spec.mix.has(Class::Put) || spec.refill, put),
-        (spec.mix.has(Class::Cas), get(true)),
-        (spec.mix.has(Class::Cas), swap),
+        (spec.has(Class::Get), get(false)),
+        (spec.has(Class::Put) || spec.refill, put),
+        (spec.has(Class::Cas), get(true)),
+        (spec.has(Class::Cas), swap),
         (
             spec.transactions,
             Request::Transaction {
@@ -344,8 +395,9 @@ fn try_requests(
                 value: key,
             },
         ),
-        (spec.mix.has(Class::Incr), Request::Incr { key }),
-        (spec.mix.has(Class::MultiGet), several),
+        (spec.has(Class::Incr), Request::Incr { key }),
+        (spec.has(Class::Delete), Request::Delete { key }),
+        (spec.has(Class::MultiGet), several),
     ];
     for (_, request) in sent.iter().filter(|(sent, _)| *sent) {
         encode(request).map_err(|operation| TargetError::Unsupported {

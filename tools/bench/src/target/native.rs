@@ -114,6 +114,7 @@ enum Call {
         version: Option<u64>,
     },
     Transaction(Transaction),
+    Delete(Vec<u8>),
     Incr(Vec<u8>),
     MultiGet(Vec<Vec<u8>>),
     Command {
@@ -154,6 +155,7 @@ impl Call {
                     .then(Op::put(first, value))
                     .then(Op::put(second, value)),
             ),
+            Request::Delete { key } => Self::Delete(key.to_vec()),
             Request::Incr { key } => Self::Incr(key.to_vec()),
             Request::MultiGet { keys, key_len } => Self::MultiGet(keys.chunks(key_len).map(<[u8]>::to_vec).collect()),
         }
@@ -200,6 +202,7 @@ impl Call {
                 }
                 outcome
             }
+            Self::Delete(key) => written(client.delete(key).await),
             Self::Incr(key) => written(client.incr(key, 1).await),
             Self::MultiGet(keys) => {
                 let (mut hits, mut misses) = (0, 0);

@@ -4,6 +4,7 @@
 //! its key's slot, as a cluster client does. A `MOVED` reply corrects the slot table.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use redis_protocol::resp2::decode::decode_range;
@@ -107,6 +108,10 @@ impl StreamProtocol for Resp {
             }
             Request::Command(words) => push_command(out, words.iter()),
             Request::Transaction { .. } => return Err("transaction with a comparison"),
+            Request::Delete { key } => {
+                out.extend_from_slice(b"*2\r\n$3\r\nDEL\r\n");
+                push_bulk(out, key);
+            }
             Request::Incr { key } if self.options.rate_limit => {
                 out.extend_from_slice(b"*5\r\n");
                 for word in [b"EVAL", RATE_LIMIT, b"1", key, b"60000"] {
@@ -126,7 +131,11 @@ impl StreamProtocol for Resp {
                 }
             }
         }
-        let waits = self.options.waits_for_replica && matches!(request, Request::Put { .. } | Request::Incr { .. });
+        let waits = self.options.waits_for_replica
+            && matches!(
+                request,
+                Request::Put { .. } | Request::Delete { .. } | Request::Incr { .. }
+            );
         if waits {
             out.extend_from_slice(b"*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$1\r\n0\r\n");
         }
@@ -243,6 +252,7 @@ impl Connector for RespConnector {
 }
 
 /// A [`RespConnector`] with options.
+#[derive(Clone)]
 struct WithOptions(RespConnector, RespOptions);
 
 impl Connector for WithOptions {
@@ -260,6 +270,43 @@ impl Connector for WithOptions {
 
     fn connect(&self, connections: usize) -> Result<Box<dyn Target>, TargetError> {
         self.0.connect_with(connections, &self.1)
+    }
+
+    fn cluster(&self) -> Option<Arc<dyn Cluster>> {
+        self.0.cluster.then(|| Arc::new(self.clone()) as _)
+    }
+}
+
+impl Cluster for WithOptions {
+    fn name(&self) -> String {
+        self.0.name()
+    }
+
+    fn nodes(&self) -> Vec<SocketAddr> {
+        resolve(&self.0.addr).into_iter().collect()
+    }
+
+    fn layout(&self, node: SocketAddr) -> Result<Layout, TargetError> {
+        let name = self.0.name();
+        let mut seed = open(
+            (&name, self.0.tls()?.as_ref(), &self.1),
+            &[node],
+            ClusterSlots::default(),
+        )?;
+        Ok(ClusterSlots::fetch(&name, node, &mut seed)?.layout())
+    }
+
+    fn connect_to(&self, place: Place, connections: usize) -> Result<Box<dyn Target>, TargetError> {
+        let protocol = Resp {
+            options: self.1.clone(),
+            ..Resp::in_cluster()
+        };
+        let addrs = vec![place.addr; connections];
+        Ok(Box::new(open(
+            (&self.0.name(), self.0.tls()?.as_ref(), &self.1),
+            &addrs,
+            protocol,
+        )?))
     }
 }
 
@@ -302,13 +349,15 @@ impl RespConnector {
         Box::new(WithOptions(self, options))
     }
 
+    fn tls(&self) -> Result<Option<Tls>, TargetError> {
+        let session = |files: &TlsFiles| Ok((client_config(files)?, files.server_name.clone()));
+        self.tls.as_ref().map(session).transpose()
+    }
+
     fn connect_with(&self, connections: usize, options: &RespOptions) -> Result<Box<dyn Target>, TargetError> {
         let name = self.name();
         let addr = resolve(&self.addr)?;
-        let tls = match &self.tls {
-            Some(files) => Some((client_config(files)?, files.server_name.clone())),
-            None => None,
-        };
+        let tls = self.tls()?;
         let access = (name.as_str(), tls.as_ref(), options);
         let protocol = Resp {
             in_cluster: self.cluster,
@@ -360,17 +409,7 @@ impl Cluster for RespCluster {
 
     fn layout(&self, node: SocketAddr) -> Result<Layout, TargetError> {
         let mut seed = StreamTarget::connect(Self::NAME, &[node], None, ClusterSlots::default())?;
-        let slots = ClusterSlots::fetch(Self::NAME, node, &mut seed)?;
-        let place = |addr: &SocketAddr| Place { addr: *addr, core: 0 };
-        Ok(Layout {
-            version: 0,
-            places: slots.masters.iter().map(place).collect(),
-            owner: slots
-                .owner
-                .iter()
-                .map(|owner| (*owner != NOBODY).then_some(*owner))
-                .collect(),
-        })
+        Ok(ClusterSlots::fetch(Self::NAME, node, &mut seed)?.layout())
     }
 
     fn connect_to(&self, place: Place, connections: usize) -> Result<Box<dyn Target>, TargetError> {
@@ -397,6 +436,10 @@ struct ClusterTarget {
 }
 
 impl Target for ClusterTarget {
+    fn nodes(&self) -> Vec<SocketAddr> {
+        self.masters.clone()
+    }
+
     fn first_refusal(&self) -> Option<String> {
         self.streams.first_refusal()
     }
@@ -411,6 +454,7 @@ impl Target for ClusterTarget {
             | Request::Put { key, .. }
             | Request::PutIfVersion { key, .. }
             | Request::Transaction { keys: [key, _], .. }
+            | Request::Delete { key }
             | Request::Incr { key } => key,
             Request::Command(words) => words.key(),
             Request::MultiGet { .. } => {
@@ -518,6 +562,15 @@ impl StreamProtocol for ClusterSlots {
 }
 
 impl ClusterSlots {
+    fn layout(&self) -> Layout {
+        let owner = self.owner.iter().map(|owner| (*owner != NOBODY).then_some(*owner));
+        Layout {
+            version: 0,
+            places: self.masters.iter().map(|&addr| Place { addr, core: 0 }).collect(),
+            owner: owner.collect(),
+        }
+    }
+
     fn fetch(name: &str, addr: SocketAddr, seed: &mut StreamTarget<Self>) -> Result<Self, TargetError> {
         seed.submit(
             0,

@@ -1,7 +1,7 @@
 //! Request and reply over TCP or TLS streams: the part that redis and memcached share.
 //!
 //! Owns the sockets, the buffers and the order of replies; a [`StreamProtocol`] owns the bytes. Replies
-//! come in the order of requests on each stream. A lost stream ends the run.
+//! come in the order of requests on each stream. A lost stream is the end of the target.
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};

@@ -11,6 +11,7 @@ mod sizes;
 mod trace;
 mod ycsb;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -24,7 +25,8 @@ pub use command::{CommandTemplate, MAX_COMMANDS, Words};
 pub use keys::{KeyDistribution, KeySource};
 pub use preset::Preset;
 pub use sizes::{MAX_VALUE_BYTES, SizeDistribution, SizeSource};
-pub use trace::{Trace, TraceError, TraceFormat};
+use trace::TraceOptions;
+pub use trace::{Trace, TraceColumn, TraceError, TraceFormat, TraceSummary};
 
 /// Kinds of operation, and the order in which reports list them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -46,11 +48,13 @@ pub enum Class {
     Rmw,
     /// One of the user's own commands.
     Command,
+    /// Delete one key; only a trace has it.
+    Delete,
 }
 
 impl Class {
     /// Every class, in report order.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Get,
         Self::Put,
         Self::Cas,
@@ -59,6 +63,7 @@ impl Class {
         Self::Refill,
         Self::Rmw,
         Self::Command,
+        Self::Delete,
     ];
 
     /// Position in [`Class::ALL`].
@@ -77,6 +82,7 @@ impl Class {
             Self::Refill => "refill",
             Self::Rmw => "rmw",
             Self::Command => "command",
+            Self::Delete => "delete",
         }
     }
 }
@@ -192,8 +198,20 @@ pub struct WorkloadSpec {
     pub commands: Vec<CommandTemplate>,
     /// A trace to replay instead of drawing keys.
     pub trace: Option<PathBuf>,
-    /// Format of the trace; by its name and first line when absent.
+    /// Format of the trace; by its name and first lines when absent.
     pub trace_format: Option<TraceFormat>,
+    /// Columns of a text trace; by its first lines when empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub trace_columns: Vec<TraceColumn>,
+    /// The most accesses that are read of the trace.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trace_limit: Option<u64>,
+    /// What [`Self::read_trace`] has found.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trace_summary: Option<TraceSummary>,
+    /// The trace that it has read, which all runs and threads share.
+    #[serde(skip)]
+    pub accesses: Option<Arc<Trace>>,
     /// Seed of every random choice.
     pub seed: u64,
 }
@@ -215,6 +233,10 @@ impl Default for WorkloadSpec {
             commands: Vec::new(),
             trace: None,
             trace_format: None,
+            trace_columns: Vec::new(),
+            trace_limit: None,
+            trace_summary: None,
+            accesses: None,
             seed: 42,
         }
     }
@@ -269,6 +291,9 @@ impl WorkloadSpec {
                 self.keys, self.key_len
             ));
         }
+        if !self.trace_columns.is_empty() && !TraceColumn::are_clear(&self.trace_columns) {
+            return fail("--trace-columns needs a key, and no column twice but time and skip".to_owned());
+        }
         self.distribution.validate().map_err(WorkloadError::Invalid)?;
         self.value_size.validate().map_err(WorkloadError::Invalid)
     }
@@ -310,15 +335,75 @@ impl WorkloadSpec {
             .filter(|_| series.class == Class::Command)
     }
 
-    /// Reads the trace the workload names, if any. Shared by all generator threads.
-    pub fn load_trace(&self) -> Result<Option<Arc<Trace>>, WorkloadError> {
-        let Some(path) = &self.trace else { return Ok(None) };
-        Ok(Some(Arc::new(Trace::read(path, self.trace_format)?)))
+    /// Reads the trace that the workload names, unless it has been read, and takes its number of keys.
+    ///
+    /// A trace may take half of the memory that is `available_bytes`. The rest is for the run, and for a server on the same machine.
+    pub fn read_trace(mut self, available_bytes: impl FnOnce() -> u64) -> Result<Self, WorkloadError> {
+        self.validate()?;
+        let (Some(path), None) = (&self.trace, &self.accesses) else {
+            return Ok(self);
+        };
+        let options = TraceOptions {
+            format: self.trace_format,
+            columns: &self.trace_columns,
+            max_accesses: self.trace_limit,
+            memory_bytes: available_bytes() / 2,
+        };
+        let trace = Trace::read(path, options)?;
+        self.keys = trace.distinct();
+        self.trace_summary = Some(trace.summary().clone());
+        self.accesses = Some(Arc::new(trace));
+        self.validate().map(|()| self)
     }
 
-    /// Distinct keys to load before measuring: the trace's, when there is one.
-    pub fn key_count(&self, trace: Option<&Trace>) -> u64 {
-        trace.map_or(self.keys, Trace::distinct)
+    /// The workload that visits each key once, in order. Values have the sizes of a trace that was read, and no time to live.
+    #[must_use]
+    pub fn data_set(&self) -> Self {
+        let accesses = self.accesses.as_ref().map(|trace| Arc::new(trace.data_set()));
+        Self {
+            read_modify_write: false,
+            distribution: KeyDistribution::Sequential,
+            refill: false,
+            ttl_ms: 0,
+            trace: self.trace.clone().filter(|_| accesses.is_some()),
+            trace_summary: accesses.as_ref().map(|trace| trace.summary().clone()),
+            accesses,
+            ..self.clone()
+        }
+    }
+
+    /// The numbers of a trace's operations, if it has any. They replace the mix, but not the user's commands.
+    pub fn traced_operations(&self) -> Option<&BTreeMap<Class, u64>> {
+        let operations = &self.trace_summary.as_ref()?.operations;
+        (self.commands.is_empty() && !operations.is_empty()).then_some(operations)
+    }
+
+    /// Whether the mix, or the trace that replaces it, has a class.
+    pub fn has(&self, class: Class) -> bool {
+        self.traced_operations()
+            .map_or(self.mix.has(class), |operations| operations.contains_key(&class))
+    }
+
+    /// The names of the operations that are sent, with their weights.
+    pub fn operations(&self) -> Vec<(&str, u64)> {
+        match self.traced_operations() {
+            Some(operations) => operations.iter().map(|(class, count)| (class.name(), *count)).collect(),
+            None => self
+                .weights()
+                .map(|(series, weight)| (self.name_of(series), weight.into()))
+                .collect(),
+        }
+    }
+
+    /// Whether its hit ratio is right only if the operations on a key keep their order.
+    pub fn depends_on_order(&self) -> bool {
+        self.refill || self.traced_operations().is_some()
+    }
+
+    /// The times to live of writes; 0 = none. The first is the workload's own, and any others are its trace's.
+    pub fn ttls_ms(&self) -> Vec<u64> {
+        let traced = self.accesses.iter().flat_map(|trace| &trace.ttls_ms()[1..]);
+        std::iter::once(&self.ttl_ms).chain(traced).copied().collect()
     }
 }
 
@@ -346,6 +431,8 @@ pub struct Operation {
     pub key: u64,
     /// Length of the value a write carries.
     pub value_len: u32,
+    /// Position of a write's time to live in [`WorkloadSpec::ttls_ms`].
+    pub ttl: u16,
 }
 
 /// The stream of operations of one generator thread.
@@ -356,7 +443,17 @@ pub struct Workload {
     keys: KeySource,
     sizes: SizeSource,
     rng: SmallRng,
-    trace: Option<(Arc<Trace>, usize, usize)>,
+    trace: Option<Replay>,
+}
+
+/// A thread's way through a trace.
+#[derive(Debug)]
+struct Replay {
+    trace: Arc<Trace>,
+    position: usize,
+    step: usize,
+    /// Whether the trace's operations replace those that are drawn.
+    has_operations: bool,
 }
 
 impl Workload {
@@ -378,7 +475,12 @@ impl Workload {
             keys: KeySource::of_stream(&spec.distribution, spec.keys, stream),
             sizes: SizeSource::new(&spec.value_size),
             rng: SmallRng::seed_from_u64(stream.seed(spec.seed)),
-            trace: trace.map(|trace| (trace, thread, threads)),
+            trace: trace.map(|trace| Replay {
+                trace,
+                position: thread,
+                step: threads,
+                has_operations: spec.traced_operations().is_some(),
+            }),
         }
     }
 
@@ -394,20 +496,25 @@ impl Workload {
                 .find(|(below, _)| at < *below)
                 .map_or(Class::Get.into(), |(_, class)| *class)
         };
-        if let Some((trace, position, step)) = &mut self.trace {
-            let access = trace.access(*position % trace.len());
-            *position += *step;
+        if let Some(replay) = &mut self.trace {
+            let access = replay.trace.access(replay.position % replay.trace.len());
+            replay.position += replay.step;
             let value_len = access.size.unwrap_or_else(|| self.sizes.draw(&mut self.rng));
             return Operation {
-                series,
+                series: access
+                    .class
+                    .filter(|_| replay.has_operations)
+                    .map_or(series, Series::from),
                 key: access.key,
                 value_len,
+                ttl: access.ttl,
             };
         }
         Operation {
             series,
             key: self.keys.draw(&mut self.rng),
             value_len: self.sizes.draw(&mut self.rng),
+            ttl: 0,
         }
     }
 

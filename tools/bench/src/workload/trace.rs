@@ -1,16 +1,29 @@
 //! Access traces from files, decompressed and mapped to dense key numbers.
 //!
-//! Formats: one identifier a line; libCacheSim's `oracleGeneral` (24-byte little-endian records: time u32,
-//! object u64, size u32, next access i64); ARC's `.lis` (first block, number of blocks, two ignored
-//! fields); big-endian `u32` per access; text of time, identifier and size. A name ending in `.gz`,
-//! `.zst` or `.xz` is decompressed on the way.
+//! An *access* is one request of a trace: a key and, where the file has them, an operation, a size and a time to live (TTL). The binary
+//! formats are libCacheSim's `oracleGeneral` (24-byte little-endian records: time u32, object u64, size u32, next access i64) and a
+//! big-endian `u32` per access. A text has an access a line, in columns. Times are not used: the order of the accesses is the file's.
+//!
+//! A file is read whole or refused, with the line or the byte that is wrong. No file makes the reader take more memory than it was given.
 
-use std::collections::HashMap;
-use std::fs::File;
-use std::io::{BufRead, BufReader};
+mod builder;
+mod columns;
+mod layout;
+mod lines;
+mod source;
+#[cfg(test)]
+mod tests;
+mod text;
+
+use std::collections::BTreeMap;
+use std::io::{self, BufRead, Read as _};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+
+use super::Class;
+use builder::{Builder, Record};
+pub use columns::TraceColumn;
 
 /// How a trace file is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
@@ -30,212 +43,150 @@ pub enum TraceFormat {
 }
 
 impl TraceFormat {
-    /// The format a file's name suggests.
-    pub fn of(path: &Path) -> Result<Self, TraceError> {
-        let name = path
-            .file_name()
-            .map(|name| name.to_string_lossy().to_lowercase())
-            .unwrap_or_default();
-        let name = [".gz", ".zst", ".xz"]
-            .iter()
-            .find_map(|end| name.strip_suffix(end))
-            .unwrap_or(&name);
-        let format = if name.contains("oraclegeneral") {
-            Self::OracleGeneral
-        } else if Path::new(name).extension().is_some_and(|end| end == "lis") {
-            Self::Lis
-        } else if Path::new(name)
-            .extension()
-            .is_some_and(|end| end == "txt" || end == "trace")
-        {
-            Self::Lines
-        } else {
-            return Err(TraceError::UnknownFormat { path: path.to_owned() });
-        };
-        Ok(format)
-    }
-
-    /// The format of a text whose name says no more than that it is one, by its first line: three numbers are a time, an identifier and
-    /// a size, four are ARC's.
-    fn of_text(head: &[u8]) -> Self {
-        let line = head
-            .split(|byte| *byte == b'\n')
-            .find(|line| !line.trim_ascii().is_empty());
-        let fields = line.unwrap_or_default().split(u8::is_ascii_whitespace);
-        let fields: Vec<_> = fields.filter(|field| !field.is_empty()).collect();
-        let numbers = fields.iter().all(|field| field.iter().all(u8::is_ascii_digit));
-        match fields.len() {
-            3 if numbers => Self::Sized,
-            4 if numbers => Self::Lis,
-            _ => Self::Lines,
+    /// The format that a file's name states. Any other file is a text, whose first lines tell its columns.
+    fn of(path: &Path) -> Option<Self> {
+        let name = path.file_name()?.to_string_lossy().to_lowercase();
+        let unpacked = [".gz", ".zst", ".xz"].iter().find_map(|end| name.strip_suffix(end));
+        match unpacked.unwrap_or(&name).rsplit_once('.') {
+            _ if name.contains("oraclegeneral") => Some(Self::OracleGeneral),
+            Some((_, "lis")) => Some(Self::Lis),
+            Some((_, "u32be")) => Some(Self::U32be),
+            _ => None,
         }
     }
+}
+
+/// How to read a trace.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TraceOptions<'a> {
+    /// Inferred when absent.
+    pub(super) format: Option<TraceFormat>,
+    /// The columns of a text; inferred when empty.
+    pub(super) columns: &'a [TraceColumn],
+    /// The rest of the file is not read.
+    pub(super) max_accesses: Option<u64>,
+    /// The most memory that reading may take.
+    pub(super) memory_bytes: u64,
 }
 
 /// A trace that cannot be replayed. Nothing was sent.
 #[derive(Debug, thiserror::Error)]
-pub enum TraceError {
-    /// The name does not tell the format.
-    #[error("cannot infer the format of {path}: pass --trace-format lines|oraclegeneral|lis|u32be|sized")]
-    UnknownFormat {
-        /// The file.
-        path: PathBuf,
-    },
-    /// The file cannot be read or decompressed.
-    #[error("cannot read the trace {path}: {message}")]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// What went wrong.
-        message: String,
-    },
-    /// A record does not have the format's shape.
-    #[error("{path}: {at}: {message}")]
-    Malformed {
-        /// The file.
-        path: PathBuf,
-        /// Line or byte offset.
-        at: String,
-        /// What was expected.
-        message: String,
-    },
-    /// No access in it.
-    #[error("the trace {path} has no accesses")]
-    Empty {
-        /// The file.
-        path: PathBuf,
-    },
-    /// More accesses than are kept in memory.
-    #[error("the trace {path} has more than {MAX_ACCESSES} accesses: truncate it")]
-    TooLong {
-        /// The file.
-        path: PathBuf,
-    },
+#[error("cannot read the trace {path}: {fault}")]
+pub struct TraceError {
+    path: PathBuf,
+    fault: Fault,
 }
 
-/// Most accesses kept in memory (8 bytes each).
-const MAX_ACCESSES: usize = 500_000_000;
+/// The cause of a [`TraceError`].
+#[derive(Debug, thiserror::Error)]
+enum Fault {
+    #[error(transparent)]
+    Read(#[from] io::Error),
+    #[error("line {number}: {message}")]
+    Line { number: u64, message: String },
+    #[error("byte {offset}: the last record has {len} bytes of {wanted}: the format is wrong or the file is truncated")]
+    Truncated { offset: u64, len: usize, wanted: usize },
+    #[error("it has no accesses")]
+    Empty,
+    #[error(
+        "it needs more than the {} MiB of memory that a trace may take here: replay a part of it, with --trace-limit {accesses} or less",
+        memory_bytes >> 20
+    )]
+    TooLarge { accesses: usize, memory_bytes: u64 },
+}
 
-/// One access: a dense key number and, where the trace has it, the object's size in bytes.
+/// One access of a trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Access {
     /// Key number, below [`Trace::distinct`].
     pub key: u64,
-    /// Size of the object in bytes.
+    /// Size of the object in bytes, where the trace has it.
     pub size: Option<u32>,
+    /// The operation, where the trace has it.
+    pub class: Option<Class>,
+    /// Position of its TTL in [`Trace::ttls_ms`].
+    pub ttl: u16,
 }
 
-/// A whole trace in memory.
-#[derive(Debug)]
+/// The parts of an access beside its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Detail {
+    size: u32,
+    ttl: u16,
+    class: Option<Class>,
+}
+
+impl Detail {
+    const NO_SIZE: u32 = u32::MAX;
+    const NONE: Self = Self {
+        size: Self::NO_SIZE,
+        ttl: 0,
+        class: None,
+    };
+}
+
+/// What was found in a trace; part of a run's report.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TraceSummary {
+    /// Number of accesses.
+    pub accesses: u64,
+    /// How the columns of a text were understood.
+    pub columns: Vec<TraceColumn>,
+    /// Lines of titles and headers above the first access.
+    pub header_lines: u64,
+    /// Lines below those that were skipped as comments.
+    pub comments: u64,
+    /// Accesses by operation; empty if the trace has none.
+    pub operations: BTreeMap<Class, u64>,
+    /// The largest size in bytes, if the trace has sizes.
+    pub max_size: Option<u32>,
+    /// Whether any access has a TTL.
+    pub has_ttls: bool,
+}
+
+/// A whole trace in memory. Keys are numbered in the order of their first accesses.
+#[derive(Debug, PartialEq, Eq)]
 pub struct Trace {
-    accesses: Vec<u32>,
-    /// Size by key number; empty when the format has none.
-    sizes: Vec<u32>,
+    keys: Vec<u32>,
+    /// One for each access; empty if the trace has only keys.
+    details: Vec<Detail>,
+    ttls_ms: Vec<u64>,
     distinct: u32,
-}
-
-struct Builder<'p> {
-    path: &'p Path,
-    trace: Trace,
-    ids: HashMap<Vec<u8>, u32>,
-}
-
-impl Builder<'_> {
-    fn push(&mut self, id: &[u8], size: Option<u32>) -> Result<(), TraceError> {
-        if self.trace.accesses.len() >= MAX_ACCESSES {
-            return Err(TraceError::TooLong {
-                path: self.path.to_owned(),
-            });
-        }
-        let key = if let Some(key) = self.ids.get(id) {
-            *key
-        } else {
-            let key = self.trace.distinct;
-            self.ids.insert(id.to_owned(), key);
-            self.trace.distinct += 1;
-            if let Some(size) = size {
-                self.trace.sizes.push(size.min(super::sizes::MAX_VALUE_BYTES));
-            }
-            key
-        };
-        self.trace.accesses.push(key);
-        Ok(())
-    }
-
-    fn malformed(&self, at: String, message: &str) -> TraceError {
-        TraceError::Malformed {
-            path: self.path.to_owned(),
-            at,
-            message: message.to_owned(),
-        }
-    }
+    summary: TraceSummary,
 }
 
 impl Trace {
-    /// Reads a whole trace; without a format, its name and its first line tell.
-    pub fn read(path: &Path, format: Option<TraceFormat>) -> Result<Self, TraceError> {
-        let named = format.map_or_else(|| TraceFormat::of(path), Ok)?;
-        let read_error = |error: &dyn std::fmt::Display| TraceError::Read {
-            path: path.to_owned(),
-            message: error.to_string(),
-        };
-        let file = File::open(path).map_err(|error| read_error(&error))?;
-        let raw = BufReader::with_capacity(1 << 20, file);
-        let mut decoded_xz = Vec::new();
-        let mut source: Box<dyn BufRead> = match path.extension().and_then(|end| end.to_str()) {
-            Some("gz") => Box::new(BufReader::new(flate2::read::MultiGzDecoder::new(raw))),
-            Some("zst") => {
-                let decoder = ruzstd::decoding::StreamingDecoder::new(raw).map_err(|error| read_error(&error))?;
-                Box::new(BufReader::new(decoder))
-            }
-            Some("xz") => {
-                let mut raw = raw;
-                lzma_rs::xz_decompress(&mut raw, &mut decoded_xz).map_err(|error| read_error(&error))?;
-                Box::new(&decoded_xz[..])
-            }
-            _ => Box::new(raw),
-        };
-        let format = match format {
-            None if named == TraceFormat::Lines => {
-                TraceFormat::of_text(source.fill_buf().map_err(|error| read_error(&error))?)
-            }
-            _ => named,
-        };
-        Self::parse(path, format, &mut source)
+    /// Reads a file once from its start, so it may be a pipe.
+    pub(super) fn read(path: &Path, options: TraceOptions<'_>) -> Result<Self, TraceError> {
+        let named = || TraceFormat::of(path).filter(|_| options.columns.is_empty());
+        let format = options.format.or_else(named);
+        let is_binary = matches!(format, Some(TraceFormat::OracleGeneral | TraceFormat::U32be));
+        source::open(path, is_binary, options.memory_bytes)
+            .map_err(Fault::from)
+            .and_then(|mut source| Self::parse(&mut source, TraceOptions { format, ..options }))
+            .map_err(|fault| TraceError {
+                path: path.to_owned(),
+                fault,
+            })
     }
 
-    fn parse(path: &Path, format: TraceFormat, source: &mut dyn BufRead) -> Result<Self, TraceError> {
-        let mut builder = Builder {
-            path,
-            trace: Self {
-                accesses: Vec::new(),
-                sizes: Vec::new(),
-                distinct: 0,
-            },
-            ids: HashMap::new(),
-        };
-        match format {
-            TraceFormat::OracleGeneral => binary::<24>(&mut builder, source, |record| {
-                let (id, size) = (
-                    record[4..12].to_vec(),
-                    record[12..16].try_into().map(u32::from_le_bytes),
-                );
-                (id, size.ok())
+    fn parse(source: &mut dyn BufRead, options: TraceOptions<'_>) -> Result<Self, Fault> {
+        let mut builder = Builder::new(options);
+        match options.format {
+            Some(TraceFormat::OracleGeneral) => binary(&mut builder, source, 24, |record| Record {
+                size: record[12..16].try_into().map(u32::from_le_bytes).ok(),
+                ..Record::of(&record[4..12])
             })?,
-            TraceFormat::U32be => binary::<4>(&mut builder, source, |record| (record.to_vec(), None))?,
-            TraceFormat::Lines | TraceFormat::Lis | TraceFormat::Sized => lines(&mut builder, format, source)?,
+            Some(TraceFormat::U32be) => binary(&mut builder, source, 4, |record| Record::of(record))?,
+            _ => text::read(&mut builder, source, options)?,
         }
-        if builder.trace.accesses.is_empty() {
-            return Err(TraceError::Empty { path: path.to_owned() });
-        }
-        builder.trace.accesses.shrink_to_fit();
-        Ok(builder.trace)
+        builder.finish()
     }
 
     /// Number of accesses; never zero.
     #[allow(clippy::len_without_is_empty, reason = "an empty trace is an error when it is read")]
     pub fn len(&self) -> usize {
-        self.accesses.len()
+        self.keys.len()
     }
 
     /// Number of distinct keys.
@@ -246,211 +197,73 @@ impl Trace {
     /// The access at a position below [`Trace::len`].
     #[inline]
     pub fn access(&self, position: usize) -> Access {
-        let key = self.accesses[position];
+        let Detail { size, ttl, class } = self.details.get(position).copied().unwrap_or(Detail::NONE);
         Access {
-            key: u64::from(key),
-            size: self.sizes.get(key as usize).copied(),
+            key: u64::from(self.keys[position]),
+            size: (size != Detail::NO_SIZE).then_some(size),
+            class,
+            ttl,
         }
     }
 
-    /// The largest size of a value in bytes, if the format has sizes.
-    pub fn max_size(&self) -> Option<u32> {
-        self.sizes.iter().copied().max()
+    /// The different TTLs. The first is 0, for accesses without one.
+    pub fn ttls_ms(&self) -> &[u64] {
+        &self.ttls_ms
     }
-}
 
-fn binary<const RECORD: usize>(
-    builder: &mut Builder<'_>,
-    source: &mut dyn BufRead,
-    decode: impl Fn(&[u8; RECORD]) -> (Vec<u8>, Option<u32>),
-) -> Result<(), TraceError> {
-    let mut offset = 0_u64;
-    loop {
-        let mut record = [0; RECORD];
-        let mut filled = 0;
-        while filled < RECORD {
-            let read = source.read(&mut record[filled..]).map_err(|error| TraceError::Read {
-                path: builder.path.to_owned(),
-                message: error.to_string(),
-            })?;
-            if read == 0 {
-                break;
+    /// What was found in it.
+    pub const fn summary(&self) -> &TraceSummary {
+        &self.summary
+    }
+
+    /// The trace that has each key once, with the first size that this one has for it, and with no operation or TTL.
+    pub(super) fn data_set(&self) -> Self {
+        let sized = if self.details.is_empty() { 0 } else { self.distinct };
+        let mut details = vec![Detail::NONE; sized as usize];
+        for (key, detail) in self.keys.iter().zip(&self.details) {
+            let first = &mut details[*key as usize];
+            if first.size == Detail::NO_SIZE {
+                first.size = detail.size;
             }
-            filled += read;
         }
-        if filled == 0 {
-            return Ok(());
+        Self {
+            keys: (0..self.distinct).collect(),
+            details,
+            ttls_ms: vec![0],
+            distinct: self.distinct,
+            summary: TraceSummary {
+                accesses: self.distinct(),
+                max_size: self.summary.max_size,
+                ..TraceSummary::default()
+            },
         }
-        if filled < RECORD {
-            return Err(builder.malformed(
-                format!("byte {offset}"),
-                &format!(
-                    "the last record has {filled} bytes of {RECORD}: the format is wrong or the file is truncated"
-                ),
-            ));
-        }
-        let (id, size) = decode(&record);
-        builder.push(&id, size)?;
-        offset += RECORD as u64;
     }
 }
 
-fn lines(builder: &mut Builder<'_>, format: TraceFormat, source: &mut dyn BufRead) -> Result<(), TraceError> {
-    let mut line = Vec::new();
-    for number in 1_u64.. {
-        line.clear();
-        let read = source.read_until(b'\n', &mut line).map_err(|error| TraceError::Read {
-            path: builder.path.to_owned(),
-            message: error.to_string(),
-        })?;
-        if read == 0 {
+/// Reads records of `wanted` bytes each.
+fn binary(
+    builder: &mut Builder,
+    source: &mut dyn BufRead,
+    wanted: usize,
+    decode: impl Fn(&[u8]) -> Record<'_>,
+) -> Result<(), Fault> {
+    const RECORDS: u64 = 4_096;
+    let mut records = Vec::new();
+    let mut offset = 0;
+    while !builder.is_full() {
+        records.clear();
+        if source.take(RECORDS * wanted as u64).read_to_end(&mut records)? == 0 {
             break;
         }
-        let text = line.trim_ascii();
-        // Some published traces mark sections with a line of their own.
-        if text.is_empty() || text == b"*" || text.starts_with(b"#") {
-            continue;
-        }
-        let at = || format!("line {number}");
-        if text
-            .iter()
-            .any(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace())
-        {
-            return Err(builder.malformed(
-                at(),
-                "not a text file: for a binary trace, pass --trace-format u32be or oraclegeneral",
-            ));
-        }
-        if text.len() > 4_096 {
-            return Err(builder.malformed(at(), "a line of more than 4096 bytes: not a text trace"));
-        }
-        let mut fields = text
-            .split(|byte| byte.is_ascii_whitespace() || *byte == b',')
-            .filter(|field| !field.is_empty());
-        let mut integer = |what: &str| {
-            let field = fields.next().unwrap_or_default();
-            std::str::from_utf8(field)
-                .ok()
-                .and_then(|field| field.parse::<u64>().ok())
-                .ok_or_else(|| builder.malformed(at(), &format!("expected {what}")))
-        };
-        match format {
-            TraceFormat::Lis => {
-                let first = integer("the first block as a number")?;
-                let count = integer("the number of blocks")?;
-                if count > 1 << 20 {
-                    return Err(builder.malformed(at(), "more than 1048576 blocks in one access"));
-                }
-                for block in first..first.saturating_add(count) {
-                    builder.push(&block.to_le_bytes(), None)?;
-                }
+        for record in records.chunks(wanted) {
+            let len = record.len();
+            if len == wanted {
+                builder.push(decode(record))?;
+            } else if !builder.is_full() {
+                return Err(Fault::Truncated { offset, len, wanted });
             }
-            TraceFormat::Sized => {
-                integer("a time as a number")?;
-                let id = integer("an identifier as a number")?;
-                let size = integer("a size as a number")?;
-                builder.push(&id.to_le_bytes(), Some(u32::try_from(size).unwrap_or(u32::MAX)))?;
-            }
-            _ => builder.push(text, None)?,
+            offset += len as u64;
         }
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn parse(format: TraceFormat, bytes: &[u8]) -> Result<Trace, TraceError> {
-        Trace::parse(Path::new("t"), format, &mut &bytes[..])
-    }
-
-    fn keys(trace: &Trace) -> Vec<u64> {
-        (0..trace.len()).map(|at| trace.access(at).key).collect()
-    }
-
-    #[test]
-    fn lines_become_dense_numbers_and_markers_are_skipped() {
-        let trace = parse(TraceFormat::Lines, b"7\n9\n*\n7\nabc\n\n").unwrap();
-        assert_eq!(keys(&trace), [0, 1, 0, 2]);
-        assert_eq!(trace.distinct(), 3);
-        assert_eq!(trace.access(0).size, None);
-    }
-
-    #[test]
-    fn lis_expands_runs_of_blocks() {
-        let trace = parse(TraceFormat::Lis, b"10 3 0 0\n11 1 0 1\n").unwrap();
-        assert_eq!(keys(&trace), [0, 1, 2, 1]);
-    }
-
-    #[test]
-    fn oracle_general_and_big_endian_records() {
-        let mut bytes = Vec::new();
-        for (id, size) in [(5_u64, 100_u32), (6, 200), (5, 100)] {
-            bytes.extend(1_u32.to_le_bytes());
-            bytes.extend(id.to_le_bytes());
-            bytes.extend(size.to_le_bytes());
-            bytes.extend((-1_i64).to_le_bytes());
-        }
-        let trace = parse(TraceFormat::OracleGeneral, &bytes).unwrap();
-        assert_eq!(keys(&trace), [0, 1, 0]);
-        assert_eq!(trace.access(1).size, Some(200));
-        assert_eq!(
-            keys(&parse(TraceFormat::U32be, &[0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 1]).unwrap()),
-            [0, 1, 0]
-        );
-    }
-
-    #[test]
-    fn malformed_traces_name_the_place() {
-        let text = |result: Result<Trace, TraceError>| result.unwrap_err().to_string();
-        assert!(text(parse(TraceFormat::Lis, b"1 1 0 0\nx 1 0 0\n")).contains("line 2"));
-        assert!(text(parse(TraceFormat::Lis, b"1 18446744073709551615 0 0\n")).contains("line 1"));
-        assert!(text(parse(TraceFormat::Sized, b"1 2\n")).contains("expected a size"));
-        assert!(text(parse(TraceFormat::U32be, &[0; 6])).contains("byte 4"));
-        assert!(text(parse(TraceFormat::Lines, b"\n\n")).contains("no accesses"));
-        assert!(text(parse(TraceFormat::Lines, &[b'x'; 5_000])).contains("not a text trace"));
-        assert!(matches!(
-            TraceFormat::of(Path::new("a.bin")),
-            Err(TraceError::UnknownFormat { .. })
-        ));
-    }
-
-    #[test]
-    fn the_first_line_tells_texts_apart_and_binary_files_are_no_texts() {
-        for (head, format) in [
-            ("7\n9\n", TraceFormat::Lines),
-            ("\n1 42 1000\n", TraceFormat::Sized),
-            ("10 3 0 0\r\n", TraceFormat::Lis),
-            ("get user 7\n", TraceFormat::Lines),
-            ("", TraceFormat::Lines),
-        ] {
-            assert_eq!(TraceFormat::of_text(head.as_bytes()), format, "{head:?}");
-        }
-        let error = parse(TraceFormat::Lines, &[0, 0, 1, 7, 0, 0, 1, 8])
-            .unwrap_err()
-            .to_string();
-        assert!(error.contains("--trace-format u32be"), "{error}");
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("sizes.trace");
-        std::fs::write(&path, "1 42 1000\n2 43 50\n3 42 1000\n").unwrap();
-        let trace = Trace::read(&path, None).unwrap();
-        assert_eq!((trace.distinct(), trace.access(0).size), (2, Some(1_000)));
-    }
-
-    #[test]
-    fn a_torn_compressed_file_is_an_error_and_not_a_panic() {
-        let dir = tempfile::tempdir().unwrap();
-        for end in ["gz", "zst", "xz"] {
-            let path = dir.path().join(format!("t.trace.{end}"));
-            std::fs::write(&path, [0x1f, 0x8b, 8, 0, 1, 2, 3]).unwrap();
-            assert!(
-                matches!(
-                    Trace::read(&path, Some(TraceFormat::Lines)),
-                    Err(TraceError::Read { .. })
-                ),
-                "{end}"
-            );
-        }
-    }
 }

@@ -579,7 +579,7 @@ fn a_script_acts_during_the_run_and_its_notes_are_in_the_result() {
         runs: vec![result],
     };
     let page = generation_bench::report::html::render(&report).unwrap();
-    assert_eq!(page.matches("half way").count(), 2, "one label in each chart");
+    assert_eq!(page.matches("half way").count(), 3, "one label in each chart");
 }
 
 /// A target in this process that answers at once: the n-th set of connections with the n-th outcome, the last one again and again.

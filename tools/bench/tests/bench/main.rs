@@ -7,5 +7,7 @@ mod dev;
 mod harness;
 mod native;
 mod percentiles;
+mod reconnect;
+mod replay;
 mod restart;
 mod workloads;

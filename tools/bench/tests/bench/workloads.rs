@@ -168,6 +168,22 @@ fn every_read_level_works_with_exactly_once_writes_and_the_near_cache_answers() 
 }
 
 #[test]
+fn every_target_replays_the_operations_of_a_trace() {
+    let node = Node::start(&[]);
+    let trace = "op,key,size,ttl\ndelete,a,,\nget,a,,\nset,a,70,3600\nget,a,,\ndelete,a,,\nget,a,,\n";
+    std::fs::write(node.path("trace.csv"), trace).unwrap();
+    for target in ["generation", "generation-client", &node.http(), &node.redis()] {
+        let options = "--closed --once --depth 4 --require failed<=0 --require delete.p50<1h";
+        node.harness(&format!("run --target {target} --trace trace.csv {options}"), 0);
+        let run = Report::read(&node.path("out.json")).unwrap().every_run()[0].clone();
+        assert_eq!(
+            (labels(&run), run.hits, run.misses),
+            (vec!["get", "put", "delete"], 1, 2)
+        );
+    }
+}
+
+#[test]
 fn get_or_load_loads_each_key_once_and_uses_the_near_cache() {
     let node = Node::start(&[]);
     let run = node.run("generation-client", "--mix get --get-or-load --no-load", 0);

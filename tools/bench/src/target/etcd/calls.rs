@@ -109,25 +109,34 @@ use messages::{
 pub(super) enum Call {
     Get,
     Put,
+    Delete,
     Swap,
     MultiGet,
     Status,
 }
 
 impl Call {
-    pub(super) const ALL: [Self; 5] = [Self::Get, Self::Put, Self::Swap, Self::MultiGet, Self::Status];
+    pub(super) const ALL: [Self; 6] = [
+        Self::Get,
+        Self::Put,
+        Self::Delete,
+        Self::Swap,
+        Self::MultiGet,
+        Self::Status,
+    ];
 
     pub(super) const fn path(self) -> &'static str {
         match self {
             Self::Get => "/etcdserverpb.KV/Range",
             Self::Put => "/etcdserverpb.KV/Put",
+            Self::Delete => "/etcdserverpb.KV/DeleteRange",
             Self::Swap | Self::MultiGet => "/etcdserverpb.KV/Txn",
             Self::Status => "/etcdserverpb.Maintenance/Status",
         }
     }
 
     pub(super) const fn writes(self) -> bool {
-        matches!(self, Self::Put | Self::Swap)
+        matches!(self, Self::Put | Self::Delete | Self::Swap)
     }
 }
 
@@ -180,6 +189,8 @@ pub(super) fn encode(request: &Request<'_>) -> Result<(Call, Bytes), &'static st
             };
             (Call::Swap, frame(&request))
         }
+        // A `DeleteRangeRequest` has its key in the same field.
+        Request::Delete { key } => (Call::Delete, frame(&range(key))),
         Request::Incr { .. } => return Err("counter"),
         Request::MultiGet { keys, key_len } => {
             let success = keys.chunks_exact(key_len).map(|key| RequestOp {
@@ -234,7 +245,7 @@ pub(super) fn outcome(call: Call, body: &[u8]) -> Result<Outcome, String> {
             },
             None => Outcome::Miss,
         },
-        Call::Put => Outcome::Stored,
+        Call::Put | Call::Delete => Outcome::Stored,
         Call::Swap => {
             if TxnResponse::decode(message).map_err(wrong)?.succeeded {
                 Outcome::Stored

@@ -13,6 +13,7 @@ mod reply;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
@@ -49,6 +50,10 @@ impl Connector for GenerationConnector {
 
     fn name(&self) -> String {
         "generation".to_owned()
+    }
+
+    fn cluster(&self) -> Option<Arc<dyn Cluster>> {
+        Some(Arc::new(self.clone()))
     }
 
     fn connect(&self, connections: usize) -> Result<Box<dyn Target>, TargetError> {
@@ -245,6 +250,10 @@ impl GenerationTarget {
 }
 
 impl Target for GenerationTarget {
+    fn nodes(&self) -> Vec<SocketAddr> {
+        self.ports.iter().map(Port::addr).collect()
+    }
+
     fn connections(&self) -> usize {
         self.connections
     }
@@ -279,6 +288,7 @@ impl Target for GenerationTarget {
                 )
             }
             Request::Command(_) => return Err(super::no_commands("generation")),
+            Request::Delete { key } => (key, Operation::Delete { key }),
             Request::Incr { key } => (key, Operation::Incr { key, delta: 1 }),
             Request::MultiGet { keys, key_len } => {
                 self.keys.clear();
