@@ -13,6 +13,7 @@ use generation_cluster_load::{LoadError, observe};
 use crate::hosts::Hosts;
 use crate::keyspace::Keyspace;
 use crate::probe::lost;
+use crate::progress::Progress;
 use crate::report::{Measured, Report};
 use crate::script::Script;
 use crate::timeline::{Observed, under_load};
@@ -29,6 +30,7 @@ pub(crate) fn run(
     hosts: &Hosts,
     config: PathBuf,
     database: u8,
+    progress: &Progress,
     stop: &AtomicBool,
 ) -> Result<Report, LoadError> {
     let prefix = format!("generation-load:{:016x}:", RandomState::new().hash_one(0));
@@ -39,10 +41,12 @@ pub(crate) fn run(
         prefix: prefix.clone(),
         ttl: Some(ttl),
     };
+    progress.stage("connecting to the cluster");
     // Nothing is written by a client that could not delete it.
     delete(&keyspace)?;
     errln!("writing under the prefix {prefix} in database {database}");
-    let report = measure(script, hosts, &keyspace, stop);
+    let report = measure(script, hosts, &keyspace, progress, stop);
+    progress.stage("deleting the keys");
     let ttl = humantime::format_duration(ttl);
     let leftover = delete(&keyspace)
         .err()
@@ -53,7 +57,13 @@ pub(crate) fn run(
     report.map(|report| Report { leftover, ..report })
 }
 
-fn measure(script: Script, hosts: &Hosts, keyspace: &Keyspace, stop: &AtomicBool) -> Result<Report, LoadError> {
+fn measure(
+    script: Script,
+    hosts: &Hosts,
+    keyspace: &Keyspace,
+    progress: &Progress,
+    stop: &AtomicBool,
+) -> Result<Report, LoadError> {
     let environment = Environment::capture();
     let before = observe::leaders(&keyspace.config)?;
     let spin = !hosts.share_cpus(0, 0, script.load.threads);
@@ -61,8 +71,9 @@ fn measure(script: Script, hosts: &Hosts, keyspace: &Keyspace, stop: &AtomicBool
         mut probes,
         load,
         cache_aside,
-    } = under_load(&script, hosts, keyspace, spin, stop, |_| ())?;
-    let missing = block_on(lost(keyspace, &mut probes))?;
+    } = under_load(&script, hosts, keyspace, spin, progress, stop, |_| ())?;
+    progress.stage("reading the results");
+    let missing = block_on(lost(keyspace, &mut probes.ledgers))?;
     let is_certain = missing == 0 || !observe::may_have_evicted(&keyspace.config)?;
     let after = observe::leaders(&keyspace.config)?;
     Ok(Report::from(Measured {
@@ -72,7 +83,7 @@ fn measure(script: Script, hosts: &Hosts, keyspace: &Keyspace, stop: &AtomicBool
         startup: None,
         idle_cpu: [].into(),
         events: Vec::new(),
-        probes,
+        probes: probes.shards,
         lost: is_certain.then_some(missing),
         terms: after.terms.saturating_sub(before.terms),
         leaders: [before.led, after.led],

@@ -25,11 +25,13 @@ mod keyspace;
 mod machine;
 mod nodes;
 mod probe;
+mod progress;
 mod report;
 mod requirement;
 mod scale;
 mod scenario;
 mod script;
+mod shortage;
 mod threads;
 mod timeline;
 mod verdict;
@@ -51,6 +53,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use cleanup::Cleanup;
 use hosts::Hosts;
 use hosts::file::{HostsError, HostsFile};
+use progress::Progress;
 use script::{Script, ScriptError};
 use verdict::{Judged, Outcome, Verdict};
 
@@ -181,12 +184,15 @@ fn perform(args: &Args) -> Result<bool, Failure> {
         absolute(&generation_program(args.generation_bin.as_deref()).map_err(generation_bench::BenchError::from)?)?
     };
     let (directory, _removal) = directory(args.data.as_deref())?;
-    let hosts = Hosts::open(&file, &directory, &path)?;
-    let passed = measure(args, script, &hosts, &Program { path, directory }, &stop);
-    for failure in hosts.failures() {
-        errln!("error: {failure}");
-    }
-    passed
+    Progress::during(|progress| {
+        progress.stage("preparing the hosts");
+        let hosts = Hosts::open(&file, &directory, &path)?;
+        let passed = measure(args, script, &hosts, &Program { path, directory }, progress, &stop);
+        for failure in hosts.failures() {
+            errln!("error: {failure}");
+        }
+        passed
+    })
 }
 
 /// Reads the script and the hosts, and checks them against the options.
@@ -244,14 +250,25 @@ fn directory(given: Option<&Path>) -> Result<(PathBuf, Option<Cleanup>), LoadErr
 }
 
 /// Makes the run and writes its reports; whether it passed.
-fn measure(args: &Args, script: Script, hosts: &Hosts, program: &Program, stop: &AtomicBool) -> Result<bool, Failure> {
+fn measure(
+    args: &Args,
+    script: Script,
+    hosts: &Hosts,
+    program: &Program,
+    progress: &Progress,
+    stop: &AtomicBool,
+) -> Result<bool, Failure> {
     if let Some(config) = &args.attach {
         // Its paths are relative to its own place, also if it is a symbolic link.
         let config = std::path::absolute(config).map_err(LoadError::system("--attach"))?;
-        return publish(args, &attach::run(script, hosts, config, args.database, stop)?, stop);
+        let report = attach::run(script, hosts, config, args.database, progress, stop)?;
+        return publish(args, &report, Vec::new(), stop);
     }
     if let Some(scale) = &script.scale {
-        return publish(args, &scale::run(&script, scale, hosts, program, stop)?, stop);
+        let (report, warnings) = shortage::watch(&script, hosts, || {
+            scale::run(&script, scale, hosts, program, progress, stop)
+        });
+        return publish(args, &report?, warnings, stop);
     }
     let linked = script.events.iter().filter_map(|event| event.action.link()).flatten();
     hosts.check_loss(linked).map_err(|error| {
@@ -259,11 +276,14 @@ fn measure(args: &Args, script: Script, hosts: &Hosts, program: &Program, stop: 
             "`cut_link` and `lossy_link` need nft with root privileges (see `nft` in --print-hosts): {error}"
         ))
     })?;
-    publish(args, &scenario::run(&script, hosts, program, stop)?, stop)
+    let (report, warnings) = shortage::watch(&script, hosts, || {
+        scenario::run(&script, hosts, program, progress, stop)
+    });
+    publish(args, &report?, warnings, stop)
 }
 
-fn publish(args: &Args, report: &impl Outcome, stop: &AtomicBool) -> Result<bool, Failure> {
-    let verdict = &Verdict::of(report, stop.load(Ordering::Relaxed));
+fn publish(args: &Args, report: &impl Outcome, warnings: Vec<String>, stop: &AtomicBool) -> Result<bool, Failure> {
+    let verdict = &Verdict::of(report, stop.load(Ordering::Relaxed), warnings);
     out!("{verdict}\n{}", report.text());
     if let Some(path) = &args.json {
         let json =

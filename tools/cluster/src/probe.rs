@@ -2,9 +2,10 @@
 //! that was acknowledged is missing afterwards.
 //!
 //! A shard's time without service is the time between two acknowledgements that follow each other, whatever was written when. The
-//! [`ledger`] chooses the keys, and says when writes are read back.
+//! [`coverage`] follows the shards through splits. The [`ledger`] chooses the keys, and says when writes are read back.
 
-pub(crate) mod ledger;
+mod coverage;
+mod ledger;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,14 +13,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use futures_util::StreamExt as _;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use generation_client::{Client, Error, GetReply, State};
+use futures_util::{FutureExt as _, StreamExt as _};
+use generation_client::{Client, Error, GetReply, State, WriteReply};
 use generation_cluster_load::LoadError;
 use generation_cluster_load::client::block_on;
 use serde::Serialize;
 use tokio::time::MissedTickBehavior;
 
+use self::coverage::{Coverage, Sent, ShardSlots};
 use self::ledger::{Ledger, Write};
 use crate::keyspace::Keyspace;
 use crate::requirement::ProbeTotals;
@@ -29,8 +32,6 @@ use crate::script::Probe;
 const BATCH: usize = 256;
 /// How long looking for one batch may take.
 const SEARCH: Duration = Duration::from_secs(30);
-/// Names tried for keys of every shard.
-const NAMES: u32 = 1_000_000;
 /// Shorter times between acknowledgements are no loss of service, in multiples of the probes' interval.
 const NOTICED_INTERVALS: u32 = 5;
 
@@ -57,7 +58,7 @@ pub(crate) struct Took {
 pub(crate) struct ShardProbes {
     /// The shard.
     pub(crate) shard: u16,
-    /// Writes that were sent.
+    /// Writes that it acknowledged, or that failed while it had their slot.
     pub(crate) sent: u64,
     /// Writes that were acknowledged.
     pub(crate) acknowledged: u64,
@@ -65,10 +66,7 @@ pub(crate) struct ShardProbes {
     pub(crate) outages: Vec<Outage>,
     /// Failures by kind.
     pub(crate) failures: BTreeMap<String, u64>,
-    /// The writes that have yet to be read back.
-    #[serde(skip)]
-    pub(crate) ledger: Ledger,
-    /// How long each write took.
+    /// How long each write took that was meant for it.
     #[serde(skip)]
     pub(crate) took: Vec<Took>,
 }
@@ -89,10 +87,18 @@ impl ShardProbes {
     }
 }
 
+/// What became of all probes.
+pub(crate) struct Probed {
+    /// In the order of the shards' numbers.
+    pub(crate) shards: Vec<ShardProbes>,
+    /// The writes that have yet to be read back.
+    pub(crate) ledgers: Vec<Ledger>,
+}
+
 /// The probes at work.
 pub(crate) struct Prober {
     over: Arc<AtomicBool>,
-    thread: JoinHandle<Result<Vec<ShardProbes>, LoadError>>,
+    thread: JoinHandle<Result<Probed, LoadError>>,
 }
 
 impl Prober {
@@ -108,7 +114,7 @@ impl Prober {
     }
 
     /// Stops writing; what became of the probes.
-    pub(crate) fn finish(self) -> Result<Vec<ShardProbes>, LoadError> {
+    pub(crate) fn finish(self) -> Result<Probed, LoadError> {
         self.over.store(true, Ordering::Relaxed);
         self.thread
             .join()
@@ -116,66 +122,39 @@ impl Prober {
     }
 }
 
-/// The beginning of keys of each shard, by shard. Its slot is in the half that a split gives away, which waits longest.
-fn names(client: &Client, keyspace: &Keyspace) -> Result<BTreeMap<u16, String>, LoadError> {
-    let (map, mut names) = (client.known_map(), BTreeMap::new());
-    let is_sharded = client.placement().home(keyspace.database).is_none();
-    let shards = if is_sharded { map.shards.len() } else { 1 };
-    for number in 0..NAMES {
-        if names.len() >= shards {
-            return Ok(names);
-        }
-        // Keys with one tag are of one shard.
-        let name = format!("{}{{probe-{number}}}-", keyspace.prefix);
-        let slot = client.placement().slot_of(keyspace.database, name.as_bytes());
-        let range = map
-            .ranges
-            .iter()
-            .find(|range| (range.first..=range.last).contains(&slot));
-        if let Some(range) = range.filter(|range| !is_sharded || slot >= range.first.midpoint(range.last + 1)) {
-            names.entry(range.shard).or_insert(name);
-        }
-    }
-    let missing = shards - names.len();
-    Err(LoadError::Client(format!(
-        "no probe key found for {missing} shards among {NAMES} candidates"
-    )))
+/// Probes the shards of the map that the client knows. It learns of a split from the probes that the new shard answers.
+fn follow(coverage: &mut Coverage, client: &Client, database: u8, now_s: f64) -> Result<(), LoadError> {
+    let placement = client.placement();
+    let ranges = client.known_map().ranges.into_iter();
+    let shards = ranges.filter_map(|range| {
+        let all = range.first..range.last + 1;
+        let slots = match placement.home(database) {
+            Some(home) => all.contains(&home).then_some(home..home + 1)?,
+            None => all,
+        };
+        Some(ShardSlots {
+            shard: range.shard,
+            slots,
+        })
+    });
+    coverage.follow(shards.collect(), now_s, |key| {
+        placement.slot_of(database, key.as_bytes())
+    })
 }
 
-async fn probe(
-    keyspace: &Keyspace,
-    settings: &Probe,
-    began: Instant,
-    over: &AtomicBool,
-) -> Result<Vec<ShardProbes>, LoadError> {
-    let client = keyspace.connect(settings.timeout).await?;
-    let names = names(&client, keyspace)?;
-    // These open the connections. A shard that does not answer shows in its probes.
-    futures_util::future::join_all(names.values().map(|name| client.get(name).into_future())).await;
-    let shards = names
-        .into_iter()
-        .map(|(shard, name)| of_shard(&client, shard, name, keyspace.ttl, settings, began, over));
-    let probes = futures_util::future::join_all(shards).await;
-    client.close().await;
-    Ok(probes)
-}
+async fn probe(keyspace: &Keyspace, settings: &Probe, began: Instant, over: &AtomicBool) -> Result<Probed, LoadError> {
+    let client = &keyspace.connect(settings.timeout).await?;
+    let now_s = || began.elapsed().as_secs_f64();
+    // These reads open the connections. A shard that does not answer shows in its probes.
+    let mut first = Coverage::new(keyspace.prefix.clone());
+    follow(&mut first, client, keyspace.database, 0.0)?;
+    join_all(first.ledgers().map(|ledger| client.get(ledger.prefix()).into_future())).await;
 
-async fn of_shard(
-    client: &Client,
-    shard: u16,
-    name: String,
-    ttl: Option<Duration>,
-    settings: &Probe,
-    began: Instant,
-    over: &AtomicBool,
-) -> ShardProbes {
+    let mut coverage = Coverage::new(keyspace.prefix.clone());
     let mut ticks = tokio::time::interval(settings.interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut under_way = FuturesUnordered::new();
     let mut reading = FuturesUnordered::new();
-    let (mut sent, mut ledger, mut took) = (0, Ledger::new(name), Vec::new());
-    let mut acknowledged_s = vec![began.elapsed().as_secs_f64()];
-    let mut failures: BTreeMap<String, u64> = BTreeMap::new();
     loop {
         let ended = over.load(Ordering::Relaxed);
         if ended && under_way.is_empty() && reading.is_empty() {
@@ -183,52 +162,59 @@ async fn of_shard(
         }
         tokio::select! {
             // Each takes its time-out at most, so there are never more than fit into that.
-            Some((write, from_s, result)) = under_way.next() => match result {
-                Ok(()) => {
-                    let now_s = began.elapsed().as_secs_f64();
-                    acknowledged_s.push(now_s);
-                    took.push(Took { from_s, lasted_ms: (now_s - from_s) * 1e3 });
-                    ledger.acknowledged(write);
-                }
-                Err((kind, state)) => {
-                    if state != State::InDoubt {
-                        ledger.not_executed(write);
-                    }
-                    *failures.entry(kind).or_default() += 1;
-                    took.push(Took { from_s, lasted_ms: f64::INFINITY });
-                }
-            },
-            Some(read) = reading.next() => {
+            Some((sent, result)) = under_way.next() => record(&mut coverage, sent, result, now_s()),
+            Some((tag, read)) = reading.next() => {
                 // A key that could not be read is tried again later.
-                let _ = settle(&mut ledger, read);
+                let _ = settle(coverage.ledger(tag), read);
             }
             due = ticks.tick(), if !ended => {
-                let write = ledger.next_write();
-                sent += 1;
-                let (key, value) = (ledger.key(write), ledger.value(write));
-                let from_s = due.into_std().saturating_duration_since(began).as_secs_f64();
-                under_way.push(async move {
-                    let put = match ttl {
-                        Some(ttl) => client.put(&key, &value).ttl(ttl).await,
-                        None => client.put(&key, &value).await,
-                    };
-                    (write, from_s, put.map(drop).map_err(|error| (error.code().to_owned(), error.state())))
-                });
-                if reading.is_empty() && let Some(writes) = ledger.take_due() {
-                    reading.push(read(client, &ledger, writes));
+                follow(&mut coverage, client, keyspace.database, now_s())?;
+                for sent in coverage.next_writes(due.into_std().saturating_duration_since(began).as_secs_f64()) {
+                    let ledger = coverage.ledger(sent.tag);
+                    under_way.push(write(client, ledger, sent, keyspace.ttl));
+                    if let Some(writes) = ledger.take_due() {
+                        reading.push(read(client, ledger, writes).map(move |read| (sent.tag, read)));
+                    }
                 }
             }
         }
     }
-    let least_ms = (settings.interval * NOTICED_INTERVALS).as_secs_f64() * 1e3;
-    ShardProbes {
-        shard,
-        sent,
-        acknowledged: acknowledged_s.len() as u64 - 1,
-        outages: outages(&acknowledged_s, began.elapsed().as_secs_f64(), least_ms),
-        failures,
-        ledger,
-        took,
+    let end_s = now_s();
+    // A shard that was split off in the last moment gets a write too. Without a node that answers, the known map must do.
+    let _ = client.map().await;
+    follow(&mut coverage, client, keyspace.database, end_s)?;
+    for sent in coverage.first_writes(now_s()) {
+        under_way.push(write(client, coverage.ledger(sent.tag), sent, keyspace.ttl));
+    }
+    while let Some((sent, result)) = under_way.next().await {
+        record(&mut coverage, sent, result, now_s());
+    }
+    client.close().await;
+    let (shards, ledgers) = coverage.finish(end_s, (settings.interval * NOTICED_INTERVALS).as_secs_f64() * 1e3);
+    Ok(Probed { shards, ledgers })
+}
+
+fn write<'c>(
+    client: &'c Client,
+    ledger: &Ledger,
+    sent: Sent,
+    ttl: Option<Duration>,
+) -> impl Future<Output = (Sent, Result<WriteReply, Error>)> + use<'c> {
+    let key = ledger.key(sent.write);
+    let value = ledger.value(sent.write);
+    async move {
+        let result = match ttl {
+            Some(ttl) => client.put(&key, &value).ttl(ttl).await,
+            None => client.put(&key, &value).await,
+        };
+        (sent, result)
+    }
+}
+
+fn record(coverage: &mut Coverage, sent: Sent, result: Result<WriteReply, Error>, now_s: f64) {
+    match result {
+        Ok(reply) => coverage.acknowledged(sent, reply.meta.shard, now_s),
+        Err(error) => coverage.failed(sent, error.code(), error.state() == State::InDoubt),
     }
 }
 
@@ -269,10 +255,10 @@ fn settle(ledger: &mut Ledger, read: ReadBack) -> Result<(), LoadError> {
 }
 
 /// Reads back the remaining acknowledged writes, and counts those of the whole run that were not there or were something else.
-pub(crate) async fn lost(keyspace: &Keyspace, probes: &mut [ShardProbes]) -> Result<u64, LoadError> {
+pub(crate) async fn lost(keyspace: &Keyspace, ledgers: &mut [Ledger]) -> Result<u64, LoadError> {
     let client = keyspace.connect(SEARCH).await?;
     let mut lost = 0;
-    for ShardProbes { ledger, .. } in probes {
+    for ledger in ledgers {
         for batch in ledger.take_all().chunks(BATCH) {
             let found = read(&client, ledger, batch.to_vec()).await;
             settle(ledger, found)?;

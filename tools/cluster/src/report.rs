@@ -207,11 +207,11 @@ pub(crate) struct Writes {
     pub(crate) before_p99_ms: Option<f64>,
     /// By event: of those sent while it was being carried out.
     pub(crate) meanwhile_p99_ms: Vec<Option<f64>>,
-    /// The same of each probe, by the shard that it had at the start.
+    /// The same for each shard, of the writes that were meant for it.
     pub(crate) by_shard: Vec<ShardWrites>,
 }
 
-/// How long one probe's writes took, in milliseconds.
+/// How long one shard's writes took, in milliseconds.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[expect(clippy::struct_field_names, reason = "the names in the JSON have their unit")]
 pub(crate) struct ShardWrites {
@@ -541,7 +541,12 @@ impl Outcome for Report {
             environment: Box::new(self.environment.clone()),
             runs: self.load.iter().map(without_remarks).collect(),
         };
-        render_with(&report, "Cluster under load", &verdict.reasons, &self.sections())
+        render_with(
+            &report,
+            "Cluster under load",
+            &verdict.reasons,
+            &verdict.before(self.sections()),
+        )
     }
 }
 
@@ -549,7 +554,6 @@ impl Outcome for Report {
 mod tests {
     use super::*;
     use crate::probe::Took;
-    use crate::probe::ledger::Ledger;
 
     #[test]
     fn a_kill_interrupts_the_shards_whose_service_ends_with_it() {
@@ -569,7 +573,6 @@ mod tests {
                 .map(|&(from_s, lasted_ms)| Outage { from_s, lasted_ms })
                 .collect(),
             failures: BTreeMap::new(),
-            ledger: Ledger::default(),
             took: Vec::new(),
         };
         let events = [event(1.0, true), event(5.0, false), event(8.0, true)];
@@ -604,7 +607,6 @@ mod tests {
             acknowledged: 400,
             outages: Vec::new(),
             failures: BTreeMap::new(),
-            ledger: Ledger::default(),
             took: took.collect(),
         };
         let mut probes = [probes];

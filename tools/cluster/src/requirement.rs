@@ -143,7 +143,6 @@ impl From<Requirement> for String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::probe::ledger::Ledger;
     use crate::probe::{Outage, ShardProbes};
 
     #[test]
@@ -154,7 +153,6 @@ mod tests {
             acknowledged: 100 - failed,
             outages: vec![Outage { from_s: 0.0, lasted_ms }],
             failures: [("busy".to_owned(), failed)].into(),
-            ledger: Ledger::default(),
             took: Vec::new(),
         };
         let probes = [shard(0, 200.0), shard(4, 1_000.0)];

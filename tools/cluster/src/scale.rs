@@ -18,6 +18,7 @@ use serde::Serialize;
 use crate::cluster::Cluster;
 use crate::generators::{self, Generators};
 use crate::hosts::{HostReport, Hosts};
+use crate::progress::Progress;
 use crate::report::{LAYOUT, tables};
 use crate::script::{Scale, Script};
 use crate::verdict::{self, Outcome};
@@ -107,6 +108,7 @@ pub(crate) fn run(
     scale: &Scale,
     hosts: &Hosts,
     program: &Program,
+    progress: &Progress,
     stop: &AtomicBool,
 ) -> Result<ScaleReport, LoadError> {
     let environment = Environment::capture();
@@ -115,7 +117,7 @@ pub(crate) fn run(
         let mut script = script.clone();
         (script.cluster.nodes, script.cluster.cores) = (nodes, cores);
         script.cluster.shards = nodes as u16 * cores * scale.shards_per_core;
-        let cause = match measure(&script, scale, hosts, program, stop) {
+        let cause = match measure(&script, scale, hosts, program, progress, stop) {
             _ if stop.load(Ordering::Relaxed) => "interrupted".to_owned(),
             Ok(measured) => {
                 steps.push(measured);
@@ -142,6 +144,7 @@ fn measure(
     scale: &Scale,
     hosts: &Hosts,
     program: &Program,
+    progress: &Progress,
     stop: &AtomicBool,
 ) -> Result<Step, LoadError> {
     let (nodes, cores) = (script.cluster.nodes, script.cluster.cores);
@@ -150,10 +153,13 @@ fn measure(
         directory: program.directory.join(format!("{nodes}x{cores}")),
     };
     std::fs::create_dir(&program.directory).map_err(LoadError::system(&program.directory.display().to_string()))?;
+    progress.stage(format_args!("{nodes} × {cores} cores: starting the cluster"));
     let (cluster, _) = Cluster::start(script, hosts, &program)?;
     if script.load.fill {
+        progress.stage(format_args!("writing {} keys", script.load.keys));
         fill::write(&cluster.keyspace, &script.load, stop)?;
     }
+    progress.stage(format_args!("{nodes} × {cores} cores: searching for the highest rate"));
     threads::sleep(script.idle, stop);
     let shares_cpus = cluster.shares_cpus(1);
     let mut settings = RunSettings {
@@ -270,7 +276,7 @@ impl Outcome for ScaleReport {
             &self.environment,
             &verdict.reasons,
             &points,
-            &self.sections(),
+            &verdict.before(self.sections()),
         )
     }
 }
@@ -316,7 +322,7 @@ mod tests {
                 "50 % hosts share CPUs; max_rate is the limit"
             ]
         );
-        let page = report.html(&verdict::Verdict::of(&report, false)).unwrap();
+        let page = report.html(&verdict::Verdict::of(&report, false, Vec::new())).unwrap();
         assert!(
             page.contains("FAILED: 1 × 1 cores: no rate is within the bound<"),
             "{page}"

@@ -14,14 +14,23 @@ use crate::events::Player;
 use crate::hosts::Hosts;
 use crate::nodes::Nodes;
 use crate::probe::lost;
+use crate::progress::Progress;
 use crate::report::{Measured, Report, Settling};
 use crate::script::Script;
 use crate::threads::sleep;
 use crate::timeline::{Observed, under_load};
 
-pub(crate) fn run(script: &Script, hosts: &Hosts, program: &Program, stop: &AtomicBool) -> Result<Report, LoadError> {
+pub(crate) fn run(
+    script: &Script,
+    hosts: &Hosts,
+    program: &Program,
+    progress: &Progress,
+    stop: &AtomicBool,
+) -> Result<Report, LoadError> {
     let environment = Environment::capture();
+    progress.stage(format_args!("starting {} nodes", script.cluster.nodes));
     let (cluster, startup) = Cluster::start(script, hosts, program)?;
+    progress.stage("measuring idle CPU time");
     let idle_cpu = idle_cpu(&cluster.nodes, script.idle, stop);
     // No sooner: leaders can be even in number while some are still on their way home from the founding.
     let before = observe::leaders(cluster.client())?;
@@ -31,9 +40,10 @@ pub(crate) fn run(script: &Script, hosts: &Hosts, program: &Program, stop: &Atom
         mut probes,
         load,
         cache_aside,
-    } = under_load(script, hosts, &cluster.keyspace, spin, stop, |timeline| {
+    } = under_load(script, hosts, &cluster.keyspace, spin, progress, stop, |timeline| {
         events = Player::new(&cluster, timeline).play();
     })?;
+    progress.stage("waiting until the cluster is whole and its leaders are even");
     let settling = match settle(&cluster) {
         // The other hosts may still have every acknowledged write.
         Err(_) if !hosts.failures().is_empty() => None,
@@ -41,12 +51,14 @@ pub(crate) fn run(script: &Script, hosts: &Hosts, program: &Program, stop: &Atom
         Err(_) if events.iter().any(|event| event.error.is_some()) => None,
         settled => Some(settled?),
     };
+    progress.stage("reading the results");
     let keeps = script.cluster.policy == "no-evict";
     let lost = keeps
-        .then(|| block_on(lost(&cluster.keyspace, &mut probes)))
+        .then(|| block_on(lost(&cluster.keyspace, &mut probes.ledgers)))
         .transpose()?;
     let after = observe::leaders(cluster.client())?;
     let gossip_bytes = observe::gossip_bytes(cluster.client())?;
+    progress.stage("stopping the nodes");
     // It fails only on a lost host, which the report names.
     let _ = cluster.nodes.stop(&cluster.nodes.ids());
     Ok(Report::from(Measured {
@@ -56,7 +68,7 @@ pub(crate) fn run(script: &Script, hosts: &Hosts, program: &Program, stop: &Atom
         startup: Some(startup),
         idle_cpu,
         events,
-        probes,
+        probes: probes.shards,
         lost,
         terms: after.terms.saturating_sub(before.terms),
         leaders: [before.led, after.led],

@@ -1,6 +1,7 @@
 //! Helpers for threads.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -20,6 +21,19 @@ pub(crate) fn in_parallel<I: Send, T: Send, C: FromIterator<T>>(
         ended
             .map(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
             .collect()
+    })
+}
+
+/// Does `work`, and until it ends or panics calls `repeated` on another thread after each `interval`.
+pub(crate) fn beside<T>(interval: Duration, mut repeated: impl FnMut() + Send, work: impl FnOnce() -> T) -> T {
+    std::thread::scope(|scope| {
+        let (_working, ended) = channel::<()>();
+        scope.spawn(move || {
+            while ended.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
+                repeated();
+            }
+        });
+        work()
     })
 }
 

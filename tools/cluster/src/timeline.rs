@@ -14,7 +14,8 @@ use crate::fill;
 use crate::generators::{self, Generators};
 use crate::hosts::Hosts;
 use crate::keyspace::Keyspace;
-use crate::probe::{Prober, ShardProbes};
+use crate::probe::{Probed, Prober};
+use crate::progress::Progress;
 use crate::script::Script;
 use crate::threads::sleep;
 
@@ -24,6 +25,7 @@ const OVERTIME: Duration = Duration::from_hours(1);
 /// The clock of the load, and the labels on its charts.
 pub(crate) struct Timeline<'a> {
     began: Instant,
+    progress: &'a Progress,
     stop: &'a AtomicBool,
     labels: RefCell<Vec<Event>>,
 }
@@ -31,7 +33,11 @@ pub(crate) struct Timeline<'a> {
 impl Timeline<'_> {
     /// Waits for a moment of the load; `false` if the run was interrupted.
     pub(crate) fn wait_until(&self, at: Duration) -> bool {
-        sleep(at.saturating_sub(self.began.elapsed()), self.stop)
+        let left = at.saturating_sub(self.began.elapsed());
+        if !left.is_zero() {
+            self.progress.stage(format_args!("under load until {at:?}"));
+        }
+        sleep(left, self.stop)
     }
 
     /// The flag that a signal sets.
@@ -44,8 +50,9 @@ impl Timeline<'_> {
         self.began.elapsed().as_secs_f64()
     }
 
-    /// Labels the present moment.
+    /// Labels the present moment, at which a stage begins.
     pub(crate) fn note(&self, text: &str) {
+        self.progress.stage(text);
         self.labels.borrow_mut().push(Event {
             at_s: self.now_s(),
             text: text.to_owned(),
@@ -55,7 +62,7 @@ impl Timeline<'_> {
 
 /// What the clients of a run saw.
 pub(crate) struct Observed {
-    pub(crate) probes: Vec<ShardProbes>,
+    pub(crate) probes: Probed,
     pub(crate) load: Option<RunResult>,
     pub(crate) cache_aside: Option<Traffic>,
 }
@@ -66,12 +73,15 @@ pub(crate) fn under_load(
     hosts: &Hosts,
     keyspace: &Keyspace,
     spin: bool,
+    progress: &Progress,
     stop: &AtomicBool,
     events: impl FnOnce(&Timeline<'_>),
 ) -> Result<Observed, LoadError> {
     if script.load.fill {
+        progress.stage(format_args!("writing {} keys", script.load.keys));
         fill::write(keyspace, &script.load, stop)?;
     }
+    progress.stage("connecting the clients");
     let settings = RunSettings {
         spin,
         ..generators::settings(script, script.load.rate, script.duration + OVERTIME)
@@ -81,6 +91,7 @@ pub(crate) fn under_load(
         .transpose()?;
     let timeline = Timeline {
         began: Instant::now(),
+        progress,
         stop,
         labels: RefCell::default(),
     };
@@ -93,6 +104,7 @@ pub(crate) fn under_load(
         let load = scope.spawn(|| generators.map(|generators| generators.run(&over)).transpose());
         events(&timeline);
         timeline.wait_until(script.duration);
+        progress.stage("waiting for the last replies");
         over.store(true, Ordering::Relaxed);
         (
             writers.finish(),

@@ -1,5 +1,6 @@
 //! The one verdict of a run, which leads its reports and decides its exit code.
 
+use generation_bench::report::html::Section;
 use serde::Serialize;
 
 /// Whether a run has passed, or why not.
@@ -8,26 +9,42 @@ pub(crate) struct Verdict {
     pub(crate) passed: bool,
     /// Empty if it has passed.
     pub(crate) reasons: Vec<String>,
+    /// What limits the meaning of its figures, without failing it.
+    pub(crate) warnings: Vec<String>,
 }
 
 impl Verdict {
-    pub(crate) fn of(outcome: &impl Outcome, is_interrupted: bool) -> Self {
+    pub(crate) fn of(outcome: &impl Outcome, is_interrupted: bool, warnings: Vec<String>) -> Self {
         let mut reasons = outcome.failures();
         reasons.extend(is_interrupted.then(|| "the run was interrupted".to_owned()));
         Self {
             passed: reasons.is_empty(),
             reasons,
+            warnings,
         }
+    }
+
+    /// Puts the warnings, if there are any, before the other tables of a page.
+    pub(crate) fn before(&self, sections: Vec<Section>) -> Vec<Section> {
+        let warnings = (!self.warnings.is_empty()).then(|| Section {
+            title: "Warnings".to_owned(),
+            header: vec![String::new()],
+            rows: self.warnings.iter().map(|warning| vec![warning.clone()]).collect(),
+        });
+        warnings.into_iter().chain(sections).collect()
     }
 }
 
 impl std::fmt::Display for Verdict {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if self.passed {
-            f.write_str("PASSED")
+            f.write_str("PASSED")?;
         } else {
-            write!(f, "FAILED: {}", self.reasons.join("; "))
+            write!(f, "FAILED: {}", self.reasons.join("; "))?;
         }
+        self.warnings
+            .iter()
+            .try_for_each(|warning| write!(f, "\nwarning: {warning}"))
     }
 }
 

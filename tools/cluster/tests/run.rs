@@ -157,10 +157,16 @@ fn judge(script: &str, passes: bool) -> (String, Value, String) {
     let text = String::from_utf8_lossy(&output.stdout);
     let errors = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(i32::from(!passes)), "{text}\n{errors}");
+    assert!(
+        errors.contains("] starting ") && errors.contains("] stopping the nodes"),
+        "{errors}"
+    );
     let report: Value = serde_json::from_slice(&fs::read(directory.path().join("report.json")).unwrap()).unwrap();
     let page = fs::read_to_string(directory.path().join("report.html")).unwrap();
     assert_eq!(report["verdict"]["passed"], passes);
     for shown in [&*text, &page] {
+        let is_warned = report["verdict"]["warnings"][0].is_string();
+        assert_eq!(shown.contains("the machine is too small"), is_warned, "{shown}");
         let verdicts = ["PASSED", "FAILED", "Invalid run"].map(|word| shown.matches(word).count());
         assert_eq!(verdicts, [passes.into(), (!passes).into(), 0], "{shown}");
     }
@@ -235,6 +241,23 @@ fn probes_reuse_their_keys_and_lose_nothing() {
         probe = { interval = "5ms", timeout = "10s" }
     "#;
     play(script, 1, &[]);
+}
+
+#[test]
+fn the_shards_of_splits_are_probed_even_if_the_run_ends_with_the_last() {
+    let script = r#"
+        duration = "2s"
+        idle = "1s"
+        require = []
+        cluster = { nodes = 1, shards = 1, replicas = 1 }
+        load = { rate = 10, connections = 1 }
+        probe = { interval = "100ms", timeout = "10s" }
+        event = [{ at = "1s", split = 2 }, { at = "1900ms", split = 4 }]
+    "#;
+    let (_, report, _) = judge(script, true);
+    let probes = report["probes"].as_array().unwrap();
+    assert_eq!((probes.len(), &report["lost"]), (4, &Value::from(0)));
+    assert!(probes.iter().all(|shard| shard["acknowledged"] != 0), "{probes:?}");
 }
 
 #[test]
@@ -393,6 +416,26 @@ fn a_hosts_directory_stays_text_and_is_left_empty_after_a_failure() {
         "{output:?}"
     );
     assert_eq!(fs::read_dir(disk).unwrap().count(), 0);
+}
+
+#[test]
+fn a_machine_with_too_few_cpus_is_named_before_any_node_starts() {
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(
+        directory.path().join("large.toml"),
+        "cluster = { nodes = 64, cores = 64 }",
+    )
+    .unwrap();
+    let output = run(
+        directory.path(),
+        &["--script", "large.toml", "--generation-bin", "/bin/false"],
+    );
+    let errors = String::from_utf8_lossy(&output.stderr);
+    let (before, _) = errors.split_once("starting 64 nodes").expect(&errors);
+    assert!(
+        before.contains("too small") && before.contains("for 4096 cores"),
+        "{errors}"
+    );
 }
 
 #[test]

@@ -64,6 +64,11 @@ impl Host {
         matches!(self.transport, Transport::Remote(_))
     }
 
+    /// The number of CPUs that the run may use.
+    pub(crate) const fn cpus(&self) -> usize {
+        self.hardware.cpus.len()
+    }
+
     /// Puts the name of a remote host in front of a message.
     pub(crate) fn label(&self, message: impl Display) -> String {
         if self.is_remote() {

@@ -5,6 +5,7 @@
 mod firewall;
 mod generator;
 mod processes;
+mod usage;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -25,6 +26,7 @@ pub(crate) use firewall::Loss;
 use generator::Generator;
 pub(crate) use generator::Share;
 use processes::Processes;
+pub(crate) use usage::Usage;
 
 /// Only the end of a longer log is fetched.
 const MAX_LOG_BYTES: u64 = 16 << 20;
@@ -34,6 +36,8 @@ const MAX_LOG_BYTES: u64 = 16 << 20;
 pub(crate) enum Request {
     /// Returns the [`Hardware`].
     Describe,
+    /// Returns the [`Usage`].
+    Usage,
     /// Returns this many free sockets at an address.
     FindPorts(IpAddr, u64),
     /// Kills the machine's nodes, and replaces them by these, which do not run yet.
@@ -130,6 +134,7 @@ impl Machine {
         };
         match request {
             Request::Describe => return Ok(to_value(Hardware::read())?),
+            Request::Usage => return Ok(to_value(Usage::read())?),
             Request::FindPorts(address, count) => {
                 let found = free_addresses_at(address, count);
                 return Ok(to_value(

@@ -1,4 +1,4 @@
-//! The keys of one shard's probes, and the acknowledged writes that have yet to be read back.
+//! The keys of the probes in one slot, and the acknowledged writes that have yet to be read back.
 //!
 //! # Invariants
 //! - Every acknowledged write is read back once, after at least [`RECENT`] later ones or at the end of the run.
@@ -8,19 +8,19 @@
 
 use std::collections::VecDeque;
 
-/// The newest acknowledged writes, which are not read back yet.
-const RECENT: usize = 256;
+/// The newest acknowledged writes, which are not read back yet. A shard has two ledgers, and so twice as many.
+const RECENT: usize = 128;
 /// Writes that are read back together during a run.
-const BATCH: usize = 64;
+const BATCH: usize = 32;
 /// The most writes in the sample.
-const SAMPLE: usize = 64;
+const SAMPLE: usize = 32;
 
 /// One write of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Write {
     /// The number of its key.
     pub(super) key: u64,
-    /// Its position among the shard's writes, which makes its value unique.
+    /// Its position among the slot's writes, which makes its value unique.
     pub(super) number: u64,
 }
 
@@ -47,6 +47,10 @@ impl Ledger {
             prefix,
             ..Self::default()
         }
+    }
+
+    pub(super) fn prefix(&self) -> &str {
+        &self.prefix
     }
 
     pub(super) fn key(&self, write: Write) -> String {
