@@ -1,17 +1,40 @@
-//! The entries of one shard in memory: found by key, kept in the order the policy wants, moved when memory is spread too thinly.
-//! It knows no semantics: no conditions, no time, no budget.
+//! The in-memory entries of one shard: an index to find them by key, and lists that order them for eviction.
 //!
-//! Both policies live on one store. A hit under strict LRU moves the entry to the end of a list; under S3-FIFO it sets two bits,
-//! and the lists are its two queues. Everything else (index, arena, migration, sweep, snapshots) is shared.
+//! The store only keeps data. Conditions, time and the memory budget belong to [`crate::Shard`], which calls it.
 //!
-//! What was offered for removal stays in its list, at the old end. Pinned entries are in a third list, from which no victim is chosen.
-//! A database with settings has lists of its [own].
+//! # Terms
+//! - An *entry* is a key with its value, version and expiry. It occupies one *cell* of the *arena*, the store's
+//!   allocator, which groups cells of one size into *pages*. A [`Ref`] is the address of a cell. It is *stale* once its
+//!   entry has been moved or freed.
+//! - An entry's *cost* is the number of bytes that it counts against the budget.
+//! - An entry's *name* is the hash of its key together with its version. The log identifies entries to evict or expire
+//!   by name.
+//! - A *victim* is an entry chosen for eviction. The leader *offers* it, which only sets a flag: the entry stays
+//!   readable until the log entry that removes it is applied. A write to the entry withdraws the offer. An entry that
+//!   is not offered is *kept*.
+//! - A *pinned* entry is exempt from eviction.
+//! - Methods that take a key but no database use the *selected database*, [`Store::database`]. A `Ref` is valid in all
+//!   databases.
+//! - A *mask* of databases has bit `n` set for database `n`.
 //!
-//! Keys are hashed, found and inserted in the selected database ([`Store::database`]). A reference means the same in all of them.
+//! # Eviction lists
+//! Each entry is in one doubly linked list, which runs from its *oldest* entry, the next victim, to its *newest*.
+//! Offered entries stay at the old end. Under LRU there is one list, and a hit moves the entry to the new end. Under
+//! S3-FIFO there are two, the *small queue* for new entries and the *main queue*, and a hit only increments a two-bit
+//! counter. Pinned entries are in a third list, from which no victim is chosen. These three are the *shared* lists. A
+//! database with settings has lists of its [own].
 //!
-//! Invariants ([`Store::check`]): every live cell is in the index once, or has been [flushed], and is in the one list
-//! its flags name; the offered entries of a list are its oldest; without a snapshot under way all entries have the
-//! store's parity.
+//! # Snapshots
+//! A snapshot is written in slices while writes continue. Each entry has a *parity* bit, and the store flips its own
+//! parity when a snapshot begins. An entry whose bit differs from the store's has not been saved yet, so it is copied
+//! before it is changed or moved.
+//!
+//! # Invariants
+//! [`Store::check`] verifies these.
+//! - Every live cell is in the index exactly once, unless it has been [flushed].
+//! - Every entry is in the one list that its flags and its database determine.
+//! - The offered entries of a list are its oldest.
+//! - While no snapshot is in progress, all entries have the store's parity.
 
 mod ages;
 mod coldest;
@@ -64,125 +87,156 @@ use crate::s3_fifo::MAX_USES;
 use crate::snapshot::{Part, SLICE_BYTES, Shared, Snapshot, SnapshotBusy, SnapshotEntry};
 use crate::version::Version;
 
-/// Where an entry is listed: under LRU all are in the first; under S3-FIFO that is the small queue.
+/// Number of the list that holds the unpinned entries under LRU, and the small queue under S3-FIFO.
 const FIRST: usize = 0;
-/// S3-FIFO's main queue.
+/// Number of the list that is S3-FIFO's main queue. It is empty under other policies.
 const SECOND: usize = 1;
-/// The pinned entries.
+/// Number of the list of pinned entries.
 const PINS: usize = 2;
-/// The two lists of database 0, if it has its own; the others follow. Their entries are counted with the pinned ones.
+/// Number of the first per-database list. Each database has two, in the order of the databases' numbers.
 const OWN: usize = 3;
+/// Total number of lists.
 const LISTS: usize = OWN + 2 * DATABASES as usize;
-/// Where entries are counted that were offered for removal, whichever list they are in.
+/// Index in `Store::bytes` and `Store::records` at which offered entries are counted, whichever list they are in.
 const GIVEN_UP: usize = 3;
 
-/// The first of a database's two lists.
+/// Returns the number of the first of a database's two lists.
 const fn own_queues(database: u8) -> usize {
     OWN + 2 * database as usize
 }
 
-/// S3-FIFO: while the bytes held differ from what they were when a victim was last chosen by more than this share (as a divisor),
-/// the store is filling up.
+/// S3-FIFO: the store counts as still filling up while its size differs from its size at the last eviction by more than
+/// one part in this many.
 const FILLING_SHARE: u64 = 16;
 
-/// How many victims are fetched ahead: a log entry's worth.
+/// Number of upcoming victims to prefetch, which is about what one log entry evicts.
 const SCOUT_AHEAD: u32 = 24;
 
-/// How many commands of a log entry are fetched together: enough to overlap their cache misses, few enough for the line fill
-/// buffers.
+/// Number of commands of a log entry whose memory is prefetched together: enough to overlap their cache misses, and few
+/// enough for the processor's line fill buffers.
 pub(crate) const BATCH: usize = 16;
 
-/// How many degrees of recency a snapshot tells apart.
+/// Number of recency levels that a snapshot distinguishes. A higher level means a more recent or more frequent use.
 pub(crate) const LEVELS: usize = SnapshotEntry::HOTTEST as usize + 1;
 
-/// The entries of a snapshot by their recency: those of the shared lists, and those of each database with a list.
+/// Temporary lists for loading a snapshot, one for each recency level. The first row is for the shared lists, and one
+/// row for each database follows.
 pub(crate) type Levels = [[List; LEVELS]; 1 + DATABASES as usize];
 
-/// Strict LRU's approximate ages, for snapshots: entries carry the number (modulo 8) of the generation that last used them, and a
-/// generation is over when a quarter of all entries have been used in it.
+/// Approximate ages of entries under LRU, from which a snapshot takes its recency levels.
+///
+/// Time is divided into *generations*. A generation ends when a quarter of all entries have been used in it. Each
+/// entry's header has a *stamp*: the number, modulo 8, of the generation in which it was last used.
 #[derive(Debug, Default)]
 struct Age {
+    /// Number of the current generation, modulo 8.
     generation: u8,
+    /// Number of entries that have been used in the current generation.
     used: u64,
-    /// Generations so far.
+    /// Number of generations that have ended.
     count: u64,
 }
 
-/// How far a list has been fetched ahead of the choice of victims. A list can be followed only as fast as memory answers, a miss an
-/// entry; so it is followed by a step with each entry that comes, long before those are wanted that go in its place.
+/// A prefetch cursor that runs ahead of the next victim in a list.
+///
+/// Following a linked list costs one cache miss for each entry, and those misses cannot overlap. So the cursor advances
+/// by one entry with each insertion, well before the entries that it passes are evicted.
 #[derive(Debug, Clone, Copy)]
 struct Scout {
-    /// The last entry that was asked for; [`NIL`] = none.
+    /// The entry that was prefetched last, or [`NIL`] if the cursor is at the start.
     entry: Ref,
-    /// How many of the oldest entries have been asked for, about.
+    /// Approximate number of the oldest kept entries that have been prefetched.
     ahead: u32,
 }
 
 impl Scout {
+    /// The cursor at the start, with nothing prefetched.
     const HOME: Self = Self { entry: NIL, ahead: 0 };
 }
 
-/// How long an entry stays.
+/// An entry's expiry and pin.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Lifetime {
-    /// 0 = never.
+    /// Expiry in Unix milliseconds of shard time, or 0 if the entry never expires.
     pub(crate) expires_at_ms: u64,
-    /// A string is pinned only with an expiry.
+    /// Whether the entry is exempt from eviction. A string is pinned only with an expiry.
     pub(crate) is_pinned: bool,
 }
 
+/// The entries of one shard, with their index and eviction lists. The module's header defines the terms.
 #[derive(Debug)]
 pub(crate) struct Store {
+    /// The shard's eviction policy.
     policy: Policy,
+    /// The arena, and the values that do not fit into a cell.
     entries: Entries,
+    /// The hash tables from key to entry, one for each database.
     index: Index,
-    /// The selected database.
+    /// The selected database, to which keys refer unless a method takes a database.
     pub(crate) database: u8,
-    /// The database of the last victim. The log does not say which has the next, so this one is searched first.
+    /// The database of the last evicted entry. An eviction in the log names no database, so this one is searched first.
     victims_database: u8,
+    /// Entries that a flush or a split has removed, and whose memory is not freed yet.
     flushed: Flushed,
+    /// Versions of recently removed entries, for `WATCH`.
     pub(crate) removals: Removals,
+    /// Number and cost of the entries in each database.
     census: Census,
-    /// By database: whether this store has ever held one of its entries. It is not replicated.
+    /// For each database, whether this store has ever held one of its entries. This is not replicated.
     has_held: [bool; crate::config::DATABASES as usize],
+    /// Which databases have eviction lists of their own.
     own: OwnLists,
+    /// The eviction lists, by number.
     lists: [List; LISTS],
-    /// The oldest entry of each list that was not offered for removal; [`NIL`] if there is none.
+    /// The oldest entry of each list that is not offered, or [`NIL`] if there is none. It is the list's next victim.
     kept: [Ref; LISTS],
-    /// The sum of costs in each list but for what was offered, and of that. Flushed entries count until they are freed.
+    /// Total cost of the entries in each of four *accounts*. Kept entries count at `FIRST`, `SECOND` or `PINS`, and
+    /// offered ones at `GIVEN_UP`. `PINS` includes the per-database lists. Flushed entries count until they are freed.
     bytes: [u64; 4],
-    /// The number of entries, likewise.
+    /// Number of entries in each of the same four accounts.
     records: [u64; 4],
+    /// S3-FIFO's ghost queue: fingerprints of keys that were recently evicted from the small queue.
     ghost: Ghost,
-    /// S3-FIFO: whether the last entry that was remembered went to the main queue at once.
+    /// S3-FIFO: whether the last new key that was found in the ghost queue went straight to the main queue. Every
+    /// second one does.
     readmits: bool,
-    /// S3-FIFO: bytes in its queues when a victim was last chosen.
+    /// S3-FIFO: total cost of the kept entries when a victim was last chosen.
     full_bytes: u64,
-    /// S3-FIFO: the fraction of a use that rounding has left over.
+    /// S3-FIFO: the remainder that is carried over when an entry's weight is rounded to whole uses.
     rounding: u8,
+    /// Approximate times of last use, for comparing the victims of different lists.
     ages: Ages,
+    /// Transfers of the eviction order to or from other replicas.
     walks: Walks,
+    /// The copy of some entries to the child of a split, while one is in progress.
     mirror: Option<Box<Mirror>>,
-    /// Whether ages, walks or a mirror have to follow the entries that leave their places.
+    /// Whether an entry that leaves its place in a list needs extra bookkeeping: for per-database lists, `ages`,
+    /// `walks` or `mirror`.
     is_tracking: bool,
-    /// The databases, a bit for each, whose entries cannot take the short way of a use under LRU.
+    /// Mask of the databases for which [`Store::touch`] cannot take LRU's fast path.
     tracked: u16,
+    /// State of the search for expired entries that can make room for a write.
     expired: ExpiredSearch,
+    /// Estimator of the miss ratio at other cache sizes.
     pub(crate) curve: Curve,
+    /// Recently computed key hashes, by version.
     memo: HashMemo,
-    /// One for each list that victims are chosen from.
+    /// Prefetch cursors of the lists `FIRST` and `SECOND`.
     scouts: [Scout; 2],
+    /// LRU's current generation.
     age: Age,
-    /// [`PARITY`] or 0.
+    /// The store's parity: [`PARITY`] or 0.
     parity: u8,
+    /// The snapshot in progress, if any.
     snapshot: Option<Snapshot>,
+    /// Position of the periodic search for expired entries.
     sweep: Sweep,
-    /// The sum of costs at the last [`Store::has_freed`].
+    /// Total cost of all entries at the last call of [`Store::has_freed`].
     seen_bytes: u64,
 }
 
 impl Store {
-    /// An empty one, of a shard with this budget. It may hold more.
+    /// Creates an empty store. `budget_bytes` only guides how much address space is reserved, and is not enforced here.
     pub(crate) fn new(policy: Policy, hasher: KeyHasher, budget_bytes: u64) -> Self {
         Self {
             policy,
@@ -220,7 +274,8 @@ impl Store {
         }
     }
 
-    /// Changes the policy. All entries that are not pinned move to the first list, those of S3-FIFO's small queue at its old end.
+    /// Changes the policy and withdraws all offers. Each main queue is merged with its small queue, whose entries
+    /// become the oldest.
     pub(crate) fn set_policy(&mut self, policy: Policy) {
         self.forget_offers();
         self.walks.clear();
@@ -240,7 +295,8 @@ impl Store {
             counts[FIRST] += std::mem::take(&mut counts[SECOND]);
         }
         if policy == Policy::S3Fifo {
-            // LRU keeps its stamp in the bits that name S3-FIFO's queue and count uses. Pages are walked, not the list, to read memory in order.
+            // The header bits of LRU's stamp also hold S3-FIFO's queue and use count, so they must be cleared. Going
+            // through the pages instead of the list reads memory sequentially.
             let mut next = 0;
             while let Some(Cells { page, used, .. }) = self.entries.arena.page_from(next) {
                 next = page + 1;
@@ -261,11 +317,13 @@ impl Store {
         };
     }
 
+    /// Hashes a key of the selected database.
     #[inline]
     pub(crate) fn hash(&self, key: &[u8]) -> u64 {
         self.hash_in(self.database, key)
     }
 
+    /// Hashes a key of `database`. The same key has different hashes in different databases.
     #[inline]
     pub(crate) fn hash_in(&self, database: u8, key: &[u8]) -> u64 {
         self.entries.hasher.hash_in(database, key)
@@ -294,25 +352,27 @@ impl Store {
         &self.census
     }
 
+    /// Returns whether this store has ever held an entry of `database`.
     pub(crate) const fn has_held(&self, database: u8) -> bool {
         self.has_held[database as usize]
     }
 
+    /// Returns the number of entries, including offered ones and excluding flushed ones.
     pub(crate) fn len(&self) -> u64 {
         self.records.iter().sum::<u64>() - self.flushed.records
     }
 
-    /// The sum of costs.
+    /// Returns the total cost of the entries, including offered ones and excluding flushed ones.
     pub(crate) fn used_bytes(&self) -> u64 {
         self.bytes.iter().sum::<u64>() - self.flushed.bytes
     }
 
-    /// Cost and number of what has been offered for removal and not been removed or changed.
+    /// Returns the total cost and the number of the offered entries.
     pub(crate) fn offered(&self) -> (u64, u64) {
         (self.bytes[GIVEN_UP], self.records[GIVEN_UP])
     }
 
-    /// Cost and number of all others.
+    /// Returns the total cost and the number of the entries that are neither offered nor flushed.
     #[inline]
     pub(crate) fn kept(&self) -> (u64, u64) {
         (
@@ -321,17 +381,18 @@ impl Store {
         )
     }
 
-    /// The cost of what the lists hold and has not been offered, flushed or not.
+    /// Returns the total cost of the entries that are not offered, including flushed ones.
     #[inline]
     const fn listed_bytes(&self) -> u64 {
         self.bytes[FIRST] + self.bytes[SECOND] + self.bytes[PINS]
     }
 
-    /// Whether an entry was offered for removal, and has not been used since.
+    /// Returns whether an entry is offered for removal.
     pub(crate) fn is_offered(&self, entry: Ref) -> bool {
         self.entries.header(entry).has(OFFERED)
     }
 
+    /// Returns the memory that the entries, the index, the ghost queue and the snapshot's copies take.
     pub(crate) fn resident_bytes(&self) -> u64 {
         self.entries.resident_bytes() + self.index.resident_bytes() + self.ghost.resident_bytes() + self.image_bytes()
     }
@@ -340,31 +401,36 @@ impl Store {
         self.index.resident_bytes()
     }
 
-    /// Memory held by copies for the snapshot under way.
+    /// Returns the memory taken by entries that were copied for the snapshot in progress.
     pub(crate) fn image_bytes(&self) -> u64 {
         let held = |snapshot: &Snapshot| snapshot.image_bytes(&self.entries.scrap);
         self.snapshot.as_ref().map_or(0, held)
     }
 
+    /// Finds a key in the selected database. The entry may have expired.
     #[inline]
     pub(crate) fn find(&self, hash: u64, key: &[u8]) -> Option<Ref> {
         self.find_in(self.database, hash, key)
     }
 
+    /// Finds a key in `database`. The entry may have expired.
     #[inline]
     pub(crate) fn find_in(&self, database: u8, hash: u64, key: &[u8]) -> Option<Ref> {
         self.index
             .find(database, hash, |entry| self.entries.has_key(entry, database, key))
     }
 
-    /// A search for `hash` will begin soon: its bucket is needed.
+    /// Prefetches the *home bucket* of `hash`, which is the index bucket where a search for it starts.
     #[inline]
     pub(crate) fn prefetch_home(&self, database: u8, hash: u64) {
         self.index.prefetch(database, hash);
     }
 
-    /// The entries that `hashes` probably name, [`NIL`] for none. All of them are asked for. Their buckets should have come; for the
-    /// few entries that are not at home the next bucket is asked for, and looked at when all others have been asked for.
+    /// Returns the probable entry of each hash, or [`NIL`], and prefetches those entries. Keys are not compared, so
+    /// each result is only a guess for [`Store::find_guessed`].
+    ///
+    /// The home buckets should have been prefetched. If an entry may have overflowed its home bucket, the next bucket
+    /// is prefetched, and is examined in a second pass.
     #[inline]
     pub(crate) fn guess<const N: usize>(&self, database: u8, hashes: &[u64]) -> [Ref; N] {
         let mut guesses = [NIL; N];
@@ -389,7 +455,8 @@ impl Store {
         guesses
     }
 
-    /// What was guessed, and has come, will be touched soon.
+    /// Prefetches the memory that [`Store::touch`] will write for these guesses. The guessed entries should be in the
+    /// CPU cache already.
     #[inline]
     pub(crate) fn prefetch_guessed(&self, guesses: &[Ref]) {
         for &guess in guesses.iter().filter(|&&guess| guess != NIL) {
@@ -397,7 +464,7 @@ impl Store {
         }
     }
 
-    /// As [`Store::find`], with a guess to try first.
+    /// Finds a key like [`Store::find`], but tries `guess` first.
     #[inline]
     pub(crate) fn find_guessed(&self, guess: Ref, hash: u64, key: &[u8]) -> Option<Ref> {
         if guess != NIL && self.entries.has_key(guess, self.database, key) {
@@ -406,16 +473,19 @@ impl Store {
         self.find(hash, key)
     }
 
-    /// The entry that is called this in the log. No two entries of a shard ever have the same version, so the hash only says where it is.
+    /// Finds an entry by its name, in any database. Versions are unique within a shard, so the hash only locates the
+    /// entry in the index.
     pub(crate) fn find_version(&self, hash: u64, version: Version) -> Option<Ref> {
         self.find_anywhere(hash, |entry| self.version(entry) == version)
     }
 
-    /// An entry whose key has this hash.
+    /// Finds an entry whose key has this hash, in any database.
     pub(crate) fn find_hash(&self, hash: u64) -> Option<Ref> {
         self.find_anywhere(hash, |entry| self.entries.hash(entry) == hash)
     }
 
+    /// Searches all databases for an entry under `hash` that `accept` approves. Ignores entries that a split has given
+    /// away.
     #[inline]
     fn find_anywhere(&self, hash: u64, accept: impl Fn(Ref) -> bool) -> Option<Ref> {
         let mut databases = self.index.populated_from(self.victims_database);
@@ -423,13 +493,13 @@ impl Store {
         found.filter(|entry| !self.is_departed(*entry))
     }
 
-    /// The database in which an entry that is known by its hash alone is looked for first.
+    /// Returns the database that is searched first for an entry of which only the hash is known.
     #[inline]
     pub(crate) fn likely_database(&self) -> u8 {
         self.index.populated_from(self.victims_database).next().unwrap_or(0)
     }
 
-    /// What an entry is called in the log: the hash of its key, and its version.
+    /// Returns the name by which the log refers to an entry: the hash of its key, and its version.
     #[inline]
     pub(crate) fn name(&mut self, entry: Ref) -> (u64, Version) {
         let version = Version::from(self.entries.header(entry).version.get());
@@ -441,6 +511,7 @@ impl Store {
         (hash, version)
     }
 
+    /// Hashes an entry's key, and caches the result under its version.
     #[inline(never)]
     fn hash_of(&mut self, entry: Ref, version: Version) -> u64 {
         let hash = self.entries.hash(entry);
@@ -448,7 +519,7 @@ impl Store {
         hash
     }
 
-    /// Forgets which hashes go with which versions.
+    /// Clears the cache of hashes by version. Call it after a rollback, because the versions will be assigned again.
     pub(crate) fn forget_names(&mut self) {
         self.memo = HashMemo::new();
     }
@@ -478,14 +549,14 @@ impl Store {
         self.entries.key(entry)
     }
 
-    /// A command about `hash` will be applied soon: its part of the index is needed.
+    /// Prefetches the index bucket and the ghost bucket that a write to `hash` will read.
     #[inline]
     pub(crate) fn prefetch_bucket(&self, database: u8, hash: u64) {
         self.index.prefetch(database, hash);
         self.prefetch_ghost(hash);
     }
 
-    /// What is remembered of `hash` will be asked for soon.
+    /// Prefetches the ghost queue's bucket for `hash`, if the policy is S3-FIFO.
     #[inline]
     pub(crate) fn prefetch_ghost(&self, hash: u64) {
         if self.policy == Policy::S3Fifo {
@@ -493,7 +564,7 @@ impl Store {
         }
     }
 
-    /// The entry that `hash` probably names will be read or changed soon, all of it.
+    /// Prefetches the entry that `hash` probably refers to. Its home bucket should have been prefetched.
     #[inline]
     pub(crate) fn prefetch_entry(&self, database: u8, hash: u64) {
         let home = self.index.home(database, hash);
@@ -504,7 +575,8 @@ impl Store {
         }
     }
 
-    /// The entry that `hash` probably names, which has been fetched, will be touched soon.
+    /// Prefetches the list neighbours of the entry that `hash` probably refers to. That entry should have been
+    /// prefetched.
     #[inline]
     pub(crate) fn prefetch_neighbours(&self, database: u8, hash: u64) {
         let home = self.index.home(database, hash);
@@ -517,20 +589,21 @@ impl Store {
         }
     }
 
-    /// What [`Store::touch`] will write to will be written soon.
+    /// Prefetches the links of an entry's two list neighbours, which [`Store::touch`] rewrites under LRU.
     #[inline]
     fn prefetch_touch(&self, entry: Ref) {
         if self.policy == Policy::Lru {
             let header = self.entries.header(entry);
             for neighbour in [header.newer.get(), header.older.get()] {
                 if neighbour != NIL {
-                    // The links, not the beginning of the header: they may lie in the next line.
+                    // The links may be in a later cache line than the start of the header.
                     cpu::prefetch(&self.entries.header(neighbour).older);
                 }
             }
         }
     }
 
+    /// Adds an entry to the selected database, at the new end of its list. The key must be absent.
     pub(crate) fn insert(
         &mut self,
         hash: u64,
@@ -544,7 +617,7 @@ impl Store {
             Policy::S3Fifo => self.admit(hash),
             Policy::NoEvict => 0,
         };
-        // A pinned entry keeps its queue and its uses for when its pin ends.
+        // A pinned entry also gets the policy's flags, which take effect when it is unpinned.
         let flags = flags | if lifetime.is_pinned { PINNED } else { 0 };
         let entry = self.entries.create(
             (self.database, key),
@@ -573,31 +646,34 @@ impl Store {
         entry
     }
 
-    /// S3-FIFO: the flags of a new entry, which name its queue and count its uses.
+    /// S3-FIFO: chooses the queue and the initial use count of a new entry, and returns them as header flags.
     #[inline]
     fn admit(&mut self, hash: u64) -> u8 {
         let remembered = self.ghost.take(hash);
-        // Of what is remembered every second has to prove itself in the small queue again. If all went to the main queue, a loop that
-        // is longer than the cache would push itself out of it.
+        // Only every second key from the ghost queue goes straight to the main queue. If all did, a loop over more keys
+        // than the cache holds would evict its own keys from the main queue.
         self.readmits ^= remembered;
         if remembered && self.readmits || self.filling_main() {
             MAIN
         } else {
-            // To have been remembered counts as a use.
+            // A hit in the ghost queue counts as one use.
             u8::from(remembered) << entry::USES_SHIFT
         }
     }
 
-    /// S3-FIFO: whether a new entry belongs into the main queue because the store is filling up and the small queue has its share.
-    /// The paper leaves open what the main queue holds before anything was asked for twice; filled with what comes first, it keeps
-    /// a part of a loop that is longer than the cache and its memory, where an endless small queue would keep nothing.
+    /// S3-FIFO: returns whether a new entry goes to the main queue because the store is still filling up and the small
+    /// queue has reached its share.
+    ///
+    /// The paper does not say what the main queue holds before any key has been requested twice. Filled with the first
+    /// keys, it retains part of a loop that is longer than the cache and the ghost queue together. An unbounded small
+    /// queue would retain none of it.
     fn filling_main(&self) -> bool {
         let is_own = || self.own.any >> self.database & 1 == 1;
         self.listed_bytes().abs_diff(self.full_bytes) > self.full_bytes / FILLING_SHARE
             && self.has_small_share(if is_own() { own_queues(self.database) } else { FIRST })
     }
 
-    /// Tells the curve of a write, if it follows that key.
+    /// Reports a write to the miss-ratio curve, if the key is in its sample.
     #[inline]
     fn replay_write(&mut self, hash: u64, entry: Ref) {
         if self.curve.is_sampled(hash)
@@ -607,14 +683,16 @@ impl Store {
         }
     }
 
-    /// Tells the curve of a read of a key that it follows. The read `is_counted` if this replica has served it.
+    /// Reports a hit on a sampled key to the miss-ratio curve. `is_counted` is true if this replica served the read,
+    /// and false if another replica reported it.
     pub(crate) fn replay_hit(&mut self, hash: u64, entry: Ref, is_counted: bool) {
         if let Some(stored) = self.stored_for_curve(entry) {
             self.curve.hit(hash, stored, is_counted);
         }
     }
 
-    /// `None` for an entry that is never evicted, and so is there at any size.
+    /// Describes an entry for the miss-ratio curve. Returns `None` if it cannot be evicted, because it is then present
+    /// at every cache size.
     #[cold]
     fn stored_for_curve(&self, entry: Ref) -> Option<Stored> {
         (!self.is_pinned(entry) && self.may_evict(entry)).then(|| Stored {
@@ -624,18 +702,19 @@ impl Store {
         })
     }
 
-    /// Makes room for a snapshot of so many entries of the selected database.
+    /// Sizes the selected database's index for `records` entries, before a snapshot is loaded.
     pub(crate) fn reserve(&mut self, records: u64) {
         self.index.reserve(self.database, records);
     }
 
-    /// Says whether nobody waits for what is written now.
+    /// Sets whether the arena takes new memory in huge pages at once. That is faster overall but causes pauses, so it
+    /// suits only times when no request waits.
     pub(crate) fn set_eager(&mut self, eager: bool) {
         self.entries.arena.set_eager(eager);
     }
 
-    /// Adds an entry of a snapshot at the newest end of the list that its recency names. [`Store::finish_restore`] makes the lists
-    /// what the policy wants.
+    /// Adds an entry from a snapshot, and appends it to the list for its recency level in `levels`.
+    /// [`Store::finish_restore`] must follow the last entry.
     pub(crate) fn restore(
         &mut self,
         hash: u64,
@@ -657,7 +736,7 @@ impl Store {
         let own = self.own_list(entry);
         match self.policy_of(own.is_some()) {
             Policy::S3Fifo => self.entries.header_mut(entry).set(MAIN, level >= LEVELS as u8 / 2),
-            // As old as it was: what is used from now on is told from it.
+            // The generation is 0, so this stamp preserves the entry's age relative to later uses.
             Policy::Lru => self.entries.header_mut(entry).set_stamp((level + 1) % LEVELS as u8),
             Policy::NoEvict => {}
         }
@@ -672,7 +751,7 @@ impl Store {
         entry
     }
 
-    /// Links what was restored: the higher the level, the newer.
+    /// Joins the lists in `levels` into the eviction lists, with higher levels nearer to the new end.
     pub(crate) fn finish_restore(&mut self, levels: &Levels) {
         for (first, levels) in std::iter::once(FIRST).chain((0..DATABASES).map(own_queues)).zip(levels) {
             for (level, &older) in levels.iter().enumerate().rev() {
@@ -683,7 +762,8 @@ impl Store {
         self.kept = self.lists.map(|list| list.oldest);
     }
 
-    /// Replaces everything but the key, and counts the entry as used. `costs`: the old one and the new one.
+    /// Replaces an entry's value, version and lifetime, and counts a use. The last argument is the entry's cost before
+    /// and after. Returns the entry's address, which may have changed.
     pub(crate) fn replace(
         &mut self,
         hash: u64,
@@ -729,7 +809,8 @@ impl Store {
             self.set_pinned(entry, is_pinned);
             self.add_to_census(entry);
         }
-        // What takes the place of a pinned entry, such as a loader's placeholder, is new to the policy and has not been used yet.
+        // A write that unpins an entry, such as one that replaces a loader's placeholder, is not a use. To the policy
+        // the entry is new.
         if flags & PINNED == 0 || is_pinned {
             self.keep(entry);
         }
@@ -737,7 +818,8 @@ impl Store {
         entry
     }
 
-    /// Replaces the expiry and the pin, and counts the entry as used.
+    /// Replaces an entry's version, expiry and pin, and counts a use. Returns the entry's address, which may have
+    /// changed.
     pub(crate) fn set_lifetime(&mut self, hash: u64, entry: Ref, version: Version, lifetime: Lifetime) -> Ref {
         let expires_at_ms = lifetime.expires_at_ms;
         self.before_change(entry);
@@ -753,7 +835,7 @@ impl Store {
         } else {
             let view = self.entries.view(entry);
             let (key, value) = (self.entries.key(entry).to_vec(), view.value.to_vec());
-            // The cell of a tree or of pages has room for an expiry.
+            // Only a value in one piece gets here: the cell of a tree or a paged string always has room for an expiry.
             let form = if view.is_collection { Form::Packed } else { Form::String };
             let entry = self.recreate(hash, entry, &key, (form, Text::Flat(&value)), version, expires_at_ms);
             if form == Form::Packed {
@@ -768,7 +850,7 @@ impl Store {
         entry
     }
 
-    /// Moves an entry into the list of pins or out of it, if that is a change.
+    /// Pins or unpins an entry. If that is a change, it moves the entry to its new list and withdraws any offer.
     fn set_pinned(&mut self, entry: Ref, is_pinned: bool) {
         if self.is_pinned(entry) != is_pinned {
             self.delist(entry);
@@ -788,6 +870,7 @@ impl Store {
             .add(self.entries.database(entry), flags, self.entries.cost(entry));
     }
 
+    /// Removes an entry from the index and its list, and frees it.
     pub(crate) fn remove(&mut self, hash: u64, entry: Ref) {
         let database = self.entries.database(entry);
         let removed = self.index.remove(database, hash, |found| found == entry, &self.entries);
@@ -798,8 +881,10 @@ impl Store {
         self.discard(entry);
     }
 
-    /// Removes the entry of this name to make room, and remembers it where the policy wants that. `last` sees what it was. Returns its
-    /// database, unless there is no such entry or its database does not evict.
+    /// Evicts the entry with this name, and calls `last` with its contents before they are freed. Under S3-FIFO, a key
+    /// from the small queue is added to the ghost queue.
+    ///
+    /// Returns the entry's database, or `None` if there is no such entry or its database's settings protect it.
     pub(crate) fn evict(&mut self, hash: u64, version: Version, last: impl FnOnce(&View<'_>)) -> Option<u8> {
         if self.own.is_governed() && !self.may_evict(self.find_version(hash, version)?) {
             return None;
@@ -822,7 +907,7 @@ impl Store {
         Some(database)
     }
 
-    /// Gives up an entry that is in the index no more.
+    /// Unlinks and frees an entry that has already been removed from the index.
     fn discard(&mut self, entry: Ref) {
         self.before_change(entry);
         let header = self.delist(entry);
@@ -831,7 +916,8 @@ impl Store {
         self.entries.release(&header, entry);
     }
 
-    /// Counts an entry as used.
+    /// Counts a use of an entry. LRU moves it to the new end of its list, unless it is offered or pinned. S3-FIFO
+    /// increments its use count.
     #[inline]
     pub(crate) fn touch(&mut self, entry: Ref) {
         match self.policy {
@@ -875,7 +961,8 @@ impl Store {
         }
     }
 
-    /// An entry has come, so one will go: asks for the next of those that their lists will give up.
+    /// Advances the prefetch cursors by one entry. Each insertion calls this, because in a full store each leads to
+    /// about one eviction.
     #[inline]
     fn look_ahead(&mut self) {
         let lists = match self.policy {
@@ -890,7 +977,7 @@ impl Store {
         }
     }
 
-    /// The oldest kept entry of a list is about to be given up.
+    /// Updates a list's prefetch cursor before the list's oldest kept entry is offered or requeued.
     #[inline]
     fn catch_up(&mut self, list: usize) {
         match self.scouts[list].ahead.checked_sub(1) {
@@ -899,7 +986,8 @@ impl Store {
         }
     }
 
-    /// Asks for the entry after the last one that was asked for and, now that that has come, for its part of the index.
+    /// Prefetches the next entry of a list, and the index bucket of the previous one, whose key should be in the CPU
+    /// cache by now.
     fn advance_scout(&mut self, list: usize) {
         let Scout { entry, ahead } = self.scouts[list];
         let next = if entry == NIL {
@@ -918,7 +1006,7 @@ impl Store {
         }
     }
 
-    /// The entry leaves its place in its list.
+    /// Resets any prefetch cursor that points at `entry`, which is about to leave its place in its list.
     #[inline]
     fn recall_scout(&mut self, entry: Ref) {
         for scout in &mut self.scouts {
@@ -928,7 +1016,7 @@ impl Store {
         }
     }
 
-    /// Counts an entry as offered for removal, after all that were offered before.
+    /// Marks an entry as offered, and places it between the list's other offered entries and its kept ones.
     fn offer(&mut self, entry: Ref) {
         self.recall_scout(entry);
         let header = self.entries.header_mut(entry);
@@ -951,7 +1039,8 @@ impl Store {
         self.records[GIVEN_UP] += 1;
     }
 
-    /// One more entry was used in this generation.
+    /// Counts an entry's first use in the current generation, and ends the generation once a quarter of all entries
+    /// have been used.
     fn count_use(&mut self) {
         self.age.used += 1;
         if self.age.used > self.len() / 4 {
@@ -959,7 +1048,7 @@ impl Store {
         }
     }
 
-    /// Takes back all offers. What was offered is what its list gives up next.
+    /// Withdraws all offers. The entries stay at the old ends of their lists, so they are the next victims again.
     pub(crate) fn forget_offers(&mut self) {
         self.expired.has_offered = false;
         for list in 0..if self.own.any == 0 { OWN } else { LISTS } {
@@ -981,8 +1070,11 @@ impl Store {
         self.scouts = [Scout::HOME; 2];
     }
 
-    /// The entries of some databases, a bit for each, in hash order from `hash` on, in groups: this one, as (hash,
-    /// entry), and the last hash it covers.
+    /// Returns the next *group* of entries in hash order from `hash` on, for a mask of `databases`. A group is a run of
+    /// entries that lie together in the index.
+    ///
+    /// The result has each entry with its hash, and the last hash that the group covers. Entries that a split has given
+    /// away are omitted.
     pub(crate) fn group_from(&self, databases: u16, hash: u64) -> (Vec<(u64, Ref)>, u64) {
         let (mut group, last) = self.index.group_from(databases, hash, &self.entries);
         if self.has_departed() {
@@ -991,18 +1083,19 @@ impl Store {
         (group, last)
     }
 
-    /// [`Store::group_from`] for a scan of the selected database. The group may begin before `hash`, and have departed entries.
+    /// Returns a group like [`Store::group_from`], for a scan of the selected database. The group may start before
+    /// `hash`, and may include entries that a split has given away.
     pub(crate) fn group_around(&self, hash: u64) -> (Group, u64) {
         self.index.group_around(self.database, hash, &self.entries)
     }
 
-    /// Takes a chunk that is in use all over, and for which no huge page has been asked.
+    /// Returns a fully used chunk of the index or the arena for which no huge page has been requested yet.
     pub(crate) fn take_plain_chunk(&mut self) -> Option<PlainChunk> {
         let of_index = self.index.take_plain_chunk();
         of_index.or_else(|| self.entries.arena.take_plain_chunk())
     }
 
-    /// Begins a snapshot.
+    /// Begins a snapshot of the current entries. Fails if one is in progress.
     pub(crate) fn snapshot_begin(&mut self) -> Result<(), SnapshotBusy> {
         if self.snapshot.is_some() {
             return Err(SnapshotBusy);
@@ -1013,21 +1106,24 @@ impl Store {
         Ok(())
     }
 
-    /// Gives up the snapshot under way, if there is one.
+    /// Abandons the snapshot in progress, if any. [`Store::snapshot_slice`] must still be called until it is complete,
+    /// to reset the entries' parity.
     pub(crate) fn snapshot_abandon(&mut self) {
         if let Some(snapshot) = &mut self.snapshot {
             snapshot.abandon(&mut self.entries.scrap);
         }
     }
 
-    /// Visits some entries of the snapshot, and no more once they come to [`SLICE_BYTES`]; `true` when it is complete. Entries in one page are
-    /// visited together unless they are long.
+    /// Passes the snapshot's next entries to `visit`, and returns whether the snapshot is complete.
+    ///
+    /// Entries that were copied before a change come first. The slice ends with the page in which `max_records` is
+    /// reached, or as soon as it has [`SLICE_BYTES`].
     pub(crate) fn snapshot_slice(&mut self, max_records: usize, mut visit: impl FnMut(SnapshotEntry<'_>)) -> bool {
         let Some(mut snapshot) = self.snapshot.take() else {
             return true;
         };
         let (mut work, mut bytes) = snapshot.drain(max_records.max(1), &mut self.entries.scrap, &mut visit);
-        // Nothing may come between the parts of a collection.
+        // The parts of a collection must be consecutive, so no page is read while any are pending.
         'pages: while work < max_records.max(1) && bytes < SLICE_BYTES && snapshot.drained() {
             let Some(Cells { page, used, .. }) = self.entries.arena.page_from(snapshot.page) else {
                 return true;
@@ -1054,7 +1150,7 @@ impl Store {
                 }
                 self.entries.header_mut(entry).set(PARITY, self.parity != 0);
                 if bytes >= SLICE_BYTES {
-                    // Those that were visited have the new parity, and the next slice passes them over.
+                    // The visited entries now have the store's parity, so the next slice skips them.
                     break 'pages;
                 }
             }
@@ -1065,14 +1161,15 @@ impl Store {
         false
     }
 
-    /// An entry is about to be written or removed.
+    /// Notifies the mirror and the snapshot that an entry is about to be written or removed.
     #[inline]
     fn before_change(&mut self, entry: Ref) {
         self.note_change(entry, Changed::Written);
         self.preserve(entry);
     }
 
-    /// Copies an entry out for the snapshot under way, before it changes or moves.
+    /// Copies an entry for the snapshot in progress, unless that has it already. Call it before the entry is changed or
+    /// moved.
     #[inline]
     fn preserve(&mut self, entry: Ref) {
         if self.snapshot.is_none() {
@@ -1091,7 +1188,8 @@ impl Store {
         }
     }
 
-    /// An entry for a snapshot. The elements of a tree and the pages of a string come beside it, and not as its value.
+    /// Describes an entry for a snapshot. A tree or a paged string is returned separately, and the description's value
+    /// is then empty.
     #[inline]
     fn image_of(&self, entry: Ref) -> (SnapshotEntry<'_>, Option<Shared<'_>>) {
         let view = self.entries.view(entry);
@@ -1115,7 +1213,8 @@ impl Store {
         (image, shared)
     }
 
-    /// The policy that orders the shared lists, or those of a database. A database that evicts where the shard does not uses LRU.
+    /// Returns the policy that orders a per-database list (`is_own`) or the shared lists. If the shard's policy evicts
+    /// nothing, per-database lists use LRU.
     fn policy_of(&self, is_own: bool) -> Policy {
         if is_own && self.policy == Policy::NoEvict {
             Policy::Lru
@@ -1124,6 +1223,7 @@ impl Store {
         }
     }
 
+    /// Returns the recency level, from 0 (coldest) to 7, of an entry with these header flags in this list.
     fn recency(&self, flags: u8, list: usize) -> u8 {
         match self.policy_of(list >= OWN) {
             Policy::S3Fifo => flags >> entry::USES_SHIFT | if flags & MAIN == 0 { 0 } else { 4 },
@@ -1135,7 +1235,7 @@ impl Store {
         }
     }
 
-    /// Writes an entry anew, in another cell, in the old one's place in index and list.
+    /// Writes an entry into a new cell, which takes the old cell's place in the index and the list. Frees the old cell.
     fn recreate(
         &mut self,
         hash: u64,
@@ -1157,7 +1257,7 @@ impl Store {
         new
     }
 
-    /// An entry was written: it is no longer offered, and counts as used.
+    /// Withdraws an entry's offer and moves it to the new end of its list. If it is not offered, counts a use instead.
     pub(crate) fn keep(&mut self, entry: Ref) {
         if self.entries.header(entry).has(OFFERED) {
             self.delist(entry);
@@ -1168,7 +1268,7 @@ impl Store {
         }
     }
 
-    /// The list that an entry belongs into.
+    /// Returns the number of the list in which an entry belongs.
     #[inline]
     fn list_of(&self, entry: Ref) -> usize {
         let flags = self.entries.header(entry).flags();
@@ -1183,7 +1283,7 @@ impl Store {
         }
     }
 
-    /// Where an entry is counted.
+    /// Returns the index in `bytes` and `records` at which an entry is counted.
     #[inline]
     fn account_of(&self, entry: Ref) -> usize {
         if self.is_offered(entry) {
@@ -1193,7 +1293,8 @@ impl Store {
         }
     }
 
-    /// The entry at `old`, with its header, is at `new` now.
+    /// Updates the list and all cursors after an entry has been copied from cell `old` to cell `new`. The caller
+    /// updates the index.
     fn moved(&mut self, old: Ref, new: Ref) {
         let list = self.list_of(old);
         if self.kept[list] == old {
@@ -1211,6 +1312,7 @@ impl Store {
         }
     }
 
+    /// Links an entry at the new end of a list, without counting it.
     #[inline]
     fn push_newest(&mut self, list: usize, entry: Ref) {
         self.lists[list].push_newest(&mut self.entries, entry);
@@ -1219,17 +1321,19 @@ impl Store {
         }
     }
 
+    /// Links an entry at the new end of the list in which it belongs, and counts it.
     fn enlist(&mut self, entry: Ref) {
         let list = self.list_of(entry);
         self.push_newest(list, entry);
         self.count_in(entry);
     }
 
-    /// Takes an entry out of its list, and out of the counts. Returns its header.
+    /// Unlinks an entry from its list and subtracts it from the counts. Returns a copy of its header.
     fn delist(&mut self, entry: Ref) -> Header {
         self.delist_from(entry, self.list_of(entry))
     }
 
+    /// Unlinks an entry like [`Store::delist`], from a `list` that may differ from the one in which it now belongs.
     #[inline]
     fn delist_from(&mut self, entry: Ref, list: usize) -> Header {
         let header = *self.entries.header(entry);
@@ -1252,6 +1356,7 @@ impl Store {
         header
     }
 
+    /// Adds a linked entry to the counts of its list.
     fn count_in(&mut self, entry: Ref) {
         let (account, cost) = (self.account_of(entry), self.entries.cost(entry));
         if account == PINS
@@ -1263,7 +1368,7 @@ impl Store {
         self.records[account] += 1;
     }
 
-    /// Moves an entry to the front of S3-FIFO's main queue.
+    /// S3-FIFO: moves an entry to the new end of the main queue instead of evicting it, and sets its use count.
     fn spare(&mut self, entry: Ref, uses: u8) {
         self.delist(entry);
         let header = self.entries.header_mut(entry);
@@ -1275,7 +1380,7 @@ impl Store {
         }
     }
 
-    /// Panics on a broken invariant.
+    /// Verifies the module's invariants and all counts, and panics if one is broken.
     pub(crate) fn check(&self) {
         let live = self.entries.check();
         assert_eq!(

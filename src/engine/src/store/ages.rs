@@ -1,25 +1,29 @@
-//! When the entries of each list were last used, so that the victims of different databases can be compared.
+//! Estimates when each list's oldest entry was last used, so that the victims of different databases can be compared.
 //!
-//! Entries have no room for a time. But a list is in the order of use, so a few *boundaries* date all of it: at each tick of a clock
-//! that counts uses, a list's newest entry becomes a boundary, and neither it nor an older one was used after that tick.
+//! Entries have no room for a timestamp. But a list is ordered by last use, so a few dated entries, called
+//! *boundaries*, date all of it. A logical clock ticks after a certain number of uses. At each tick, the newest entry
+//! of each list becomes a boundary. Neither it nor any older entry of that list was used after that tick.
 //!
 //! # Invariants
-//! - A boundary is an entry of its list that is not offered for removal. When that leaves its place, the next older one takes over.
-//! - A list has at most [`MAX_BOUNDARIES`], which lie further apart the older they are.
+//! - A boundary is an entry of its list that is not offered for removal. When the entry leaves its place, the next
+//!   older entry becomes the boundary.
+//! - A list has at most [`MAX_BOUNDARIES`]. Older boundaries are further apart.
 
 use super::LISTS;
 use crate::arena::{NIL, Ref};
 
+/// Maximum number of boundaries in one list.
 const MAX_BOUNDARIES: usize = 32;
 
-/// The clock ticks after a use for each so many entries of the store, and after [`MIN_USES_PER_TICK`] at least.
+/// A tick lasts as many uses as the store's number of entries divided by this, and at least [`MIN_USES_PER_TICK`].
 const ENTRIES_PER_USE: u64 = 32;
 const MIN_USES_PER_TICK: u64 = 16;
 
-/// The boundaries of one list, the oldest first.
+/// The boundaries of one list, oldest first.
 #[derive(Debug, Clone, Default)]
 struct Boundaries {
     entries: Vec<Ref>,
+    /// The tick at which each of `entries` became a boundary.
     ticks: Vec<u64>,
 }
 
@@ -29,6 +33,8 @@ impl Boundaries {
         self.ticks.remove(at);
     }
 
+    /// Adds the newest boundary. Above the limit, it drops the boundary whose neighbours are closest together relative
+    /// to their age.
     fn push(&mut self, entry: Ref, tick: u64) {
         self.entries.push(entry);
         self.ticks.push(tick);
@@ -40,17 +46,20 @@ impl Boundaries {
     }
 }
 
-/// See the module.
+/// The logical clock and the boundaries of all lists.
 #[derive(Debug, Default)]
 pub(super) struct Ages {
-    /// By list; empty before the first tick.
+    /// The boundaries of each list, by list number. Empty before the first tick.
     lists: Vec<Boundaries>,
+    /// The current time of the logical clock.
     tick: u64,
+    /// Number of uses since the last tick.
     uses: u64,
 }
 
 impl Ages {
-    /// Counts a use in a store of so many entries. `newest` gives a list's newest entry that is not offered, or [`NIL`].
+    /// Counts one use in a store of `records` entries, and adds boundaries if the clock ticks. `newest` returns a
+    /// list's newest entry that is not offered, or [`NIL`].
     pub(super) fn count_use(&mut self, records: u64, newest: impl Fn(usize) -> Ref) {
         self.uses += 1;
         if self.uses < MIN_USES_PER_TICK.max(records / ENTRIES_PER_USE) {
@@ -66,13 +75,15 @@ impl Ages {
         }
     }
 
-    /// The tick by which the oldest entry of a list was last used.
+    /// Returns the latest tick at which a list's oldest entry can have been used, or `u64::MAX` if the list has no
+    /// boundary.
     pub(super) fn oldest_tick(&self, list: usize) -> u64 {
         let oldest = self.lists.get(list).and_then(|boundaries| boundaries.ticks.first());
         oldest.copied().unwrap_or(u64::MAX)
     }
 
-    /// Lets `successor` be a boundary in the place of `entry`, if that is one. [`NIL`] removes the boundary.
+    /// Makes `successor` a boundary in place of `entry`, if `entry` is one. The boundary is dropped if `successor` is
+    /// [`NIL`] or a boundary already.
     pub(super) fn replace(&mut self, list: usize, entry: Ref, successor: Ref) {
         let Some(boundaries) = self.lists.get_mut(list).filter(|list| list.entries.contains(&entry)) else {
             return;
@@ -85,7 +96,7 @@ impl Ages {
         }
     }
 
-    /// Every boundary with its list.
+    /// Returns every boundary with the number of its list.
     pub(super) fn boundaries(&self) -> impl Iterator<Item = (usize, Ref)> {
         let lists = self.lists.iter().enumerate();
         lists.flat_map(|(list, boundaries)| boundaries.entries.iter().map(move |entry| (list, *entry)))

@@ -1,4 +1,7 @@
-//! What can be told of the age of a store's next victims.
+//! Estimates how long ago a store's next victims were last used.
+//!
+//! Entries have no timestamp, so there are two sources of evidence: the log index of an entry's last write, and under
+//! LRU the [generation](super::Age) of its last use. The caller converts both to times.
 
 use super::{FIRST, LEVELS, SECOND, Store};
 use crate::arena::{NIL, Ref};
@@ -6,31 +9,41 @@ use crate::config::Policy;
 use crate::s3_fifo::PROMOTE_AT;
 use crate::version::Version;
 
-/// The next victims are what one cut takes at most, an eighth of the entries, but no more than [`MAX_EXAMINED`].
+/// The *next victims* of a list are its oldest entries, up to the store's number of entries divided by this, and at
+/// most [`MAX_EXAMINED`]. That is about what one cut of the budget evicts.
 const EXAMINED_SHARE: u64 = 8;
 const MAX_EXAMINED: u64 = 192;
 
-/// Among so many of the oldest entries, one was probably never used after it was written.
+/// Number of oldest entries whose versions are examined. One of them has probably not been used since it was written,
+/// so its write dates the old end of the list.
 const MAX_WRITES_EXAMINED: usize = 16;
 
-/// Pages whose entries move to other lists at each look, while any do.
+/// Number of pages whose entries each call of [`Store::coldest`] moves to other lists, while a change of database
+/// settings is in progress.
 const PAGES_PER_LOOK: usize = 128;
 
-/// The next victims.
+/// Evidence of the age of the entries that a shard would evict next.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Coldest {
-    /// The log index of the newest write among them. `None` if S3-FIFO would spare them all, or there are none.
+    /// Log index of the newest write among the examined entries. `None` if there are none, or if S3-FIFO would requeue
+    /// them all.
     pub written_index: Option<u64>,
-    /// Under LRU, the stamp of the newest of them, and the latest generation with that stamp. Stamps wrap around.
+    /// Under LRU: the stamp of the newest examined entry, and the number of the latest generation with that stamp. A
+    /// stamp is a generation's number modulo 8, so the entry may be older.
     pub generation: Option<(u8, u64)>,
+    /// Number of LRU's current generation. A generation ends when a quarter of all entries have been used in it.
     pub present_generation: u64,
-    /// They have the present generation's stamp, and so may have been used a moment ago.
+    /// Whether the entries had the current generation's stamp, so that they may have been used a moment ago. It is set
+    /// only by a call that may end that generation.
     pub is_undated: bool,
 }
 
 impl Store {
-    /// Examines the next victims. `may_age` does what evictions would, so that later calls see more: it ends LRU's present generation if
-    /// they belong to it, and passes over the oldest entries that S3-FIFO would spare.
+    /// Examines the next victims.
+    ///
+    /// With `may_age` it also advances the policy's state as evictions would, so that later calls learn more. Under LRU
+    /// it ends the current generation if the victims belong to it. Under S3-FIFO it requeues the oldest entries that
+    /// have enough uses to stay.
     pub(crate) fn coldest(&mut self, may_age: bool) -> Coldest {
         self.move_entries(PAGES_PER_LOOK);
         if may_age && self.policy == Policy::S3Fifo {
@@ -54,7 +67,7 @@ impl Store {
                 let uses = |entry: Ref| self.entries.header(entry).uses();
                 let small = self.oldest(FIRST).find(|&entry| uses(entry) < PROMOTE_AT).map(written);
                 let main = self.oldest(SECOND).filter(|&entry| uses(entry) == 0).map(written).max();
-                // The small queue turns over quickly by design, so it counts only while it has more than its share.
+                // Entries leave the small queue quickly by design, so it counts only while it is well above its share.
                 coldest.written_index = if self.bytes[FIRST] > self.bytes[SECOND] / 4 {
                     small.into_iter().chain(main).min()
                 } else {
@@ -86,6 +99,7 @@ impl Store {
         self.age.count += 1;
     }
 
+    /// S3-FIFO: requeues entries from the old end of each queue, up to the first that has too few uses to stay.
     fn pass_over_used(&mut self) {
         for (list, least_uses) in [(FIRST, PROMOTE_AT), (SECOND, 1)] {
             for _ in 0..self.oldest(list).count() {
@@ -100,6 +114,7 @@ impl Store {
         }
     }
 
+    /// Returns a list's next victims, oldest first.
     fn oldest(&self, list: usize) -> impl Iterator<Item = Ref> {
         let exists = |entry: Ref| Some(entry).filter(|&entry| entry != NIL);
         let entries = std::iter::successors(exists(self.kept[list]), move |&entry| {

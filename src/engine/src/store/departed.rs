@@ -1,31 +1,34 @@
-//! The entries that a split has given to another shard, until their memory is freed.
+//! Tracks *departed* entries: those that a split has given to another shard, and whose memory is not freed yet.
 //!
-//! Like [flushed](super::flushed) entries, they count against no limit and stay in their cells and lists. Unlike those, they also stay
-//! in the index, so every search that is not for a key passes over them. Nobody asks for their keys, whose slots the shard has lost.
+//! Like [flushed](super::flushed) entries, they count against no limit and stay in their cells and lists. Unlike
+//! flushed entries, they also stay in the index, so searches by hash and scans must skip them. Lookups by key need no
+//! check, because the shard gets no requests for slots that it has lost.
 //!
 //! # Invariants
-//! - Each replica frees them at its own pace, so no outcome of a log entry depends on them.
-//! - A snapshot has them only if it began before the split.
+//! - Each replica frees them at its own pace, so the outcome of a log entry never depends on them.
+//! - A snapshot includes them only if it began before the split.
 
 use super::Store;
 use super::mirror::Selection;
 use crate::arena::Ref;
 use crate::census::Census;
 
-/// See the module.
+/// The entries that the last split has given away.
 #[derive(Debug)]
 pub(super) struct Departed {
+    /// The slots that were given away.
     selection: Selection,
-    /// How many are left.
+    /// Number of departed entries that are not freed yet.
     records: u64,
-    /// The hash from which the search for them goes on.
+    /// The hash at which the search for entries to free continues.
     cursor: u64,
-    /// The snapshot under way began before the split.
+    /// Whether the snapshot in progress began before the split, and so must include these entries.
     pub(super) is_in_snapshot: bool,
 }
 
 impl Store {
-    /// Gives up the selected entries, which have these counts. Nothing flushed or departed may be left.
+    /// Marks the entries in `selection` as departed, and withdraws all offers. `counts` must be their census. All
+    /// earlier flushed and departed entries must have been freed.
     pub(crate) fn depart(&mut self, selection: Selection, counts: &Census) {
         self.forget_offers();
         let (bytes, records) = counts.totals();
@@ -42,7 +45,7 @@ impl Store {
         }));
     }
 
-    /// Whether any departed entry is left.
+    /// Returns whether any departed entry is not freed yet.
     #[inline]
     pub(crate) const fn has_departed(&self) -> bool {
         self.flushed.departed.is_some()
@@ -53,6 +56,7 @@ impl Store {
         self.has_departed() && self.has_lost_slot(entry)
     }
 
+    /// Returns whether an entry's key is in a slot that was given away.
     #[cold]
     fn has_lost_slot(&self, entry: Ref) -> bool {
         let (database, key) = (self.entries.database(entry), self.entries.key(entry));
@@ -60,8 +64,10 @@ impl Store {
         departed.is_some_and(|departed| departed.selection.has(database, key))
     }
 
-    /// Frees the departed entries of the next part of the index. Returns the work done: 0 at the end of a round, because the others may
-    /// be in the table of a flush.
+    /// Frees the departed entries in the next group of the index, and returns the amount of work done.
+    ///
+    /// At the end of the index it returns only the number freed, which may be 0. That lets the caller stop: the
+    /// remaining entries may be in the detached table of a flush, where this search cannot find them.
     pub(super) fn free_departed(&mut self) -> usize {
         let Some(departed) = &mut self.flushed.departed else {
             return 0;
@@ -78,14 +84,14 @@ impl Store {
         if last == u64::MAX { freed } else { group.len().max(1) }
     }
 
-    /// Frees a departed entry that is in the index.
+    /// Removes a departed entry from the index, and frees it.
     pub(super) fn release_departed(&mut self, hash: u64, entry: Ref) {
         let database = self.entries.database(entry);
         self.index.remove(database, hash, |found| found == entry, &self.entries);
         self.release_flushed(entry);
     }
 
-    /// Counts an entry that is about to be freed, if it has departed.
+    /// Counts down the departed entries if `entry`, which is about to be freed, is one. Tracking ends with the last.
     pub(super) fn count_freed(&mut self, entry: Ref) {
         if self.is_departed(entry) {
             self.flushed.departed.take_if(|departed| {

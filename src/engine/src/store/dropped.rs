@@ -1,15 +1,17 @@
-//! Frees a whole store in steps of bounded work. Nothing is unlinked or counted, because nothing reads the store again.
+//! Frees a whole store in steps of bounded work. Lists and counts are not maintained, because nothing reads the store
+//! again.
 
 use super::Store;
 use crate::progress::Progress;
 
-/// The entries of a shard that no longer has them. Dropping this frees the rest at once.
+/// Entries that were taken out of a shard, to be freed step by step. Dropping this value frees the rest at once.
 #[derive(Debug)]
 #[must_use = "dropping it frees all entries in one step"]
 pub struct DroppedEntries(Box<Store>);
 
 impl Store {
-    /// Frees about `most` blocks or pages of 4 KiB, after which no entry may be used. Returns whether it has found any.
+    /// Frees about `most` heap blocks or pages of 4 KiB, and returns whether there were any. No entry may be used after
+    /// the first call.
     pub(crate) fn dismantle(&mut self, most: usize) -> bool {
         self.entries.dismantle(most)
     }
@@ -23,7 +25,8 @@ impl DroppedEntries {
         Self(Box::new(store))
     }
 
-    /// Frees about `most` blocks or pages of 4 KiB. Only the index is left at the end.
+    /// Frees about `most` heap blocks or pages of 4 KiB. After [`Progress::Done`], only the index remains to be
+    /// dropped.
     pub fn free(&mut self, most: usize) -> Progress {
         if self.0.dismantle(most) {
             Progress::More

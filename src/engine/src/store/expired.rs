@@ -1,10 +1,13 @@
-//! Finds entries that have expired when room is needed, so that they go before live ones. The [sweep](super::sweep) would find them
-//! too, but only within its period.
+//! Finds expired entries when a write needs room, so that they are removed before live entries are evicted. The
+//! periodic [sweep](super::sweep) finds them too, but possibly much later.
+//!
+//! Each page of the arena records a lower bound of its entries' expiry times. The search cycles through the pages, and
+//! reads only those whose bound has passed. One pass over all pages is a *round*.
 //!
 //! # Invariants
-//! - Where no page has an expiry that may be due, a search costs one comparison.
-//! - Searches examine [`WORK_PER_SEARCH`] entries or pages on average, and [`WORK_PER_FIND`] more for each entry that they find. One
-//!   search examines at most [`MAX_DEBT`] and a page.
+//! - If no page's bound has passed, a search costs one comparison.
+//! - On average a search examines [`WORK_PER_SEARCH`] entries or pages, plus [`WORK_PER_FIND`] for each entry that it
+//!   finds. A single search examines at most [`MAX_DEBT`], plus one page.
 
 use super::Store;
 use crate::arena::{Cells, NEVER};
@@ -13,23 +16,28 @@ use crate::entry::{self, OFFERED};
 use crate::index::Entries as _;
 use crate::version::Version;
 
+/// Number of entries or pages that each search may examine on average.
 const WORK_PER_SEARCH: usize = 16;
+/// Additional allowance for each expired entry that is found.
 const WORK_PER_FIND: usize = 64;
+/// Amount of work beyond the allowance at which searching stops.
 const MAX_DEBT: usize = 16_384;
 
-/// The position of the search, which goes round the pages.
+/// State of the search between calls.
 #[derive(Debug)]
 pub(super) struct ExpiredSearch {
+    /// The next page to examine.
     page: u32,
-    /// A lower bound of the expiry times that were set before this round began, in the units of pages.
+    /// Lower bound of the expiry times that were set before this round began, in units of 1,024 ms.
     earliest: u32,
-    /// The same for the pages that this round has examined.
+    /// Lower bound of the expiry times in the pages that this round has examined. It replaces `earliest` when the round
+    /// ends.
     earliest_seen: u32,
-    /// The work that searches have done beyond their allowance.
+    /// Entries and pages examined beyond the allowance. Later searches pay it off.
     debt: usize,
-    /// The names of the expired entries of the last page that have not been offered yet.
+    /// Hash and version of the expired entries that were found in the last page and are not offered yet.
     found: Vec<(u64, Version)>,
-    /// It has offered an entry since offers were last taken back.
+    /// Whether the search has offered an entry since all offers were last withdrawn.
     pub(super) has_offered: bool,
 }
 
@@ -46,24 +54,26 @@ impl Default for ExpiredSearch {
     }
 }
 
+/// Returns whether a lower bound, in units of 1,024 ms, has been reached at `now_ms`.
 const fn may_be_due(earliest: u32, now_ms: u64) -> bool {
     earliest != NEVER && (earliest as u64) << 10 <= now_ms
 }
 
 impl Store {
-    /// Whether any entry may have expired by `now_ms`.
+    /// Returns whether any entry may have expired by `now_ms`.
     #[inline]
     pub(crate) fn may_have_expired(&self, now_ms: u64) -> bool {
         may_be_due(self.expired.earliest.min(self.entries.arena.earliest_noted()), now_ms)
     }
 
-    /// Whether any offer may be of [`Store::give_up_expired`].
+    /// Returns whether any current offer may come from [`Store::give_up_expired`].
     #[inline]
     pub(crate) const fn has_offered_expired(&self) -> bool {
         self.expired.has_offered
     }
 
-    /// Offers an entry for removal that has expired by `now_ms`, of these databases, a bit for each. Returns its name and its cost.
+    /// Offers an entry that has expired by `now_ms` and is in the mask of `databases`. Returns its hash, version and
+    /// cost, or `None` if the search finds none within its allowance.
     #[inline(never)]
     pub(crate) fn give_up_expired(&mut self, now_ms: u64, databases: u16) -> Option<(u64, Version, u64)> {
         self.expired.debt = self.expired.debt.saturating_sub(WORK_PER_SEARCH);
@@ -104,7 +114,7 @@ impl Store {
         }
     }
 
-    /// Collects the expired entries of a page, and returns the bound of its entries' expiry times.
+    /// Adds a page's expired entries to `found`, and returns the page's new lower bound of expiry times.
     fn search_page(&mut self, cells: Cells, now_ms: u64, databases: u16) -> u32 {
         let mut earliest = NEVER;
         self.expired.debt += cells.used.len();
@@ -123,7 +133,8 @@ impl Store {
                 self.expired.found.push((self.entries.hash(entry), self.version(entry)));
             }
         }
-        // The page's bound also covers the fields of hashes, which only the sweep looks at.
+        // The page's bound also covers the fields of hashes, which this search does not examine, so only the sweep may
+        // raise it then.
         if !self.has_expiring_fields() {
             self.entries.arena.set_earliest(cells.page, earliest);
         }

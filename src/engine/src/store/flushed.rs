@@ -1,8 +1,11 @@
-//! The entries of databases that were flushed, until their memory is freed.
+//! Tracks *flushed* entries: those of a database that was emptied, and whose memory is not freed yet.
 //!
-//! A flush [detaches](crate::index::Index::detach) the database's table and resets its counts, so no lookup or walk
-//! finds its entries, and they count against no limit. They stay in their cells and lists, where their versions tell
-//! them from the others.
+//! A flush takes constant time. It [detaches](crate::index::Index::detach) the database's hash table and resets its
+//! counts, so no lookup or scan finds the entries, and they count against no limit. They stay in their cells and lists.
+//! An entry is recognised as flushed by having a lower version than a flush of its database.
+//!
+//! A leader executes a flush before it is committed, and may have to undo it. A flush is *final* once its log entry is
+//! committed.
 //!
 //! ```text
 //! flush ─▶ uncommitted ─▶ final ─▶ freed, in steps of bounded work
@@ -10,10 +13,10 @@
 //! ```
 //!
 //! # Invariants
-//! - A flushed entry is never offered for removal, and is freed only once its flush is final.
-//! - A snapshot has the entries of exactly those flushes that came after its beginning.
-//! - New entries take the place of flushed ones: with them the store holds no more than before the flush, but for the
-//!   uncommitted writes.
+//! - A flushed entry is never offered for removal, and is freed only after its flush is final.
+//! - A snapshot includes the entries of exactly those flushes that happened after it began.
+//! - Freeing keeps up with new writes. Apart from uncommitted writes, new and flushed entries together take no more
+//!   memory than the store held before the flush.
 
 use super::departed::Departed;
 use super::{LISTS, OWN, PINS, Store};
@@ -23,42 +26,48 @@ use crate::index::{Detached, Entries as _};
 use crate::mutants::{Mutant, active};
 use crate::version::Version;
 
-/// Segments of the index that one step moves into the gaps which the flushed tables have left.
+/// Maximum number of index segments that one step moves into the gaps left by freed tables.
 const PACKED_PER_STEP: usize = 64;
 
-/// Freeing an entry is one unit of work, and so is each page of this size that goes with it.
+/// Freeing an entry counts as one unit of work, plus one for each time this many bytes are released with it.
 const BYTES_PER_WORK: u64 = 4 << 10;
 
+/// One flush whose entries are not all freed yet.
 #[derive(Debug)]
 struct Flush {
     database: u8,
-    /// Its entries have lower versions.
+    /// The version of the flush. The flushed entries are those of the database with lower versions.
     version: Version,
+    /// The database's former hash table.
     table: Detached,
+    /// The database's former counts, for undoing the flush.
     counts: (KeyCount, Usage),
-    /// The snapshot under way began before it.
+    /// Whether the snapshot in progress began before the flush, and so must include its entries.
     is_in_snapshot: bool,
 }
 
-/// See the module.
+/// All entries that a flush or a split has removed and that are not freed yet.
 #[derive(Debug, Default)]
 pub(super) struct Flushed {
-    /// The oldest first.
+    /// The flushes, oldest first.
     flushes: Vec<Flush>,
+    /// The entries that a split has given away, if any are left.
     pub(super) departed: Option<Box<Departed>>,
-    /// Cost and number of their entries, and of the departed ones.
+    /// Total cost of the flushed and departed entries.
     pub(super) bytes: u64,
+    /// Number of flushed and departed entries.
     pub(super) records: u64,
-    /// The cost of all entries before the oldest of them.
+    /// Total cost of the store's entries before the first pending flush or split. [`Store::keep_pace`] frees entries to
+    /// stay below it.
     level_bytes: u64,
-    /// The last log entry whose flushes are final.
+    /// Index of the last log entry that is known to be committed. Flushes up to it are final.
     final_index: u64,
-    /// The index may have gaps.
+    /// Whether freed tables may have left gaps among the index's segments, which later steps close.
     is_packing: bool,
 }
 
 impl Flushed {
-    /// The databases that may have flushed or departed entries, a bit for each.
+    /// Returns the mask of the databases that may have flushed or departed entries.
     pub(super) fn databases(&self) -> u16 {
         let departed = if self.departed.is_some() { u16::MAX } else { 0 };
         self.flushes
@@ -70,7 +79,7 @@ impl Flushed {
         self.flushes.iter().map(|flush| &flush.table)
     }
 
-    /// Leaves the entries that are flushed by now out of the snapshot that begins.
+    /// Excludes all entries that are flushed or departed so far from the snapshot that is beginning.
     pub(super) fn exclude_from_snapshot(&mut self) {
         self.flushes.iter_mut().for_each(|flush| flush.is_in_snapshot = false);
         self.departed
@@ -78,7 +87,8 @@ impl Flushed {
             .for_each(|departed| departed.is_in_snapshot = false);
     }
 
-    /// Counts more entries, by cost and number, in a store whose lists hold `listed_bytes`.
+    /// Adds newly flushed or departed entries to the totals. `listed_bytes` is the cost of everything in the store's
+    /// lists.
     pub(super) fn count(&mut self, listed_bytes: u64, (bytes, records): (u64, u64)) {
         if self.flushes.is_empty() && self.departed.is_none() {
             self.level_bytes = listed_bytes;
@@ -92,8 +102,8 @@ impl Flushed {
 }
 
 impl Store {
-    /// Removes all entries of the selected database. They have lower versions than this one, and later entries will
-    /// not.
+    /// Removes all entries of the selected database, and withdraws all offers. `version` must be above the versions of
+    /// those entries, and no later entry may have a lower one.
     pub(crate) fn flush(&mut self, version: Version) {
         self.forget_offers();
         self.removals.note_any(self.database, version);
@@ -111,7 +121,7 @@ impl Store {
         });
     }
 
-    /// Takes back the last flush, which is not final, after all later writes have been taken back.
+    /// Undoes the last flush. It must not be final, and all later writes must have been undone.
     pub(crate) fn unflush(&mut self) {
         let flush = self.flushed.flushes.pop();
         let flush = flush.expect("invariant: a flush stays until it is final");
@@ -121,19 +131,20 @@ impl Store {
         self.index.attach(flush.database, flush.table);
     }
 
-    /// Whether flushes or a split have left anything to do.
+    /// Returns whether a flush or a split has left entries to free or index segments to compact.
     #[inline]
     pub(crate) const fn has_flushed(&self) -> bool {
         self.has_deleted_entries() || self.flushed.is_packing
     }
 
-    /// Whether any entry may be flushed or departed.
+    /// Returns whether any flushed or departed entry may be left.
     #[inline]
     pub(crate) const fn has_deleted_entries(&self) -> bool {
         !self.flushed.flushes.is_empty() || self.has_departed()
     }
 
-    /// Makes the flushes up to a log entry final. Frees as much as has been written since, and at least one step.
+    /// Marks the flushes up to log index `final_index` as final, and frees entries in steps of `step_work`. It takes at
+    /// least one step, and continues while the store is larger than before the flush.
     #[cold]
     pub(crate) fn keep_pace(&mut self, final_index: u64, step_work: usize) {
         self.flushed.final_index = final_index;
@@ -142,23 +153,26 @@ impl Store {
         while self.free_step(true, step_work) > 0 && is_above(self) {}
     }
 
-    /// Makes the flushes up to a log entry final, and frees entries for about `max_work` at most. Returns the work done: 0
-    /// if there is none. What the snapshot under way would have to copy stays.
+    /// Marks the flushes up to log index `final_index` as final, and does about `max_work` of freeing at most. It skips
+    /// entries that the snapshot in progress would have to copy. Returns the work done, which is 0 if nothing can be
+    /// done now.
     pub(crate) fn free_flushed(&mut self, final_index: u64, max_work: usize) -> usize {
         self.flushed.final_index = final_index;
         self.free_step(false, max_work)
     }
 
-    /// One step of [`Store::free_flushed`], whatever a snapshot has to copy.
+    /// Takes one step like [`Store::free_flushed`], even if the snapshot in progress has to copy the entries.
     pub(crate) fn free_now(&mut self, final_index: u64, max_work: usize) {
         self.flushed.final_index = final_index;
         self.free_step(true, max_work);
     }
 
+    /// Does one step of freeing: flushed entries first, then departed ones, then gaps in the index. Unless `may_copy`
+    /// is set, it skips entries that the snapshot still needs. Returns the work done.
     fn free_step(&mut self, may_copy: bool, max_work: usize) -> usize {
         let is_kept =
             |is_in_snapshot| !may_copy && is_in_snapshot && self.snapshot.as_ref().is_some_and(|it| !it.abandoned);
-        // The newest goes first, so that small flushes do not pile up behind a large one.
+        // The newest flush is freed first, so that small flushes do not pile up behind a large one.
         let Some(place) = (0..self.flushed.flushes.len())
             .rfind(|&place| self.flushed.is_final(place) && !is_kept(self.flushed.flushes[place].is_in_snapshot))
         else {
@@ -185,7 +199,8 @@ impl Store {
             let (table, held_bytes) = (&mut self.flushed.flushes[place].table, self.entries.resident_bytes());
             self.index.replace_detached(table, hash, entry, None);
             self.release_flushed(entry);
-            // The last entry of a chunk of the arena returns all of that to the system.
+            // Freeing the last entry in a chunk of the arena returns the whole chunk to the system, which counts as
+            // more work.
             work += 1 + (held_bytes.saturating_sub(self.entries.resident_bytes()) / BYTES_PER_WORK) as usize;
         }
         let mut overflow = Vec::new();
@@ -200,20 +215,20 @@ impl Store {
         (work + overflow.len()).max(1)
     }
 
-    /// The place of the flush that has removed an entry, if one has.
+    /// Returns the position in `flushes` of the flush that removed an entry, if any did.
     #[inline]
     fn flush_of(&self, entry: Ref) -> Option<usize> {
         let has = |flush: &Flush| flush.database == self.entries.database(entry) && self.version(entry) < flush.version;
         self.flushed.flushes.iter().position(has)
     }
 
-    /// Whether an entry was flushed, or has departed.
+    /// Returns whether an entry is flushed or departed.
     #[inline]
     pub(super) fn is_flushed(&self, entry: Ref) -> bool {
         self.flush_of(entry).is_some() || self.is_departed(entry)
     }
 
-    /// Whether an entry was flushed, or has departed, before the snapshot under way began.
+    /// Returns whether an entry was flushed or had departed before the snapshot in progress began.
     #[inline]
     pub(super) fn was_flushed_before_snapshot(&self, entry: Ref) -> bool {
         let departed = self.flushed.departed.as_ref();
@@ -222,7 +237,7 @@ impl Store {
             || (departed.is_some_and(|departed| !departed.is_in_snapshot) && self.is_departed(entry))
     }
 
-    /// Frees an entry ahead of its turn, if a split or a flush that is final has removed it. Returns whether it has.
+    /// Frees an entry immediately if a split or a final flush has removed it. Returns whether it did.
     pub(super) fn free_if_flushed(&mut self, entry: Ref) -> bool {
         if self.is_departed(entry) && self.flush_of(entry).is_none() {
             self.release_departed(self.entries.hash(entry), entry);
@@ -237,7 +252,8 @@ impl Store {
         true
     }
 
-    /// Tells the table that has an entry, detached or not, that it has moved.
+    /// Updates the hash table that holds an entry, which may be a detached one, after the entry has moved from cell
+    /// `old` to cell `new`.
     pub(super) fn reindex(&mut self, old: Ref, new: Ref) {
         let hash = self.entries.hash(old);
         if let Some(place) = self.flush_of(old) {
@@ -248,14 +264,15 @@ impl Store {
         }
     }
 
-    /// The list whose oldest entry is to be evicted: the `chosen` one, or any other if that has only flushed entries.
+    /// Returns a list whose oldest kept entry may be evicted and is not flushed. It prefers the `chosen` list.
     #[cold]
     pub(super) fn beyond_flushed(&mut self, chosen: Option<usize>) -> Option<usize> {
         let mut lists = chosen.into_iter().chain(0..PINS).chain(OWN..LISTS);
         lists.find(|&list| self.pass_over_flushed(list) && self.may_evict(self.kept[list]))
     }
 
-    /// Takes the flushed entries off the old end of a list. Returns whether another one is there.
+    /// Clears flushed entries from the old end of a list. It frees them, or moves them to the new end if their flush is
+    /// not final. Returns whether the list has a kept entry that is not flushed.
     pub(super) fn pass_over_flushed(&mut self, list: usize) -> bool {
         let mut first_passed = NIL;
         loop {
@@ -275,7 +292,7 @@ impl Store {
         }
     }
 
-    /// Frees an entry that has left its table.
+    /// Frees a flushed or departed entry that has been removed from its hash table.
     pub(super) fn release_flushed(&mut self, entry: Ref) {
         self.preserve(entry);
         self.count_freed(entry);

@@ -1,13 +1,17 @@
-//! Copies some of a store's entries to another store, in their order of eviction, while they go on changing.
+//! Copies some of a store's entries to another store, in eviction order, while writes continue. A split uses this to
+//! build its child shard. Such a running copy is a *mirror*, and the other store is its *target*.
 //!
-//! The copy walks each list from its oldest entry to its newest. A new entry, and one that is used under LRU, goes to the newest end,
-//! where the walk will meet it. So the walk never ends: it catches up, and the other store has the same order. Only what happens behind
-//! the walk has to be noted.
+//! A cursor, the *walk*, goes through each list from its oldest entry to its newest. A new entry goes to the new end,
+//! and so does an entry that is used under LRU, so the walk meets both later. The walk therefore never finishes: it
+//! only catches up, and then the target has the same order. Changes that the walk would miss are recorded by key, as
+//! *changed*.
 //!
 //! # Invariants
-//! - A selected entry that the walk has passed is in the other store as it is here, unless its key is noted as changed.
-//! - The other store has no key that this one lacks, unless the key is noted as changed or its entry was [taken](Store::take_copied).
-//! - A flush or a change of policy ends the mirror, and so do too many changes between two steps.
+//! - A selected entry that the walk has passed is identical in the target, unless its key is recorded as changed.
+//! - The target has no key that this store lacks, unless the key is recorded as changed or its entry was
+//!   [taken](Store::take_copied).
+//! - A flush or a change of policy ends the mirror. So do too many changes between two steps, unless an entry has been
+//!   taken.
 
 use std::collections::BTreeMap;
 
@@ -20,47 +24,50 @@ use crate::entry::{Form, OFFERED, PARITY};
 use crate::mutants::{Mutant, active};
 use crate::slots::{Slots, slot_of};
 
-/// The most keys that are noted as changed.
+/// Maximum number of changed keys that are recorded before the mirror is abandoned.
 const MAX_CHANGED: usize = 1 << 18;
 
-/// The keys of some slots.
+/// The set of keys that belong to a range of slots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Selection {
     pub(crate) slots: Slots,
-    /// The slot of each unsharded database.
+    /// For each unsharded database, the slot that holds all its keys. In other databases a key's slot follows from its
+    /// hash.
     pub(crate) homes: [Option<u16>; DATABASES as usize],
 }
 
 impl Selection {
+    /// Returns whether a key belongs to the selected slots.
     pub(super) fn has(&self, database: u8, key: &[u8]) -> bool {
         let home = self.homes[usize::from(database)];
         self.slots.contains(home.unwrap_or_else(|| slot_of(key)))
     }
 }
 
-/// What has happened to a key behind the walk.
+/// The reason why a key is recorded as changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Changed {
-    /// It was written or removed. If the other store does not have it, the walk will meet it.
+    /// The key was written or removed. If the target does not have it yet, the walk will still meet it.
     Written,
-    /// Its entry was put into a list elsewhere than at the newest end, so the walk may miss it.
+    /// The entry was inserted into a list elsewhere than at the new end, so the walk may miss it.
     Displaced,
 }
 
-/// The state of a copy.
+/// State of a mirror in the store that is being copied.
 #[derive(Debug)]
 pub(super) struct Mirror {
+    /// The keys to copy.
     selection: Selection,
-    /// The last entry that the walk has passed in each list; [`NIL`] before the first.
+    /// The last entry that the walk has passed in each list, or [`NIL`] before the first.
     passed: [Ref; LISTS],
-    /// By database and key.
+    /// The keys that have changed since the last step, by database and key.
     changed: BTreeMap<(u8, Box<[u8]>), Changed>,
-    /// The entries that were freed here after they had been copied.
+    /// Counts of the *taken* entries: those that were freed here after they had been copied.
     taken: Census,
 }
 
 impl Store {
-    /// Begins a mirror of the selected entries, in the place of any other. Nothing flushed may be left.
+    /// Begins a mirror of the selected entries, replacing any earlier mirror. All flushed entries must have been freed.
     pub(crate) fn begin_mirror(&mut self, selection: Selection) {
         debug_assert_eq!(self.flushed.records, 0, "the walk would copy flushed entries");
         self.mirror = Some(Box::new(Mirror {
@@ -79,19 +86,19 @@ impl Store {
         mirror.map(|mirror| mirror.taken).unwrap_or_default()
     }
 
-    /// What the mirror selects, unless it has ended.
+    /// Returns the selection of the mirror in progress, or `None` if there is none or it was abandoned.
     pub(crate) fn mirrored(&self) -> Option<Selection> {
         self.mirror.as_ref().map(|mirror| mirror.selection)
     }
 
-    /// Takes the keys that have changed since the last call.
+    /// Returns the keys that have changed since the last call, and clears the record.
     pub(crate) fn take_changed(&mut self) -> BTreeMap<(u8, Box<[u8]>), Changed> {
         let changed = self.mirror.as_mut().map(|mirror| std::mem::take(&mut mirror.changed));
         changed.unwrap_or_default()
     }
 
-    /// Advances the walk in the first list from `list` on that has more, and makes that `list`. Returns the entry, and whether it is
-    /// selected.
+    /// Advances the walk by one entry in `list`, or in the next list that has one left, and updates `list`. Returns the
+    /// entry and whether it is selected, or `None` when those lists are exhausted.
     pub(crate) fn walk_mirror(&mut self, list: &mut usize) -> Option<(Ref, bool)> {
         loop {
             let entry = self.after(*self.mirror.as_ref()?.passed.get(*list)?, *list);
@@ -105,14 +112,15 @@ impl Store {
         }
     }
 
-    /// Whether the mirror has a change to copy or an entry to meet. Packing can move an entry into a list that the walk has finished.
+    /// Returns whether the mirror has a changed key to copy or an entry to visit. All lists are checked, because
+    /// compaction can move an entry into a list that the walk has finished.
     pub(crate) fn is_mirror_behind(&self) -> bool {
         self.mirror.as_ref().is_some_and(|mirror| {
             !mirror.changed.is_empty() || (0..LISTS).any(|list| self.after(mirror.passed[list], list) != NIL)
         })
     }
 
-    /// The entry of a list that the walk meets after `passed`.
+    /// Returns the entry that follows `passed` in the walk of a list, or [`NIL`].
     fn after(&self, passed: Ref, list: usize) -> Ref {
         match passed {
             NIL => self.lists[list].oldest,
@@ -120,14 +128,15 @@ impl Store {
         }
     }
 
-    /// Frees an entry that has been copied, and packs what is left. The mirror is not told. References are stale afterwards.
+    /// Frees an entry that has been copied to the target, without recording its key as changed. It also compacts the
+    /// arena, so all references are stale afterwards.
     pub(crate) fn take_copied(&mut self, hash: u64, entry: Ref) {
         self.leave_place(self.list_of(entry), entry);
         let mut mirror = self.mirror.take().expect("invariant: the walk has met the entry");
         let (database, flags) = (self.entries.database(entry), self.entries.header(entry).flags());
         mirror.taken.add(database, flags, self.entries.cost(entry));
         if !mirror.changed.is_empty() {
-            // The copy is current, and a noted key that this store lacks would count as deleted.
+            // The copy is up to date. If the key stayed recorded, its absence here would be copied as a deletion.
             mirror.changed.remove(&(database, self.entries.key(entry).into()));
         }
         self.remove(hash, entry);
@@ -136,7 +145,8 @@ impl Store {
         self.maintain();
     }
 
-    /// Adds a copy of another store's entry, at the newest end of its list. A tree and the pages of a long string are shared.
+    /// Adds a copy of an entry of the store `from`, at the new end of its list. A tree or a paged string shares its
+    /// memory with the original.
     pub(crate) fn adopt(&mut self, hash: u64, from: &Self, entry: Ref) {
         let (view, database) = (from.view(entry), from.database_of(entry));
         let tree = view.is_collection.then(|| from.tree(entry)).flatten();
@@ -162,7 +172,8 @@ impl Store {
         self.enlist(copy);
     }
 
-    /// Moves the `copy` of another store's entry to the newest end, with that entry's age or uses.
+    /// Moves `copy` to the new end of its list, and gives it the age or use count that its original `entry` has in the
+    /// store `from`.
     pub(crate) fn follow_use(&mut self, copy: Ref, from: &Self, entry: Ref) {
         self.delist(copy);
         let stamp = from.entries.header(entry).stamp();
@@ -170,17 +181,17 @@ impl Store {
         self.enlist(copy);
     }
 
-    /// Takes over what dates the entries that were copied from another store.
+    /// Adopts the eviction policy's clock from the store `from`, so that the copied entries keep their ages.
     pub(crate) fn inherit_ages(&mut self, from: &Self) {
         (self.age.generation, self.age.count) = (from.age.generation, from.age.count);
-        // The lists were copied one after the other, so their boundaries say nothing.
+        // The lists were copied one after another, so their boundaries do not reflect when entries were used.
         self.ages = Ages::default();
         if from.full_bytes > 0 {
             self.full_bytes = self.listed_bytes();
         }
     }
 
-    /// Tells the mirror of an entry that is about to be written or removed, or that has been displaced.
+    /// Records an entry's key as changed, if a mirror is in progress and selects it.
     #[inline]
     pub(super) fn note_change(&mut self, entry: Ref, change: Changed) {
         if self.mirror.is_some() {
@@ -203,13 +214,13 @@ impl Store {
         }
         let known = mirror.changed.entry((database, key.into())).or_insert(change);
         *known = change.max(*known);
-        // A copy that has taken entries cannot begin again.
+        // Once entries have been taken, only the target has them, so the mirror cannot be abandoned.
         if mirror.changed.len() > MAX_CHANGED && mirror.taken.occupied() == 0 {
             self.mirror = None;
         }
     }
 
-    /// Keeps the walk from losing its position, when an entry is about to leave its place in a list.
+    /// Steps the walk back by one entry if it is at `entry`, which is about to leave its place in `list`.
     pub(super) fn leave_place(&mut self, list: usize, entry: Ref) {
         if self.mirror.is_some() {
             self.move_walk(list, entry, self.entries.header(entry).older.get());

@@ -1,11 +1,15 @@
-//! Hands a store's whole eviction order to another replica, in pages, while both go on serving.
+//! Transfers a store's whole eviction order to another replica, in pages, while both keep serving.
 //!
-//! The sender *walks* each list from its newest entry to its oldest. The receiver puts each entry below the one before it. So the
-//! hottest entries arrive first, a hand-over that stops early has still improved the order, and what is used meanwhile stays in front.
+//! The sender goes through each list from its newest entry to its oldest. The receiver links each entry just behind the
+//! previous one, on the older side. The hottest entries thus arrive first, a transfer that stops early still improves
+//! the order, and entries that are used meanwhile stay newer than all others. The state of a transfer at either side is
+//! a *walk*.
 //!
 //! # Invariants
-//! - A walk's position is an entry of that list which is not offered for removal. When that leaves its place, the next newer one takes over.
-//! - There are at most [`MAX_WALKS`] that send and one that receives. One that is not continued ends after [`IDLE_MS`].
+//! - A walk's position in a list is an entry that is not offered for removal. When the entry leaves its place, the next
+//!   newer entry becomes the position.
+//! - A store has at most [`MAX_WALKS`] sending walks and one receiving walk. A walk that is not continued ends after
+//!   [`IDLE_MS`].
 
 use super::ages::Ages;
 use super::{Changed, LEVELS, LISTS, PINS, Store};
@@ -18,32 +22,36 @@ use crate::s3_fifo::MAX_USES;
 const MAX_WALKS: usize = 8;
 const IDLE_MS: u64 = 30_000;
 
-/// The number of the walk that receives.
+/// Identifier of the receiving walk. Sending walks are numbered from 1.
 const RECEIVING: u64 = 0;
 
 /// A part of a replica's eviction order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OrderPage {
-    /// What to ask for the next page with; 0 if this is the last.
+    /// The token with which to request the next page, or 0 if this page is the last.
     pub next: u64,
-    /// The hashes of keys, hottest first, each with its [recency](crate::SnapshotEntry::recency).
+    /// Key hashes, hottest first, each with its entry's [recency](crate::SnapshotEntry::recency).
     pub entries: Vec<(u64, u8)>,
 }
 
+/// State of one transfer.
 #[derive(Debug)]
 struct Walk {
+    /// Identifies the walk. A sender returns it as [`OrderPage::next`].
     number: u64,
-    /// The list that is being sent.
+    /// Number of the list that is being sent.
     list: usize,
-    /// The last entry that it has passed in each list; [`NIL`] before the first.
+    /// The last entry that was sent or placed in each list, or [`NIL`] before the first.
     positions: [Ref; LISTS],
+    /// When [`Store::end_idle_walks`] first saw the walk after its last page.
     idle_since_ms: Option<u64>,
 }
 
-/// The walks under way.
+/// The transfers in progress.
 #[derive(Debug, Default)]
 pub(super) struct Walks {
     open: Vec<Walk>,
+    /// Identifier of the most recent sending walk.
     last_number: u64,
 }
 
@@ -63,7 +71,7 @@ impl Walks {
         }
     }
 
-    /// Every position with its list.
+    /// Returns the positions of all walks, each with the number of its list.
     pub(super) fn positions(&self) -> impl Iterator<Item = (usize, Ref)> {
         let all = self.open.iter().flat_map(|walk| walk.positions.into_iter().enumerate());
         all.filter(|(_, entry)| *entry != NIL)
@@ -78,7 +86,7 @@ impl Walks {
         });
     }
 
-    /// The place of a walk that is being continued.
+    /// Finds a walk by its identifier, resets its idle time, and returns its position in `open`.
     fn resume(&mut self, number: u64) -> Option<usize> {
         let at = self.open.iter().position(|walk| walk.number == number)?;
         self.open[at].idle_since_ms = None;
@@ -132,7 +140,7 @@ impl Store {
         let Some(at) = self.walks.resume(RECEIVING) else {
             return false;
         };
-        // The boundaries date the order that is being replaced.
+        // The recorded ages refer to the order that is being replaced.
         self.ages = Ages::default();
         for &(hash, recency) in &page.entries {
             if let Some(entry) = self.find_hash(hash)
@@ -149,7 +157,8 @@ impl Store {
         true
     }
 
-    /// Puts an entry below the last one that a walk has put into its list.
+    /// Gives an entry the received `recency`, and links it just behind the last entry that the walk has placed in the
+    /// same list.
     fn place(&mut self, walk: usize, entry: Ref, recency: u8) {
         self.delist(entry);
         let header = self.entries.header_mut(entry);
@@ -173,7 +182,7 @@ impl Store {
         self.count_in(entry);
     }
 
-    /// Ends the walks that nobody continues.
+    /// Ends the walks that have not been continued for [`IDLE_MS`].
     pub(crate) fn end_idle_walks(&mut self, now_ms: u64) {
         let is_recent = |walk: &mut Walk| now_ms.abs_diff(*walk.idle_since_ms.get_or_insert(now_ms)) < IDLE_MS;
         self.walks.open.retain_mut(is_recent);

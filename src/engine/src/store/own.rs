@@ -1,10 +1,14 @@
-//! The eviction lists of databases that have settings. Under S3-FIFO each has a small and a main queue, and otherwise one list in
-//! LRU order. [Boundaries](super::ages) tell which list has the oldest victim.
+//! Per-database eviction lists, for the databases that have settings.
 //!
-//! A *volatile* database evicts only entries with an expiry. Its others are listed with the pinned ones, where no victim is looked for.
+//! Under S3-FIFO such a database has a small and a main queue, and otherwise one list in LRU order. The
+//! [ages](super::ages) of the lists decide which of them supplies the next victim.
 //!
-//! When a database gets a list or loses it, or becomes or ceases to be volatile, its entries move page by page, so that no step takes long. An entry's page says whether it has
-//! moved.
+//! A *volatile* database evicts only entries with an expiry. Its other entries are in the list of pinned entries, from
+//! which no victim is chosen.
+//!
+//! When a database gains or loses its lists, or becomes or ceases to be volatile, its entries must change lists. This
+//! *migration* goes through the arena page by page, so that no step takes long. The number of an entry's page shows
+//! whether it has migrated.
 
 use super::ages::Ages;
 use super::{Changed, FIRST, GIVEN_UP, LEVELS, LISTS, OWN, PINS, Store, own_queues};
@@ -14,44 +18,50 @@ use crate::entry::{self, EXPIRES, MAIN, OFFERED, PINNED};
 use crate::mutants::{Mutant, active};
 use crate::s3_fifo::MAX_PASSED_OVER;
 
-/// The distance from a database's bit for having a list to its bit for being volatile.
+/// Position of the mask of volatile databases within a layout.
 const VOLATILE_SHIFT: u8 = DATABASES;
 
-/// Which databases have a list, a bit for each, and above those bits which are volatile.
+/// Which databases have their own lists, and the progress of a migration.
+///
+/// A *layout* is two masks in one `u32`. The low half has the databases with their own lists, and the high half the
+/// volatile ones.
 #[derive(Debug, Default)]
 pub(super) struct OwnLists {
-    /// In the pages before `next_page`.
+    /// The layout that the settings require. It applies to the pages before `next_page`.
     wanted: u32,
-    /// In the others.
+    /// The layout of the pages from `next_page` on. It equals `wanted` while no migration is in progress.
     former: u32,
-    /// Either of them.
+    /// The union of `wanted` and `former`.
     pub(super) any: u32,
+    /// The first page that has not migrated.
     next_page: u32,
-    /// The databases whose entries may be evicted.
+    /// Mask of the databases whose entries may be evicted.
     pub(super) evictable: u16,
-    /// The cost of the entries in each list that are not offered for removal.
+    /// Total cost of the entries that are not offered, for each per-database list.
     pub(super) bytes: [u64; LISTS - OWN],
 }
 
 impl OwnLists {
-    /// Whether any database has settings. Unlike the progress of a move, that is the same on every replica.
+    /// Returns whether any database has settings. Unlike the progress of a migration, this is the same on every
+    /// replica.
     #[inline]
     pub(super) const fn is_governed(&self) -> bool {
         self.wanted != 0
     }
 
+    /// Returns whether a migration is in progress.
     #[inline]
     pub(super) const fn is_moving(&self) -> bool {
         self.wanted != self.former
     }
 
-    /// Whether a database with a list evicts, so that its victims have to be compared with those of other lists.
+    /// Returns whether a database with its own lists evicts, so that the ages of victims must be compared across lists.
     #[inline]
     pub(super) const fn needs_ages(&self) -> bool {
         self.any as u16 & self.evictable != 0
     }
 
-    /// Whether the list of some entry depends on its expiry.
+    /// Returns whether any database is volatile, so that an entry's list may depend on its expiry.
     #[inline]
     pub(super) const fn has_volatile(&self) -> bool {
         self.any >> VOLATILE_SHIFT != 0
@@ -59,7 +69,10 @@ impl OwnLists {
 }
 
 impl Store {
-    /// Gives these databases lists of their own, and lets only the `evictable` ones be evicted. The `volatile` ones are among both.
+    /// Applies the databases' settings, given as masks. The `listed` databases get their own lists, and only
+    /// `evictable` ones supply victims. `volatile` must be a subset of both.
+    ///
+    /// If existing entries must change lists, it finishes any earlier migration and starts a new one.
     pub(crate) fn set_lists(&mut self, listed: u16, volatile: u16, evictable: u16) {
         let both = |low: u16, high: u16| u32::from(low) | u32::from(high) << VOLATILE_SHIFT;
         let wanted = both(listed, volatile);
@@ -78,14 +91,15 @@ impl Store {
             self.move_entries(usize::MAX);
             self.own.next_page = 0;
         }
-        // A database without entries has none to move.
+        // An empty database has nothing to migrate, so its new layout applies at once.
         self.own.former = self.own.former & occupied | wanted & !occupied;
         self.own.wanted = wanted;
         self.own.any = wanted | self.own.former;
         self.update_tracking();
     }
 
-    /// The list of an entry's database, if the entry belongs into one unless it is pinned.
+    /// Returns the list that the database's settings give an entry, ignoring its pin, or `None` if the entry uses the
+    /// shared lists.
     #[inline]
     pub(super) fn own_list(&self, entry: Ref) -> Option<usize> {
         if self.own.any == 0 {
@@ -107,13 +121,14 @@ impl Store {
         (listed >> database & 1 == 1).then_some(own_queues(database) + usize::from(is_main))
     }
 
-    /// Whether an entry has no expiry, and is of a database that is volatile by these bits.
+    /// Returns whether an entry has no expiry and its database is volatile in the layout `listed`. Such an entry is
+    /// never evicted.
     #[inline]
     fn is_lasting(&self, entry: Ref, listed: u32) -> bool {
         listed >> VOLATILE_SHIFT >> self.entries.database(entry) & 1 == 1 && !self.entries.header(entry).has(EXPIRES)
     }
 
-    /// Moves the entries of some pages to the lists that they belong into.
+    /// Advances the migration by up to `pages` pages.
     #[cold]
     pub(crate) fn move_entries(&mut self, pages: usize) {
         for _ in 0..pages {
@@ -133,7 +148,8 @@ impl Store {
         }
     }
 
-    /// Moves an entry from the list that it is in to the one that it belongs into, if that is another. An offer is withdrawn.
+    /// Moves an entry from the list `from` to the list in which it belongs, if they differ, and withdraws any offer. A
+    /// cold entry goes to the old end, and any other to the new end.
     pub(super) fn relist(&mut self, entry: Ref, from: usize) {
         if self.list_of(entry) == from {
             return;
@@ -161,7 +177,8 @@ impl Store {
         }
     }
 
-    /// Lists a new entry that is pinned, or whose database may have lists.
+    /// Links a new entry into its list. This is the slow path of an insertion, for a pinned entry or a store with
+    /// per-database lists.
     #[inline(never)]
     pub(super) fn enlist_new(&mut self, entry: Ref) {
         self.enlist(entry);
@@ -174,15 +191,17 @@ impl Store {
         }
     }
 
-    /// Whether another use of an entry would change nothing. A write uses its key twice: when it opens it, and when it stores it.
+    /// Returns whether another use of an entry would change nothing. This is common, because a write uses its key
+    /// twice: when it looks it up, and when it stores it.
     #[inline]
     pub(super) fn was_used_last(&self, entry: Ref) -> bool {
         let header = self.entries.header(entry);
-        // Ages count every use, and a walk may be at the entry.
+        // The shortcut does not apply while all databases are tracked: ages count every use, and a walk may be at this
+        // entry.
         header.newer.get() == NIL && header.stamp() == self.age.generation && self.tracked != u16::MAX
     }
 
-    /// Counts an entry as used under LRU, while ages or walks follow the entries.
+    /// Counts a use of an entry under LRU. This is the slow path, which maintains per-database lists, ages and walks.
     #[inline(never)]
     pub(super) fn touch_tracked(&mut self, entry: Ref) {
         let list = self.list_of(entry);
@@ -201,8 +220,9 @@ impl Store {
         }
     }
 
+    /// Moves a kept entry to the new end of its list.
     pub(super) fn make_newest(&mut self, entry: Ref, list: usize) {
-        // Only ages and walks keep positions, and those follow every database.
+        // Only ages and walks point at entries, and while either exists all databases are tracked.
         if self.tracked == u16::MAX {
             self.vacate(list, entry, 0);
         }
@@ -217,7 +237,8 @@ impl Store {
         self.push_newest(list, entry);
     }
 
-    /// An entry that is not offered is about to leave its place in a list, which loses `bytes` by that.
+    /// Moves all boundaries and walks off a kept entry that is about to leave its place in `list`. If that is a
+    /// per-database list, subtracts `bytes` from its total.
     #[inline(never)]
     pub(super) fn vacate(&mut self, list: usize, entry: Ref, bytes: u64) {
         if let Some(own) = list.checked_sub(OWN) {
@@ -234,7 +255,7 @@ impl Store {
         self.leave_place(list, entry);
     }
 
-    /// Counts the arrival of an entry at the newest end of a list.
+    /// Advances the clock of the lists' ages by one use. Call it when an entry arrives at the new end of a list.
     pub(super) fn advance_ages(&mut self) {
         let (records, lists, kept) = (self.len(), &self.lists, &self.kept);
         let newest = |list: usize| {
@@ -247,7 +268,8 @@ impl Store {
         self.ages.count_use(records, newest);
     }
 
-    /// Call it when databases have got or lost their lists or the right to evict, or a walk or a mirror has begun or ended.
+    /// Recomputes `is_tracking` and `tracked`. Call it after the layout or the evictable databases have changed, and
+    /// after a walk or a mirror has begun or ended.
     pub(super) fn update_tracking(&mut self) {
         let is_walked = !self.walks.is_empty() || self.mirror.is_some();
         self.is_tracking = self.own.any != 0 || is_walked;
@@ -258,7 +280,8 @@ impl Store {
         }
     }
 
-    /// Panics if the lists of databases are miscounted, or a boundary or a walk is at a wrong entry.
+    /// Panics if the total of a per-database list is wrong, or if a boundary or a walk points at an entry that is not
+    /// kept in its list.
     pub(super) fn check_tracking(&self) {
         for (list, bytes) in (OWN..).zip(self.own.bytes) {
             let kept = self.walk(list).filter(|entry| !self.is_offered(*entry));
@@ -271,18 +294,19 @@ impl Store {
         }
     }
 
-    /// Whether an entry's database lets it be evicted.
+    /// Returns whether the settings of an entry's database allow its eviction. The entry's pin is not considered.
     #[inline]
     pub(super) fn may_evict(&self, entry: Ref) -> bool {
         self.own.evictable >> self.entries.database(entry) & 1 == 1 && !self.is_lasting(entry, self.own.wanted)
     }
 
-    /// The databases' lists that have a victim to give.
+    /// Returns the per-database lists whose oldest kept entry may be evicted.
     pub(super) fn evicting_lists(&self) -> impl Iterator<Item = usize> {
         (OWN..LISTS).filter(|list| self.kept[*list] != NIL && self.may_evict(self.kept[*list]))
     }
 
-    /// Passes over the oldest entries of a list that may not be evicted and have not left it yet. Returns whether a victim is next.
+    /// Moves protected entries from the old end of a list to its new end. A list has such entries until they have
+    /// migrated. Returns whether an evictable entry was reached within a bounded number of moves.
     pub(super) fn skip_protected(&mut self, list: usize) -> bool {
         for _ in 0..MAX_PASSED_OVER {
             if self.has_flushed() && !self.pass_over_flushed(list) {
@@ -297,7 +321,7 @@ impl Store {
         false
     }
 
-    /// The cost of the entries in a database's lists that have been offered for removal.
+    /// Returns the total cost of the offered entries in a database's own lists.
     pub(crate) fn offered_in(&self, database: u8) -> u64 {
         if self.records[GIVEN_UP] == 0 {
             return 0;
@@ -307,7 +331,7 @@ impl Store {
         offered.map(|entry| self.entries.cost(entry)).sum()
     }
 
-    /// A list's entries, the oldest first.
+    /// Returns all entries of a list, oldest first.
     fn walk(&self, list: usize) -> impl Iterator<Item = Ref> {
         let exists = |entry: Ref| Some(entry).filter(|entry| *entry != NIL);
         std::iter::successors(exists(self.lists[list].oldest), move |entry| {

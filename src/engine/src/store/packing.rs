@@ -1,17 +1,20 @@
-//! Moves entries out of the arena's sparse pages, and their other memory out of the heap's.
+//! Compacts memory, so that mostly empty pages can be returned to the system.
+//!
+//! *Packing* moves entries out of the arena's sparse pages, a few with each write. *Repacking* is background work that
+//! also moves trees and long values out of the heap's sparse pages.
 
 use super::Store;
 use crate::progress::Progress;
 use crate::repack::Repack;
 
-/// Entries moved per write while memory is being packed.
+/// Number of entries that each write moves while the arena needs packing.
 const MOVES_PER_WRITE: usize = 4;
 
-/// What the move of an entry counts as in a round, in bytes of a block.
+/// The work of moving one entry during repacking, expressed as bytes of heap copied.
 const MOVE_BYTES: usize = 2 << 10;
 
 impl Store {
-    /// Moves a few entries, if memory is spread too thinly over pages. References are stale afterwards.
+    /// Moves a few entries if the arena needs packing. All references are stale afterwards.
     #[inline]
     pub(crate) fn maintain(&mut self) {
         if !self.entries.arena.is_packed() {
@@ -19,7 +22,8 @@ impl Store {
         }
     }
 
-    /// Whether a [round](crate::repack) may find more to do than at the last call. What a snapshot or the scrap holds is freed later.
+    /// Returns whether memory may have been freed since the last call, so that a [round of repacking](crate::repack)
+    /// may find work. It stays true while a snapshot, the scrap or a flush holds memory that will be freed later.
     pub(crate) fn has_freed(&mut self) -> bool {
         let used_bytes = self.used_bytes();
         let has_shrunk = used_bytes < std::mem::replace(&mut self.seen_bytes, used_bytes);
@@ -27,7 +31,8 @@ impl Store {
         std::mem::replace(&mut self.entries.has_freed, is_freeing) || has_shrunk
     }
 
-    /// Goes on with a round, after the moves that wait for writes. References are stale afterwards.
+    /// Continues a round of repacking until `step` is spent. It first finishes the packing that writes would otherwise
+    /// do. All references are stale afterwards.
     pub(crate) fn repack(&mut self, step: &mut Repack) -> Progress {
         while self.move_entry() {
             step.note_move(MOVE_BYTES);
@@ -47,7 +52,7 @@ impl Store {
         }
     }
 
-    /// Moves the entry that the arena names, if it names one.
+    /// Moves one entry out of a sparse page, or frees it if it is flushed. Returns `false` if the arena suggests none.
     fn move_entry(&mut self) -> bool {
         let Some(from) = self.entries.arena.next_to_move() else {
             return false;

@@ -1,4 +1,5 @@
-//! Exports a store's eviction order as a sequence of uses, which a replica of a release up to 0.6.0 can replay.
+//! Exports a store's eviction order as a sequence of uses, which a replica of a release up to 0.6.0 can replay. Later
+//! releases use `order` instead.
 
 use super::{FIRST, SECOND, Store};
 use crate::arena::NIL;

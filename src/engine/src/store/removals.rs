@@ -1,13 +1,17 @@
-//! Remembers which keys have existed lately, so that `WATCH` sees a key that was created and removed again.
+//! Remembers the versions of recently removed entries, so that `WATCH` notices a key that was created and then removed
+//! again.
 //!
-//! A removed entry leaves its version in the bucket of its hash. A bucket tells its newest key apart from all earlier
-//! ones. So a key is wrongly reported only if two others of its bucket were both written and removed in the time that
-//! is asked about. Evictions and flushes leave one version for their whole database, which costs no cache miss.
+//! Each removal records the entry's version in a fixed table, in the bucket for the key's hash. A bucket keeps its
+//! newest removal exactly, and one upper bound for all its other keys. So a key is falsely reported as changed only if
+//! two other keys of its bucket were both written and removed during the watch. Evictions and flushes record one bound
+//! for their whole database instead, which avoids a cache miss.
 //!
 //! # Invariants
 //! - [`Removals::newest`] is at least the version of every removed entry of that key.
-//! - It has no version of a unit that may yet be discarded, or a block that runs again would abort itself.
-//! - It is not replicated. A replica that starts from a snapshot takes any key to have existed at that index.
+//! - Nothing is recorded for a unit (a command, `MULTI` block or script) that may still be discarded. Otherwise a block
+//!   that runs again would see its own first attempt as a change, and abort.
+//! - This state is not replicated. A replica that starts from a snapshot assumes that any key may have existed at the
+//!   snapshot's index.
 
 use crate::config::DATABASES;
 use crate::mutants::{Mutant, active};
@@ -15,29 +19,31 @@ use crate::version::Version;
 
 const BUCKETS: usize = 4_096;
 
+/// The removals of all keys whose hashes map to one position of the table.
 #[derive(Debug, Clone, Copy, Default)]
 struct Bucket {
-    /// The hash of the key whose removed entry is the newest.
+    /// Key hash of the removed entry with the highest version.
     hash: u64,
-    /// The version of that entry.
+    /// Version of that entry.
     newest: Version,
-    /// The newest version among the removed entries of other keys.
+    /// Highest version among the removed entries of the bucket's other keys.
     others: Version,
 }
 
 /// Upper bounds on the versions of removed entries.
 #[derive(Debug, Default)]
 pub(crate) struct Removals {
-    /// Empty until the first removal.
+    /// The table, which is allocated at the first removal.
     buckets: Vec<Bucket>,
-    /// For each database, the bound that holds for all its keys.
+    /// For each database, a bound that applies to all its keys.
     floors: [Version; DATABASES as usize],
-    /// A unit is writing, which notes its removals when they stay.
+    /// Whether recording is suspended, because a unit is writing. The unit records its removals once it is known to
+    /// take effect.
     is_paused: bool,
 }
 
 impl Removals {
-    /// Notes that an entry of this version has been removed.
+    /// Records the removal of an entry with this key hash and version.
     #[inline]
     pub(crate) fn note(&mut self, hash: u64, version: Version) {
         if self.is_paused || active(Mutant::RemovalForgotten) {
@@ -55,14 +61,14 @@ impl Removals {
         }
     }
 
-    /// Notes that any entries of a database up to this version may have been removed.
+    /// Records that any entry of a database with a version up to `version` may have been removed.
     #[inline]
     pub(crate) fn note_any(&mut self, database: u8, version: Version) {
         let floor = &mut self.floors[usize::from(database % DATABASES)];
         *floor = version.max(*floor);
     }
 
-    /// Notes that nothing is known of the log entries up to this index.
+    /// Records that the removals before log index `index` are unknown.
     pub(crate) fn start_at(&mut self, index: u64) {
         self.floors.fill(Version::new(index.min(Version::MAX_INDEX), 0));
     }
@@ -72,7 +78,7 @@ impl Removals {
         self.is_paused = is_paused;
     }
 
-    /// The newest version that a removed entry of this key can have had.
+    /// Returns an upper bound of the versions of a key's removed entries.
     pub(crate) fn newest(&self, database: u8, hash: u64) -> Version {
         let bucket = self.buckets.get(hash as usize % BUCKETS).copied().unwrap_or_default();
         let own = if bucket.hash == hash {

@@ -1,10 +1,13 @@
-//! Finds expired entries and fields, page by page. Pages in which nothing is due are passed over.
+//! The *sweep*: a periodic search for expired entries and expired fields of hashes.
+//!
+//! It cycles through the arena's pages in bounded *steps*, and skips each page whose earliest expiry is still in the
+//! future. One pass over all pages is a *round*. The sweep only reports what it finds. The leader removes it through
+//! the log.
 //!
 //! # Invariants
-//! - A step ends when it has examined enough or found enough, in the middle of a page if necessary.
-//! - A hash with more expired fields than one expiry removes is offered again without waiting for the next round.
-//!
-//! Not here: removing what it finds, which goes through the log.
+//! - A step ends when it has examined or found enough, in the middle of a page if necessary.
+//! - A hash with more expired fields than one `Expire` command removes is *unfinished*. It is reported again without
+//!   waiting for the next round.
 
 use std::collections::VecDeque;
 
@@ -15,27 +18,28 @@ use crate::entry::{self, OFFERED};
 use crate::index::Entries as _;
 use crate::version::Version;
 
-/// So many bytes of an entry, or so many fields, count as one more removal.
+/// An entry counts as one more removal for each time it has this many bytes.
 const BYTES_PER_REMOVAL: u64 = 8 << 10;
+/// Number of expired fields that count as one removal.
 const FIELDS_PER_REMOVAL: u64 = 4;
 
-/// The most hashes that are offered between rounds. Others wait for the next round.
+/// Maximum number of unfinished hashes that are queued. Others wait for the next round.
 const MAX_UNFINISHED: usize = 256;
 
-/// The least time between two such offers. It is half a tick, so that each tick has one.
+/// Minimum time between two reports of unfinished hashes. It is half of the node's tick, so that each tick reports one.
 const UNFINISHED_INTERVAL_MS: u64 = 50;
 
-/// The work that a step of the expiry sweep has left.
+/// The work that a step of the expiry sweep may still do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SweepBudget {
-    /// Entries to examine. A page in which nothing is due counts as one, and the end of a round uses up the rest.
+    /// Number of entries to examine. Each page also counts as one, and the end of a round uses up the rest.
     pub entries: usize,
-    /// Removals to offer. A long value, or a hash with many expired fields, counts as several.
+    /// Number of removals to offer. A long value, or a hash with many expired fields, counts as several.
     pub removals: usize,
 }
 
 impl SweepBudget {
-    /// Examines so many entries, and offers all of them that are due.
+    /// Returns a budget that examines `entries` entries, with no limit on removals.
     pub const fn of_entries(entries: usize) -> Self {
         Self {
             entries,
@@ -43,7 +47,7 @@ impl SweepBudget {
         }
     }
 
-    /// Whether either part is used up.
+    /// Returns whether either limit is used up.
     pub const fn is_spent(self) -> bool {
         self.entries == 0 || self.removals == 0
     }
@@ -57,30 +61,36 @@ impl SweepBudget {
     }
 }
 
-/// The position of the sweep.
+/// State of the sweep between steps.
 #[derive(Debug, Default)]
 pub(super) struct Sweep {
+    /// The next page to examine.
     page: u32,
-    /// The first cell that this round has not examined.
+    /// The cell at which a step stopped in the middle of a page. This round has examined the cells before it.
     cell: Ref,
-    /// The key hashes of the hashes that need further expiries, the next one first.
+    /// Queue of the unfinished hashes, each identified by the hash of its key.
     unfinished: VecDeque<u64>,
+    /// When an unfinished hash was last reported.
     last_unfinished_ms: u64,
 }
 
-/// The terms of one step.
+/// Parameters of one step.
 #[derive(Clone, Copy)]
 struct Step {
+    /// Entries and fields whose expiry is at or before this time have expired.
     now_ms: u64,
-    /// The databases that it passes over, a bit for each.
+    /// Mask of the databases to skip.
     spared: u16,
-    /// The unfinished hash that it has offered.
+    /// The unfinished hash that this step has already reported, if any.
     resumed: Option<Ref>,
 }
 
 impl Store {
-    /// Offers entries whose time is at or before `now_ms`, and names them to `found`, until the budget is spent. Returns whether a
-    /// round has ended. It passes over the `spared` databases, a bit for each. `found` also gets hashes with expired fields.
+    /// Takes one step, until `budget` is spent, and returns whether a round has ended.
+    ///
+    /// It offers each entry that has expired by `now_ms`, and calls `found` with its key hash and version. It also
+    /// calls `found` for hashes with expired fields, but does not mark those as offered. Databases in the mask `spared`
+    /// are skipped.
     pub(crate) fn sweep(
         &mut self,
         (now_ms, spared): (u64, u16),
@@ -113,13 +123,15 @@ impl Store {
                 break false;
             }
         };
-        // It is counted last, so that one large hash does not keep keys from expiring.
+        // The unfinished hash is charged last, so that one large hash cannot keep other keys from expiring.
         if step.resumed.is_some() {
             budget.count_removal(FIELDS_PER_STEP / FIELDS_PER_REMOVAL);
         }
         is_done
     }
 
+    /// Reports what has expired in one page. If it reaches the end of the page, it also updates the page's earliest
+    /// expiry.
     fn sweep_page(&mut self, cells: Cells, step: Step, budget: &mut SweepBudget, found: &mut impl FnMut(u64, Version)) {
         let mut earliest = NEVER;
         for entry in cells.used {
@@ -158,11 +170,13 @@ impl Store {
         self.entries.arena.set_earliest(cells.page, earliest);
     }
 
+    /// Returns whether a step may report an entry: it is not flushed, and its database is not skipped.
     fn is_swept(&self, entry: Ref, step: Step) -> bool {
         !self.is_flushed(entry) && step.spared >> self.entries.database(entry) & 1 == 0
     }
 
-    /// Counts the expired fields of a hash that is about to be offered, and queues it if one expiry will leave some.
+    /// Returns the number of expired fields in a hash, and queues the hash as unfinished if one `Expire` command will
+    /// leave some.
     fn note_expired_fields(&mut self, hash: u64, entry: Ref, now_ms: u64) -> u64 {
         let fields = self.elements(entry).map_or(0, |elements| elements.expired_by(now_ms));
         let sweep = &mut self.sweep;
@@ -175,7 +189,7 @@ impl Store {
         fields
     }
 
-    /// The unfinished hash whose turn has come, if there is one.
+    /// Takes the next unfinished hash that still has expired fields, unless one was reported too recently.
     fn next_unfinished(&mut self, step: Step) -> Option<Ref> {
         while step.now_ms.abs_diff(self.sweep.last_unfinished_ms) >= UNFINISHED_INTERVAL_MS {
             let hash = self.sweep.unfinished.pop_front()?;

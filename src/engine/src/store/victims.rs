@@ -1,7 +1,8 @@
 //! Chooses the list whose oldest entry is evicted next.
 //!
-//! Where databases have lists of their [own](super::own), the choice is the one that a single set of lists would make: S3-FIFO compares
-//! the sums of all small and all main queues, and among lists of one kind the one with the oldest entry gives the victim.
+//! If databases have lists of their [own](super::own), the choice imitates a single set of lists. S3-FIFO compares the
+//! total of all small queues with that of all main queues to choose a kind of queue. Among the lists of that kind, the
+//! one with the oldest entry supplies the victim.
 
 use super::{FIRST, OWN, PINS, SECOND, Store, own_queues};
 use crate::arena::NIL;
@@ -10,18 +11,19 @@ use crate::entry::MAIN;
 use crate::s3_fifo::{self, MAX_PASSED_OVER, Weight};
 use crate::version::Version;
 
-/// Pages whose entries move before a victim is given up for lack of one.
+/// Number of pages to migrate to their new lists when no victim is found, before one more attempt.
 const PAGES_PER_SEARCH: usize = 256;
 
-/// What a victim is needed for.
+/// The limit that makes an eviction necessary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Shortage {
+    /// The entries take too many bytes.
     Bytes,
-    /// Only the number of entries is too high, so their sizes do not matter.
+    /// There are too many entries, so their sizes do not matter.
     Records,
 }
 
-/// The lists in a mask.
+/// Returns the positions of the set bits in a mask, in ascending order.
 fn lists_in(mask: u64) -> impl Iterator<Item = usize> {
     let masks = std::iter::successors(Some(mask), |mask| Some(mask & mask.wrapping_sub(1)));
     masks
@@ -30,7 +32,7 @@ fn lists_in(mask: u64) -> impl Iterator<Item = usize> {
 }
 
 impl Store {
-    /// Offers the entry for removal that the policy gives up next. Returns what it is called in the log.
+    /// Offers the policy's next victim, and returns its key hash and version. Returns `None` if nothing can be evicted.
     pub(crate) fn give_up(&mut self, shortage: Shortage) -> Option<(u64, Version)> {
         let list = match self.policy {
             _ if self.own.any != 0 => self.choose_governed(None, shortage),
@@ -55,7 +57,8 @@ impl Store {
         Some(self.name(entry))
     }
 
-    /// Offers the next victim of a database for removal, unless `is_spared` holds for its hash. Returns its name and its cost.
+    /// Offers the next victim of a database that has its own lists, and returns its key hash, version and cost. Returns
+    /// `None` if there is none, or if `is_spared` accepts its hash.
     pub(crate) fn give_up_in(&mut self, database: u8, is_spared: impl Fn(u64) -> bool) -> Option<(u64, Version, u64)> {
         let list = self.choose_governed(Some(database), Shortage::Bytes)?;
         let entry = self.kept[list];
@@ -67,8 +70,8 @@ impl Store {
         })
     }
 
-    /// The queue whose oldest entry is the next victim of S3-FIFO (algorithm 1 of the paper): the small queue while that is above its
-    /// share, and otherwise the main queue.
+    /// Returns the queue whose oldest entry is S3-FIFO's next victim (algorithm 1 of the paper): the small queue while
+    /// it is above its share, and otherwise the main queue. Entries with enough uses are requeued on the way.
     fn choose_s3_fifo(&mut self, shortage: Shortage) -> usize {
         for passed_over in 0.. {
             let from_small = self.has_small_share(FIRST) || self.kept[SECOND] == NIL;
@@ -81,7 +84,8 @@ impl Store {
         unreachable!("an entry is taken regardless after so many")
     }
 
-    /// S3-FIFO: gives the oldest entry of a queue another round if it has earned one. Returns whether it has.
+    /// S3-FIFO: requeues the oldest kept entry of `list` in the main queue, if it has enough uses for its size. Returns
+    /// whether it did.
     #[inline]
     fn pass_over(&mut self, list: usize, shortage: Shortage) -> bool {
         let entry = self.kept[list];
@@ -97,7 +101,8 @@ impl Store {
         uses.map(|uses| self.spare(entry, uses)).is_some()
     }
 
-    /// The list of the next victim of one database, or of all that evict.
+    /// Returns the list with the next victim of `database`, or of all databases that evict. This is the path for a
+    /// store with per-database lists.
     #[inline(never)]
     fn choose_governed(&mut self, database: Option<u8>, shortage: Shortage) -> Option<usize> {
         let firsts = database.map_or_else(|| self.evicting_queues(), |database| 1 << own_queues(database));
@@ -110,7 +115,8 @@ impl Store {
         chosen
     }
 
-    /// `firsts` has a bit for each list to choose from. Under S3-FIFO those are small queues, and the main queues follow them.
+    /// Returns the list with the next victim. `firsts` is a mask of list numbers, with the first list of each pair to
+    /// consider. Under S3-FIFO that is a small queue, and the next number is its main queue.
     fn choose_among(&mut self, firsts: u64, shortage: Shortage) -> Option<usize> {
         for passed_over in 0.. {
             let bytes = |mask| lists_in(mask).map(|list| self.queue_bytes(list)).sum::<u64>();
@@ -131,26 +137,28 @@ impl Store {
         unreachable!("an entry is taken regardless after so many")
     }
 
-    /// The list, among those in a mask, whose next victim is the oldest.
+    /// Returns the list with the oldest next victim, from a mask of list numbers.
     fn oldest_among(&mut self, mask: u64) -> Option<usize> {
         let with_victims = lists_in(mask).filter(|list| self.skip_protected(*list));
         let with_victims = with_victims.fold(0, |mask, list| mask | 1 << list);
         lists_in(with_victims).min_by_key(|&list| {
-            // Lists that were just filled from a snapshot or from each other have the same boundaries.
+            // Lists that were just filled from a snapshot or by a migration have equal ticks, so recency and version
+            // break ties.
             let header = self.entries.header(self.kept[list]);
             let recency = (self.policy != Policy::S3Fifo).then(|| self.recency(header.flags(), list));
             (self.ages.oldest_tick(list), recency, header.version.get())
         })
     }
 
-    /// The first list of the shared ones and of each database, if victims are chosen from it, a bit for each.
+    /// Returns a mask of list numbers, with the first list of each pair that supplies victims: the shared pair, and
+    /// that of each evicting database.
     pub(super) fn evicting_queues(&self) -> u64 {
         let databases = u64::from(self.own.any) & u64::from(self.own.evictable);
         let own = lists_in(databases).fold(0, |mask, database| mask | 1 << (OWN + 2 * database));
         own | u64::from(self.policy != Policy::NoEvict) << FIRST
     }
 
-    /// The cost of the entries in a list that are not offered for removal.
+    /// Returns the total cost of a list's entries that are not offered.
     #[inline]
     pub(super) fn queue_bytes(&self, list: usize) -> u64 {
         match list.checked_sub(OWN) {
@@ -159,7 +167,8 @@ impl Store {
         }
     }
 
-    /// S3-FIFO: whether a small queue has its share of itself and its main queue.
+    /// S3-FIFO: returns whether the small queue with this list number has reached its share of the bytes in both
+    /// queues.
     #[inline]
     pub(super) fn has_small_share(&self, small: usize) -> bool {
         s3_fifo::has_small_share(
