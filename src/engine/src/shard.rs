@@ -1,4 +1,36 @@
-//! A shard: the meaning of commands over the [`Store`].
+//! One shard's replicated state machine. It gives commands their meaning (conditions, versions, expiry and limits), and
+//! keeps its entries in a [`Store`].
+//!
+//! # Terms
+//! The submodules use these too.
+//! - An *entry* is a key with its value, version and expiry. A *log entry* is a batch of commands in the Raft log.
+//! - Each write takes the next *position* in its log entry. The log index and the position together are the *version*
+//!   of what it writes.
+//! - *Shard time* is the highest timestamp among the log entries so far. An entry has expired once shard time reaches
+//!   its expiry, so all replicas agree on that.
+//! - An entry's *cost* is the number of bytes that it counts against the shard's *budget* and its database's *quota*.
+//!   Counts named `records` are numbers of entries.
+//! - The *ceiling* is the size above which writes are refused. In a shard that evicts, it is 2 % above the budget.
+//! - A shard never removes an entry by itself. The leader asks it for *victims*, which it marks as *offered*, and then
+//!   logs an `Evict` or `Expire` command for each.
+//! - A *digest* is a hash of one entry. The *state hash* combines all digests with the shard's other replicated state,
+//!   so that replicas can be compared.
+//! - A leader executes a log entry before it is committed. Meanwhile its shard is *ahead*, and keeps an *undo log*.
+//! - A *procedure* is a request that carries Redis commands. Each command, `MULTI` block or script in it is a *unit*,
+//!   which takes effect as a whole. A *long unit* spans several log entries.
+//! - Keys refer to the *selected database*, unless a method takes a database. A *mask* of databases has bit `n` set for
+//!   database `n`.
+//!
+//! # Submodules
+//! | subject | modules |
+//! |---|---|
+//! | uncommitted changes | `ahead`, `undo`, `closed_undo`, `committed` |
+//! | transactions and procedures | `txn`, `unit`, `opened`, `effects`, `long_units` |
+//! | limits and eviction | `rules`, `quota`, `need`, `victims`, `room`, `uses` |
+//! | kinds of value | `strings`, `collections`, `fields`, `retained` |
+//! | databases | `keyspace`, `flush`, `prefix`, `following` |
+//! | splits and snapshots | `division`, `ownership`, `weights`, `restore` |
+//! | other state, and reporting | `catalog`, `moves`, `changes`, `survey` |
 
 mod ahead;
 mod catalog;
@@ -75,31 +107,31 @@ pub use unit::{Admission, Claim, Claimant, Mark, Met, Misfit, Unit, UnitLimit};
 pub use uses::Purpose;
 pub use weights::{Weight, Weights};
 
-/// Keys of a batch whose buckets are asked for together.
+/// Number of keys in a batch that are hashed, and whose index buckets are prefetched, together.
 const HASHED: usize = 64;
 
-/// Keys whose entries are asked for in one go. In a loop that does nothing else the processor is with several of them at a time even
-/// where each misses the TLB, which a prefetch waits for.
+/// Number of keys whose entries are prefetched in one loop. A prefetch waits for a TLB miss, but in a loop that does
+/// nothing else the processor overlaps several of them.
 const GROUP: usize = 16;
 
-/// Expiry times keep 48 bits.
+/// The latest possible expiry. Entries store it in 48 bits.
 const MAX_EXPIRY_MS: u64 = (1 << 48) - 1;
 
-/// An entry as a reader sees it. It borrows from the shard: copy what you keep.
+/// A read-only view of an entry. It borrows from the shard, so copy whatever must outlive it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EntryRef<'a> {
-    /// The value. That of a collection is its stored form, which means nothing outside the engine.
+    /// The value. For a collection this is an internal encoding, which means nothing outside the engine.
     pub value: Text<'a>,
-    /// Whether it is a collection.
+    /// Whether the entry is a collection instead of a string.
     pub is_collection: bool,
-    /// Where it was last written.
+    /// The version of the entry's last write.
     pub version: Version,
-    /// Unix milliseconds of shard time from which it is gone; 0 = never.
+    /// Expiry in Unix milliseconds of shard time, or 0 if the entry never expires.
     pub expires_at_ms: u64,
 }
 
 impl<'a> EntryRef<'a> {
-    /// The [kind](crate::collection::Elements::kind) of a collection; 0 for a string.
+    /// Returns the [kind](crate::collection::Elements::kind) of a collection, or 0 for a string.
     pub const fn kind(&self) -> u8 {
         match self.value {
             Text::Flat(stored) if self.is_collection => stored[0],
@@ -107,7 +139,7 @@ impl<'a> EntryRef<'a> {
         }
     }
 
-    /// The bytes of the value, or of all elements.
+    /// Returns the length of a string, or the total length of a collection's elements.
     pub fn len_bytes(&self) -> u64 {
         match self.value {
             Text::Flat(stored) if self.is_collection => Size::of_stored(stored).bytes,
@@ -126,19 +158,19 @@ impl<'a> EntryRef<'a> {
     }
 }
 
-/// A position in hash order: everything before it has been visited. It holds on every replica with the same seed, and across
-/// inserts, deletes, growth and failover.
+/// The position of a scan, which has visited all entries with lower key hashes. It is valid on every replica with the
+/// same hash seed, and across inserts, deletes, growth and failover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Cursor(u64);
 
 impl Cursor {
-    /// Before everything.
+    /// The position at which a scan begins.
     pub const START: Self = Self(0);
 
-    /// The low bits that are zero in the cursors of [`Shard::scan_coarsely`].
+    /// Number of low bits that are zero in the cursors of [`Shard::scan_coarsely`].
     pub const COARSE_BITS: u32 = 32;
 
-    /// The cursor as it travels on the wire.
+    /// Returns the cursor as the number that the protocol carries.
     pub const fn get(self) -> u64 {
         self.0
     }
@@ -153,57 +185,74 @@ impl From<u64> for Cursor {
 /// One shard's replicated state machine.
 #[derive(Debug)]
 pub struct Shard {
+    /// The limits, the eviction policy and the hash seed.
     config: ShardConfig,
+    /// The entries.
     store: Store,
-    /// The log entry being applied, or last applied.
+    /// Index of the log entry that is being applied, or was applied last.
     index: u64,
-    /// The position the next command of that entry gets. Past `u16::MAX` once the entry is full.
+    /// The position that the next write of that log entry takes. It is above `u16::MAX` once no more can be added.
     position: u32,
-    /// Bytes of values that the transactions of that entry have copied.
+    /// Bytes of values that the transactions of that log entry have copied.
     copied_bytes: usize,
+    /// Shard time, in Unix milliseconds.
     time_ms: u64,
-    /// What a cut of the budget found in use, less what has been removed since: apply goes no further than this or the budget,
-    /// whichever is larger, so that a cut refuses no write while victims are still being removed.
+    /// The shard's size when its limits were last set, lowered whenever the shard shrinks. The ceiling is based on the
+    /// larger of this and the limit, so that a cut of the budget refuses no write while the excess is being evicted.
     tolerated: Tolerated,
+    /// Sum of the entries' digests, for each database.
     digests: Digests,
-    /// Hits, misses and evictions are counted by database.
+    /// The shard's counters, except for hits, misses and evictions.
     counters: ShardStats,
+    /// Hits, misses and evictions of each database.
     by_database: [DatabaseStats; DATABASES as usize],
+    /// A sample of the reads that this replica has served, to be sent to the others.
     samples: AccessSamples,
-    /// The access samples that other replicas have sent.
+    /// Number of sampled reads that other replicas have reported.
     noted_uses: u64,
+    /// The settings of the databases.
     rules: Rules,
+    /// The stored libraries of functions.
     catalog: Catalog,
+    /// State of the keys that `MOVE` transfers between this shard and others.
     moves: moves::HashedMoves,
+    /// Old versions kept for long reads, and changes noted for blocked clients.
     readers: Readers,
+    /// The slots that the shard owns after splits.
     ownership: Ownership,
-    /// 0 exactly while it has the default.
+    /// The contribution of `ownership` to the state hash. It is 0 exactly if `ownership` has its default value.
     ownership_digest: u128,
+    /// The undo logs of uncommitted log entries.
     ahead: Ahead,
+    /// The open long unit, if any. This is replicated.
     long: Option<Long>,
+    /// The lock of a procedure that is paused at this leader, if any. This is not replicated.
     hold: Option<Hold>,
-    /// See [`Shard::take_untold`].
+    /// Whether a long unit has ended with too many changes to report. See [`Shard::take_untold`].
     has_untold: bool,
+    /// The credit that lets workers put jobs back into a full database.
     credits: unit::Credits,
-    /// See [`Shard::set_page_edits`].
+    /// Whether the current log entry edits long strings page by page. See [`Shard::set_page_edits`].
     has_page_edits: bool,
+    /// State for the databases that replicate a Redis server.
     follower: following::Follower,
-    /// The child of a split that is being prepared.
+    /// The new shard that is being prepared for a split, if any.
     child: Option<Box<Self>>,
 }
 
-/// How often victims are looked for with what commands need exactly, before what they need at most is made room for.
+/// Number of rounds in which [`Shard::make_room`] offers victims for the exact needs of its commands. After that it
+/// uses their upper bound.
 const ROUNDS: usize = 4;
 
 impl Shard {
-    /// How many victims one call of [`Shard::propose_victims`] offers at most beyond those that make room for what is to come: the bound
-    /// of its work where a budget was cut.
+    /// Number of victims after which [`Shard::propose_victims`] stops, once the pending writes have room. It bounds the
+    /// work of one call after a cut of the budget.
     pub const MAX_VICTIMS_PER_CALL: usize = 4_096;
 
-    /// The cost of those victims at which a call offers no more, under a lowered limit or an exceeded quota.
+    /// Total cost of victims after which a call stops in the same way, under a lowered limit or an exceeded quota.
     pub const MAX_VICTIM_BYTES_PER_CALL: u64 = 8 << 20;
 
-    /// An empty shard, before the first log entry.
+    /// Creates an empty shard, to which no log entry has been applied.
     ///
     /// # Panics
     /// If `max_value_bytes` is above [`MAX_VALUE_BYTES`].
@@ -211,7 +260,7 @@ impl Shard {
         Self::with_hash_mask(config, u64::MAX)
     }
 
-    /// A shard whose hashes have only the bits of `mask`: a bad hash function, for tests of collisions.
+    /// Creates a shard whose key hashes keep only the bits in `mask`. Tests use this to provoke collisions.
     #[doc(hidden)]
     pub fn with_hash_mask(config: ShardConfig, mask: u64) -> Self {
         assert!(
@@ -250,14 +299,14 @@ impl Shard {
         shard
     }
 
-    /// The hash of a key under the shard's secret seed.
+    /// Hashes a key of the selected database with the shard's secret seed.
     #[inline]
     pub fn hash(&self, key: &[u8]) -> u64 {
         self.store.hash(key)
     }
 
-    /// Starts the log entry `index`, stamped `time_ms` by the leader. Shard time becomes the larger of both. An entry may hold no
-    /// command at all: that advances time alone.
+    /// Begins the log entry `index`, which the leader has stamped with `time_ms`. Shard time advances to `time_ms` if
+    /// that is later. A log entry without commands only advances time.
     ///
     /// # Panics
     /// If `index` does not grow (a log entry must not be applied twice) or is above [`Version::MAX_INDEX`].
@@ -296,9 +345,11 @@ impl Shard {
         self.apply_hashed(command, self.command_hash(command))
     }
 
-    /// [`Shard::apply`] for commands that follow one another in the log entry; `each` is called with their number and outcome, in
-    /// their order. With the hash of each ([`Shard::command_hash`]), the cache misses of all of them overlap.
-    /// [`Shard::prefetch_index`] and [`Shard::prefetch_entries`] should have been called with them.
+    /// Applies consecutive commands of the log entry like [`Shard::apply`], and calls `each` with the number and the
+    /// outcome of each, in order.
+    ///
+    /// `hashes` has the [`Shard::command_hash`] of each command, which lets their cache misses overlap. Pass them to
+    /// [`Shard::prefetch_index`] and [`Shard::prefetch_entries`] first.
     ///
     /// # Panics
     /// As [`Shard::apply`], and if there are not as many hashes as commands.
@@ -310,15 +361,16 @@ impl Shard {
     ) {
         let mut commands = commands.into_iter();
         if let [hash] = *hashes {
-            // There is next to nothing to do while what it needs comes: only what S3-FIFO remembers is needed last.
+            // A single command has no other work to overlap with. Only the ghost queue is read late enough to gain from
+            // a prefetch.
             self.store.prefetch_ghost(hash);
             let command = commands.next().expect("a command for each hash");
             each(0, self.apply_hashed(&command, hash));
             assert!(commands.next().is_none(), "a hash for each command");
             return;
         }
-        // Group by group: while one is applied, of the next the neighbours come, and of the one after that the entries. What was
-        // applied meanwhile may have moved an entry, so each step asks the index where it is now.
+        // The groups form a pipeline. While one is applied, the list neighbours of the next and the entries of the one
+        // after that are prefetched. A write may move entries, so each stage looks them up in the index again.
         let fetch_entries = |store: &Store, group: Option<&[u64]>| {
             for &hash in group.into_iter().flatten() {
                 store.prefetch_ghost(hash);
@@ -350,8 +402,8 @@ impl Shard {
         assert!(commands.next().is_none(), "a hash for each command");
     }
 
-    /// Fetches what writes to the keys of these databases and hashes will touch, one level after another. At most
-    /// [`BATCH`] of them.
+    /// Prefetches what writes to these keys will touch: index buckets, then entries, then list neighbours. `names` has
+    /// the database and hash of at most [`BATCH`] keys.
     pub(crate) fn prefetch_for_writes(&self, names: &[(u8, u64)]) {
         for fetch in [
             Store::prefetch_bucket,
@@ -364,7 +416,8 @@ impl Shard {
         }
     }
 
-    /// The hash of what a command in a database is about, and the database in which that most probably is.
+    /// Returns the database and the key hash that a command in `database` refers to. An eviction or an expiry names no
+    /// database, so for those it is a guess.
     #[inline]
     pub(crate) fn locate(&self, database: u8, command: &Command<'_>) -> (u8, u64) {
         match command.key() {
@@ -373,7 +426,7 @@ impl Shard {
         }
     }
 
-    /// The hash of what a command is about.
+    /// Returns the hash of the key that a command refers to.
     #[inline]
     pub fn command_hash(&self, command: &Command<'_>) -> u64 {
         match *command {
@@ -385,7 +438,7 @@ impl Shard {
         }
     }
 
-    /// [`Shard::apply`] with the [hash](Shard::command_hash) of the command.
+    /// Applies a command like [`Shard::apply`], given its [hash](Shard::command_hash).
     pub(crate) fn apply_hashed(&mut self, command: &Command<'_>, hash: u64) -> Outcome {
         assert!(self.index > 0, "apply before begin");
         let position = u16::try_from(self.position).expect("a log entry holds at most 65,536 commands");
@@ -407,31 +460,34 @@ impl Shard {
         }
     }
 
-    /// The log entry begun last, or the last committed one while the shard is ahead of that; 0 before the first.
+    /// Returns the index of the log entry that was begun last, or of the last committed one while the shard has
+    /// uncommitted changes. It is 0 before the first.
     #[inline]
     pub fn applied_index(&self) -> u64 {
         self.ahead.committed_index().unwrap_or(self.index)
     }
 
-    /// The log entry begun last, committed or not.
+    /// Returns the index of the log entry that was begun last, whether or not it is committed.
     #[inline]
     pub const fn current_index(&self) -> u64 {
         self.index
     }
 
-    /// The positions of that entry that have been assigned.
+    /// Returns the number of positions that the current log entry has used.
     #[inline]
     pub const fn positions(&self) -> usize {
         self.position as usize
     }
 
-    /// Shard time: replicated, monotonic, in Unix milliseconds.
+    /// Returns shard time in Unix milliseconds. It comes from the log's timestamps, so it is monotonic and the same on
+    /// all replicas.
     pub fn shard_time_ms(&self) -> u64 {
         self.time_ms
     }
 
-    /// Looks a key up, and counts it as used. `None` if it is absent or expired by shard time. The caller compares
-    /// [`EntryRef::expires_at_ms`] with its own clock, which may be ahead of shard time.
+    /// Looks up a key, and counts a use. Returns `None` if the key is absent or has expired by shard time.
+    ///
+    /// The caller's clock may be ahead of shard time, so it must also check [`EntryRef::expires_at_ms`].
     pub fn get(&mut self, key: &[u8]) -> Option<EntryRef<'_>> {
         let hash = self.hash(key);
         let found = self.find_live(hash, key);
@@ -440,26 +496,26 @@ impl Shard {
         found.map(|entry| EntryRef::new(&self.store.view(entry)))
     }
 
-    /// Takes all entries out of a shard that is dropped, or that a snapshot is about to replace. Index, time and state hash stay, so
-    /// until it is replaced the shard must not be read, applied to or snapshotted.
+    /// Takes all entries out of a shard that is about to be dropped or replaced by a snapshot, so that they can be
+    /// freed in steps. The log index, time and state hash remain, so the shard must not be read, written or snapshotted
+    /// afterwards.
     pub fn drop_entries(&mut self) -> DroppedEntries {
         (self.readers, self.child) = (Readers::default(), None);
         DroppedEntries::new(std::mem::replace(&mut self.store, Self::new(self.config).store))
     }
 
-    /// Looks a key up and leaves no trace.
+    /// Looks up a key without counting a use, a hit or a miss.
     pub fn peek(&self, key: &[u8]) -> Option<EntryRef<'_>> {
         let entry = self.find_live(self.hash(key), key)?;
         Some(EntryRef::new(&self.store.view(entry)))
     }
 
-    /// [`Shard::get`] for many keys at once; `each` is called with the position of the key and its entry, in order of `keys`.
-    /// It may return the lookup's [`Purpose`].
-    /// While the shard is ahead of its log, a key without a [`Shard::lookup_obstacle`] gets its committed entry.
+    /// Looks up many keys like [`Shard::get`], and calls `each` with the position and the entry of each key, in order.
+    /// `each` may return the lookup's [`Purpose`]. While the shard has uncommitted changes, a key without a
+    /// [`Shard::lookup_obstacle`] gets its committed entry.
     ///
-    /// Buckets are asked for first, then entries, then the neighbours that a hit will write to, each before those of the keys in
-    /// front have been used, so that the cache misses of a batch overlap: from some four keys on this is up to several times
-    /// faster than one by one.
+    /// Index buckets, entries and list neighbours are prefetched in stages, so that the cache misses of different keys
+    /// overlap. From about four keys on, this is up to several times faster than single lookups.
     pub fn get_batch<K: AsRef<[u8]>, P: Into<Purpose>>(
         &mut self,
         keys: &[K],
@@ -476,7 +532,7 @@ impl Shard {
         }
     }
 
-    /// [`Shard::get_batch`] with the hash of each key. [`Shard::prefetch_index`] should have been called with them.
+    /// Looks up keys like [`Shard::get_batch`], given their hashes. Pass the hashes to [`Shard::prefetch_index`] first.
     ///
     /// # Panics
     /// If there are not as many hashes as keys.
@@ -487,7 +543,8 @@ impl Shard {
         mut each: impl FnMut(usize, Option<EntryRef<'_>>) -> P,
     ) {
         assert_eq!(keys.len(), hashes.len(), "a hash for each key");
-        // Group by group: while one is looked up, of the next the neighbours come, and of the one after that the entries.
+        // The groups form a pipeline. While one is looked up, the list neighbours of the next and the entries of the
+        // one after that are prefetched.
         let mut groups = hashes.chunks(GROUP);
         let mut guess = |store: &Store| {
             groups
@@ -521,43 +578,48 @@ impl Shard {
         }
     }
 
-    /// Says that keys of a database with these hashes will be looked up or written soon: their parts of the index are
-    /// fetched meanwhile.
+    /// Prefetches the index buckets of keys that will soon be read or written, given their database and hashes.
     pub fn prefetch_index(&self, database: u8, hashes: &[u64]) {
         for &hash in hashes {
             self.store.prefetch_home(database, hash);
         }
     }
 
-    /// Says that keys of these hashes, whose parts of the index have come, will be looked up next: the entries of the first of them
-    /// are fetched meanwhile, as many as a batch needs to be under way.
+    /// Prefetches the entries for the first group of `hashes`, which starts the pipeline of a batch. Call it some time
+    /// after [`Shard::prefetch_index`].
     pub fn prefetch_entries(&self, database: u8, hashes: &[u64]) {
         let _: [_; GROUP] = self.store.guess(database, &hashes[..hashes.len().min(GROUP)]);
     }
 
-    /// Says that a command about `key` will be applied soon: its part of the index is fetched meanwhile. Worth a call for every
-    /// command of a log entry before the first of them is applied.
+    /// Prefetches the index bucket of a key that will soon be written. It pays to call this for every command of a log
+    /// entry before applying the first.
     #[inline]
     pub fn prefetch(&self, key: &[u8]) {
         self.store.prefetch_bucket(self.store.database, self.hash(key));
     }
 
-    /// What an entry with a key and value of these lengths counts against the budget, in bytes: key and value, a 32nd of them for
-    /// rounding to size classes, and 40 for header, links and index. Close to the memory it takes, and the same on every replica
-    /// whatever their layout.
+    /// Returns the bytes that an entry with these lengths counts against the budget: the key and the value, 1/32 of
+    /// those for rounding to size classes, and 40 for the header, links and index.
+    ///
+    /// This is close to the memory that the entry takes, and the same on every replica.
     pub fn cost(&self, key_len: usize, value_len: usize) -> u64 {
         config::cost(key_len, value_len)
     }
 
-    /// Offers entries whose removal makes room for writes that are not applied yet, as `incoming_bytes` by [`Shard::cost`] and as
-    /// `incoming_records`. Count everything that has been proposed to the log and not applied; entries offered before and still
-    /// there are counted as gone and not offered again. Appends to `victims`, as many as what is to come needs (a long value may need
-    /// more than a log entry holds) or [`Shard::MAX_VICTIMS_PER_CALL`]; nothing when all fits or nothing may be evicted. Entries that
-    /// have expired come first, and [`Shard::removal_of`] gives the command for each.
+    /// Offers entries for removal to make room for pending writes, and appends them to `victims`. Expired entries come
+    /// first. [`Shard::removal_of`] returns the command that removes each.
+    ///
+    /// `incoming_bytes` (by [`Shard::cost`]) and `incoming_records` must include every write that is proposed and not
+    /// yet applied. Entries that are already offered count as removed, and are not offered again.
+    ///
+    /// It offers as many victims as the pending writes need, which for a long value may be more than one log entry
+    /// holds. For an excess that the shard already has, it stops at [`Shard::MAX_VICTIMS_PER_CALL`]. It offers none if
+    /// everything fits or nothing may be evicted.
     pub fn propose_victims(&mut self, incoming_bytes: u64, incoming_records: u64, victims: &mut Vec<Victim>) {
         self.propose_victims_within((incoming_bytes, incoming_records), usize::MAX, victims);
     }
 
+    /// Offers victims like [`Shard::propose_victims`], but stops when `victims` has `max_victims`.
     fn propose_victims_within(&mut self, incoming: (u64, u64), max_victims: usize, victims: &mut Vec<Victim>) {
         let ((incoming_bytes, incoming_records), (bytes, records)) = (incoming, self.store.offered());
         for count in 0..max_victims.saturating_sub(victims.len()) {
@@ -580,11 +642,12 @@ impl Shard {
         }
     }
 
-    /// Offers what has to go for `commands`, with `under_way` (bytes and entries) that is proposed and not applied, as
-    /// [`Shard::propose_victims`] does; returns what they may add, counted likewise.
+    /// Offers the victims that `commands` need, like [`Shard::propose_victims`]. Each command comes with its database.
+    /// `under_way` is the bytes and entries of the writes that are proposed and not yet applied. Returns the bytes and
+    /// entries that `commands` may add.
     ///
-    /// What they add at most is cheap to add up. Only when that would not fit is each key looked up, so that overwriting what is there evicts
-    /// nothing, and neither does a write whose condition fails. Each command comes with its database.
+    /// It first tries a cheap upper bound of their growth. Only if that does not fit does it look up each key, so that
+    /// neither an overwrite of the same size nor a write whose condition fails causes an eviction.
     #[expect(clippy::needless_pass_by_value, reason = "an iterator is made to be used up")]
     pub fn make_room<'a, 'c: 'a>(
         &mut self,
@@ -595,7 +658,7 @@ impl Shard {
         self.make_room_within(&commands, under_way, usize::MAX, victims)
     }
 
-    /// [`Shard::make_room`] that stops when `victims` holds `max_victims`.
+    /// Offers victims like [`Shard::make_room`], but stops when `victims` has `max_victims`.
     pub fn make_room_within<'a, 'c: 'a>(
         &mut self,
         commands: &(impl Iterator<Item = (u8, &'a Command<'c>)> + Clone),
@@ -625,14 +688,15 @@ impl Shard {
             if victims.len() == before || needed == most {
                 break;
             }
-            // What takes the place of a victim needs room itself.
+            // If a victim is one of the keys being written, that write becomes an insertion and needs more room.
             let after = if round < ROUNDS { needs(self) } else { most };
             if after == needed {
                 break;
             }
             needed = after;
             if round == 1 {
-                // They were the oldest until now. Else they would go one after the other, each for the last.
+                // Mark the written keys as used. Otherwise more of them could be chosen, each to make room for the
+                // previous one.
                 let hash = |(database, command)| self.in_database(database, |shard| shard.command_hash(command));
                 let hashes: Vec<u64> = commands.clone().map(hash).collect();
                 (0..PROMOTE_AT).for_each(|_| self.touch_all(&hashes));
@@ -641,8 +705,11 @@ impl Shard {
         needed
     }
 
-    /// What `command` adds at most, in bytes by [`Shard::cost`] and in entries: as if its key were not there. Nothing where no shard of this
-    /// budget, or its database's quota, holds it: everything would be evicted for it in vain.
+    /// Returns an upper bound of the bytes (by [`Shard::cost`]) and entries that `command` adds, assuming that its key
+    /// is absent.
+    ///
+    /// Returns zeros if the entry could never fit the budget or its database's quota, so that nothing is evicted for it
+    /// in vain.
     #[inline]
     pub fn growth(&self, command: &Command<'_>) -> (u64, u64) {
         let cost = match command {
@@ -658,8 +725,8 @@ impl Shard {
         (cost, 1)
     }
 
-    /// What `command` adds to what is there now, likewise. Looks its key up. An entry that was offered for removal is gone when what takes its
-    /// place comes.
+    /// Returns the bytes and entries that `command` adds, given what its key holds now. An offered entry counts as
+    /// absent, because it will be removed before the command is applied.
     pub fn needs(&self, command: &Command<'_>) -> (u64, u64) {
         let (cost, records) = self.growth(command);
         let there = match command {
@@ -672,8 +739,8 @@ impl Shard {
         }
     }
 
-    /// Whether writes that are not applied yet, counted as [`Shard::propose_victims`] counts them, will find room once all that was offered is
-    /// gone.
+    /// Returns whether pending writes, counted as for [`Shard::propose_victims`], will fit once all offered entries are
+    /// removed.
     pub fn has_room(&self, incoming_bytes: u64, incoming_records: u64) -> bool {
         let (bytes, records) = self.store.kept();
         let bytes = bytes.saturating_add(incoming_bytes);
@@ -683,7 +750,8 @@ impl Shard {
             && records <= self.ceiling(max_records, self.tolerated.records)
     }
 
-    /// Whether a limit was lowered below what the shard holds, and not all of the excess has been offered for removal yet.
+    /// Returns whether a limit was lowered below the shard's size, and some of the excess can still be offered for
+    /// removal.
     pub fn exceeds_lowered_limit(&self) -> bool {
         let max_records = self.config.max_records.unwrap_or(u64::MAX);
         let was_cut = self.tolerated.bytes > self.config.budget_bytes || self.tolerated.records > max_records;
@@ -692,33 +760,35 @@ impl Shard {
             && ((!self.is_governed() && self.lasting_pins().1 == 0) || self.store.kept().1 > self.fixed().1)
     }
 
-    /// Offers entries whose time is at or before `now_ms`, looking at some `max_work` entries (a page of them at least; pages in
-    /// which nothing is due yet count as one). Repeated calls sweep round and round; [`Progress::Done`] says that this call
-    /// came to the end of a round. Entries offered before and still there are not offered again. Appends to `expired`,
-    /// also the hashes that have expired fields.
+    /// Offers entries that have expired by `now_ms`, and appends them to `expired`, together with the hashes that have
+    /// expired fields. Entries that are already offered are not offered again.
+    ///
+    /// It examines about `max_work` entries, and at least one page of them. A page in which nothing is due counts as
+    /// one entry. Repeated calls cycle through the shard, and [`Progress::Done`] marks the end of a cycle.
     pub fn propose_expired(&mut self, now_ms: u64, max_work: usize, expired: &mut Vec<Victim>) -> Progress {
         self.sweep(now_ms, &mut SweepBudget::of_entries(max_work), expired)
     }
 
-    /// [`Shard::propose_expired`] that also bounds the work of removing what it offers. It subtracts what it has used from `budget`.
+    /// Offers expired entries like [`Shard::propose_expired`], but also bounds the work of removing them. Subtracts
+    /// what it uses from `budget`.
     pub fn sweep(&mut self, now_ms: u64, budget: &mut SweepBudget, expired: &mut Vec<Victim>) -> Progress {
         let found = |hash, version| expired.push(Victim { hash, version });
         let done = self.store.sweep((now_ms, self.rules.followed), budget, found);
         if done { Progress::Done } else { Progress::More }
     }
 
-    /// Takes back every offer, because what was proposed will not be applied (leadership was lost). What was offered will be
-    /// offered first again.
+    /// Withdraws all offers. Call it when the proposed removals will not be applied, as after a loss of leadership. The
+    /// same entries will be offered first again.
     pub fn forget_proposals(&mut self) {
         self.store.forget_offers();
     }
 
-    /// Visits entries in hash order from `cursor` on, those whose key starts with `prefix` and that are not expired by shard time.
-    /// Stops once `max_entries` were visited, or their keys and values come to `max_bytes` (the entry that passes it is
-    /// visited: one at least), or `max_work` entries were examined. Returns where to go on, `None` at the end.
+    /// Visits the unexpired entries whose keys start with `prefix`, in hash order from `cursor` on. Returns the cursor
+    /// to continue from, or `None` at the end. An entry that is present throughout a scan is visited at least once.
     ///
-    /// An entry that is present throughout a scan is visited at least once. `max_work` is rounded up to a group of entries that
-    /// lie together in the index (under a thousand).
+    /// It stops after visiting `max_entries` entries or `max_bytes` of keys and values, or after examining `max_work`
+    /// entries. The entry that exceeds `max_bytes` is still visited. `max_work` is rounded up to a group of entries
+    /// that lie together in the index, which has fewer than a thousand.
     pub fn scan(
         &self,
         cursor: Cursor,
@@ -731,8 +801,8 @@ impl Shard {
         self.scan_coarsely(0, cursor, prefix, (max_entries, max_bytes, max_work), visit)
     }
 
-    /// [`Shard::scan`] with cursors whose lowest `coarse_bits` bits are zero, so that they can be sent without them. Entries whose hashes
-    /// differ in those bits alone are visited together, whatever the limits.
+    /// Scans like [`Shard::scan`], with cursors whose lowest `coarse_bits` bits are zero, so that a protocol can omit
+    /// them. Entries whose hashes differ only in those bits are visited together, even beyond the limits.
     pub fn scan_coarsely(
         &self,
         coarse_bits: u32,
@@ -774,19 +844,22 @@ impl Shard {
         }
     }
 
-    /// Counts entries as [`Shard::scan`] visits them, examining some `max_work`. Returns how many there were and where to go on.
+    /// Counts the entries that [`Shard::scan`] would visit, examining about `max_work`. Returns the count and the
+    /// cursor to continue from.
     pub fn count(&self, cursor: Cursor, prefix: &[u8], max_work: usize) -> (u64, Option<Cursor>) {
         let mut count = 0;
         let next = self.scan(cursor, prefix, usize::MAX, usize::MAX, max_work, |_, _| count += 1);
         (count, next)
     }
 
-    /// Takes 2 MiB of entries or of the index that would gain from a huge page. There are more once the shard has grown.
+    /// Returns a chunk of 2 MiB of entries or index that would benefit from a huge page, if there is one. Each is
+    /// returned once, and more appear as the shard grows.
     pub fn take_plain_chunk(&mut self) -> Option<PlainChunk> {
         self.store.take_plain_chunk()
     }
 
-    /// [Collapses](PlainChunk::collapse) one such chunk on the calling thread, for callers that nobody waits for.
+    /// [Collapses](PlainChunk::collapse) one such chunk into a huge page on the calling thread. That causes a pause, so
+    /// call it only while no request waits.
     pub fn tidy(&mut self) -> Progress {
         let Some(chunk) = self.take_plain_chunk() else {
             return Progress::Done;
@@ -795,14 +868,15 @@ impl Shard {
         Progress::More
     }
 
-    /// Whether it may have freed memory since the last call, so that a round of [`Shard::repack`] is due.
+    /// Returns whether the shard may have freed memory since the last call, so that a round of [`Shard::repack`] is
+    /// due.
     pub fn has_freed(&mut self) -> bool {
         self.store.has_freed() || !self.is_settled() || !self.readers.retained.is_empty()
     }
 
-    /// Goes on with a round that moves its memory out of sparse pages, until the step is spent or the round is
-    /// [`Progress::Done`]. Flushed entries are freed first. Apart from that, a shard in which a procedure is paused is
-    /// passed over.
+    /// Continues a round of compaction, which moves the shard's data out of sparse pages, until `step` is spent or the
+    /// round is [`Progress::Done`]. It frees flushed entries first. While a procedure is paused in the shard, it does
+    /// only that.
     pub fn repack(&mut self, step: &mut Repack) -> Progress {
         while let freed @ 1.. = self.free_flushed(FREED_PER_ENTRY) {
             (0..freed).for_each(|_| step.note_move(0));
@@ -816,17 +890,17 @@ impl Shard {
         self.store.repack(step)
     }
 
-    /// Says whether nobody waits for this core, as when a node reads back what it has: memory is taken in huge pages then, which is
-    /// quicker as a whole, and would hold up whoever came between. What the first 2 MiB hold is left as it is.
+    /// Sets whether new memory is taken in huge pages at once. That is faster overall but causes pauses, so it suits
+    /// times when no request waits, as while a node loads its data. The first 2 MiB are not affected.
     pub fn set_eager(&mut self, eager: bool) {
         self.store.set_eager(eager);
     }
 
-    /// Begins a point-in-time image of the shard, as it is after the last command applied. Begin at the end of a log entry: the
-    /// image is named by its index alone.
+    /// Begins a snapshot of the shard's current state. Call it only between log entries, because a snapshot is
+    /// identified by a log index alone.
     ///
     /// # Errors
-    /// If one is under way: a shard takes one at a time.
+    /// If a snapshot is already in progress.
     pub fn snapshot_begin(&mut self) -> Result<SnapshotHead, SnapshotBusy> {
         self.store.snapshot_begin()?;
         Ok(SnapshotHead {
@@ -844,9 +918,12 @@ impl Shard {
         })
     }
 
-    /// Visits the next entries of the image, some `max_records` (a page of them at least), each exactly once over all slices.
-    /// [`Progress::Done`] when it is complete, or when none is under way. What changes between slices is copied first and held
-    /// ([`ShardStats::snapshot_bytes`]) until the next one: take larger slices while that grows.
+    /// Passes the snapshot's next entries to `visit`: about `max_records`, and normally at least a page of them. Each
+    /// entry is visited exactly once over all slices. Returns [`Progress::Done`] when the snapshot is complete, or if
+    /// none is in progress.
+    ///
+    /// An entry that changes between slices is first copied, and the copy is held until a later slice. Take larger
+    /// slices while [`ShardStats::snapshot_bytes`] grows.
     pub fn snapshot_slice(&mut self, max_records: usize, visit: impl FnMut(SnapshotEntry<'_>)) -> Progress {
         if self.store.snapshot_slice(max_records, visit) {
             Progress::Done
@@ -855,14 +932,16 @@ impl Shard {
         }
     }
 
-    /// Gives up the image under way. The next can begin once [`Shard::snapshot_slice`], which visits nothing now, has said
-    /// [`Progress::Done`].
+    /// Abandons the snapshot in progress. Before the next can begin, [`Shard::snapshot_slice`] must be called until it
+    /// returns [`Progress::Done`]. It visits no more entries.
     pub fn snapshot_abandon(&mut self) {
         self.store.snapshot_abandon();
     }
 
-    /// Changes the budget, on every replica at the same place in the log. Nothing is removed by this: [`Shard::propose_victims`]
-    /// offers what no longer fits, some with each call, and until that is gone writes may use what it frees.
+    /// Changes the budget and the limit on entries. Every replica must call this at the same point of the log.
+    ///
+    /// It removes nothing. [`Shard::propose_victims`] offers the excess over several calls, and meanwhile a shard that
+    /// evicts keeps accepting writes.
     pub fn set_budget(&mut self, budget_bytes: u64, max_records: Option<u64>) {
         self.config.budget_bytes = budget_bytes;
         self.config.max_records = max_records;
@@ -873,8 +952,8 @@ impl Shard {
         self.tolerated = if self.evicts() { held } else { Tolerated::default() };
     }
 
-    /// Changes the policy, on every replica at the same place in the log. `false`, and nothing has changed, where entries are held
-    /// under another: their order means something else there.
+    /// Changes the policy of an empty shard. Every replica must call this at the same point of the log. Returns
+    /// `false`, and changes nothing, if the shard has entries under another policy.
     pub fn set_policy(&mut self, policy: Policy) -> bool {
         if policy != self.config.policy && self.store.len() > 0 {
             return false;
@@ -883,8 +962,8 @@ impl Shard {
         true
     }
 
-    /// Changes the policy and keeps every entry, in about the order of eviction that it had. Offers for removal are withdrawn. A change to
-    /// [`Policy::S3Fifo`] visits every entry once; the others take constant time.
+    /// Changes the policy and keeps every entry, in approximately its current eviction order. All offers are withdrawn.
+    /// A change to [`Policy::S3Fifo`] visits every entry once, and other changes take constant time.
     pub fn change_policy(&mut self, policy: Policy) {
         if policy != self.config.policy {
             self.config.policy = policy;
@@ -893,23 +972,24 @@ impl Shard {
         }
     }
 
-    /// The sum of [`Shard::cost`] over its entries.
+    /// Returns the total [`Shard::cost`] of the entries.
     #[inline]
     pub fn used_bytes(&self) -> u64 {
         self.store.used_bytes()
     }
 
-    /// See [`Store::coldest`].
+    /// Returns evidence of how long ago the next victims were last used. With `may_age` it also advances the eviction
+    /// policy's state as evictions would, so that later calls learn more.
     pub fn coldest(&mut self, may_age: bool) -> crate::store::Coldest {
         self.store.coldest(may_age)
     }
 
-    /// The configuration in force.
+    /// Returns the current configuration.
     pub fn config(&self) -> &ShardConfig {
         &self.config
     }
 
-    /// Counters and gauges.
+    /// Returns the shard's counters and gauges.
     pub fn stats(&self) -> ShardStats {
         let sum = |counter: fn(&DatabaseStats) -> u64| self.by_database.iter().map(counter).sum();
         ShardStats {
@@ -928,7 +1008,7 @@ impl Shard {
         }
     }
 
-    /// Counters and gauges of one database.
+    /// Returns the counters and gauges of one database.
     pub fn database_stats(&self, database: u8) -> DatabaseStats {
         let (census, place) = (self.store.census(), usize::from(database));
         DatabaseStats {
@@ -938,21 +1018,23 @@ impl Shard {
         }
     }
 
-    /// Whether a database has had an entry since this replica was created or loaded from a snapshot.
+    /// Returns whether a database has had an entry since this replica was created or loaded from a snapshot.
     pub const fn has_held(&self, database: u8) -> bool {
         self.store.has_held(database)
     }
 
-    /// An order-independent digest of all entries (database, key, value, version, expiry, pin), the databases' rules and shard time. Replicas that have applied the
-    /// same log have the same; it is maintained with each write, so asking costs nothing.
+    /// Returns a hash of the replicated state: all entries (database, key, value, version, expiry and pin) in any
+    /// order, the databases' rules, the catalog, moves, ownership and shard time.
+    ///
+    /// Replicas that have applied the same log have the same hash. Each write updates it, so this call is cheap.
     pub fn state_hash(&self) -> u128 {
         self.content_hash().wrapping_add(self.ownership_digest)
     }
 
-    /// Validates the whole state against its invariants. Takes time proportional to it.
+    /// Verifies all invariants of the shard, in time proportional to its size.
     ///
     /// # Panics
-    /// On a broken invariant: a bug, or broken memory.
+    /// If one is broken, which means a bug or corrupted memory.
     pub fn check(&self) {
         self.store.check();
         let (mut used, mut sum, mut records) = (0, Digests::default(), 0);
@@ -1031,7 +1113,7 @@ impl Shard {
         match (found, self.holds(condition, found)) {
             (_, Err(current)) => Outcome::ConditionFailed { current },
             (None, Ok(())) => {
-                // A larger cache may still have had it.
+                // The miss-ratio curve simulates larger caches, which may still hold the key.
                 if self.store.curve.is_sampled(hash) {
                     self.store.curve.delete(hash, 0);
                 }
@@ -1054,7 +1136,7 @@ impl Shard {
             Some(entry) => {
                 let view = self.store.view(entry);
                 let Some(old) = view.value.flat().and_then(parse_counter) else {
-                    // No stored form begins with a digit.
+                    // A collection's stored form never begins with a digit, so a collection always ends up here.
                     return if view.is_collection {
                         Outcome::WrongType
                     } else {
@@ -1093,7 +1175,7 @@ impl Shard {
         Outcome::Applied { version }
     }
 
-    /// Gives an entry another version and lifetime.
+    /// Changes an entry's version, expiry and pin, and keeps its value.
     fn retime(&mut self, hash: u64, entry: Ref, stamp: Stamp) {
         if self.ahead.is_recording() {
             let name = (self.store.database_of(entry), self.store.key(entry));
@@ -1106,6 +1188,7 @@ impl Shard {
         self.recall(hash, entry);
     }
 
+    /// Applies an `Evict` command. It has no effect if the entry has been written since it had the version `expected`.
     fn evict(&mut self, version: Version, hash: u64, expected: Version) -> Outcome {
         if self.ahead.is_recording()
             && let Some(entry) = self.store.find_version(hash, expected)
@@ -1126,6 +1209,7 @@ impl Shard {
         Outcome::Applied { version }
     }
 
+    /// Applies an `Expire` command: removes the entry if it has expired, and otherwise its expired fields.
     fn expire(&mut self, version: Version, hash: u64, expected: Version) -> Outcome {
         let found = self.find_expiring(hash, expected);
         let Some(entry) = found.filter(|&entry| !self.is_followed(self.store.database_of(entry))) else {
@@ -1139,7 +1223,7 @@ impl Shard {
         Outcome::Applied { version }
     }
 
-    /// Inserts or replaces, if the budget allows. The entry is not pinned afterwards.
+    /// Inserts or replaces an unpinned string, if the limits allow. `found` is the key's current entry.
     #[inline]
     fn write(
         &mut self,
@@ -1153,7 +1237,8 @@ impl Shard {
         self.write_pinned(version, hash, found, key, value, expires_at_ms, false)
     }
 
-    /// Inserts or replaces, if the budget and its share for pins allow. `pin` has no effect without an expiry.
+    /// Inserts or replaces a string, if the limits allow, including the limit on pinned entries. `pin` has no effect
+    /// without an expiry.
     #[expect(clippy::too_many_arguments, reason = "the fields of an entry")]
     fn write_pinned(
         &mut self,
@@ -1169,7 +1254,8 @@ impl Shard {
         let cost = self.cost(key.len(), value.len());
         let old = found.map(|entry| self.store.view(entry));
         let old_cost = found.map_or(0, |entry| self.store.cost(entry));
-        // What does not grow is never refused: it makes nothing worse, and a budget that was cut must not block updates.
+        // An unpinned write that does not grow its entry is never refused, so that a cut of the budget does not block
+        // updates.
         let grows = cost > old_cost || is_pinned;
         if grows && self.refuses_entry(old.map(|old| (old_cost, old.pin())), cost, is_pinned) {
             self.counters.refused += 1;
@@ -1206,7 +1292,8 @@ impl Shard {
         refused || too_many || breaks_rules
     }
 
-    /// Inserts or replaces, whatever the budget. `old` is the key's entry with its cost and digest.
+    /// Inserts or replaces a string without checking limits. `old` is the key's current entry, with its cost and
+    /// digest.
     #[inline]
     fn store_entry(
         &mut self,
@@ -1236,8 +1323,10 @@ impl Shard {
         }
     }
 
-    /// How far apply may go: the budget itself where nothing is ever evicted; 2 % above it (or above what a cut of it left behind)
-    /// where the leader evicts ahead of what it has in flight.
+    /// Returns the ceiling for a limit on bytes or entries, above which writes are refused.
+    ///
+    /// In a shard that evicts nothing, it is the limit itself. Otherwise it is the larger of the limit and `tolerated`,
+    /// plus 2 % of the limit as slack for writes that are applied before the evictions that they cause.
     fn ceiling(&self, budget: u64, tolerated: u64) -> u64 {
         if self.evicts() {
             budget.max(tolerated).saturating_add(budget / SLACK)
@@ -1246,6 +1335,7 @@ impl Shard {
         }
     }
 
+    /// Returns whether the entries that are not offered, together with the incoming ones, exceed a limit of the shard.
     fn over_budget(&self, incoming_bytes: u64, incoming_records: u64) -> bool {
         let (bytes, records) = self.store.kept();
         let bytes = bytes.saturating_add(incoming_bytes);
@@ -1253,41 +1343,43 @@ impl Shard {
         bytes > self.config.budget_bytes || self.config.max_records.is_some_and(|max| records > max)
     }
 
-    /// Takes an entry out of the state hash, before it changes.
+    /// Subtracts an entry's digest from the state hash. Call it before the entry changes.
     fn forget(&mut self, hash: u64, entry: Ref) {
         let digest = view_digest(hash, &self.store.view(entry));
         self.digests.subtract(self.store.database_of(entry), digest);
     }
 
-    /// Adds an entry to the state hash, after it has changed.
+    /// Adds an entry's digest to the state hash. Call it after the entry has changed.
     fn recall(&mut self, hash: u64, entry: Ref) {
         let digest = view_digest(hash, &self.store.view(entry));
         self.digests.add(self.store.database_of(entry), digest);
     }
 
+    /// Returns whether the viewed entry counts as absent because of its expiry.
     fn expired(&self, view: &View<'_>) -> bool {
         view.expires_at_ms != 0 && view.expires_at_ms <= self.time_ms && !self.follower.is_running
     }
 
-    /// Whether an entry counts as absent because of its expiry.
+    /// Returns whether an entry counts as absent because of its expiry. None does while a [follower](following) runs.
     #[inline]
     fn has_expired(&self, entry: Ref) -> bool {
         self.is_past_expiry(entry) && !self.follower.is_running
     }
 
-    /// Whether shard time has reached an entry's expiry. All replicas agree on that.
+    /// Returns whether shard time has reached an entry's expiry. All replicas agree on this.
     #[inline]
     fn is_past_expiry(&self, entry: Ref) -> bool {
         let expires_at_ms = self.store.expires_at_ms(entry);
         expires_at_ms != 0 && expires_at_ms <= self.time_ms && !active(Mutant::ExpiredServed)
     }
 
+    /// Finds a key in the selected database, unless its entry has expired.
     fn find_live(&self, hash: u64, key: &[u8]) -> Option<Ref> {
         self.store.find(hash, key).filter(|&entry| !self.has_expired(entry))
     }
 
-    /// Finds the entry a write is about. One that has expired is removed first: presence is then a function of the log whether or
-    /// not the sweep has been by.
+    /// Finds the entry that a write refers to. An expired entry is removed instead, so that the outcome does not depend
+    /// on whether the sweep has found it yet.
     fn find_for_write(&mut self, hash: u64, key: &[u8]) -> Option<Ref> {
         let entry = self.store.find(hash, key)?;
         if self.has_expired(entry) {
@@ -1298,7 +1390,7 @@ impl Shard {
         Some(entry)
     }
 
-    /// Checks a condition; an error holds the version there is.
+    /// Checks a condition against the key's entry `found`. The error has the key's current version.
     fn holds(&self, condition: Condition, found: Option<Ref>) -> Result<(), Version> {
         let expected = match condition {
             Condition::None => return Ok(()),
@@ -1314,12 +1406,13 @@ impl Shard {
     }
 }
 
+/// Returns the digest of an entry, given the hash of its key.
 fn view_digest(hash: u64, view: &View<'_>) -> u128 {
     let lifetime = digest::lifetime(view.expires_at_ms, view.is_pinned());
     digest::hashed(hash, view.value.digest(), view.version.get(), lifetime)
 }
 
-/// Reads a counter as `i64::to_string` writes it: no plus sign, no leading zero, no space.
+/// Parses a counter in exactly the form that `i64::to_string` writes: no plus sign, no leading zero and no space.
 fn parse_counter(text: &[u8]) -> Option<i64> {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
     let canonical = match digits {

@@ -1,5 +1,14 @@
-//! A leader's shard is *ahead* while it holds the changes of log entries that are not committed. This module says what may be read
-//! meanwhile, and takes an entry back. [`super::committed`] reads the strings that they have replaced. [`crate::machine`] keeps the entries in order.
+//! Tracks the changes that a leader has executed but that are not committed yet. While there are any, the shard is
+//! *ahead* of its log.
+//!
+//! A log entry is *open* while the leader executes it, and *closed* from then until it is committed or rolled back.
+//! Each has an undo log. This module keeps those logs, rolls log entries back, and decides which keys may be read
+//! meanwhile.
+//!
+//! A present key has an uncommitted change if its version is above the committed index. An absent key has no version,
+//! so a small Bloom filter records the hashes of removed keys. A false positive can only delay a read.
+//!
+//! [`super::committed`] reads replaced strings from the undo logs. [`crate::machine`] keeps the log entries in order.
 
 use std::collections::VecDeque;
 
@@ -11,36 +20,41 @@ use crate::arena::Ref;
 use crate::mutants::{Mutant, active};
 use crate::snapshot::Tolerated;
 
-/// Words of the filter of removed keys.
+/// Size of a filter of removed keys, in words of 64 bits.
 const FILTER_WORDS: usize = 64;
 
-/// Why something cannot be read at present.
+/// The reason why a read has to wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Obstacle {
-    /// It may show a change that is not committed.
+    /// The read might see a change that is not committed.
     Uncommitted,
-    /// A long unit has written to its slot and has not ended, or it is on its way to another shard.
+    /// An unfinished long unit has locked the key's slot, or the key is being moved to another shard.
     Locked,
 }
 
-/// See the module.
+/// The undo logs of a shard's uncommitted log entries, and a summary of what they have changed.
 #[derive(Debug)]
 pub(super) struct Ahead {
-    /// The index and the shard time of the last committed entry, while later ones have been executed.
+    /// Index and shard time of the last committed log entry. `None` while the shard is not ahead.
     committed: Option<(u64, u64)>,
-    /// The changes of the open entry. They are recorded only while the shard is ahead.
+    /// Undo log of the open log entry. Changes are recorded only while the shard is ahead.
     pub(super) undo: Undo,
-    /// The changes of the closed entries, the oldest first.
+    /// Undo logs of the closed log entries, oldest first.
     closed: VecDeque<ClosedUndo>,
-    /// The last entry that has changed keys without a record of each: by a flush, or by a step of a move between shards.
+    /// Index of the last log entry that changed keys without an undo record for each, by a flush or a step of a move
+    /// between shards.
     unrecorded_until: u64,
-    /// A bit for the hashes of the keys that uncommitted entries may have removed: lately, and before that.
+    /// Filter of the keys that the most recent log entries have removed. Each key hash sets one bit.
     removed: [u64; FILTER_WORDS],
+    /// Whether any bit of `removed` is set.
     has_removed: bool,
+    /// The previous contents of `removed`. Bits cannot be cleared one by one, so this filter is cleared as a whole once
+    /// all its removals are committed.
     removed_before: [u64; FILTER_WORDS],
-    /// The last entry with bits in `removed_before`, if it has any.
+    /// Index of the last log entry that `removed_before` covers, or `None` if that filter is empty.
     removed_before_until: Option<u64>,
-    /// The last entry that has ended a long unit, whose earlier parts count only with it.
+    /// Index of the last log entry that ended a long unit. The unit's earlier parts may be read only once that entry is
+    /// committed.
     pub(super) long_ended: u64,
 }
 
@@ -61,6 +75,7 @@ impl Default for Ahead {
 }
 
 impl Ahead {
+    /// Returns whether the shard is ahead, so that changes must be recorded in the undo log.
     #[inline]
     pub(super) const fn is_recording(&self) -> bool {
         self.committed.is_some()
@@ -70,6 +85,7 @@ impl Ahead {
         self.committed.map(|(index, _)| index)
     }
 
+    /// Adds a key hash to the filter of removed keys.
     #[inline]
     pub(super) const fn note_removal(&mut self, hash: u64) {
         let (word, bit) = filter_place(hash);
@@ -77,17 +93,18 @@ impl Ahead {
         self.has_removed = true;
     }
 
-    /// The undo logs of the closed entries, if they say what each key that those have changed held in the committed state.
+    /// Returns the undo logs of the closed log entries, if they have the committed state of every key that those
+    /// entries changed. Returns `None` if they do not, or if the shard is not ahead.
     pub(super) fn searchable_logs(&self) -> Option<&VecDeque<ClosedUndo>> {
         (self.unrecorded_until.max(self.long_ended) <= self.committed_index()?).then_some(&self.closed)
     }
 
-    /// Notes that the entry at `index` locks or unlocks a key that moves between shards.
+    /// Records that log entry `index` locks or unlocks a key that moves between shards.
     pub(super) const fn note_move(&mut self, index: u64) {
         self.unrecorded_until = index;
     }
 
-    /// Notes that the entry at `index` may have removed any key.
+    /// Records that log entry `index` may have removed any key.
     pub(super) fn note_flush(&mut self, index: u64) {
         self.unrecorded_until = index;
         if !active(Mutant::FlushSeenEarly) {
@@ -95,7 +112,8 @@ impl Ahead {
         }
     }
 
-    /// Forgets the removals of committed entries, because a shard under load may never be level with its log.
+    /// Clears the older filter once its removals are committed, and then rotates the newer one into its place. A busy
+    /// shard may always be ahead, so a single filter would fill up.
     fn age_removals(&mut self, committed: u64, executed: u64) {
         if self.removed_before_until.take_if(|until| *until <= committed).is_some() {
             self.removed_before = [0; _];
@@ -107,11 +125,12 @@ impl Ahead {
     }
 }
 
+/// Returns the word and the bit that represent a key hash in a filter.
 const fn filter_place(hash: u64) -> (usize, u64) {
     ((hash >> 6) as usize % FILTER_WORDS, 1 << (hash % 64))
 }
 
-/// What a shard was before a log entry, apart from its entries.
+/// The shard's state before a log entry, apart from its entries. A rollback restores it.
 #[derive(Debug)]
 pub(crate) struct Before {
     index: u64,
@@ -121,30 +140,31 @@ pub(crate) struct Before {
 }
 
 impl Before {
-    /// Whether no long unit was open, or else the index of its first part.
+    /// Returns the log index of the first part of the long unit that was open, if one was.
     pub(crate) fn long_since(&self) -> Option<u64> {
         self.long.as_ref().map(Long::first_index)
     }
 
-    /// The databases of the long unit that was open, if one was.
+    /// Returns the mask of the databases of the long unit that was open, if one was.
     pub(crate) fn long_databases(&self) -> Option<u16> {
         self.long.as_ref().map(|long| long.scope.databases)
     }
 }
 
 impl Shard {
-    /// Whether everything may be read: no change is uncommitted, no long unit is open, and no key departs.
+    /// Returns whether every key may be read: no change is uncommitted, no long unit is open, and no key is being moved
+    /// to another shard.
     #[inline]
     pub const fn is_settled(&self) -> bool {
         self.ahead.committed.is_none() && self.long.is_none() && !self.has_departure()
     }
 
-    /// The shard time of the last committed entry.
+    /// Returns the shard time of the last committed log entry.
     pub fn committed_time_ms(&self) -> u64 {
         self.ahead.committed.map_or(self.time_ms, |(_, time_ms)| time_ms)
     }
 
-    /// What keeps a key from being read, if anything does.
+    /// Returns the reason why a read of a key has to wait, if there is one.
     pub fn obstacle(&self, database: u8, key: &[u8]) -> Option<Obstacle> {
         if self.is_in_long_unit(database, key) || self.is_departing(database, key) {
             return Some(Obstacle::Locked);
@@ -155,7 +175,8 @@ impl Shard {
         (is_changed || self.ahead.long_ended > index).then_some(Obstacle::Uncommitted)
     }
 
-    /// Whether an uncommitted entry may have changed the key with this hash, for which the store has the entry `found`.
+    /// Returns whether an uncommitted log entry may have changed a key, or have advanced shard time past its expiry.
+    /// `found` is the key's entry in the store.
     #[inline]
     pub(super) fn may_have_changed(&self, hash: u64, found: Option<Ref>) -> bool {
         let Some((index, time_ms)) = self.ahead.committed else {
@@ -170,13 +191,13 @@ impl Shard {
         }
     }
 
-    /// The databases of the open long unit, a bit for each, if there is one.
+    /// Returns the mask of the databases of the open long unit, if there is one.
     pub(crate) fn long_databases(&self) -> Option<u16> {
         self.long.as_ref().map(|long| long.scope.databases)
     }
 
-    /// What keeps the keys of some databases, a bit for each, from being listed. Without any, what keeps keys from
-    /// being [counted](Shard::settled_count).
+    /// Returns the reason why a listing of the keys in a mask of `databases` has to wait, if there is one. With an
+    /// empty mask, it returns the reason why [counting](Shard::settled_count) keys has to wait.
     pub fn listing_obstacle(&self, databases: u16) -> Option<Obstacle> {
         if self
             .long
@@ -189,7 +210,8 @@ impl Shard {
         self.ahead.committed.map(|_| Obstacle::Uncommitted)
     }
 
-    /// Begins the next log entry before it is committed.
+    /// Opens the next log entry before it is committed. `undo` is an empty log to record its changes in. Returns the
+    /// state that a rollback needs.
     pub(crate) fn begin_ahead(&mut self, time_ms: u64, undo: Undo) -> Before {
         let before = Before {
             index: self.index,
@@ -203,12 +225,12 @@ impl Shard {
         before
     }
 
-    /// The changes of the entry that was begun last.
+    /// Takes the undo log of the open log entry, and leaves an empty one.
     pub(crate) fn take_undo(&mut self) -> Undo {
         std::mem::take(&mut self.ahead.undo)
     }
 
-    /// Ends the entry that was begun last. Returns about the memory that is kept to take it back, in bytes.
+    /// Closes the open log entry. Returns the approximate size of its undo log, in bytes.
     pub(crate) fn close_ahead(&mut self) -> u64 {
         let undo = self.take_undo();
         let len_bytes = undo.len_bytes();
@@ -216,8 +238,8 @@ impl Shard {
         len_bytes
     }
 
-    /// Forgets how to take back the oldest closed entry. `next` is what the shard was before the one after it, if there is one.
-    /// Returns the entry's emptied undo log, for reuse.
+    /// Marks the oldest closed log entry as committed. `before` is the state saved for that entry, and `next` the state
+    /// saved for the following one, if there is one. Returns the entry's emptied undo log, for reuse.
     pub(crate) fn commit_ahead(&mut self, before: Before, next: Option<&Before>) -> Undo {
         let oldest = self.ahead.closed.pop_front();
         let mut undo = oldest.expect("invariant: a closed entry has an undo log").into_undo();
@@ -236,7 +258,7 @@ impl Shard {
         undo
     }
 
-    /// Takes back the newest entry, which must be closed. Returns its emptied undo log, for reuse.
+    /// Rolls back the newest log entry, which must be closed. Returns its emptied undo log, for reuse.
     pub(crate) fn take_back(&mut self, before: Before) -> Undo {
         let newest = self.ahead.closed.pop_back();
         let mut undo = newest.expect("invariant: a closed entry has an undo log").into_undo();
@@ -250,6 +272,7 @@ impl Shard {
         undo
     }
 
+    /// Resets all tracking once no uncommitted log entry is left.
     fn level(&mut self) {
         (self.ahead.committed, self.ahead.long_ended, self.ahead.unrecorded_until) = (None, 0, 0);
         if std::mem::take(&mut self.ahead.has_removed) {

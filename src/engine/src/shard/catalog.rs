@@ -1,4 +1,4 @@
-//! Replaces a shard's [`Catalog`], and takes that back.
+//! Replaces a shard's [`Catalog`], which holds the cluster's libraries of functions, and undoes such a replacement.
 
 use super::Shard;
 use super::undo::{Old, Stamp};
@@ -8,12 +8,12 @@ use crate::mutants::{Mutant, active};
 use crate::version::Version;
 
 impl Shard {
-    /// Its catalog.
+    /// Returns the shard's catalog.
     pub const fn catalog(&self) -> &Catalog {
         &self.catalog
     }
 
-    /// Takes the next position of the log entry, and returns its version.
+    /// Replaces the catalog's contents. This takes the next position of the log entry, and returns its version.
     #[cold]
     pub(super) fn replace_catalog(&mut self, bytes: &[u8]) -> Version {
         if self.ahead.is_recording() && !active(Mutant::CatalogNotUndone) {
@@ -25,7 +25,7 @@ impl Shard {
         Version::new(self.index, (self.position - 1) as u16)
     }
 
-    /// Puts back the catalog of an undo record.
+    /// Restores the catalog from the bytes of an undo record.
     #[cold]
     pub(super) fn reinstate_catalog(&mut self, record: &[u8]) {
         self.catalog = Catalog::decode(&mut Reader::new(record)).expect("invariant: the record holds a catalog");

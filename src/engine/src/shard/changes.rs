@@ -1,7 +1,7 @@
-//! What a command has changed, for whoever wants to be told.
+//! Reports the changes that commands make to entries, for watches, invalidations and keyspace events.
 //!
-//! Applying a command and telling of it is a way of its own beside [`Shard::apply`], which does not know of it: where nobody wants to be told
-//! nothing is asked. It costs a lookup more before the command and one after it.
+//! Reporting is a separate path around [`Shard::apply`], so a shard without listeners pays nothing for it. With
+//! listeners, a command costs one more lookup before it is applied and one after.
 
 use super::Shard;
 use crate::arena::Ref;
@@ -14,37 +14,37 @@ use crate::version::Version;
 /// How an entry has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ChangeKind {
-    /// It was written as a string, or the expiry of a string was set.
+    /// The entry was written as a string, or a string's expiry was set.
     Put,
-    /// It was removed by [`Command::Delete`], or with its last field.
+    /// The entry was removed by [`Command::Delete`], or because its last field expired.
     Delete,
-    /// It was removed by [`Command::Evict`].
+    /// The entry was removed by [`Command::Evict`].
     Evict,
-    /// It was removed because its time had come: by [`Command::Expire`], or by a command that met it.
+    /// The entry had expired, and was removed by [`Command::Expire`] or by another command that found it.
     Expire,
-    /// It has become a collection. It was absent or a string.
+    /// A collection was stored under a key that was absent or held a string.
     Create,
-    /// It is a collection that was edited or replaced, or whose expiry was set.
+    /// A collection was edited or replaced, or its expiry was set.
     Edit,
-    /// Its whole database was emptied, which had too many keys to name each. The change has no key.
+    /// A database was emptied that had too many keys to report one by one. The change has no key.
     Flush,
 }
 
-/// What a key had before a write.
+/// The state of a key before a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Prior {
-    /// An entry.
+    /// The key had a live entry.
     Present,
-    /// None.
+    /// The key had no entry.
     Absent,
-    /// One that had expired. Its removal has no version of its own, so it is no change of its own.
+    /// The key had an expired entry. Its removal has no version, so it is not reported as a separate change.
     Expired,
-    /// A hash with expired fields, whose removal is the change.
+    /// The key had a hash with expired fields, and the change is their removal.
     ExpiredFields,
 }
 
 impl Prior {
-    /// That of a key with this entry, if it has one: whether that had expired.
+    /// Classifies a key. `has_expired` is `None` if it had no entry, and otherwise says whether the entry had expired.
     pub(super) fn of(has_expired: Option<bool>) -> Self {
         match has_expired {
             Some(true) if !active(Mutant::OverwrittenExpiryUntold) => Self::Expired,
@@ -54,40 +54,42 @@ impl Prior {
     }
 }
 
-/// A change of an entry: a function of the log, the same on every replica.
+/// A change of one entry. It follows from the log, so every replica reports the same.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Change<'a> {
-    /// What has happened.
+    /// The kind of change.
     pub kind: ChangeKind,
     /// The database of the key.
     pub database: u8,
     /// The key.
     pub key: &'a [u8],
-    /// The value that the entry has now; empty when it is gone. Of a collection, only its kind.
+    /// The entry's new value, which is empty if the entry was removed. For a collection it is one byte, the
+    /// collection's kind.
     pub value: Text<'a>,
-    /// The version of the command. No two changes have the same.
+    /// The version of the write. No two changes have the same version.
     pub version: Version,
-    /// As [`crate::EntryRef::expires_at_ms`]; 0 when the entry is gone.
+    /// The entry's new expiry, as in [`crate::EntryRef::expires_at_ms`]. It is 0 if the entry was removed.
     pub expires_at_ms: u64,
-    /// The next change belongs to the same transaction.
+    /// Whether the next change belongs to the same transaction.
     pub continues: bool,
-    /// What the key had. Of an entry that expired while a long unit ran, replicas may say different things.
+    /// The key's state before the change. Replicas may differ on this if the entry expired while a long unit ran.
     pub prior: Prior,
 }
 
-/// Who is told of changes, if anybody is.
+/// An optional callback that receives each change.
 pub type Tell<'a> = Option<&'a mut dyn FnMut(Change<'_>)>;
 
-/// What a key held before a unit.
+/// The type of value that a key held before a unit wrote it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Was {
-    /// Nothing, or an entry that had expired.
+    /// No entry, or an expired one.
     Absent,
     String,
     Collection,
 }
 
 impl Was {
+    /// Classifies a key by its entry in the store.
     #[inline]
     pub(super) fn of(shard: &Shard, stored: Option<Ref>) -> Self {
         match stored.filter(|&entry| !shard.is_past_expiry(entry)) {
@@ -105,12 +107,13 @@ pub(super) struct Written<'a> {
     pub(super) key: &'a [u8],
     pub(super) version: Version,
     pub(super) was: Was,
-    /// It had an entry that had expired.
+    /// Whether the key had an expired entry before the unit.
     pub(super) had_expired: bool,
 }
 
 impl Shard {
-    /// Tells of the keys that a unit has just written. One that was created and removed again has not changed.
+    /// Reports the net change of each key that a unit has just written. A key that the unit created and removed again
+    /// is not reported.
     pub(super) fn tell_unit(&self, written: &[Written<'_>], tell: &mut dyn FnMut(Change<'_>)) {
         let changes = written.iter().filter_map(
             |&Written {
@@ -149,7 +152,7 @@ impl Shard {
         }
     }
 
-    /// [`Shard::apply`], and `tell` is called with what the command has changed, if it has changed anything.
+    /// Applies a command like [`Shard::apply`], and calls `tell` with its change, if it makes one.
     ///
     /// # Panics
     /// As [`Shard::apply`].
@@ -170,7 +173,8 @@ impl Shard {
             Command::Put { key, .. } | Command::Incr { key, .. } | Command::Touch { key, .. } => (ChangeKind::Put, key),
             Command::Delete { key, .. } => (ChangeKind::Delete, key),
             Command::Evict { version, .. } | Command::Expire { version, .. } => {
-                // The log names it by its hash, and who is told by its key.
+                // The command has only the key's hash, but listeners need the key, so it is copied before the entry is
+                // removed.
                 let is_eviction = matches!(command, Command::Evict { .. });
                 let entry = self.find_expiring(hash, version);
                 let loses_fields = !is_eviction && entry.is_some_and(|entry| !self.has_expired(entry));
@@ -228,7 +232,7 @@ impl Shard {
                     tell(gone(kind, key, version));
                 }
             }
-            // What was refused has removed the entry that it met when the time of that was over.
+            // A command that fails still removes an expired entry that it finds.
             _ if had_expired.is_some() && self.store.find(hash, key).is_none() => {
                 tell(gone(ChangeKind::Expire, key, here));
             }

@@ -1,18 +1,19 @@
-//! The undo log of a closed log entry, with an index by key that is built when a read first searches it.
+//! The undo log of a log entry that is fully executed but not committed. Reads search it for a key's committed value.
+//! Its index by key is built by the first such search, so writes do not pay for it.
 
 use std::cell::OnceCell;
 
 use super::Shard;
 use super::undo::{Earlier, Undo};
 
-/// A log of at most this many records is searched without an index.
+/// Maximum number of records in a log that is searched linearly, without an index.
 const FEW_RECORDS: usize = 16;
 
-/// The undo log of an entry that is closed and not committed.
+/// The undo log of one closed log entry, searchable by key.
 #[derive(Debug)]
 pub(super) struct ClosedUndo {
     undo: Undo,
-    /// The key's hash and the position of each record, in ascending order.
+    /// Key hash and position of each record, in ascending order.
     index: OnceCell<Box<[(u64, usize)]>>,
 }
 
@@ -28,7 +29,7 @@ impl ClosedUndo {
         self.undo
     }
 
-    /// The records of a key, the oldest first.
+    /// Returns the records of a key, oldest first.
     pub(super) fn records_of<'a>(&'a self, shard: &Shard, name: Name<'_>) -> impl Iterator<Item = Earlier<'a>> {
         let (unindexed, indexed) = if self.undo.len() <= FEW_RECORDS {
             (0..self.undo.len(), &[][..])

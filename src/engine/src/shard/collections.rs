@@ -1,4 +1,5 @@
-//! Writes collections, and notes the keys that blocked clients may care about. The notes show in no outcome.
+//! Writes collections, and records which have changed, so that clients blocked on them (as by `BLPOP`) can be woken.
+//! That record is local to the replica, and affects no command's outcome.
 
 use super::Shard;
 use super::retained::Retained;
@@ -8,28 +9,31 @@ use crate::collection::{Collection, Scrap};
 use crate::store::Lifetime;
 use crate::version::Version;
 
-/// Changed keys that are noted before they are taken.
+/// Maximum number of changed keys that are recorded. Beyond it, every key counts as changed.
 const MAX_CHANGED: usize = 1 << 16;
 
-/// Nodes of deleted collections, and flushed entries or their pages, that are freed with each log entry.
+/// Amount of deleted data that each log entry frees, counted in tree nodes, flushed entries or their pages.
 pub(super) const FREED_PER_ENTRY: usize = 512;
 
-/// See the module.
+/// Local state that a replica keeps for readers of collections.
 #[derive(Debug, Default)]
 pub(super) struct Readers {
+    /// Old versions of values that are still being read in parts.
     pub(super) retained: Vec<Retained>,
-    /// The hashes of the collections that were written, while anybody asks for them.
+    /// Key hashes of the collections written since they were last taken. `None` if nobody wants them, or if any key may
+    /// have changed.
     changed: Option<Vec<u64>>,
 }
 
 impl Shard {
-    /// The hashes of the keys whose collections were written since the last call. `None`: they are not known, so any may have been.
-    /// They are noted until the next call only if they are `wanted`.
+    /// Returns the key hashes of the collections written since the last call, or `None` if any may have been written.
+    /// Recording continues until the next call only if `wanted` is set.
     pub fn take_changed_collections(&mut self, wanted: bool) -> Option<Vec<u64>> {
         std::mem::replace(&mut self.readers.changed, wanted.then(Vec::new))
     }
 
-    /// Writes a collection, whatever the budget: `base` after an edit, or without a base the one that the key has.
+    /// Applies `edit` to `base` and stores the result under a key, without checking limits. Without a `base`, it edits
+    /// the collection in the key's entry `found`.
     pub(super) fn store_collection(
         &mut self,
         (hash, key, found): (u64, &[u8], Option<Ref>),
@@ -51,11 +55,12 @@ impl Shard {
         self.put_collection((hash, key, old), collection, Stamp { version, lifetime });
     }
 
-    /// Has the conditions of all blocked clients looked at again.
+    /// Marks every key as changed, so that the conditions of all blocked clients are checked again.
     pub(super) fn wake_all_blocked(&mut self) {
         self.readers.changed = None;
     }
 
+    /// Records that the collection with this key hash was written.
     #[inline]
     pub(super) fn note_changed_collection(&mut self, hash: u64) {
         self.readers.changed.take_if(|changed| changed.len() == MAX_CHANGED);

@@ -1,13 +1,15 @@
-//! The committed value of a string that uncommitted log entries have changed, so that a read of it need not wait for their commit.
+//! Finds the committed value of a string that uncommitted log entries have changed, so that a read need not wait for
+//! their commit.
 //!
-//! A leader executes an entry before it is committed, and saves what it replaces in an [undo log](super::undo). The oldest record of
-//! a key in those logs therefore holds the key's committed value, version and lifetime.
+//! A leader executes a log entry before it is committed, and saves what it replaces in an [undo log](super::undo). The
+//! oldest record of a key in those logs therefore has the key's committed value, version and lifetime.
 //!
 //! # Invariants
-//! - The answer is what the key would hold after a rewind. Where the logs cannot say that cheaply, there is no answer, and the read
-//!   waits: for collections, for an entry that is still open, and while a flush, a move between shards or the end of a long unit is
-//!   uncommitted.
-//! - Writes pay nothing for this. A log gets its index when a read first searches it.
+//! - The answer is what the key would hold if all uncommitted log entries were rolled back.
+//! - If the logs cannot give that cheaply, there is no answer, and the read waits. That applies to collections, to
+//!   changes of a log entry that is still being executed, and to all keys while a flush, a move between shards or the
+//!   end of a long unit is uncommitted.
+//! - Writes pay nothing for this. A log is indexed when a read first searches it.
 
 #[cfg(test)]
 mod tests;
@@ -21,7 +23,7 @@ use crate::collection::pages::Text;
 use crate::entry::Form;
 use crate::mutants::{Mutant, active};
 
-/// What a key holds in the committed state.
+/// The committed state of a key.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Committed<'a> {
     Absent,
@@ -29,8 +31,8 @@ pub(super) enum Committed<'a> {
 }
 
 impl Shard {
-    /// What keeps [`Shard::get_batch`] and [`Shard::read_txn`] from reading a key, if anything does. Unlike other reads, they answer
-    /// with the committed value of a string that is being written.
+    /// Returns the reason why [`Shard::get_batch`] and [`Shard::read_txn`] cannot read a key yet, if there is one.
+    /// Unlike other reads, they can return the committed value of a string that has an uncommitted change.
     pub fn lookup_obstacle(&self, database: u8, key: &[u8]) -> Option<Obstacle> {
         self.obstacle(database, key).filter(|obstacle| {
             let hash = self.hash_in(database, key);
@@ -38,14 +40,15 @@ impl Shard {
         })
     }
 
-    /// The committed state of a key, if the store's entry `found` may differ from it and the undo logs have it.
+    /// Returns the committed state of a key, if it may differ from the store's entry `found` and the undo logs have it.
     #[inline]
     pub(super) fn committed_if_changed(&self, name: Name<'_>, found: Option<Ref>) -> Option<Committed<'_>> {
         let is_changed = self.ahead.is_recording() && self.may_have_changed(name.hash, found);
         (is_changed && !active(Mutant::EarlyReply)).then(|| self.committed(name))?
     }
 
-    /// Passes the committed state of a key to `each`, and counts the lookup. Returns whether [there is one](Self::committed_if_changed).
+    /// Passes the committed state of a key to `each`, and counts the lookup. Returns `false`, and does neither, unless
+    /// [that state was found](Self::committed_if_changed).
     #[inline(never)]
     pub(super) fn get_committed(
         &mut self,
@@ -72,15 +75,15 @@ impl Shard {
         true
     }
 
-    /// Counts a read that may have been answered from the undo logs. A hit is a use of the store's entry `found`, which may have
-    /// replaced the one that was read.
+    /// Counts a read that may have been answered from the undo logs. A hit counts as a use of the store's entry
+    /// `found`, even if that has replaced the entry that was read.
     pub(super) fn count_committed_read(&mut self, hash: u64, is_hit: bool, found: Option<Ref>, executors: Executors) {
         if !is_hit || found.is_some() {
             self.count_read(hash, found.filter(|_| is_hit), executors);
         }
     }
 
-    /// The committed state of a key, if it is absent or a string, and the undo logs are enough to say so.
+    /// Returns the committed state of a key, if it is absent or a string and the undo logs suffice to determine it.
     #[inline(never)]
     fn committed(&self, name: Name<'_>) -> Option<Committed<'_>> {
         let logs = self.ahead.searchable_logs()?;
@@ -89,7 +92,7 @@ impl Shard {
         } else {
             0
         };
-        // A change of only the lifetime saves no value, so a later record or the store has it.
+        // A record of a changed lifetime has no value, so the value comes from a later record or from the store.
         let mut oldest = None;
         for record in logs.iter().skip(skipped).flat_map(|log| log.records_of(self, name)) {
             let stamp = *oldest.get_or_insert(record.stamp);
@@ -113,7 +116,8 @@ impl Shard {
             .then(|| self.unless_expired(view.value, stamp))?
     }
 
-    /// A committed string, or its absence if it has expired. `None`: it expires by the time of an uncommitted entry.
+    /// Returns a committed string, or its absence if it has expired by committed shard time. Returns `None` if only the
+    /// time of an uncommitted log entry makes it expire.
     fn unless_expired<'a>(&self, value: Text<'a>, stamp: Stamp) -> Option<Committed<'a>> {
         let has_expired = |time_ms| (1..=time_ms).contains(&stamp.lifetime.expires_at_ms);
         if has_expired(self.committed_time_ms()) {

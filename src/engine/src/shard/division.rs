@@ -1,13 +1,18 @@
-//! Divides a shard's entries between it and the child of a split.
+//! Splits a shard, the *parent*, by moving the entries of some slots to a new shard, the *child*.
 //!
-//! The child is a function of the parent's state at the log entry that divides it, so every replica makes the same one by itself. A
-//! replica may *prepare* it beforehand, as a copy that follows the parent's changes. That only shortens the division, and needs
-//! memory for what is copied. Whatever is not prepared is *taken* at the division: each entry is freed in the parent as soon as it has
-//! been copied, which needs no memory, but the parent cannot serve meanwhile.
+//! The child follows from the parent's state at the log entry that divides them, so every replica builds the same child
+//! independently. Entries reach the child in two ways:
+//!
+//! - A replica may *prepare* the child beforehand, as a copy that follows the parent's changes (the store's *mirror*).
+//!   The parent keeps serving, but the copied entries take memory twice. This is optional, and only shortens the
+//!   division.
+//! - At the division, the remaining entries are *taken*: each is freed in the parent as soon as it is copied. That
+//!   needs no extra memory, but the parent cannot serve meanwhile.
 //!
 //! # Invariants
-//! - Once an entry has been taken, the shard must not be read or written until it is divided. Its state hash does not change until then.
-//! - The child has the parent's order of eviction, and neither shard has to evict.
+//! - Once an entry has been taken, the parent must not be read or written until the division is complete. Its state
+//!   hash does not change until then.
+//! - The child inherits the parent's eviction order, and the division forces neither shard to evict.
 
 use super::collections::FREED_PER_ENTRY;
 use super::{Shard, view_digest};
@@ -17,11 +22,12 @@ use crate::progress::Progress;
 use crate::slots::Slots;
 use crate::store::{Changed, DroppedEntries, Selection};
 
-/// The work of one step, in entries that are examined. So many bytes that are copied count as one more.
+/// Work of one step, counted in examined entries.
 const STEP_WORK: u64 = 1_024;
+/// Number of copied bytes that count as one more examined entry.
 const BYTES_PER_WORK: u64 = 512;
 
-/// What becomes of an entry of the parent once it has been copied.
+/// What happens to an entry of the parent after it has been copied to the child.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Original {
     Kept,
@@ -29,30 +35,37 @@ enum Original {
 }
 
 impl Shard {
-    /// Takes a step in preparing a child that is to have the `given` slots. [`Progress::Done`]: the copy has caught up. It must still be
-    /// called now and then, because it follows the changes only here. Unless it `may_grow`, it copies only what has changed.
+    /// Takes one step of preparing a child for the `given` slots. Returns [`Progress::Done`] if the copy has caught up.
+    ///
+    /// Keep calling it after that, because only this call applies the parent's later changes to the child. Without
+    /// `may_grow` it applies those changes, but does not advance to further entries.
     pub fn prepare_child(&mut self, given: Slots, may_grow: bool) -> Progress {
         self.copy_step(given, may_grow.then_some(Original::Kept))
     }
 
-    /// The bytes of the entries that the prepared child has, if there is one.
+    /// Returns the total cost of the prepared child's entries, if there is such a child.
     pub fn prepared_bytes(&self) -> Option<u64> {
         self.child.as_ref().map(|child| child.used_bytes())
     }
 
-    /// Gives up the prepared child, if there is one. Nothing may have been taken.
+    /// Abandons the prepared child, if any, and returns its entries to be freed. No entry may have been taken from the
+    /// parent yet.
     pub fn abandon_child(&mut self) -> Option<DroppedEntries> {
         self.store.end_mirror();
         self.child.take().map(|mut child| child.drop_entries())
     }
 
-    /// Takes a step in completing the child, and frees what it copies. [`Shard::divide`] must follow.
+    /// Takes one step of completing the child, and frees each copied entry in the parent. [`Shard::divide`] must
+    /// follow.
     pub(crate) fn take_for_child(&mut self, given: Slots) -> Progress {
         self.copy_step(given, Some(Original::Freed))
     }
 
-    /// Completes the child, and gives it the entries of the `given` slots and their part of the budget. It has all else that this shard
-    /// has, and is at `index`. The shard must not be ahead of its log.
+    /// Completes and returns the child, with the entries of the `given` slots and their part of the limits. The parent
+    /// retains the `kept` slots. The child starts at log index `index`, and inherits the parent's time, configuration,
+    /// rules, catalog and moves.
+    ///
+    /// The shard must have no uncommitted changes.
     pub(crate) fn divide(&mut self, (kept, given): (Slots, Slots), index: u64) -> Self {
         while self.take_for_child(given) == Progress::More || self.store.is_mirror_behind() {}
         let mut child = *self.child.take().expect("invariant: it is complete");
@@ -67,7 +80,8 @@ impl Shard {
         (child.index, child.position, child.time_ms) = (index, u32::from(u16::MAX) + 1, self.time_ms);
         (child.config, child.catalog) = (self.config, self.catalog.clone());
         child.moves = self.moves().clone().into();
-        // Before the first write the configuration is each replica's own.
+        // Until the first write, the limits come from each replica's own configuration and are not replicated, so they
+        // are not divided.
         if self.time_ms > 0 {
             let (bytes, records) = (self.config.budget_bytes, self.config.max_records);
             let bytes = share(bytes, [(self.used_bytes(), kept), (child.used_bytes(), given)]);
@@ -78,14 +92,14 @@ impl Shard {
         child
     }
 
-    /// Frees the entries that the last division has given away, so that their keys can be used again.
+    /// Frees all entries that the last division gave away, so that the shard can store their keys again.
     pub(crate) fn free_departed(&mut self) {
         while self.store.has_departed() {
             self.store.free_now(self.applied_index(), FREED_PER_ENTRY);
         }
     }
 
-    /// Copies what has changed. With `original`, it also goes on with the walk.
+    /// Applies the parent's recorded changes to the child. If `original` is given, it also copies the next entries.
     fn copy_step(&mut self, given: Slots, original: Option<Original>) -> Progress {
         let selection = self.selection(given);
         if self.store.mirrored() != Some(selection) {
@@ -118,7 +132,8 @@ impl Shard {
         progress
     }
 
-    /// Takes a step towards an empty child with a mirror: an earlier child is freed first, and so is what the shard no longer has.
+    /// Takes one step towards a new, empty child with a mirror. Any earlier child, and the parent's flushed and
+    /// departed entries, must be freed first. With `is_urgent`, those are freed even if a snapshot has to copy them.
     fn begin_child(&mut self, selection: Selection, is_urgent: bool) {
         self.store.end_mirror();
         if let Some(old) = &mut self.child {
@@ -137,6 +152,8 @@ impl Shard {
         }
     }
 
+    /// Copies the next entries in eviction order, for about [`STEP_WORK`]. An entry that the child already has only
+    /// gets its new place in the order.
     fn walk_step(&mut self, child: &mut Self, original: Original) -> Progress {
         let (mut list, mut work) = (0, 0);
         while work < STEP_WORK {
@@ -162,6 +179,7 @@ impl Shard {
         Progress::More
     }
 
+    /// Adds a copy of an entry of `parent` to this shard and to its state hash.
     fn adopt(&mut self, hash: u64, parent: &Self, entry: Ref) {
         let digest = view_digest(hash, &parent.store.view(entry));
         self.digests.add(parent.store.database_of(entry), digest);
@@ -174,7 +192,11 @@ impl Shard {
     }
 }
 
-/// The parent's and the child's part of a limit. Each gets what it holds, and the rest is divided as the slots are.
+/// Divides a limit, and returns the parent's part and the child's. Each side comes with the amount that it holds and
+/// its slots.
+///
+/// Each gets what it holds, and the rest is divided in proportion to the slots. If they hold more than the limit, it is
+/// divided in proportion to what they hold.
 fn share(limit: u64, [(kept, kept_slots), (given, given_slots)]: [(u64, Slots); 2]) -> [u64; 2] {
     let part =
         |whole: u64, own: u64, other: u64| (u128::from(whole) * u128::from(own) / u128::from(own + other)) as u64;

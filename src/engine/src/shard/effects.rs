@@ -1,5 +1,8 @@
-//! Applies what a procedure did at the leader, from format 7 on. The leader has checked that it fits, and an effect replaces whatever its
-//! key holds, expired or not.
+//! Applies a procedure's *effects*: the net changes of keys that the leader logged after running it. Other replicas
+//! apply these instead of running its commands.
+//!
+//! From format 7 on, the leader has already checked the limits, and an effect replaces whatever its key holds, expired
+//! or not. Effects of format 6 are checked by every replica, in `txn`.
 
 use std::collections::VecDeque;
 
@@ -16,14 +19,15 @@ use crate::mutants::{Mutant, active};
 use crate::store::Lifetime;
 use crate::version::Version;
 
-/// What a key takes from another.
+/// A value that an effect takes from another key, as for `RENAME` or `COPY`.
 enum Copied {
     Collection(Collection),
     String(Pages),
 }
 
 impl Shard {
-    /// Applies a procedure's effects. Also returns whether all were applied. `None`: they belong to a long unit that is not open.
+    /// Applies a procedure's effects. Returns the answer and whether all units were applied, or `None` if the effects
+    /// belong to a long unit that is not open.
     pub(crate) fn apply_effects(&mut self, effects: &Effects<'_>, mut tell: Tell<'_>) -> Option<(Answer, bool)> {
         let (mut version, mut applied) = (Version::ABSENT, 0);
         match effects.stage {
@@ -57,7 +61,10 @@ impl Shard {
         Some((Answer::of_procedure(version, applied, None, effects.reply), true))
     }
 
-    /// Returns the highest version that it has assigned.
+    /// Applies the effects of one unit, and returns the highest version that it assigned.
+    ///
+    /// Values that come from other keys are read before any key changes. For a part of a long unit, `saved` receives
+    /// the keys' old contents, and comes with the unit's first version.
     fn apply_unit<'a>(
         &mut self,
         unit: impl Iterator<Item = Effect<'a>> + Clone,
@@ -117,7 +124,8 @@ impl Shard {
         version
     }
 
-    /// An effect that does not fit what its key holds is passed over. Only a damaged entry has one.
+    /// Writes one key. Returns `None`, and changes nothing, if the effect does not match what the key holds, which only
+    /// a damaged log entry can cause.
     #[inline]
     fn apply_effect(
         &mut self,

@@ -1,11 +1,12 @@
-//! Removes the expired fields of hashes. [`crate::Command::Expire`] does that to a hash that has not expired itself.
+//! Removes the expired fields of hashes. [`crate::Command::Expire`] does this when the hash itself has not expired.
 //!
 //! # Invariants
-//! - What it removes follows from the hash and from shard time, so replicas agree.
-//! - It applies to any version of the hash. One that is written all the time would otherwise never lose a field.
+//! - The removed fields follow from the hash and from shard time, so replicas agree.
+//! - The command applies even if the hash has been written since it was proposed. Otherwise a hash that is written
+//!   constantly would never lose a field.
 //! - No field of a [followed](super::following) database is removed.
 //!
-//! Not here: hiding the fields that have expired and are still stored. The commands that read a hash do that.
+//! Expired fields that are still stored are hidden by the commands that read hashes, not here.
 
 #[cfg(test)]
 mod tests;
@@ -20,19 +21,21 @@ use crate::store::FIELDS_PER_STEP;
 use crate::version::Version;
 
 impl Shard {
-    /// Whether any field may have an expiry. It stays so until a round of the sweep has found nothing that expires.
+    /// Returns whether any field may have an expiry. Once true, it stays true until a whole round of the sweep has
+    /// found nothing that expires.
     #[inline]
     pub const fn has_expiring_fields(&self) -> bool {
         self.store.has_expiring_fields()
     }
 
-    /// The time up to which fields have expired for the running unit.
+    /// Returns the time up to which the running unit treats fields as expired. It is 0 for the follower of a followed
+    /// database.
     pub const fn field_time_ms(&self) -> u64 {
         if self.follower.is_running { 0 } else { self.time_ms }
     }
 
-    /// The hash that a key holds, if its last field expires after shard time and up to `now_ms`. A linearizable read
-    /// that waits for its removal leaves no trace of the key.
+    /// Returns a key's hash as a victim, if its last field expires after shard time but by `now_ms`. A linearizable
+    /// read waits for that removal, so that afterwards no command sees the key.
     #[cold]
     pub fn due_hash(&self, key: &Opened<'_>, now_ms: u64) -> Option<Victim> {
         let entry = key.live().filter(|_| !self.is_followed(key.database))?;
@@ -43,20 +46,21 @@ impl Shard {
         })
     }
 
-    /// Whether shard time has reached the expiry of a field in an entry.
+    /// Returns whether shard time has reached the expiry of any field of an entry.
     #[cold]
     pub(super) fn has_expired_field(&self, entry: Ref) -> bool {
         let first_ms = self.store.first_field_expiry_ms(entry);
         first_ms.is_some_and(|at_ms| at_ms <= self.time_ms)
     }
 
-    /// The entry that an expiry in the log means.
+    /// Finds the entry that an `Expire` command refers to: the one with this version, or else one with this key hash
+    /// that has expiring fields.
     pub(super) fn find_expiring(&self, hash: u64, version: Version) -> Option<Ref> {
         let named = self.store.find_version(hash, version);
         named.or_else(|| self.store.find_marked(hash))
     }
 
-    /// Removes up to [`FIELDS_PER_STEP`] expired fields of an entry, or the entry if it has no others.
+    /// Removes up to [`FIELDS_PER_STEP`] expired fields of a hash, or the whole entry if all its fields have expired.
     pub(super) fn expire_fields(&mut self, version: Version, hash: u64, entry: Ref) -> Outcome {
         let Some(elements) = self.store.elements(entry).filter(|_| self.has_expired_field(entry)) else {
             return Outcome::NotFound;

@@ -1,7 +1,7 @@
 //! Empties a database in one step, whatever its size. The store [frees the memory later](crate::store::Store::flush).
 //!
-//! Watchers are told of each key if there are at most [`MAX_TOLD`], and otherwise of the flush as a whole. The
-//! positions that it takes and the count in its answer are the same whether or not anybody is told.
+//! A flush of at most [`MAX_TOLD`] keys is reported as one change for each key, and a larger one as a single change.
+//! The positions that it takes in the log entry and the count in its answer do not depend on whether anyone listens.
 
 #[cfg(test)]
 mod tests;
@@ -14,8 +14,8 @@ use crate::mutants::{Mutant, active};
 use crate::version::Version;
 
 impl Shard {
-    /// Flushes the selected database, and calls `tell` with the changes. `None`: a long unit has written to it, whose
-    /// abort would bring keys back.
+    /// Flushes the selected database, and calls `tell` with the changes. Returns `None`, and does nothing, if an open
+    /// long unit covers the database, because its abort would bring keys back.
     pub(super) fn flush(&mut self, mut tell: impl FnMut(Change<'_>)) -> Option<Answer> {
         let database = self.store.database;
         let keys = self.key_counts()[usize::from(database)].keys;
@@ -75,14 +75,14 @@ impl Shard {
         Some(Answer::deleted(last, count, None))
     }
 
-    /// Takes back the last flush. Its undo record has the digest of its entries.
+    /// Undoes the last flush. `record` comes from its undo record, and is the sum of the flushed entries' digests.
     pub(super) fn unflush(&mut self, database: u8, record: &[u8]) {
         let digest = record.try_into().expect("invariant: the record holds a digest");
         self.digests.add(database, u128::from_le_bytes(digest));
         self.store.unflush();
     }
 
-    /// Frees about `most` flushed entries and pages of theirs. Returns how many it has.
+    /// Does about `most` units of freeing flushed entries and their pages. Returns the number of units done.
     pub(super) fn free_flushed(&mut self, most: usize) -> usize {
         let mut freed = 0;
         while freed < most
@@ -94,8 +94,8 @@ impl Shard {
         freed
     }
 
-    /// The entries of the selected database that a split has not given away, with hash and version, in an order that
-    /// all replicas share.
+    /// Returns the selected database's entries with their hashes and versions, sorted so that all replicas have the
+    /// same order. Entries that a split has given away are omitted.
     fn owned_entries(&self) -> Vec<(u64, Version, Ref)> {
         let (database, mut found, mut next) = (self.store.database, Vec::new(), Some(0));
         while let Some(from) = next {

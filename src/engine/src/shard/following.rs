@@ -1,31 +1,38 @@
-//! Databases that follow another server, as a replica of Redis does: only that server's deletions remove their entries.
+//! Support for *followed* databases, which copy a running Redis server as its replica would. Only that server's
+//! deletions remove their entries.
+//!
+//! The *follower* is the client that repeats the server's writes here.
 //!
 //! # Invariants
-//! - Neither the sweep nor an eviction removes an entry of a followed database, and a write with an expiry that has passed stores it.
-//! - An entry that has expired is absent for all but the *follower*, whose units repeat the other server's writes. Only the leader runs
-//!   those, and logs their effects, so no other replica needs to know which units they were.
+//! - Neither the expiry sweep nor an eviction removes an entry of a followed database. A write whose expiry has already
+//!   passed still stores its entry.
+//! - An expired entry is absent for every client but the follower. Only the leader runs the follower's commands, and it
+//!   logs their effects, so other replicas need not know who sent them.
 //!
-//! Not here: what keeps other clients from writing to such a database. Their writes replace an expired entry as usual.
+//! This module does not keep other clients from writing to such a database. Their writes replace an expired entry as
+//! usual.
 
 use super::Shard;
 use crate::config::DATABASES;
 
-/// What a replica knows of followers. It is not replicated.
+/// A replica's local state about followers. It is not replicated.
 #[derive(Debug, Default)]
 pub(super) struct Follower {
+    /// Whether the running unit is a follower's, so that expired entries count as present.
     pub(super) is_running: bool,
-    /// By database: the wall clock when a follower last used it here, in Unix milliseconds.
+    /// For each database, the wall-clock time at which a follower last used it at this replica, in Unix milliseconds.
     seen_at_ms: Box<[u64; DATABASES as usize]>,
 }
 
 impl Shard {
-    /// Whether a database follows another server.
+    /// Returns whether a database follows another server.
     #[inline]
     pub const fn is_followed(&self, database: u8) -> bool {
         self.rules.followed >> database & 1 == 1
     }
 
-    /// Lets the running unit find expired entries until [`Shard::leave_follower`]. `false`: the database is not followed.
+    /// Makes expired entries visible to the running unit, until [`Shard::leave_follower`]. Returns `false`, and leaves
+    /// them hidden, if the database is not followed.
     pub fn enter_follower(&mut self, database: u8, unix_ms: u64) -> bool {
         self.follower.is_running = self.is_followed(database);
         self.follower.seen_at_ms[database as usize] = unix_ms;
@@ -38,7 +45,7 @@ impl Shard {
         self.follower.is_running = false;
     }
 
-    /// When a follower last used a database at this replica, in Unix milliseconds; 0: never.
+    /// Returns when a follower last used a database at this replica, in Unix milliseconds, or 0 if none has.
     pub fn follower_seen_at_ms(&self, database: u8) -> u64 {
         self.follower.seen_at_ms[database as usize]
     }

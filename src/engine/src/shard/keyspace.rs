@@ -1,7 +1,8 @@
 //! Numbered databases and pinned entries.
 //!
-//! A key belongs to one of [`DATABASES`] databases. Every method of [`Shard`] that takes or visits keys means database 0, except inside
-//! [`Shard::in_database`]. The database is part of a key's hash, so evictions, expiries and the state hash need nothing else to name it.
+//! A key belongs to one of [`DATABASES`] databases. A method of [`Shard`] that takes or visits keys without naming a
+//! database uses the *selected* one. That is database 0, except inside [`Shard::in_database`]. A key's hash depends on
+//! its database, so evictions, expiries and the state hash need not name the database.
 //!
 //! A pinned entry is never evicted. Those with an expiry take at most one [`crate::PINNED_SHARE`]th of the budget,
 //! apart from those of databases with [rules](super::rules) of their own. What does not grow is allowed even above that, so that a cut of the
@@ -19,7 +20,7 @@ use crate::census::KeyCount;
 use crate::config::DATABASES;
 
 impl Shard {
-    /// Runs `work` with every key meaning one of `database`.
+    /// Runs `work` with `database` selected, and then restores the previous selection.
     ///
     /// # Panics
     /// If there is no such database.
@@ -32,13 +33,14 @@ impl Shard {
         result
     }
 
-    /// The hash of a key of `database`.
+    /// Hashes a key of `database`.
     #[inline]
     pub fn hash_in(&self, database: u8, key: &[u8]) -> u64 {
         self.store.hash_in(database, key)
     }
 
-    /// Whether a key may have been written by a log entry after `index`, also if it has gone since. `false` is certain.
+    /// Returns whether a log entry after `index` may have written a key, even if the key has been removed since. There
+    /// are false positives, but no false negatives.
     pub fn may_be_written_after(&self, database: u8, key: &[u8], index: u64) -> bool {
         let hash = self.hash_in(database, key);
         let newest = match self.store.find_in(database, hash, key) {
@@ -48,12 +50,12 @@ impl Shard {
         newest.index() > index
     }
 
-    /// The number of entries in each database.
+    /// Returns the number of entries in each database.
     pub const fn key_counts(&self) -> &[KeyCount; DATABASES as usize] {
         &self.store.census().databases
     }
 
-    /// Whether a key is present and pinned.
+    /// Returns whether a key is present and pinned.
     pub fn is_pinned(&self, key: &[u8]) -> bool {
         self.find_live(self.hash(key), key)
             .is_some_and(|entry| self.store.is_pinned(entry))

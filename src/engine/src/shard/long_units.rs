@@ -1,17 +1,25 @@
-//! A *long unit* is a script, block or command whose effects span log entries.
+//! *Long units*: scripts, `MULTI` blocks or commands whose effects span several log entries, and are still atomic.
+//!
+//! Each of those log entries carries one *part*. A final one ends the unit. If the unit fails, or its leader is
+//! replaced, it is aborted instead, one part in each step.
 //!
 //! ```text
 //! part ─▶ part ─▶ … ─▶ end            every replica applies the parts in place, and saves what their keys held before the unit
 //!                  └─▶ abort ─▶ …     each step puts back what one part has saved
 //! ```
 //!
+//! A unit's *scope* is one slot in some databases. Two things can lock a scope. The open long unit ([`Long`]) is
+//! replicated, and blocks reads and writes. A *hold* ([`Hold`]) exists only at the leader while a procedure is paused
+//! between two slices of its work, and blocks writes.
+//!
 //! # Invariants
-//! - A shard has at most one. It locks one slot of some databases from its first part on: those keys are not read, and its leader lets
-//!   nothing else write them.
-//! - What is saved is replicated state, and part of a [snapshot](image).
-//! - An element that is too long for a log entry is *staged* by earlier parts than its edit. Those bytes are replicated state too.
-//! - Watchers are told of each key once, at the end.
-//! - Counts of keys, and reads that cannot wait, get the state [`before`] it.
+//! - A shard has at most one open long unit. From its first part on, the keys of its scope are not read, and the leader
+//!   lets nothing else write them.
+//! - The saved contents of keys are replicated state, and are included in a [snapshot](image).
+//! - A collection's element that is too long for one log entry is *staged*: earlier parts carry its bytes, and a later
+//!   part inserts it. Staged bytes are replicated state too.
+//! - Each key's change is reported once, when the unit ends.
+//! - Counts of keys, and reads that cannot wait, see the state [`before`] the unit.
 
 mod assembly;
 mod before;
@@ -39,23 +47,25 @@ use crate::entry::Form;
 use crate::mutants::{Mutant, active};
 use crate::version::Version;
 
-/// The most keys of a unit that watchers are told of one by one.
+/// Maximum number of keys that a long unit may write and still have its changes reported one by one.
 const MAX_TOLD: usize = 1 << 15;
 
-/// What the keys that one part was the first to write held before.
+/// The data that an abort needs to undo one part.
 #[derive(Debug, Default)]
 pub(super) struct Saved {
+    /// The previous contents of the keys that this part was the first in its unit to write.
     undo: Undo,
-    /// The version that the part gave each.
+    /// The version that the part gave each of those keys, in the order of `undo`.
     versions: Vec<Version>,
-    /// The places of those whose entries had expired, in ascending order. Only watchers need them, so no snapshot has
-    /// them.
+    /// Positions in `undo` of the keys whose entries had expired, in ascending order. Only change reports need them, so
+    /// snapshots omit them.
     expired: Vec<usize>,
-    /// The bytes of a long element that the part has brought.
+    /// The bytes of a long element that this part has staged.
     pub(super) staged: Vec<u8>,
 }
 
 impl Saved {
+    /// Creates the record of a part that stages `bytes`, which may be empty.
     pub(super) fn staging(bytes: &[u8]) -> Self {
         Self {
             staged: bytes.to_vec(),
@@ -63,7 +73,8 @@ impl Saved {
         }
     }
 
-    /// Saves a key that is about to get `version`, unless the unit has written it since `first`.
+    /// Saves a key's entry `found` before the key gets `version`. It does nothing if the entry's version is at least
+    /// `first`, the unit's first version, because an earlier write has then saved the key.
     #[inline]
     pub(super) fn add(&mut self, shard: &Shard, name: (u8, &[u8]), found: Option<Ref>, [first, version]: [Version; 2]) {
         match found {
@@ -78,15 +89,21 @@ impl Saved {
     }
 }
 
-/// See the module.
+/// The replicated state of an open long unit.
 #[derive(Debug, Clone)]
 pub(super) struct Long {
+    /// The slot and the databases that the unit locks.
     pub(super) scope: Scope,
-    /// The first version that it could assign.
+    /// The first version that the unit could assign. Entries of its scope with this version or a later one are its own
+    /// writes.
     pub(super) first: Version,
+    /// The undo data of each part, oldest first. Clones, as for a snapshot, share it.
     parts: Vec<Arc<Saved>>,
+    /// Whether an abort has begun, so that the unit can neither continue nor end normally.
     is_aborting: bool,
+    /// The long element that is being built from staged bytes.
     assembly: Assembly,
+    /// The unit's net change of the counts of keys.
     added: Added,
 }
 
@@ -110,7 +127,7 @@ impl Long {
         self.first.index()
     }
 
-    /// Frees it in the course of later work.
+    /// Drops the unit's undo data. Large values go to `scrap`, which frees them in later steps.
     pub(super) fn discard(self, scrap: &mut Scrap) {
         for mut part in self.parts.into_iter().filter_map(Arc::into_inner) {
             part.undo.truncate(0, scrap);
@@ -118,34 +135,37 @@ impl Long {
     }
 }
 
-/// The slot of a procedure that is paused at this leader. It is not replicated.
+/// The lock of a procedure that is paused at this leader. It is not replicated.
 #[derive(Debug)]
 pub(super) struct Hold {
+    /// The slot and the databases that other writes must wait for.
     scope: Scope,
-    /// The hashes of the keys that it has used, as far as they could be evicted.
+    /// Hashes of the keys that the procedure has used, which must not be evicted. They are recorded only in a shard
+    /// that evicts.
     pub(super) used: BTreeSet<u64>,
-    /// [`Scrap::shared_bytes`] when it began.
+    /// The value of [`Scrap::shared_bytes`] when the hold began.
     shared_bytes: u64,
-    /// No key of its slot is evicted, whether it has used it or not.
+    /// Whether all keys of the scope are exempt from eviction, and not only those in `used`.
     spares_slot: bool,
-    /// It has taken the shard above its budget, so the writes of all slots wait.
+    /// Whether the procedure has taken the shard above its budget, so that writes to all slots wait.
     is_overdrawn: bool,
 }
 
 impl Shard {
-    /// The index of the first part of the long unit that is open, if one is.
+    /// Returns the log index of the open long unit's first part, if a long unit is open.
     #[inline]
     pub fn long_since(&self) -> Option<u64> {
         self.long.as_ref().map(Long::first_index)
     }
 
-    /// Whether a long unit is open that no procedure of this replica is running, so that its leader has to abort it.
+    /// Returns whether a long unit is open that no procedure of this replica is running. A leader must abort such a
+    /// unit.
     #[inline]
     pub fn has_orphan(&self) -> bool {
         self.long.is_some() && self.hold.is_none()
     }
 
-    /// Keeps other writes away from a paused procedure's slot, or lets them at it again.
+    /// Locks the scope of a paused procedure against other writes, or with `None` unlocks it.
     pub fn hold(&mut self, scope: Option<Scope>) {
         let shared_bytes = self.store.scrap().shared_bytes;
         self.hold = scope.map(|scope| Hold {
@@ -157,39 +177,40 @@ impl Shard {
         });
     }
 
-    /// Says whether evictions pass over all of the held slot, as at first, or only over the keys that its procedure has
-    /// used.
+    /// Sets whether evictions skip all keys of the held scope, which is the default, or only those that the procedure
+    /// has used.
     pub const fn spare_slot(&mut self, is_spared: bool) {
         if let Some(hold) = &mut self.hold {
             hold.spares_slot = is_spared;
         }
     }
 
-    /// Has all writes wait until the held slot is free. They would be refused for room that its unit may give back.
+    /// Makes all writes wait until the hold ends. Otherwise they would be refused for lack of room that the held unit
+    /// may still give back.
     pub const fn overdraw(&mut self) {
         if let Some(hold) = &mut self.hold {
             hold.is_overdrawn = true;
         }
     }
 
-    /// Whether [`Shard::overdraw`] is in force.
+    /// Returns whether [`Shard::overdraw`] is in effect.
     pub fn is_overdrawn(&self) -> bool {
         self.hold.as_ref().is_some_and(|hold| hold.is_overdrawn)
     }
 
-    /// Whether any key or field of a scope may have an expiry.
+    /// Returns whether any key or field in a scope may have an expiry.
     pub fn may_expire(&self, scope: Scope) -> bool {
         let may_expire = |number| self.key_counts()[usize::from(number)].expiring > 0 || self.has_expiring_fields();
         numbers(scope.databases).any(|number| may_expire(number) && self.covers(scope, 1 << number))
     }
 
-    /// Whether evictions pass over a key because of its slot.
+    /// Returns whether evictions skip a key because it is in the held scope.
     pub(super) fn is_spared(&self, database: u8, key: &[u8]) -> bool {
         self.spared_scope()
             .is_some_and(|scope| self.has_key(scope, database, key))
     }
 
-    /// Whether that holds for all keys of a database.
+    /// Returns whether evictions skip all keys of a database, because it is unsharded and in the held scope.
     pub(super) fn is_database_spared(&self, database: u8) -> bool {
         let home = self.rules.each[usize::from(database)].database.home();
         self.spared_scope()
@@ -201,77 +222,79 @@ impl Shard {
         hold.spares_slot.then_some(hold.scope)
     }
 
-    /// About the memory that only an abort of this replica's long unit would need: copies, and the old pages of collections.
+    /// Returns the approximate memory that is kept only so that this leader's long unit can be aborted: copied entries,
+    /// the old pages of collections, and staged bytes beyond one element.
     pub fn saved_bytes(&mut self) -> u64 {
         let (Some(long), Some(hold)) = (&self.long, &self.hold) else {
             return 0;
         };
         let copied: u64 = long.parts.iter().map(|part| part.undo.copied_bytes()).sum();
-        // One element at a time is within the limits of requests.
+        // The limits on requests already allow for one element, so it is not counted.
         let staged: usize = long.parts.iter().map(|part| part.staged.len()).sum();
         let copied = copied + staged.saturating_sub(MAX_ELEMENT_BYTES) as u64;
         copied + self.store.scrap().shared_bytes.saturating_sub(hold.shared_bytes)
     }
 
-    /// Whether a procedure of this replica holds a slot.
+    /// Returns whether a paused procedure of this replica holds a slot.
     pub const fn is_held(&self) -> bool {
         self.hold.is_some()
     }
 
-    /// Whether some key takes no writes.
+    /// Returns whether any key is locked against writes, by a long unit, a hold or a move to another shard.
     #[inline]
     pub const fn has_lock(&self) -> bool {
         self.has_slot_lock() || self.has_departure()
     }
 
-    /// Whether some slot takes no writes.
+    /// Returns whether any slot is locked against writes, by a long unit or a hold.
     #[inline]
     pub const fn has_slot_lock(&self) -> bool {
         self.long.is_some() || self.hold.is_some()
     }
 
-    /// Whether a procedure on this slot and these databases has to wait.
+    /// Returns whether a procedure with this scope has to wait for a lock.
     pub fn is_scope_locked(&self, scope: Scope) -> bool {
         let overlaps = |lock: Scope| lock.slot == scope.slot && lock.databases & scope.databases != 0;
         self.is_overdrawn() || self.locks().any(overlaps)
     }
 
-    /// Whether a write to a key has to wait.
+    /// Returns whether a write to a key has to wait for a lock.
     pub fn is_locked(&self, database: u8, key: &[u8]) -> bool {
         self.is_overdrawn()
             || self.is_departing(database, key)
             || self.locks().any(|lock| self.has_key(lock, database, key))
     }
 
-    /// Whether a write to any keys of a database has to wait.
+    /// Returns whether a long unit or a hold locks any keys of a database.
     pub fn is_database_locked(&self, database: u8) -> bool {
         self.locks().any(|lock| self.covers(lock, 1 << database))
     }
 
-    /// Whether the entry that an expiry with this name in the log means is locked.
+    /// Returns whether the entry that an `Expire` command with this hash and version refers to is locked.
     pub fn is_version_locked(&self, hash: u64, version: Version) -> bool {
         let entry = self.find_expiring(hash, version);
         entry.is_some_and(|entry| self.is_locked(self.store.database_of(entry), self.store.key(entry)))
     }
 
-    /// Whether a long unit has ended since the last call whose changes were too many to be told.
+    /// Returns whether a long unit with too many changes to report has ended since the last call.
     pub const fn take_untold(&mut self) -> bool {
         std::mem::replace(&mut self.has_untold, false)
     }
 
+    /// Returns whether a key is in the scope of the open long unit.
     #[inline]
     pub(super) fn is_in_long_unit(&self, database: u8, key: &[u8]) -> bool {
         let long = self.long.as_ref();
         long.is_some_and(|long| self.has_key(long.scope, database, key))
     }
 
-    /// Whether a scope has keys of any of these databases.
+    /// Returns whether a scope can contain keys of any database in the mask `databases`.
     pub(super) fn covers(&self, scope: Scope, databases: u16) -> bool {
         let home = |number: u8| self.rules.each[usize::from(number)].database.home();
         numbers(scope.databases & databases).any(|number| home(number).is_none_or(|home| home == scope.slot))
     }
 
-    /// What the long unit adds to the state hash: 0 without one.
+    /// Returns the open long unit's contribution to the state hash, or 0 if none is open.
     pub(crate) fn long_digest(&self) -> u128 {
         self.long.as_ref().map_or(0, |long| {
             let scope = u64::from(long.scope.slot) << 17 | u64::from(long.scope.databases) << 1;
@@ -280,7 +303,10 @@ impl Shard {
         })
     }
 
-    /// Opens a long unit for its first part. Returns its first version, unless another unit is in the way.
+    /// Opens a long unit if `is_first`, and otherwise continues the open one. Returns the unit's first version.
+    ///
+    /// Returns `None` if a first part finds a unit open, or if a later part finds none with its scope that is still
+    /// running.
     pub(super) fn open_long(&mut self, scope: Scope, is_first: bool) -> Option<Version> {
         if is_first && self.long.is_none() {
             let first = Version::new(self.index, self.position as u16);
@@ -291,7 +317,7 @@ impl Shard {
         (long.scope == scope).then_some(long.first)
     }
 
-    /// Keeps what a part of the open unit has saved, given the counts of keys before that part.
+    /// Adds a part's undo data to the open unit. `before` is the counts of keys before that part.
     pub(super) fn add_part(&mut self, saved: Saved, before: &Counts) {
         self.count_part(before);
         if let Some(long) = self
@@ -304,6 +330,7 @@ impl Shard {
         }
     }
 
+    /// Attributes the change of the counts of keys since `before` to the open unit.
     fn count_part(&mut self, before: &Counts) {
         let after = *self.key_counts();
         if let Some(long) = &mut self.long {
@@ -311,7 +338,7 @@ impl Shard {
         }
     }
 
-    /// The element that was staged last, if it is complete and has `len` bytes.
+    /// Takes the element that was staged last, if it is complete and has `len` bytes.
     #[cold]
     pub(super) fn take_staged(&mut self, len: usize) -> Option<LongElement> {
         let long = self.long.as_mut()?;
@@ -319,7 +346,8 @@ impl Shard {
         (element.len_bytes() == len && len as u64 > PACKED_BYTES).then_some(element)
     }
 
-    /// Makes the open unit final. Returns the version of that, or `None` if there is no such unit.
+    /// Ends the open unit, reports its changes and drops its undo data. Returns the version of the end, or `None` if no
+    /// unit is open or it is being aborted.
     pub(super) fn end_long(&mut self, tell: Tell<'_>) -> Option<Version> {
         let long = self.long.take_if(|long| !long.is_aborting)?;
         if let Some(tell) = tell {
@@ -331,7 +359,7 @@ impl Shard {
         Some(Version::new(self.index, (self.position - 1) as u16))
     }
 
-    /// Takes back the newest part of the open unit, and ends it with its last.
+    /// Undoes the newest part of the open unit. The unit is closed when no part is left.
     pub(super) fn abort_part(&mut self) {
         let Some(long) = &mut self.long else { return };
         long.is_aborting = true;
@@ -354,7 +382,7 @@ impl Shard {
         }
     }
 
-    /// Aborts the open unit outside the log, in a state from which another group is to start.
+    /// Aborts the open unit completely, outside the log. Use it only on a state from which a new Raft group will start.
     pub fn abort_long(&mut self) {
         self.hold = None;
         while self.long.is_some() {
@@ -362,12 +390,14 @@ impl Shard {
         }
     }
 
+    /// Replaces the state of the long unit, for a rollback.
     pub(super) fn set_long(&mut self, long: Option<Long>) {
         if let Some(old) = std::mem::replace(&mut self.long, long) {
             old.discard(self.store.scrap());
         }
     }
 
+    /// Returns the scopes of the open long unit and of the hold.
     fn locks(&self) -> impl Iterator<Item = Scope> {
         let held = self.hold.as_ref().map(|hold| hold.scope);
         self.long.as_ref().map(|long| long.scope).into_iter().chain(held)
@@ -377,6 +407,8 @@ impl Shard {
         scope.databases >> database & 1 == 1 && self.slot_of(database, key) == scope.slot
     }
 
+    /// Reports the net change of each key that the unit has written, in the order of their versions. If there are too
+    /// many, it sets a flag instead.
     fn tell_long(&mut self, long: &Long, tell: &mut dyn FnMut(super::Change<'_>)) {
         if long.saved_keys() > MAX_TOLD {
             self.has_untold = true;

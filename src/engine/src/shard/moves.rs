@@ -1,4 +1,7 @@
-//! Replaces a shard's [`Moves`], takes that back, and says what a departure locks.
+//! Maintains a shard's [`Moves`], its record of the keys that `MOVE` transfers between shards.
+//!
+//! A *departure* is a key that is being moved from this shard to another. It can be neither read nor written until the
+//! move ends.
 
 use super::undo::Old;
 use super::{Shard, Stamp};
@@ -6,7 +9,7 @@ use crate::codec::Reader;
 use crate::moves::{Departure, Moves};
 use crate::mutants::{Mutant, active};
 
-/// A shard's moves with their part of its state hash.
+/// A shard's record of moves, with its cached contribution to the state hash.
 #[derive(Debug, Default)]
 pub(super) struct HashedMoves {
     moves: Moves,
@@ -21,31 +24,32 @@ impl From<Moves> for HashedMoves {
 }
 
 impl Shard {
-    /// The record of its moves.
+    /// Returns the shard's record of moves.
     #[inline]
     pub const fn moves(&self) -> &Moves {
         &self.moves.moves
     }
 
-    /// Whether some key is on its way to another shard.
+    /// Returns whether any key is being moved to another shard.
     #[inline]
     pub const fn has_departure(&self) -> bool {
         self.moves().departure.is_some()
     }
 
-    /// Whether this key is on its way to another shard.
+    /// Returns whether this key is being moved to another shard.
     #[inline]
     pub fn is_departing(&self, database: u8, key: &[u8]) -> bool {
         let is_meant = |departure: &Departure| departure.database == database && departure.key == key;
         self.moves().departure.as_deref().is_some_and(is_meant) && !active(Mutant::MoveKeepsSource)
     }
 
-    /// Whether a key of these databases, a bit for each, is on its way to another shard.
+    /// Returns whether a key in a mask of `databases` is being moved to another shard.
     pub fn has_departure_in(&self, databases: u16) -> bool {
         let departure = self.moves().departure.as_ref();
         departure.is_some_and(|departure| databases >> departure.database & 1 == 1)
     }
 
+    /// Replaces the record of moves with an encoded one, and saves the old one in the undo log.
     #[cold]
     pub(super) fn replace_moves(&mut self, bytes: &[u8]) {
         if self.ahead.is_recording() {
@@ -56,7 +60,7 @@ impl Shard {
         self.set_moves(bytes);
     }
 
-    /// Takes the moves from a log operation or an undo record.
+    /// Replaces the record of moves with one that is encoded in a log operation or an undo record.
     #[cold]
     pub(super) fn set_moves(&mut self, bytes: &[u8]) {
         let moves = Moves::decode(&mut Reader::new(bytes));

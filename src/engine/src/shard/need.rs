@@ -1,5 +1,8 @@
-//! Makes room for one write whose growth is known exactly, without evicting a key that it uses, or one of a paused
-//! procedure's slot.
+//! Makes room for a single write whose growth is known exactly.
+//!
+//! The caller describes the write as a [`Need`], and [`Shard::offer_room`] offers victims for it: first within each
+//! database's quota, and then within the shard's budget. It never offers a key that the write uses, or one that a
+//! paused procedure or a long unit depends on. Such keys are *spared*.
 
 use super::rules::numbers;
 use super::txn::draft::Draft;
@@ -9,28 +12,30 @@ use crate::batch::Operation;
 use crate::command::Victim;
 use crate::mutants::{Mutant, active};
 
-/// The most entries that one call offers, and that it passes over.
+/// Maximum number of entries that one call offers, and also the maximum that it spares.
 const MAX_OFFERED: usize = 16_384;
 
 /// The room that a write needs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Need {
-    /// What it adds to the shard, by [`Shard::cost`].
+    /// Bytes that the write adds to the shard, by [`Shard::cost`].
     pub bytes: u64,
-    /// The entries that it adds.
+    /// Number of entries that the write adds.
     pub records: u64,
-    /// What it adds to each database.
+    /// Bytes that the write adds to each database.
     pub by_database: ByDatabase,
-    /// The hashes of the keys that it uses.
+    /// Hashes of the keys that the write uses, which must not be evicted for it.
     pub spared: Vec<u64>,
-    /// Entries that have expired, and must be removed before it.
+    /// Expired entries that must be removed before the write.
     pub expired: Vec<Victim>,
-    /// The bytes that the shard held after the last step of evictions for it.
+    /// The shard's expected size in bytes after the victims of the last call of [`Shard::offer_room`] are removed.
+    /// `None` before the first call.
     pub reached_bytes: Option<u64>,
 }
 
 impl Shard {
-    /// Whether anything may have to be evicted, or removed after its expiry, for writes that add at most so many bytes and entries.
+    /// Returns whether writes that add at most these bytes and entries may require an eviction, or the removal of an
+    /// expired entry.
     #[inline]
     pub fn may_need_room(&self, (bytes, records): (u64, u64)) -> bool {
         let is_crowded = |number: u8| {
@@ -42,19 +47,21 @@ impl Shard {
             && (self.over_budget(bytes, records) || (self.has_quotas() && numbers(self.rules.limited).any(is_crowded)))
     }
 
-    /// Whether any entry may be removed to make room: one that can be evicted, or one that has expired.
+    /// Returns whether any entry may be removed to make room, because it is evictable or has expired.
     #[inline]
     pub fn may_make_room(&self) -> bool {
         self.evicts() || self.may_reclaim_expired()
     }
 
-    /// Whether victims of this cost are enough for one step under a lowered limit.
+    /// Returns whether the shard is above a lowered limit, and victims that cost `freed_bytes` are enough for one step
+    /// towards it.
     #[inline]
     pub(super) fn is_eviction_step(&self, freed_bytes: u64) -> bool {
         freed_bytes >= Self::MAX_VICTIM_BYTES_PER_CALL && self.exceeds_lowered_limit()
     }
 
-    /// Whether a database that evicts nothing is above its quota, and has no expired entries that may make room.
+    /// Returns whether a database that evicts nothing is above its quota, and has no expired entries that could make
+    /// room.
     pub fn exceeds_fixed_quota(&self, database: u8) -> bool {
         let used = self.store.census().usage[usize::from(database)].bytes;
         !self.is_evictable(database)
@@ -62,7 +69,7 @@ impl Shard {
             && !self.may_reclaim_expired_in(database)
     }
 
-    /// What an operation would add if it were applied next.
+    /// Returns the room that an operation would need if it were applied next.
     pub fn need_of(&mut self, operation: &Operation<'_>) -> Need {
         let mut need = Need::default();
         match (operation.scoped_command(), operation.atomic()) {
@@ -98,19 +105,23 @@ impl Shard {
         need
     }
 
-    /// Offers what has to go for a write, and a part of what a lowered limit leaves. Returns `false` if it has stopped early, so that
-    /// another call is to follow once those are gone. Nothing is offered for what can never fit.
+    /// Offers the victims that a write needs, and some of the excess over a lowered limit. It offers nothing for a
+    /// write that can never fit.
+    ///
+    /// Returns `false` if it stopped early. The caller should then call again after those victims are removed.
     pub fn offer_room(&mut self, need: &mut Need, victims: &mut Vec<Victim>) -> bool {
         self.offer_room_within(need, usize::MAX, victims)
     }
 
-    /// [`Shard::offer_room`] that also stops early after `max_victims`. Victims do not count while they only make up for what others
-    /// have written since the last call with this `need`, so every call gains room.
+    /// Offers victims like [`Shard::offer_room`], but also stops early after `max_victims`.
+    ///
+    /// Victims that only compensate for what others have written since the last call with this `need` do not count
+    /// towards that limit, so every call makes progress.
     pub fn offer_room_within(&mut self, need: &mut Need, max_victims: usize, victims: &mut Vec<Victim>) -> bool {
         let (most_bytes, most_records) = (self.config.budget_bytes, self.config.max_records.unwrap_or(u64::MAX));
         let exceeds_quota = |number: u8| {
             let added = need.by_database[usize::from(number)];
-            // How much of a database that does not evict has expired is not known yet.
+            // In a database that does not evict, an unknown part may have expired, so the write may still fit.
             let is_unknown = !self.is_evictable(number) && self.may_reclaim_expired_in(number);
             let held = if is_unknown { 0 } else { self.unevictable_bytes(number) };
             self.quota(number) > 0 && added > 0 && held + added > self.quota_ceiling(number)
@@ -137,7 +148,7 @@ impl Shard {
         for number in numbers(self.rules.bounded).filter(|_| may_fit && !active(Mutant::QuotaIgnored)) {
             let (place, before) = (usize::from(number), choice.freed.0);
             let (added, held) = (need.by_database[place], self.store.census().usage[place].bytes);
-            // What a paused procedure has added is for that to make room for.
+            // A paused procedure makes room for its own growth, so other writes do not evict for it.
             if self.is_held()
                 && (self.is_database_spared(number)
                     || (added == 0 && !need.spared.is_empty() && self.is_database_locked(number)))
@@ -169,8 +180,8 @@ impl Shard {
         !choice.is_cut_short && choice.victims.len() - choice.first < MAX_OFFERED
     }
 
-    /// Offers expired entries of the databases that do not evict, until what a write adds fits their quotas. Returns `false` if there were
-    /// too few.
+    /// Offers expired entries of the databases that have a quota and do not evict, until the growth in `by_database`
+    /// fits. Returns `false` if there are too few.
     fn offer_expired(&mut self, by_database: &ByDatabase, choice: &mut Choice<'_>) -> bool {
         self.with_fixed_quota().all(|number| {
             let (place, before) = (usize::from(number), choice.freed.0);
@@ -190,22 +201,30 @@ impl Shard {
     }
 }
 
-/// The victims of one call.
+/// The state of one call of [`Shard::offer_room_within`].
 struct Choice<'a> {
+    /// Sorted hashes of the keys that the write uses.
     named: &'a [u64],
+    /// The caller's list, to which victims are appended.
     victims: &'a mut Vec<Victim>,
+    /// Length of `victims` before this call.
     first: usize,
-    /// They stay offered until the end, so that they are not chosen again.
+    /// Entries that were chosen but must not be evicted. They stay offered until the call ends, so that they are not
+    /// chosen again.
     spared: Vec<crate::arena::Ref>,
+    /// Total cost and number of this call's victims.
     freed: (u64, u64),
-    /// The room of earlier calls that other writes have taken.
+    /// Bytes that earlier calls freed for this write, and that other writes have since taken.
     lost_bytes: u64,
+    /// Number of victims that may still be chosen, apart from those that compensate for `lost_bytes`.
     victims_left: usize,
+    /// Whether the search stopped because `victims_left` reached 0.
     is_cut_short: bool,
 }
 
 impl Choice<'_> {
-    /// Whether to look for another victim, which `is_needed` by the write and not only by a lowered limit.
+    /// Returns whether another victim may be chosen. The limit is higher if the write itself needs it (`is_needed`)
+    /// than if only a lowered limit does.
     fn goes_on(&mut self, is_needed: bool) -> bool {
         self.is_cut_short = self.victims_left == 0;
         let most = if is_needed {
@@ -216,6 +235,7 @@ impl Choice<'_> {
         !self.is_cut_short && self.victims.len() - self.first < most && self.spared.len() < MAX_OFFERED
     }
 
+    /// Accepts an entry that was just offered as a victim, or sets it aside if it must be spared.
     fn take(&mut self, shard: &Shard, victim: Victim) {
         let entry = shard.store.find_version(victim.hash, victim.version);
         let entry = entry.expect("invariant: it was offered just now");
@@ -224,7 +244,7 @@ impl Choice<'_> {
             let (database, key) = name();
             shard.is_spared(database, key) || hold.used.contains(&victim.hash)
         });
-        // What an abort is going to put back must be there to be replaced.
+        // An abort restores what the long unit has written, so those entries must still exist.
         let is_written = shard.long.as_ref().is_some_and(|long| {
             let (database, key) = name();
             (victim.version >= long.first || shard.hold.is_none()) && shard.is_in_long_unit(database, key)

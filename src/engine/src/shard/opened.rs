@@ -1,4 +1,5 @@
-//! Keys that a command has looked up, to read them or to [edit](super::Unit) them.
+//! *Opened* keys: handles to keys that a command has looked up once, to read or [edit](super::Unit) them without
+//! further lookups.
 
 use std::cell::Cell;
 
@@ -12,46 +13,54 @@ use crate::collection::{Collection, Elements};
 use crate::command::Victim;
 use crate::version::Version;
 
-/// A key that has been looked up. It is good until the shard is changed otherwise than through it.
+/// A handle to a key that has been looked up. It is valid until the shard is changed other than through this handle.
 #[derive(Debug)]
 pub struct Opened<'k> {
     pub(super) database: u8,
     pub(super) key: &'k [u8],
     pub(super) hash: u64,
-    /// Its entry, which may have expired.
+    /// The key's entry in the store, which may have expired.
     pub(super) stored: Option<Ref>,
+    /// Whether `stored` is an entry that counts as present.
     pub(super) is_live: bool,
+    /// Where the key's value is read from.
     pub(super) contents: Contents,
-    /// Where the last search has ended, if it has not changed since.
+    /// The position at which the last search in the collection ended. It speeds up an edit there, and is reset by any
+    /// change.
     pub(super) bookmark: Cell<Bookmark>,
 }
 
-/// Where a key's collection is.
+/// The location of an opened key's value.
 #[derive(Debug)]
 pub(super) enum Contents {
+    /// The value is in the key's entry, if there is one.
     InStore,
-    /// An earlier version is read in its place.
+    /// A retained earlier version of a collection is read instead of the entry.
     Retained(Collection),
+    /// A retained earlier version of a long string is read instead of the entry.
     RetainedString(Pages),
-    /// It has been taken out of the store for edits.
+    /// The collection has been taken out of the store for editing.
     Edited(Edited),
 }
 
+/// A collection that a unit is editing outside the store.
 #[derive(Debug)]
 pub(super) struct Edited {
     pub(super) collection: Collection,
-    /// The key's place among those that the unit has written.
+    /// The key's position among the keys that the unit has written.
     pub(super) place: usize,
-    /// What its entry had and cost, and its elements then.
+    /// The entry's version and lifetime when the collection was taken out.
     pub(super) stamp: Stamp,
+    /// The entry's cost at that time.
     pub(super) cost: u64,
+    /// The number of elements at that time.
     pub(super) count: u64,
 }
 
-/// What a key holds.
+/// The value of an opened key.
 #[derive(Debug, Clone, Copy)]
 pub enum Held<'a> {
-    /// Nothing.
+    /// The key is absent or has expired.
     Absent,
     /// A string.
     String(Text<'a>),
@@ -60,18 +69,19 @@ pub enum Held<'a> {
 }
 
 impl<'k> Opened<'k> {
-    /// Its database and key.
+    /// Returns the database and the key.
     pub const fn name(&self) -> (u8, &'k [u8]) {
         (self.database, self.key)
     }
 
-    /// The version and the expiry of its entry, if it is present.
+    /// Returns the entry's version and expiry, if the key is present.
     pub fn stamp(&self, shard: &Shard) -> Option<(Version, u64)> {
         let view = shard.store.view(self.live()?);
         Some((view.version, view.expires_at_ms))
     }
 
-    /// Its entry, if that counts as absent although shard time has not reached its expiry. A linearizable read must wait until it has.
+    /// Returns the entry as a victim, if it has expired by the reader's clock but not yet by shard time. A linearizable
+    /// read must wait until shard time has reached that expiry.
     pub fn due(&self, shard: &Shard) -> Option<Victim> {
         let entry = self
             .stored
@@ -80,7 +90,7 @@ impl<'k> Opened<'k> {
         Some(Victim { hash, version })
     }
 
-    /// What it holds.
+    /// Returns the key's value.
     #[inline]
     pub fn held<'a>(&'a self, shard: &'a Shard) -> Held<'a> {
         match (&self.contents, self.live()) {
@@ -96,7 +106,8 @@ impl<'k> Opened<'k> {
         }
     }
 
-    /// [`Elements::search`] in its collection. An edit that follows at that rank is quicker.
+    /// Runs [`Elements::search`] in the key's collection, and remembers the position, so that an edit at that rank is
+    /// faster.
     #[inline]
     pub fn search<'a>(&'a self, shard: &'a Shard, name: &[u8]) -> (u64, Option<&'a [u8]>) {
         let Held::Collection(elements) = self.held(shard) else {
@@ -107,12 +118,13 @@ impl<'k> Opened<'k> {
         (bookmark.rank, value)
     }
 
+    /// Returns the key's entry, unless it counts as absent.
     #[inline]
     pub(super) fn live(&self) -> Option<Ref> {
         self.stored.filter(|_| self.is_live)
     }
 
-    /// Finds its entry again, after the shard has changed.
+    /// Looks up the key again, after the shard has changed.
     pub(super) fn refresh(&mut self, shard: &Shard) {
         self.bookmark.take();
         self.stored = shard.store.find_in(self.database, self.hash, self.key);
@@ -121,7 +133,8 @@ impl<'k> Opened<'k> {
 }
 
 impl Shard {
-    /// Looks a key up at `now_ms` or shard time, whichever is later, and counts it as used. One that `is_read` counts as a hit or a miss.
+    /// Looks up a key, and counts a use. Expiry is judged at `now_ms` or shard time, whichever is later. With
+    /// `is_read`, the lookup also counts as a hit or a miss.
     #[inline]
     pub fn open<'k>(&mut self, (database, key): (u8, &'k [u8]), now_ms: u64, is_read: bool) -> Opened<'k> {
         let opened = self.look_up((database, key), now_ms);
@@ -134,7 +147,8 @@ impl Shard {
         opened
     }
 
-    /// [`Shard::open`] for a read that does not count as a use, unless [`Shard::count_use_of`] follows.
+    /// Looks up a key like [`Shard::open`] and counts a hit or a miss, but no use. [`Shard::count_use_of`] can add
+    /// that.
     #[inline]
     pub fn inspect<'k>(&mut self, name: (u8, &'k [u8]), now_ms: u64) -> Opened<'k> {
         let opened = self.look_up(name, now_ms);
@@ -142,7 +156,7 @@ impl Shard {
         opened
     }
 
-    /// Counts the read of a key as a use.
+    /// Counts a read of an opened key as a use, which delays its eviction.
     #[inline]
     pub fn count_use_of(&mut self, opened: &Opened<'_>) {
         self.count_read(opened.hash, opened.live(), Executors::One);
@@ -165,7 +179,8 @@ impl Shard {
         }
     }
 
-    /// Opens a collection for reading as it was at a version, if that is its current one or has been [retained](Shard::retain).
+    /// Opens a key for reading at `version`. Returns `None` unless that is its current version or has been
+    /// [retained](Shard::retain).
     pub fn reopen<'k>(&mut self, (database, key): (u8, &'k [u8]), version: Version, now_ms: u64) -> Option<Opened<'k>> {
         let mut opened = Opened {
             database,

@@ -1,6 +1,11 @@
-//! Which keys a shard has after a split, and the removal of the others.
+//! Tracks which slots a shard owns after a split, and removes the entries of the others.
 //!
-//! A [division](super::division) leaves none to remove. A split of an earlier release does, and so may a recovery. A step of pruning ends after a number of entries or of bytes, in hash order, so all replicas remove the same entries.
+//! An entry in a slot that the shard no longer owns is a *leftover*, and removing leftovers through the log is
+//! *pruning*. A [division](super::division) needs no pruning. A split by an earlier release does, and so may a
+//! recovery.
+//!
+//! Pruning goes in hash order, and each step ends after a fixed number of entries or bytes, so all replicas remove the
+//! same entries.
 
 use super::Shard;
 use crate::digest;
@@ -8,25 +13,28 @@ use crate::mutants::{Mutant, active};
 use crate::slots::slot_of;
 use crate::split::{Ownership, Pruning};
 
-/// Entries that a step examines, and bytes that it removes. It holds up the core of every replica at the same moment.
+/// Number of entries that one step examines. Steps are short, because each occupies a core of every replica at the same
+/// time.
 const STEP_ENTRIES: usize = 1_024;
+/// Total cost of removed entries after which a step ends.
 const STEP_BYTES: u64 = 256 << 10;
 
 impl Shard {
-    /// Which slots it has.
+    /// Returns the record of the slots that the shard owns.
     #[must_use]
     pub const fn ownership(&self) -> &Ownership {
         &self.ownership
     }
 
-    /// Whether it serves a key, as far as splits decide that.
+    /// Returns whether a key's slot still belongs to this shard. It is always true for a shard that has never taken
+    /// part in a split.
     #[inline]
     #[must_use]
     pub fn owns(&self, database: u8, key: &[u8]) -> bool {
         !self.was_split() || self.ownership.has(self.slot_of(database, key))
     }
 
-    /// Whether it has ever taken part in a split.
+    /// Returns whether the shard has ever taken part in a split.
     #[inline]
     #[must_use]
     pub const fn was_split(&self) -> bool {
@@ -44,20 +52,20 @@ impl Shard {
         };
     }
 
-    /// The state hash without the ownership.
+    /// Returns the state hash without the contribution of the ownership.
     pub(crate) fn content_hash(&self) -> u128 {
         let beside = self.rules.digest.wrapping_add(self.catalog.digest());
         let beside = beside.wrapping_add(self.moves.digest);
         digest::shard(self.digests.total().wrapping_add(beside), self.time_ms)
     }
 
-    /// Whether an entry of this key only waits to be pruned or freed.
+    /// Returns whether an entry with this key is a leftover, which only waits to be pruned or freed.
     #[inline]
     pub(crate) fn is_leftover(&self, database: u8, key: &[u8]) -> bool {
         (self.ownership.pruning != Pruning::Done || self.store.has_departed()) && !self.owns(database, key)
     }
 
-    /// Applies one step of pruning. `removed` is called with each database and key.
+    /// Applies one step of pruning, and calls `removed` with the database and key of each removed entry.
     pub(crate) fn prune(&mut self, mut removed: impl FnMut(u8, &[u8])) {
         let mut at = match self.ownership.pruning {
             Pruning::Done => return,
@@ -103,6 +111,7 @@ impl Shard {
         });
     }
 
+    /// Returns a key's slot. All keys of an unsharded database have the same one.
     pub(super) fn slot_of(&self, database: u8, key: &[u8]) -> u16 {
         let home = self.rules.each[usize::from(database)].database.home();
         home.unwrap_or_else(|| slot_of(key))

@@ -1,19 +1,21 @@
-//! One step of a deletion by prefix.
+//! Applies one step of a deletion by prefix.
 //!
-//! A step ends after a number of entries or of bytes, in hash order. Neither depends on how a replica has laid out its index, so all
-//! delete the same keys. A step moves no more entries out of sparse pages than one write does, and leaves the rest to
-//! [`Shard::repack`].
+//! The deletion goes in hash order, and a step ends after a number of entries or bytes. Neither depends on the layout
+//! of a replica's index, so all replicas delete the same keys. A step compacts no more memory than a single write does,
+//! and leaves the rest to [`Shard::repack`].
 
 use super::{Change, ChangeKind, Prior, Shard};
 use crate::atomic::{Answer, DeletePrefix};
 use crate::mutants::{Mutant, active};
 use crate::version::Version;
 
-/// Bytes of matching entries after which a step ends: removing an entry hashes its value.
+/// Total cost of matching entries after which a step ends. Removing an entry hashes its value, so the work grows with
+/// its size.
 const STEP_BYTES: u64 = 1 << 20;
 
 impl Shard {
-    /// Applies a step, and calls `tell` with each removal. `None`: it is a flush that has to wait.
+    /// Applies one step, and calls `tell` with each removal. Returns `None` if the step is a flush that must wait for a
+    /// long unit.
     pub(crate) fn delete_prefix(
         &mut self,
         step: &DeletePrefix<'_>,
@@ -29,7 +31,7 @@ impl Shard {
         }
         matches.sort_unstable();
         self.store.maintain();
-        // Only colliding hashes take a step past its limit. Their removals share its last position.
+        // A step exceeds its limit only if hashes collide. The extra removals then share its last position.
         let (last, mut version) = (self.position + u32::from(step.limit) - 1, Version::ABSENT);
         for (hash, written) in matches {
             let position = self.position.min(last);
@@ -52,7 +54,7 @@ impl Shard {
         Some(Answer::deleted(version, count, next))
     }
 
-    /// The hashes and versions of a step's live entries, and the cursor of the next step.
+    /// Returns the hash and version of each live entry that a step deletes, and the cursor of the next step.
     fn find_prefixed(&self, step: &DeletePrefix<'_>) -> (Vec<(u64, Version)>, Option<u64>) {
         let mut matches = Vec::new();
         let (mut at, mut examined, mut bytes, mut last) = (step.cursor, 0, 0, None);

@@ -1,5 +1,8 @@
-//! Makes room in the databases that evict at a quota. They give up their own oldest entries, and never a key that the writes name.
-//! A database that does not evict gives up only expired entries, for [one write at a time](Shard::offer_room).
+//! Makes room for a batch of commands in the databases that evict at their *quota*, which is a limit on one database's
+//! bytes.
+//!
+//! Such a database evicts its own oldest entries, but never a key that the commands name. A database that does not
+//! evict can only lose expired entries, and does so for [one write at a time](Shard::offer_room).
 
 use super::Shard;
 use super::rules::numbers;
@@ -7,29 +10,29 @@ use crate::command::{Command, Victim};
 use crate::config::DATABASES;
 use crate::mutants::{Mutant, active};
 
-/// Bytes by database.
+/// A number of bytes for each database.
 pub type ByDatabase = [u64; DATABASES as usize];
 
 impl Shard {
-    /// Whether any database has a quota.
+    /// Returns whether any database has a quota.
     #[inline]
     pub const fn has_quotas(&self) -> bool {
         self.rules.limited != 0
     }
 
-    /// The databases that have a quota and do not evict.
+    /// Returns the databases that have a quota and do not evict.
     pub(super) fn with_fixed_quota(&self) -> impl Iterator<Item = u8> + use<> {
         numbers(self.rules.limited & !self.rules.bounded)
     }
 
-    /// Whether so many bytes exceed the whole quota of the selected database.
+    /// Returns whether `bytes` would exceed the selected database's quota even if the database were empty.
     #[inline]
     pub(super) fn never_fits_quota(&self, bytes: u64) -> bool {
         self.is_governed() && (1..bytes).contains(&self.quota_ceiling(self.store.database))
     }
 
-    /// A database that holds more than its quota, and has entries left to offer. One with a locked slot may do so until
-    /// that is free.
+    /// Returns an evicting database that is above its quota and still has entries to offer. A database with a locked
+    /// slot is skipped, and may stay above its quota until the lock ends.
     pub fn exceeded_quota(&self) -> Option<u8> {
         numbers(self.rules.bounded).find(|&number| {
             let usage = self.store.census().usage[usize::from(number)];
@@ -40,8 +43,11 @@ impl Shard {
         })
     }
 
-    /// Offers what has to go so that `commands`, each with its database, fit their quotas, and a part of what a lowered quota leaves.
-    /// Returns whether they will fit, as far as removals decide that. If not, each needs [`Shard::offer_room`].
+    /// Offers the victims that `commands` need to fit their quotas, and some of the excess over a lowered quota. Each
+    /// command comes with its database.
+    ///
+    /// Returns `false` if these victims may not be enough. Each command then needs its own call of
+    /// [`Shard::offer_room`].
     pub fn make_quota_room<'a, 'c: 'a>(
         &mut self,
         commands: &(impl Iterator<Item = (u8, &'a Command<'c>)> + Clone),
@@ -50,7 +56,7 @@ impl Shard {
         self.make_quota_room_within(commands, usize::MAX, victims)
     }
 
-    /// [`Shard::make_quota_room`] that stops when `victims` holds `max_victims`.
+    /// Offers victims like [`Shard::make_quota_room`], but stops when `victims` has `max_victims`.
     pub fn make_quota_room_within<'a, 'c: 'a>(
         &mut self,
         commands: &(impl Iterator<Item = (u8, &'a Command<'c>)> + Clone),
@@ -82,7 +88,7 @@ impl Shard {
                     (shard.command_hash(command), shard.needs_among(command, &repeated))
                 });
                 named.push(hash);
-                // Everything would be evicted in vain for what can never fit.
+                // A write that can never fit is not counted, or everything would be evicted for it in vain.
                 incoming += if fixed + needed > ceiling { 0 } else { needed };
             }
             self.touch_all(&named);

@@ -1,4 +1,5 @@
-//! Fills a shard from a snapshot.
+//! Builds a shard from a snapshot: [`Shard::restore`] begins, [`Restore::push`] adds the entries, and
+//! [`Restore::finish`] verifies them against the snapshot's header.
 
 use super::{GROUP, MAX_EXPIRY_MS, Shard, valid_key};
 use crate::arena::Ref;
@@ -17,32 +18,37 @@ use crate::store::{LEVELS, Levels};
 #[derive(Debug)]
 pub struct Restore {
     shard: Shard,
+    /// The entries so far, in one list for each level of recency.
     levels: Levels,
+    /// The snapshot's header, with the totals to verify.
     head: SnapshotHead,
-    /// The collection whose parts are coming.
+    /// A collection of which more parts follow.
     partial: Option<Collection>,
+    /// A long string of which more parts follow.
     string: StringLoader,
+    /// The pieces so far of a single element that spans several parts.
     fragments: Fragments,
 }
 
-/// A snapshot that does not add up. The shard it was to become is gone: fetch the snapshot again.
+/// A snapshot is inconsistent. The partly restored shard is unusable, so fetch the snapshot again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
-    /// Keys or values of a length no entry can have, a version later than the snapshot, or a part of a collection out of its place.
+    /// An entry is invalid. For example, a length is impossible, its version is later than the snapshot, or a part of a
+    /// collection is out of order.
     #[error("the snapshot contains an invalid entry")]
     Entry,
-    /// Entries, their sizes or their digest are not what the head says.
+    /// The number, the total cost or the state hash of the entries differs from the header.
     #[error("the snapshot's entries do not match its header")]
     Mismatch,
 }
 
 impl Shard {
-    /// Begins a shard from a snapshot. `config` is the replicated configuration at that point of the log.
+    /// Begins to restore a shard from a snapshot. `config` is the replicated configuration at the snapshot's log index.
     pub fn restore(config: ShardConfig, head: SnapshotHead) -> Restore {
         let mut shard = Self::new(config);
         shard.index = head.index;
         shard.store.removals.start_at(head.index);
-        // The head is of the end of a log entry: the next begins with its own `begin`.
+        // A snapshot is taken between log entries, so no command may be applied before the next `begin`.
         shard.position = u32::from(u16::MAX) + 1;
         shard.time_ms = head.time_ms;
         shard.tolerated = head.tolerated;
@@ -66,18 +72,21 @@ impl Shard {
 }
 
 impl Restore {
-    /// As [`Shard::set_eager`], which also holds for the shard that this becomes.
+    /// Calls [`Shard::set_eager`] on the shard that is being restored. The setting remains after the restore.
     pub fn set_eager(&mut self, eager: bool) {
         self.shard.set_eager(eager);
     }
 
-    /// Adds entries; their cache misses overlap. Apart from the parts of a collection, the order does not matter, but recency is best kept if coldest come first within a
-    /// degree. That each key comes once is not looked at here: [`Restore::finish`] finds it by the digest.
+    /// Adds a batch of entries, whose cache misses overlap.
+    ///
+    /// The parts of a collection must be in order. Otherwise any order works, but the eviction order is best preserved
+    /// if the coldest entries of each recency level come first. Duplicate keys are not detected here, but by the state
+    /// hash in [`Restore::finish`].
     ///
     /// # Errors
-    /// If an entry cannot be part of the snapshot.
+    /// If an entry is invalid.
     pub fn push(&mut self, entries: &[SnapshotEntry<'_>]) -> Result<(), RestoreError> {
-        // Each bucket is asked for some entries ahead, and comes while those are added.
+        // Each entry's index bucket is prefetched `GROUP` entries before the entry is added.
         let mut hashes = [0; GROUP];
         for at in 0..entries.len() + GROUP {
             let hash = &mut hashes[at % GROUP];
@@ -123,6 +132,7 @@ impl Restore {
         Ok(())
     }
 
+    /// Adds one part of a collection, and stores the collection after its last part.
     fn push_part(&mut self, hash: u64, entry: &SnapshotEntry<'_>, part: Part) -> Result<(), RestoreError> {
         if !(1..=LAST_KIND).contains(&part.kind) {
             return Err(RestoreError::Entry);
@@ -142,7 +152,7 @@ impl Restore {
         Ok(())
     }
 
-    /// Adds an entry with this value in its stored form.
+    /// Adds an entry to the store and to the state hash. `value` is its complete stored form.
     #[inline]
     fn add(&mut self, hash: u64, entry: &SnapshotEntry<'_>, value: (Form, Text<'_>)) -> Ref {
         let shard = &mut self.shard;
@@ -152,10 +162,10 @@ impl Restore {
         shard.store.restore(hash, entry, value, &mut self.levels)
     }
 
-    /// The shard, once every entry was added.
+    /// Returns the shard, after the last entry has been added.
     ///
     /// # Errors
-    /// If what was added is not what the head describes.
+    /// If the entries do not match the snapshot's header.
     pub fn finish(mut self) -> Result<Shard, RestoreError> {
         let (shard, head) = (&mut self.shard, &self.head);
         shard.store.finish_restore(&self.levels);

@@ -1,7 +1,9 @@
-//! Versions of collections and of long strings that are being read in parts. They are no part of the replicated state.
+//! *Retains* old versions of collections and long strings, so that a reply that is read in parts stays consistent while
+//! the key changes. Retained versions are not replicated.
 //!
-//! A version shares its memory with the key's entry, and holds more of its own the more that changes. [`Shard::reclaim`] measures this, and
-//! the node [drops](Shard::drop_retained_version) versions while its core holds too much. Their readers start again, or fail.
+//! A retained version shares its memory with the key's entry, and needs more of its own the more the entry changes.
+//! [`Shard::reclaim`] measures that memory, and the node [drops](Shard::drop_retained_version) versions while a core
+//! holds too much. Their readers then start again, or fail.
 
 use super::Shard;
 use super::opened::Contents;
@@ -9,24 +11,30 @@ use crate::collection::Collection;
 use crate::collection::pages::{Pages, Text};
 use crate::version::Version;
 
-/// Versions that are retained at once, and for how long one is after its last use, in milliseconds.
+/// Maximum number of versions that a shard retains at once.
 const MAX_RETAINED: usize = 256;
+/// Time for which a version is retained after its last use.
 const RETAINED_MS: u64 = 60_000;
 
-/// Blocks that one call of [`Shard::reclaim`] frees, and about how many nodes it compares.
+/// Number of blocks that one call of [`Shard::reclaim`] frees.
 const FREED_PER_CALL: usize = 64;
+/// Approximate number of tree nodes that one call of [`Shard::reclaim`] compares.
 const COMPARED_PER_CALL: usize = 16 << 10;
 
+/// One retained version of a key's value.
 #[derive(Debug)]
 pub(super) struct Retained {
     database: u8,
     key: Box<[u8]>,
     version: Version,
     value: Value,
+    /// Number of readers that have not released it.
     readers: usize,
+    /// Time of its last use.
     used_ms: u64,
-    /// The cost of what it did not share with the key's entry when that had the version `compared`.
+    /// Cost of the memory that it did not share with the key's entry at the last measurement.
     held_bytes: u64,
+    /// Version of the key's entry at that measurement.
     compared: Version,
 }
 
@@ -37,7 +45,8 @@ enum Value {
 }
 
 impl Shard {
-    /// Keeps a collection or a long string as it is, so that a reader can go on with it after it has changed.
+    /// Retains the current version of a collection or a long string, so that a reader can continue with it after the
+    /// key has changed. Above the limit on versions, it drops the least recently used one.
     pub fn retain(&mut self, database: u8, key: &[u8], now_ms: u64) {
         let Some(entry) = self.store.find_in(database, self.hash_in(database, key), key) else {
             return;
@@ -71,7 +80,8 @@ impl Shard {
         }
     }
 
-    /// Notes that a reader of a [retained](Shard::retain) version has finished.
+    /// Records that a reader of a [retained](Shard::retain) version has finished. The version is dropped with its last
+    /// reader.
     pub fn release(&mut self, version: Version) {
         let all = self.readers.retained.iter_mut();
         all.filter(|known| known.version == version)
@@ -79,12 +89,12 @@ impl Shard {
         self.drop_retained(|known| known.readers == 0);
     }
 
-    /// One bounded step of freeing what flushes, deleted collections and abandoned readers have left, and of measuring
-    /// what readers hold.
+    /// Does one bounded step of housekeeping. It drops retained versions that have been idle for too long, frees
+    /// flushed and deleted data, and measures the memory of the remaining versions.
     pub fn reclaim(&mut self, now_ms: u64) {
         self.drop_retained(|known| known.used_ms + RETAINED_MS <= now_ms);
         self.free_deleted(FREED_PER_CALL);
-        // Those that were compared longest ago come first.
+        // Versions that were measured longest ago come first.
         self.readers.retained.sort_by_key(|known| known.compared);
         let mut work = 0;
         for known in &mut self.readers.retained {
@@ -106,31 +116,31 @@ impl Shard {
         }
     }
 
-    /// Frees about `most` flushed entries and pages of theirs, and as many nodes of deleted collections and strings. Returns
-    /// whether another call may free more at once.
+    /// Frees about `most` flushed entries or their pages, and as many nodes of deleted collections and strings. Returns
+    /// whether an immediate further call may free more.
     pub fn free_deleted(&mut self, most: usize) -> bool {
         let freed = self.free_flushed(most);
         self.store.scrap().free(most);
         freed > 0 || self.store.has_scrap()
     }
 
-    /// The bytes that [`Shard::free_deleted`] has yet to free, at most.
+    /// Returns an upper bound of the bytes that [`Shard::free_deleted`] has yet to free.
     #[inline]
     pub const fn deleted_bytes(&self) -> u64 {
         self.store.deleted_bytes()
     }
 
-    /// Whether [`Shard::reclaim`] has anything left to free.
+    /// Returns whether [`Shard::reclaim`] has anything left to free.
     pub fn has_leftovers(&self) -> bool {
         !self.readers.retained.is_empty() || self.store.has_scrap() || self.store.has_flushed()
     }
 
-    /// The memory that only retained versions hold, as [`Shard::reclaim`] has last measured it.
+    /// Returns the memory that only retained versions hold, as last measured by [`Shard::reclaim`].
     pub fn retained_bytes(&self) -> u64 {
         self.readers.retained.iter().map(|known| known.held_bytes).sum()
     }
 
-    /// Drops one retained version. Among those that hold at least their share of the memory, it is the one that was used least recently.
+    /// Drops one retained version: the least recently used among those that hold at least the average amount of memory.
     pub fn drop_retained_version(&mut self) {
         let all = &self.readers.retained;
         let mean = self.retained_bytes() / all.len().max(1) as u64;
@@ -139,7 +149,7 @@ impl Shard {
         self.drop_retained(|known| Some(known.version) == chosen);
     }
 
-    /// A retained version of a key.
+    /// Returns a retained version of a key, and records `now_ms` as its last use.
     pub(super) fn retained(&mut self, database: u8, key: &[u8], version: Version, now_ms: u64) -> Option<Contents> {
         let mut all = self.readers.retained.iter_mut();
         let known = all.find(|known| (known.version, known.database, &*known.key) == (version, database, key))?;
@@ -150,6 +160,7 @@ impl Shard {
         })
     }
 
+    /// Drops the retained versions that `is_done` selects.
     fn drop_retained(&mut self, is_done: impl Fn(&Retained) -> bool) {
         for known in self.readers.retained.extract_if(.., |known| is_done(known)) {
             match known.value {

@@ -1,11 +1,12 @@
-//! How full a shard and its databases are with entries that cannot be evicted, and which limit has refused a write.
+//! Reports how much of a shard's budget and its databases' quotas is taken by entries that cannot be evicted, and
+//! explains which limit refused a write.
 
 use super::Shard;
 use super::rules::numbers;
 use crate::databases::SHARD_REMEDY;
 
 impl Shard {
-    /// The bytes of all entries that no eviction removes.
+    /// Returns the total cost of the entries that cannot be evicted.
     pub fn all_unevictable_bytes(&self) -> u64 {
         if self.evicts() {
             self.fixed().0
@@ -14,16 +15,17 @@ impl Shard {
         }
     }
 
-    /// The thousandths of this shard's part of a database's quota that are filled with entries which cannot be evicted; 0 without a quota.
+    /// Returns how much of this shard's part of a database's quota is taken by entries that cannot be evicted, in
+    /// thousandths. It is 0 without a quota.
     pub fn quota_permille(&self, database: u8) -> u64 {
         let filled = self.unevictable_bytes(database).saturating_mul(1_000);
         filled.checked_div(self.quota(database)).unwrap_or(0)
     }
 
-    /// Why this shard, of that `number`, has just refused a write for lack of room, and what to do.
+    /// Returns the error message for a write that was just refused for lack of room, with the remedy. `number` is this
+    /// shard's number, and `databases` is a mask of those that the write may have grown.
     ///
-    /// `databases` has a bit for each that the write may have added to. The limit with the least room is named, since a write that exceeds
-    /// any exceeds that one.
+    /// The message names the limit with the least room, because a write that exceeds any limit exceeds that one.
     #[cold]
     pub fn lack_of_room(&self, number: u16, databases: u16) -> String {
         let is_out_of_records = self.config.max_records.is_some_and(|most| self.store.len() >= most);

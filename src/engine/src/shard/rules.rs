@@ -1,12 +1,22 @@
-//! What the databases' settings mean in one shard: which are closed, which are evicted, and how much each may hold.
+//! Enforces the databases' settings in one shard: which accept keys, which evict, and how much each may hold. A *rule*
+//! is one database's settings as they apply to this shard.
 //!
-//! A database is *governed* if it is unsharded, or has a policy or a quota. It then has an eviction list and a share for pins of its own.
+//! # Terms
+//! - An *unsharded* database keeps all its keys in one slot, and so in one shard.
+//! - A database is *closed* in a shard that must not store its keys: while its placement changes, or because it is
+//!   unsharded in another shard.
+//! - A database is *governed* if it is unsharded, or has its own eviction policy or a quota. It then has its own
+//!   eviction lists and its own allowance for pinned entries.
+//! - A *volatile* database evicts only entries with an expiry.
+//! - An entry is *protected* if its database's policy never evicts it, and *fixed* if it is protected or pinned.
 //!
 //! # Invariants
 //! - A closed database has no entries here, and gets none.
-//! - No eviction removes an entry of a database that does not evict, and such entries never grow past the budget. The same holds for the
-//!   entries without an expiry of a volatile database.
-//! - A write never takes a database past its quota, plus 2 % if it evicts. It is above that only after the quota was lowered.
+//! - No eviction removes a protected entry, and protected entries never grow past the budget.
+//! - A write never takes a database past its quota, plus 2 % if the database evicts. It can be above that only after
+//!   the quota was lowered.
+//!
+//! The [reserve](super::unit) for the workers of a full queue is an exception to these limits.
 
 #[cfg(test)]
 mod tests;
@@ -19,26 +29,32 @@ use crate::digest;
 use crate::entries::Pin;
 use crate::mutants::{Mutant, active};
 
-/// The rules of all databases, and what follows from them: a bit for each database.
+/// The rules of all databases, and masks that are derived from them.
 #[derive(Debug, Default)]
 pub(super) struct Rules {
+    /// The rule of each database.
     pub(super) each: [Rule; DATABASES as usize],
+    /// Mask of the governed databases.
     pub(super) governed: u16,
+    /// Mask of the closed databases.
     closed: u16,
+    /// Mask of the databases that have been assigned a slot for being unsharded, whether or not they are unsharded now.
     placed: u16,
+    /// Mask of the databases that evict.
     evictable: u16,
-    /// The evictable ones that keep their entries without an expiry.
+    /// Mask of the volatile databases, which is a subset of `evictable`.
     volatile: u16,
-    /// Those with a quota.
+    /// Mask of the databases with a quota.
     pub(super) limited: u16,
-    /// Those that evict at a quota.
+    /// Mask of the databases that have a quota and evict.
     pub(super) bounded: u16,
+    /// Mask of the databases that follow another server.
     pub(super) followed: u16,
-    /// 0 while no database was ever set.
+    /// The rules' contribution to the state hash. It is 0 while all rules have their default values.
     pub(super) digest: u128,
 }
 
-/// What a write adds to one database.
+/// The net change that a write makes to one database, in bytes and entries: in total, and among the pinned entries.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Delta {
     pub(super) bytes: i64,
@@ -59,7 +75,7 @@ pub(super) enum Shares {
 }
 
 impl Delta {
-    /// Whether any limit could refuse it.
+    /// Returns whether any amount grows, so that a limit could refuse the write.
     pub(super) const fn grows(self) -> bool {
         self.bytes > 0 || self.records > 0 || self.pinned_bytes > 0 || self.pinned_records > 0 || self.lasting_bytes > 0
     }
@@ -88,7 +104,7 @@ impl Delta {
     }
 }
 
-/// The databases in a mask.
+/// Returns the numbers of the databases in a mask, in ascending order.
 pub(super) fn numbers(mask: u16) -> impl Iterator<Item = u8> + Clone {
     let masks = std::iter::successors(Some(mask), |mask| Some(mask & mask.wrapping_sub(1)));
     masks
@@ -97,29 +113,31 @@ pub(super) fn numbers(mask: u16) -> impl Iterator<Item = u8> + Clone {
 }
 
 impl Shard {
-    /// The databases' rules, by number.
+    /// Returns the databases' rules, by number.
     pub const fn rules(&self) -> &[Rule; DATABASES as usize] {
         &self.rules.each
     }
 
-    /// The databases that have ever been about to become unsharded, a bit for each.
+    /// Returns the mask of the databases that have been assigned a slot for being unsharded, whether or not they are
+    /// unsharded now.
     #[inline]
     pub const fn placed_databases(&self) -> u16 {
         self.rules.placed
     }
 
-    /// The databases that have entries here, a bit for each.
+    /// Returns the mask of the databases that have entries in this shard.
     pub fn occupied_databases(&self) -> u16 {
         self.store.census().occupied()
     }
 
-    /// Whether the shard takes no key of a database.
+    /// Returns whether the shard refuses all keys of a database.
     #[inline]
     pub fn is_closed(&self, database: u8) -> bool {
         self.rules.closed >> database & 1 == 1 && !active(Mutant::ClosingIgnored)
     }
 
-    /// Its votes on the changes of placement that it knows of.
+    /// Returns the shard's vote on each database whose placement is changing. The vote says whether the shard has
+    /// closed the database, which it does only if it holds none of its keys.
     pub fn votes(&self) -> impl Iterator<Item = Vote> {
         let changing = (0..)
             .zip(&self.rules.each)
@@ -131,7 +149,8 @@ impl Shard {
         })
     }
 
-    /// Replaces a database's rule, on every replica at the same place in the log, unless it has a later one.
+    /// Replaces a database's rule, unless the current one has a later revision. Every replica must call this at the
+    /// same point of the log. The database is closed only if it is empty here.
     pub fn set_rule(&mut self, number: u8, mut rule: Rule) {
         // The abort of a long unit may bring keys back.
         let may_return = self
@@ -152,24 +171,25 @@ impl Shard {
         }
     }
 
-    /// Whether any entry may be evicted.
+    /// Returns whether the shard's policy or any database's policy evicts.
     #[inline]
     pub fn evicts(&self) -> bool {
         self.config.policy != Policy::NoEvict || self.rules.evictable != 0
     }
 
-    /// Whether the entries of a database may be evicted.
+    /// Returns whether the entries of a database may be evicted.
     pub const fn is_evictable(&self, database: u8) -> bool {
         self.rules.evictable >> database & 1 == 1
     }
 
-    /// Whether any database is unsharded, or has a policy or a quota.
+    /// Returns whether any database is unsharded, or has its own policy or a quota.
     #[inline]
     pub const fn is_governed(&self) -> bool {
         self.rules.governed != 0
     }
 
-    /// The bytes and the number of the entries that their databases' policies keep. `None` unless the shard has both kinds of entry.
+    /// Returns the total cost and the number of the entries that their databases' policies never evict. Returns `None`
+    /// unless the databases' settings let the shard have both such entries and evictable ones.
     pub fn protected(&self) -> Option<(u64, u64)> {
         if !self.is_governed() || self.rules.evictable == 0 {
             return None;
@@ -188,6 +208,7 @@ impl Shard {
         self.protected_in(database).0 + self.kept_by_pins(self.rules.evictable & 1 << database).0
     }
 
+    /// Returns the total cost and the number of a database's protected entries.
     fn protected_in(&self, database: u8) -> (u64, u64) {
         let census = self.store.census();
         let (usage, count) = (
@@ -204,7 +225,8 @@ impl Shard {
         }
     }
 
-    /// The bytes and the number of the pinned entries that are not [protected](Self::protected) anyway.
+    /// Returns the total cost and the number of the pinned entries, apart from those in databases that are
+    /// [protected](Self::protected) as a whole.
     pub fn evictable_pins(&self) -> (u64, u64) {
         match self.protected() {
             Some(_) => self.kept_by_pins(self.rules.evictable),
@@ -212,7 +234,8 @@ impl Shard {
         }
     }
 
-    /// The bytes and the number of the entries that an evicting shard cannot evict.
+    /// Returns the total cost and the number of the entries that are protected or pinned. It is meaningful only for a
+    /// shard that evicts.
     pub fn fixed(&self) -> (u64, u64) {
         let Some(protected) = self.protected() else {
             return self.kept_by_pins(u16::MAX);
@@ -246,17 +269,18 @@ impl Shard {
         pinned.fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1))
     }
 
-    /// This shard's part of a database's quota; 0: it has none.
+    /// Returns this shard's part of a database's quota in bytes, or 0 if there is no quota.
     pub(super) fn quota(&self, database: u8) -> u64 {
         self.rules.each[usize::from(database)].part_bytes()
     }
 
-    /// How far apply lets a database that evicts at its quota go.
+    /// Returns the size above which writes to an evicting database are refused: its quota plus 2 %.
     pub(super) fn quota_ceiling(&self, database: u8) -> u64 {
         self.quota(database).saturating_add(self.quota(database) / SLACK)
     }
 
-    /// Works out what follows from the rules and the policy.
+    /// Recomputes the masks, the digest and the store's lists. Call it after the rules or the shard's policy have
+    /// changed.
     pub(super) fn follow_rules(&mut self) {
         let (each, policy) = (self.rules.each, self.config.policy);
         let mask = |holds: &dyn Fn(&Rule) -> bool| {
@@ -315,7 +339,7 @@ impl Shard {
             } else {
                 quota
             };
-            // After a cut the leader evicts faster than it writes.
+            // After a quota was lowered, writes are accepted above it, because the leader evicts faster than it writes.
             let is_cut = has(self.rules.evictable)
                 && before(usage.bytes, delta.bytes) > limit
                 && self.protected_in(number).0 + delta.bytes.unsigned_abs() <= limit;

@@ -1,7 +1,8 @@
-//! Writes long strings.
+//! Writes strings, which are stored as shared pages if they are long.
 //!
-//! A string that is written whole is hashed in one piece, as in every release. One that is edited page by page, or moved, has the digest of
-//! its pages until it is written whole again. Replicas compare digests, so the log entry says how strings are edited
+//! A long string has one of two digests. If it was written whole, its bytes are hashed in one piece, as in every
+//! release. Once it is edited page by page, or moved to another key, it has the combined digest of its pages until it
+//! is written whole again. Replicas compare digests, so each log entry states which way of editing it uses
 //! ([`Shard::set_page_edits`]).
 
 #[cfg(test)]
@@ -14,19 +15,21 @@ use crate::collection::pages::{FLAT_BYTES, Pages, Text};
 use crate::entry::Form;
 
 impl Shard {
-    /// Says whether the log entry that is executed next edits strings page by page. That needs [`crate::format::Feature::LongValues`], and
-    /// the entry must be [marked](crate::batch::BatchWriter::mark_page_edits) alike.
+    /// Sets whether the next log entry edits long strings page by page. That requires
+    /// [`crate::format::Feature::LongValues`], and the log entry must be
+    /// [marked](crate::batch::BatchWriter::mark_page_edits) to match.
     #[inline]
     pub const fn set_page_edits(&mut self, has_page_edits: bool) {
         self.has_page_edits = has_page_edits;
     }
 
-    /// Whether the current log entry edits strings page by page.
+    /// Returns whether the current log entry edits long strings page by page.
     pub const fn has_page_edits(&self) -> bool {
         self.has_page_edits
     }
 
-    /// Gives a key of the selected database a string, whatever the budget. One that comes as pages gets their digest.
+    /// Stores a string under a key of the selected database, without checking limits. A long string that is passed as
+    /// pages gets the digest of its pages.
     #[inline]
     pub(super) fn store_string(&mut self, (hash, key, found): (u64, &[u8], Option<Ref>), text: Text<'_>, stamp: Stamp) {
         if text.len() > FLAT_BYTES {
@@ -36,7 +39,7 @@ impl Shard {
         self.store_entry(stamp.version, hash, old, key, &text.to_cow(), stamp.lifetime);
     }
 
-    /// [`Shard::store_string`] for one that is held as pages.
+    /// Does the work of [`Shard::store_string`] for a string that is long enough to be stored as pages.
     #[inline(never)]
     pub(super) fn store_long(&mut self, (hash, key, found): (u64, &[u8], Option<Ref>), text: Text<'_>, stamp: Stamp) {
         let pages = match text {

@@ -1,36 +1,37 @@
-//! Looks at the entries of all databases, for diagnostics and blocked clients. Nothing here counts as a use or a hit.
+//! Inspects the entries of all databases, for diagnostics and for the conditions of blocked clients. Nothing here
+//! counts as a use or a hit.
 
 use super::{EntryRef, Shard};
 use crate::arena::Ref;
 use crate::collection::Elements;
 
-/// An entry that is present.
+/// A description of a live entry.
 #[derive(Debug, Clone, Copy)]
 pub struct Surveyed<'a> {
-    /// Its database.
+    /// The entry's database.
     pub database: u8,
-    /// Its key.
+    /// The entry's key.
     pub key: &'a [u8],
-    /// The bytes of its value, or of all its elements.
+    /// Length of the string, or total length of the collection's elements.
     pub len_bytes: u64,
-    /// The elements of a collection.
+    /// The elements, if the entry is a collection.
     pub elements: Option<Elements<'a>>,
 }
 
 impl Shard {
-    /// The elements of a key that is a collection.
+    /// Returns a key's elements, if it holds a collection that has not expired.
     pub fn elements_of(&self, database: u8, key: &[u8]) -> Option<Elements<'_>> {
         let entry = self.store.find_in(database, self.hash_in(database, key), key)?;
         self.describe(entry)?.elements
     }
 
-    /// An entry whose key has this [hash](Shard::hash_in).
+    /// Describes a live entry whose key has this [hash](Shard::hash_in), if there is one.
     pub fn surveyed(&self, hash: u64) -> Option<Surveyed<'_>> {
         self.describe(self.store.find_hash(hash)?)
     }
 
-    /// Visits up to a thousand entries of each database from the hash `from` on, each with its hash. Returns the hash
-    /// to go on from, if there is more.
+    /// Visits the next entries in hash order from the hash `from` on, up to a thousand of each database. Returns the
+    /// hash to continue from, or `None` at the end.
     pub fn survey(&self, from: u64, mut visit: impl FnMut(u64, Surveyed<'_>)) -> Option<u64> {
         let (group, last) = self.store.group_from(u16::MAX, from);
         for (hash, entry) in group {
@@ -41,6 +42,7 @@ impl Shard {
         last.checked_add(1)
     }
 
+    /// Describes an entry, unless it has expired or a split has given it away.
     fn describe(&self, entry: Ref) -> Option<Surveyed<'_>> {
         let (database, key, view) = (
             self.store.database_of(entry),

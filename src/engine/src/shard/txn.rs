@@ -1,10 +1,15 @@
-//! Executes transactions.
+//! Executes transactions. A transaction has comparisons, and *steps* that each read or write a key.
+//!
+//! The steps run on a *draft*, a private view with one *row* for each key that they use. Committing the draft writes
+//! the changed rows to the store.
 //!
 //! # Invariants
-//! - **All or nothing.** The steps run on a draft that only reads the shard. The shard changes once every step has run and the
-//!   net effect is known to fit, and nothing can fail after that.
-//! - Each write takes the next position of the log entry, so versions stay unique. A key changes once, to its final state.
-//! - The values that a transaction copies are bounded, and so are those of a log entry: a short request can name long values.
+//! - **All or nothing.** The draft only reads the shard. The shard changes after every step has run and the net effect
+//!   is known to fit, and nothing can fail after that.
+//! - Each write takes the next position of the log entry, so versions stay unique. A key changes once, to its final
+//!   state.
+//! - The bytes that a transaction copies are bounded, and so are those of a whole log entry, because a short request
+//!   can refer to long values.
 
 pub(super) mod draft;
 
@@ -28,16 +33,19 @@ use crate::mutants::{Mutant, active};
 use crate::store::Lifetime;
 use crate::version::Version;
 
-/// Bytes of values that the transactions of one log entry may copy before only small ones are executed.
+/// Bytes of values that the transactions of one log entry may copy. After that, each is limited to
+/// [`SMALL_COPY_BYTES`].
 const ENTRY_COPY_BYTES: usize = 32 << 20;
 
-/// Bytes of values that a transaction may copy in any case.
+/// Bytes of values that a transaction may copy even after its log entry has reached [`ENTRY_COPY_BYTES`].
 const SMALL_COPY_BYTES: usize = 4 << 10;
 
 impl Shard {
-    /// Evaluates a transaction that writes nothing, at `now_ms` or shard time, whichever is later. Also returns an entry that it treated
-    /// as absent although shard time has not reached its expiry: a linearizable answer must wait until it has. While the shard is
-    /// ahead of its log, a key without a [`Shard::lookup_obstacle`] has its committed entry.
+    /// Evaluates a read-only transaction at `now_ms` or shard time, whichever is later. While the shard has uncommitted
+    /// changes, a key without a [`Shard::lookup_obstacle`] gets its committed entry.
+    ///
+    /// Besides the answer, it returns an entry that it treated as expired although shard time has not reached its
+    /// expiry, if there was one. A linearizable answer must wait until shard time has.
     pub fn read_txn(&mut self, txn: &Txn<'_>, now_ms: u64) -> (Answer, Option<Victim>) {
         let mut draft = Draft::new(self, txn.into(), now_ms.max(self.time_ms), usize::MAX);
         draft.reads_committed = true;
@@ -51,7 +59,8 @@ impl Shard {
         (answer, due)
     }
 
-    /// Applies a transaction, and calls `tell` with each change. `None`: it was not executed, because the log entry has copied too much.
+    /// Applies a transaction, and calls `tell` with each change. Returns `None` if it was not executed, because the log
+    /// entry has already copied too much.
     pub(crate) fn apply_txn(&mut self, txn: &Txn<'_>, tell: impl FnMut(Change<'_>)) -> Option<Answer> {
         let is_throttled = self.copied_bytes >= ENTRY_COPY_BYTES;
         let allowance = if is_throttled { SMALL_COPY_BYTES } else { usize::MAX };
@@ -83,7 +92,8 @@ impl Shard {
         }
     }
 
-    /// Applies the units of a procedure of format 6 up to the first that does not fit. Also returns whether all were applied.
+    /// Applies the effects of a procedure of format 6, for which every replica checks the limits. It stops at the first
+    /// unit that does not fit. Returns the answer, and whether all units were applied.
     pub(super) fn apply_checked(&mut self, effects: &Effects<'_>, mut tell: Tell<'_>) -> (Answer, bool) {
         let (mut version, mut applied) = (Version::ABSENT, 0);
         for mut unit in effects.units() {
@@ -104,7 +114,7 @@ impl Shard {
         (Answer::of_procedure(version, applied, None, effects.reply), true)
     }
 
-    /// Counts the entries that were only read as used.
+    /// Counts uses, hits and misses for the rows that were not written.
     pub(super) fn note_reads(&mut self, rows: &[Row<'_>], executors: Executors) {
         for row in rows.iter().filter(|row| row.changed.is_absent()) {
             if row.is_read {
@@ -118,7 +128,8 @@ impl Shard {
         }
     }
 
-    /// Why the net effect of a draft does not fit, if it does not. What does not grow is never refused.
+    /// Returns the reason why a draft's net effect exceeds a limit, if it does. An amount that does not grow never
+    /// causes a refusal.
     fn refuses(&self, rows: &[Row<'_>]) -> Option<StepOutcome> {
         let (mut bytes, mut records) = (self.store.used_bytes(), self.store.len());
         let (mut deltas, mut changed) = ([Delta::default(); DATABASES as usize], 0);
@@ -153,7 +164,8 @@ impl Shard {
         (is_over && !active(Mutant::BudgetIgnored)).then_some(StepOutcome::OutOfMemory)
     }
 
-    /// Writes a draft whose writes took the positions up to `position`. Returns the highest version.
+    /// Writes a draft's changed rows to the store, and reports each change. `position` is the log entry's next free
+    /// position after the draft. Returns the highest version assigned.
     fn commit(&mut self, mut rows: Vec<Row<'_>>, position: u32, mut tell: impl FnMut(Change<'_>)) -> Version {
         let last = rows.iter().map(|row| row.changed).max().unwrap_or_default();
         self.position = position;
@@ -186,7 +198,8 @@ impl Shard {
         last
     }
 
-    /// The collections that keys take from others, before those change. Each is under the version of the write that takes it.
+    /// Returns clones of the collections that rows take from other keys, by the version of the write that takes each.
+    /// Call it before any row is written.
     pub(super) fn copies(&self, rows: &[Row<'_>]) -> BTreeMap<Version, Collection> {
         let mut copies = BTreeMap::new();
         for row in rows {
@@ -201,10 +214,11 @@ impl Shard {
         copies
     }
 
-    /// Gives a key of the selected database its final state. `copy` is the collection that it takes from another.
+    /// Writes a row's final state to its key in the selected database. `copy` is the collection that the row takes from
+    /// another key, if any.
     pub(super) fn commit_row(&mut self, row: &Row<'_>, version: Version, copy: Option<Collection>) -> ChangeKind {
         let (hash, key) = (row.hash, row.key);
-        // References are stale after any write.
+        // Any write can move entries, so the key is looked up again.
         self.store.maintain();
         let found = self.find_for_write(hash, key);
         let Some(entry) = &row.entry else {

@@ -1,7 +1,10 @@
-//! What entries were before they were changed, so that the changes can be taken back.
+//! The *undo log*: records of what keys held before they were changed, so that the changes can be rolled back.
 //!
-//! A short string is copied, and a long one keeps its old pages. An edit of a collection is kept as the splice that reverses it, and a large collection that is replaced or
-//! loses many elements keeps its old root.
+//! A leader keeps one for each uncommitted log entry, and every replica keeps one for each part of a long unit.
+//!
+//! A record copies a short string, and shares the pages of a long one. An edit of a collection is recorded as the
+//! *splice* that reverses it, which replaces a range of elements by others. A large collection that is replaced, or
+//! loses many elements, is recorded by sharing its old tree.
 
 use super::Shard;
 use crate::arena::Ref;
@@ -14,7 +17,7 @@ use crate::mutants::{Mutant, active};
 use crate::store::{Lifetime, Store};
 use crate::version::Version;
 
-/// The memory that an empty log keeps, in bytes of each of its two parts.
+/// Capacity that each of a log's two vectors keeps when the log is cleared, in bytes.
 const KEPT_BYTES: usize = 16 << 10;
 
 /// An entry's version and lifetime.
@@ -37,44 +40,47 @@ impl Stamp {
     }
 }
 
-/// What a key held.
+/// The previous value of a key, as an undo record holds it.
 #[derive(Debug, Clone)]
 pub(super) enum Old {
     Absent,
-    /// The record's bytes, in their stored form.
+    /// The record's bytes are the whole value in its stored form. A large collection also has its tree here.
     Whole(Form, Option<Box<Tree>>),
-    /// A long string, of which `own_bytes` are not shared with the one that has replaced it.
+    /// A long string, of which `own_bytes` are not shared with the string that replaced it.
     Paged {
         pages: Box<Pages>,
         own_bytes: u32,
     },
-    /// The value that it has.
+    /// The value is unchanged. Only the version and the lifetime differed.
     Retimed,
-    /// The collection that it has, or an empty one, with the record's bytes in the place of `added` elements.
+    /// The key's current collection, or an empty one, after replacing the `added` elements from rank `start` on with
+    /// the elements in the record's bytes.
     Spliced {
         kind: u8,
         start: u64,
         added: u32,
     },
-    /// No key's record: the database had what the store keeps of its last flush.
+    /// The record has no key, and undoes the last flush of its database. Its bytes are the sum of the flushed entries'
+    /// digests.
     Flushed,
-    /// No key's record: the shard had the catalog in the record's bytes.
+    /// The record has no key. Its bytes are the shard's previous catalog.
     Catalog,
-    /// No key's record: the shard had the moves in the record's bytes.
+    /// The record has no key. Its bytes are the shard's previous record of moves.
     Moves,
 }
 
+/// The fixed-size part of an undo record.
 #[derive(Debug, Clone)]
 struct Record {
     old: Old,
     stamp: Stamp,
     database: u8,
     key_len: u16,
-    /// Where its key begins. Its other bytes follow, up to the next record's key.
+    /// Offset of the record's key in `Undo::bytes`. Its other bytes follow, up to the next record's key.
     at: usize,
 }
 
-/// A record with its bytes.
+/// A view of one undo record, with its key and bytes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Earlier<'a> {
     pub(super) old: &'a Old,
@@ -84,12 +90,14 @@ pub(super) struct Earlier<'a> {
     pub(super) bytes: &'a [u8],
 }
 
-/// Records, the oldest first.
+/// An undo log.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Undo {
+    /// The records, oldest first.
     records: Vec<Record>,
+    /// The keys and bytes of all records, concatenated.
     bytes: Vec<u8>,
-    /// The bytes of the trees and the pages that it holds.
+    /// Size of the trees and string pages that the records refer to.
     tree_bytes: u64,
 }
 
@@ -98,12 +106,12 @@ impl Undo {
         self.records.len()
     }
 
-    /// About the memory that it keeps alive.
+    /// Returns the approximate memory that the log keeps alive.
     pub(crate) const fn len_bytes(&self) -> u64 {
         self.copied_bytes() + self.tree_bytes
     }
 
-    /// That without its trees, which may share their pages with the store.
+    /// Returns the memory of the log itself, without trees and pages, which it may share with the store.
     pub(super) const fn copied_bytes(&self) -> u64 {
         (self.records.len() * size_of::<Record>() + self.bytes.len()) as u64
     }
@@ -121,7 +129,7 @@ impl Undo {
         }
     }
 
-    /// Adds a record, and returns the buffer to which its bytes are to be appended.
+    /// Adds a record, and returns the buffer to which the caller appends the record's bytes.
     #[inline]
     pub(super) fn push(&mut self, (database, key): (u8, &[u8]), old: Old, stamp: Stamp) -> &mut Vec<u8> {
         match &old {
@@ -140,7 +148,7 @@ impl Undo {
         &mut self.bytes
     }
 
-    /// Adds all of an entry.
+    /// Adds a record of an entry's whole contents.
     #[inline]
     pub(super) fn push_entry(&mut self, store: &Store, entry: Ref) {
         let (view, name) = (store.view(entry), (store.database_of(entry), store.key(entry)));
@@ -158,13 +166,14 @@ impl Undo {
         self.push(name, old, Stamp::of(&view)).extend_from_slice(value);
     }
 
-    /// Adds all of a long string.
+    /// Adds a record of a long string.
     pub(super) fn push_pages(&mut self, name: (u8, &[u8]), pages: Pages, stamp: Stamp) {
         let (own_bytes, pages) = (pages.len() as u32, Box::new(pages));
         self.push(name, Old::Paged { pages, own_bytes }, stamp);
     }
 
-    /// Counts the last record, if that is a long string, only for what it does not share with the `next`.
+    /// If the last record is a long string, reduces its counted size to the pages that it does not share with its
+    /// replacement `next`.
     pub(super) fn share_last(&mut self, next: &Pages) {
         if let Some(Old::Paged { pages, own_bytes }) = self.records.last_mut().map(|record| &mut record.old) {
             let apart = pages.apart_from(next).min((*own_bytes).into());
@@ -173,7 +182,7 @@ impl Undo {
         }
     }
 
-    /// Adds all of a collection that is outside the store.
+    /// Adds a record of a whole collection that has been taken out of the store.
     pub(super) fn push_collection(&mut self, name: (u8, &[u8]), collection: &Collection, stamp: Stamp) {
         let (tree, mut description) = (collection.tree().cloned().map(Box::new), [0; _]);
         let old = Old::Whole(Form::of_collection(tree.is_some()), tree);
@@ -181,7 +190,8 @@ impl Undo {
             .extend_from_slice(collection.stored(&mut description));
     }
 
-    /// Forgets the records from `len` on.
+    /// Drops the records from position `len` on, without undoing them. Large values go to `scrap`, which frees them
+    /// later.
     pub(crate) fn truncate(&mut self, len: usize, scrap: &mut Scrap) {
         let Some(first) = self.records.get(len) else { return };
         self.bytes.truncate(first.at);
@@ -203,7 +213,7 @@ impl Undo {
         }
     }
 
-    /// Forgets all records, and most of its memory.
+    /// Drops all records, and releases most of the log's memory.
     pub(crate) fn clear(&mut self, scrap: &mut Scrap) {
         self.truncate(0, scrap);
         self.records.shrink_to(KEPT_BYTES / size_of::<Record>());
@@ -212,7 +222,7 @@ impl Undo {
 }
 
 impl Shard {
-    /// Removes an entry.
+    /// Removes an entry, and updates the undo log, the state hash and the record of removals.
     #[inline]
     pub(super) fn remove_entry(&mut self, hash: u64, entry: Ref) {
         self.remember_removal(hash, entry);
@@ -221,7 +231,7 @@ impl Shard {
         self.store.remove(hash, entry);
     }
 
-    /// Notes an entry that is about to be removed.
+    /// Saves an entry that is about to be removed in the undo log, if the shard is ahead.
     #[inline]
     pub(super) fn remember_removal(&mut self, hash: u64, entry: Ref) {
         if self.ahead.is_recording() {
@@ -230,7 +240,8 @@ impl Shard {
         }
     }
 
-    /// Notes what a key of the selected database holds before it is given another value.
+    /// Saves the entry `found` of a key in the selected database, or the key's absence, in the undo log, if the shard
+    /// is ahead. Call it before the key is written.
     #[inline]
     pub(super) fn remember(&mut self, key: &[u8], found: Option<Ref>) {
         if self.ahead.is_recording() {
@@ -242,7 +253,7 @@ impl Shard {
         }
     }
 
-    /// Takes back the changes of the records from `len` on, the newest first, and forgets those.
+    /// Undoes the records from position `len` on, newest first, and drops them.
     pub(super) fn roll_back(&mut self, undo: &mut Undo, len: usize) {
         if len >= undo.len() {
             return;
@@ -252,12 +263,12 @@ impl Shard {
             self.reinstate(undo.get(place));
         }
         undo.truncate(len, self.store.scrap());
-        // The versions that were taken back will name other entries.
+        // The undone versions will be assigned to other entries, so hashes cached by version are invalid.
         self.store.forget_names();
         self.wake_all_blocked();
     }
 
-    /// Gives a key what a record says, without a record of that.
+    /// Restores the state that one record describes. This change is not itself recorded.
     pub(super) fn reinstate(&mut self, earlier: Earlier<'_>) {
         let Earlier { key, stamp, bytes, .. } = earlier;
         self.in_database(earlier.database, |shard| {
@@ -307,7 +318,10 @@ impl Shard {
         });
     }
 
-    /// Gives a key of the selected database a collection. Its `old` entry, given with its cost, is not in the state hash.
+    /// Stores a collection under a key of the selected database, and adds it to the state hash.
+    ///
+    /// `place` is the key's hash, the key, and its current entry with that entry's cost. The caller must have
+    /// subtracted that entry from the state hash.
     pub(super) fn put_collection(
         &mut self,
         place: (u64, &[u8], Option<(Ref, u64)>),
@@ -322,7 +336,7 @@ impl Shard {
         entry
     }
 
-    /// [`Shard::put_collection`] for any value in its stored form.
+    /// Stores any value like [`Shard::put_collection`], given its stored form and its cost.
     #[inline]
     pub(super) fn put_stored(
         &mut self,

@@ -1,13 +1,23 @@
-//! Runs the *units* of a procedure on the leader's shard, in place. A unit is one command, block or script.
+//! Runs the *units* of a procedure directly on the leader's shard. A unit is one Redis command, `MULTI` block or
+//! script, and takes effect as a whole.
 //!
-//! Every change is recorded in the open log entry's undo log, so a unit can be taken back. What it has done to each key is noted, so that
-//! its net effect can be logged when it ends, or with each part of a [long](super::long_units) one.
+//! Only the leader runs a unit. The other replicas apply its *effects*: the net change of each key that it has written.
+//! A unit goes through these steps:
+//!
+//! 1. [`Unit::begin`] marks the current point of the open log entry.
+//! 2. The unit reads and writes the store ([`edits`]). Each change goes into the log entry's undo log, and the unit
+//!    notes how each key got its value. These writes are *unlogged* so far.
+//! 3. [`Unit::keep`] checks the limits and encodes the effects ([`ending`]), or [`Unit::discard`] rolls the writes
+//!    back.
+//!
+//! A [long unit](super::long_units) instead encodes its unlogged writes from time to time, as one *part* in each log
+//! entry. The workers of a queue may exceed a limit, as [`reserve`] describes.
 //!
 //! # Invariants
-//! - A key gets the entry's next position when a unit first writes it, and the effects are logged in that order. So a replica that applies
-//!   them assigns the same versions.
-//! - Between two commands the store is whole.
-//! - A step does the same to an entry as in a logged transaction, because both run through one `Draft`.
+//! - A key takes the log entry's next position when a unit first writes it, and effects are logged in that order. So a
+//!   replica that applies them assigns the same versions.
+//! - Between two commands, no collection is taken out of the store.
+//! - A transaction's step has the same result here as in a logged transaction, because both use `Draft`.
 
 mod credits;
 mod edits;
@@ -30,23 +40,24 @@ use crate::collection::element::{Element, put_varint};
 use crate::entries::Pin;
 use crate::version::Version;
 
-/// The positions of a log entry that units may use. The others are left for the evictions that follow them.
+/// Number of positions of a log entry that units may use. The rest are left for the evictions that follow them.
 const POSITIONS: u32 = 48_000;
 
-/// Keys that are searched one by one. More have an index.
+/// Maximum number of written keys that are searched linearly, without an index.
 const FEW_KEYS: usize = 32;
 
-/// The buffers of edits that are kept for later units, and the longest of them.
+/// Maximum number of edit buffers that are kept for reuse by later units.
 const KEPT_BUFFERS: usize = 2_048;
+/// Maximum capacity of a buffer that is kept for reuse.
 const KEPT_BUFFER_BYTES: usize = 512;
 
-/// A limit that a unit has exceeded. It must be [discarded](Unit::discard).
+/// A limit that a unit has exceeded. The unit must be [discarded](Unit::discard).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum UnitLimit {
-    /// Too many keys were written since its last part.
+    /// The unit wrote too many keys for one log entry.
     #[error("it wrote more than {POSITIONS} keys at once")]
     Keys,
-    /// An element is too long.
+    /// An element of a collection is too long.
     #[error("an element may have {} MiB", crate::collection::element::MAX_WHOLE_BYTES >> 20)]
     Element,
     /// A string is too long for the cluster's format.
@@ -54,25 +65,30 @@ pub enum UnitLimit {
     String,
 }
 
-/// A point in a log entry that a shard can return to.
+/// A point in the open log entry to which the shard can be rolled back.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Mark {
+    /// Length of the undo log.
     records: usize,
+    /// The log entry's next free position.
     position: u32,
+    /// The shard's total cost and number of entries.
     used: (u64, u64),
 }
 
-/// A database, and a key among [`Unit::names`].
+/// A database, and the range of [`Unit::names`] that holds a key.
 type Name = (u8, Range<usize>);
 
-/// How a key has got its value from what it held before the unit.
+/// How a key's current value derives from the state before the unit. This decides how its effect is encoded.
 #[derive(Debug, Clone)]
 enum Source {
+    /// The value is unchanged, although the lifetime may differ.
     Same,
+    /// A string, with the lengths at its start and end that are unchanged.
     String(Unchanged),
-    /// By its edits.
+    /// A collection that results from applying the key's edits to this origin.
     Collection(Origin<Name>),
-    /// A long string, by its patches.
+    /// A long string that results from applying the key's patches to this origin.
     Patched(Origin<Name>),
 }
 
@@ -84,63 +100,73 @@ struct Touched {
     /// The version, the cost and the pin of the entry that it had, expired or not.
     before: Option<(Version, u64, Pin)>,
     was: Was,
+    /// How the key's current value came about.
     source: Source,
-    /// The edits of a collection, or the patches of a long string.
+    /// The encoded edits of a collection, or the patches of a long string.
     edits: Vec<u8>,
-    /// The staged bytes that continue them.
+    /// Length of the staged element that the edit in `edits` inserts, or 0 if there is none.
     staged_bytes: usize,
 }
 
-/// What a unit has met.
+/// Facts about what a unit has read and done, which decide how it is logged and whether it may use the reserve of a
+/// full queue.
 #[derive(Debug, Clone, Copy, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct Met {
-    /// It has taken an entry or a field for absent because of its expiry, so the entry's time has to be logged.
+    /// The unit treated an entry or a field as absent because it had expired, so the log entry's time must be logged.
     pub has_expired: bool,
-    /// It has listed keys, so it depends on some that it has not used.
+    /// The unit listed keys, so its result depends on keys that it has not opened.
     pub has_listed: bool,
-    /// Its listing may have passed over an entry because of its expiry.
+    /// A listing may have skipped an entry because it had expired.
     pub has_listed_expiring: bool,
-    /// One of its commands has shortened a list or a sorted set.
+    /// A command shortened a list or a sorted set.
     pub has_taken: bool,
-    /// It has added to a list or a stream, or has written a string.
+    /// The unit lengthened a list or a stream, or wrote a string.
     pub has_produced: bool,
-    /// One of its commands has lengthened a list or a stream.
+    /// A command lengthened a list or a stream.
     pub has_pushed: bool,
-    /// One of its commands has lengthened a sorted set.
+    /// A command lengthened a sorted set.
     pub has_scheduled: bool,
 }
 
-/// The unit that is running. One value serves any number of them, one after the other.
+/// The state of the running unit. One value is reused for any number of units in turn, which saves allocations.
 #[derive(Debug, Default)]
 pub struct Unit {
-    /// Where its unlogged writes begin.
+    /// The point at which the unit's unlogged writes begin.
     start: Mark,
+    /// The keys of the unlogged writes, in the order of their first write. A key's index here is its *place*.
     touched: Vec<Touched>,
+    /// The bytes of those keys and of the keys that their values come from, concatenated.
     names: Vec<u8>,
-    /// The hashes and the places of the touched keys, if they are many and one that is absent was looked for.
+    /// Hash and place of the keys in `touched`. It is filled only when there are many, and an absent key is searched
+    /// among them.
     by_hash: BTreeSet<(u64, usize)>,
+    /// Whether an unlogged write has removed a key.
     has_removed: bool,
-    /// About what its unlogged writes take in the log.
+    /// Approximate size of the unlogged writes in the log.
     len_bytes: usize,
-    /// The hashes of the keys that it has used since its last pause, in a shard that evicts.
+    /// Hashes of the keys that the unit has used since its last pause. They are recorded only in a shard that evicts.
     used: Vec<u64>,
+    /// What the unit has read and done so far.
     met: Met,
+    /// The client that sent the unit.
     claimant: Claimant,
-    /// In a long unit: what the current part saves, and the unit's first version.
+    /// For a long unit: the undo data of the current part, and the unit's first version.
     saved: Option<(Saved, Version)>,
-    /// In a long unit: the counts of keys before the current part.
+    /// For a long unit: the counts of keys before the current part.
     counts: Counts,
-    /// What its encoded writes have added.
+    /// The growth of the shard from the writes that have been encoded. For a long unit it covers all parts.
     growth: ending::Growth,
+    /// Empty edit buffers, for reuse.
     buffers: Vec<Vec<u8>>,
-    /// The bytes that its next part stages, and how many all its parts have staged for the next edit.
+    /// The piece of a long element that the next part will carry.
     staging: Vec<u8>,
+    /// Number of bytes of that element that have been staged so far, including `staging`.
     staged_bytes: usize,
 }
 
 impl Shard {
-    /// The present point of the open log entry.
+    /// Returns the current point of the open log entry.
     pub fn mark(&self) -> Mark {
         Mark {
             records: self.ahead.undo.len(),
@@ -149,14 +175,15 @@ impl Shard {
         }
     }
 
-    /// Takes back what has been written since a point of the open log entry.
+    /// Rolls back everything that the open log entry has written since `mark`.
     pub fn return_to(&mut self, mark: Mark) {
         let mut undo = self.take_undo();
         self.roll_back(&mut undo, mark.records);
         (self.ahead.undo, self.position) = (undo, mark.position);
     }
 
-    /// Sets shard time for a slice of a long unit, for which it stands still, and back after that.
+    /// Overrides shard time. Time stands still for a long unit, so the caller sets the unit's time before each slice of
+    /// its work, and restores the real shard time afterwards.
     pub const fn set_time_aside(&mut self, time_ms: u64) {
         self.time_ms = time_ms;
     }
@@ -174,7 +201,7 @@ impl Unit {
         self.resume(shard);
     }
 
-    /// Goes on with a unit that has no unlogged writes, in a later log entry.
+    /// Continues a unit in a later log entry. It must have no unlogged writes.
     pub fn resume(&mut self, shard: &Shard) {
         self.start = shard.mark();
         if self.is_long() {
@@ -182,13 +209,16 @@ impl Unit {
         }
     }
 
-    /// Whether it has writes that are not logged.
+    /// Returns whether the unit has unlogged writes or staged bytes.
     pub const fn has_written(&self) -> bool {
         !self.touched.is_empty() || !self.staging.is_empty()
     }
 
-    /// Has its next part carry about `piece_bytes` more of the one element that its next [edit](Unit::splice) adds. Returns whether
-    /// more follow. The unit must be logged in parts after each piece, and after that edit.
+    /// Stages about `piece_bytes` more of an element that is too long for one log entry, for the next part to carry.
+    /// Returns whether more pieces follow.
+    ///
+    /// After the last piece, the next [edit](Unit::splice) inserts the element. A part must be logged after each piece,
+    /// and after that edit.
     pub fn stage(&mut self, (name, value): Element<'_>, piece_bytes: usize) -> bool {
         let mut lengths = Vec::new();
         put_varint(&mut lengths, name.len() as u64);
@@ -201,68 +231,72 @@ impl Unit {
             len += bytes.len();
         }
         self.staged_bytes = wanted.end.min(len);
-        // However few they are, a part is due.
+        // Count at least a full slice, so that even a short piece makes a part due.
         self.len_bytes += self.staging.len().max(crate::snapshot::SLICE_BYTES);
         self.staged_bytes < len
     }
 
-    /// The bytes for the reply's place in its next part, if it has staged any.
+    /// Returns the bytes staged for the next part, if any. The part carries them in the field that otherwise holds the
+    /// reply.
     pub fn staging(&self) -> Option<&[u8]> {
         Some(&self.staging[..]).filter(|bytes| !bytes.is_empty())
     }
 
-    /// Whether some of its writes have been logged.
+    /// Returns whether the unit is long, which means that a part of it has been logged.
     pub const fn is_long(&self) -> bool {
         self.saved.is_some()
     }
 
-    /// The keys of its unlogged writes, and about the bytes that those take in the log.
+    /// Returns the number of keys with unlogged writes, and the approximate size of those writes in the log.
     pub const fn unlogged(&self) -> (usize, usize) {
         (self.touched.len(), self.len_bytes)
     }
 
-    /// Those keys, each with its database.
+    /// Returns the database and key of each unlogged write.
     pub fn writes(&self) -> impl Iterator<Item = (u8, &[u8])> {
         let each = self.touched.iter();
         each.map(|touched| (touched.name.0, &self.names[touched.name.1.clone()]))
     }
 
-    /// What it has met so far.
+    /// Returns what the unit has read and done so far.
     pub const fn met(&self) -> Met {
         self.met
     }
 
-    /// The hashes of the keys that it has used since its last pause, as far as they could be evicted.
+    /// Returns the hashes of the keys that the unit has used since its last pause. It is empty in a shard that evicts
+    /// nothing.
     pub fn used(&self) -> &[u64] {
         &self.used
     }
 
-    /// Takes back its unlogged writes.
+    /// Rolls back the unit's unlogged writes.
     pub fn discard(&mut self, shard: &mut Shard) {
         shard.return_to(self.start);
         self.restart(shard);
     }
 
-    /// Has the keys that it has used spared by evictions while its slot is [held](Shard::hold).
+    /// Exempts the keys that the unit has used from eviction, for as long as its slot is [held](Shard::hold).
     pub fn pause(&mut self, shard: &mut Shard) {
         if let Some(hold) = &mut shard.hold {
             hold.used.extend(self.used.drain(..));
         }
     }
 
-    /// Looks a key up as [`Shard::open`] does. Each must be [closed](Unit::close) before the next command, and none opened twice.
+    /// Looks up a key like [`Shard::open`]. Each opened key must be [closed](Unit::close) before the next command, and
+    /// no key may be open twice.
     #[inline]
     pub fn open<'k>(&mut self, shard: &mut Shard, name: (u8, &'k [u8]), is_read: bool) -> Opened<'k> {
         let opened = shard.open(name, 0, is_read);
         self.adopt(shard, opened)
     }
 
-    /// [`Unit::open`] for a read that does not count as a use of the key.
+    /// Looks up a key like [`Unit::open`], for a read that does not count as a use.
     pub fn inspect<'k>(&mut self, shard: &mut Shard, name: (u8, &'k [u8])) -> Opened<'k> {
         let opened = shard.inspect(name, 0);
         self.adopt(shard, opened)
     }
 
+    /// Records that the unit depends on an opened key, and whether its entry or a field has expired.
     #[inline]
     fn adopt<'k>(&mut self, shard: &mut Shard, opened: Opened<'k>) -> Opened<'k> {
         self.note_use(shard, opened.hash, opened.stored, opened.is_live);
@@ -272,8 +306,10 @@ impl Unit {
         opened
     }
 
-    /// Visits about `limit` keys of a database in hash order, each with its [kind](crate::EntryRef::kind), as [`Shard::scan_coarsely`]
-    /// does with [`Cursor::COARSE_BITS`], and looks at about `max_work` entries. Returns where to go on.
+    /// Visits about `limit` keys of a database in hash order, each with its [kind](crate::EntryRef::kind), and examines
+    /// about `max_work` entries. Returns the cursor to continue from.
+    ///
+    /// Cursors are those of [`Shard::scan_coarsely`] with [`Cursor::COARSE_BITS`].
     pub fn scan(
         &mut self,
         shard: &mut Shard,
@@ -299,7 +335,7 @@ impl Unit {
         self.met.has_expired |= stored.is_some() && !is_live;
     }
 
-    /// Forgets its unlogged writes.
+    /// Clears the record of unlogged writes, after they have been encoded or rolled back.
     fn restart(&mut self, shard: &Shard) {
         self.start = shard.mark();
         while let Some(Touched { mut edits, .. }) = self.touched.pop() {
@@ -321,13 +357,14 @@ impl Unit {
         }
     }
 
-    /// Checks that so many more keys may be written.
+    /// Checks that the log entry has positions left for `keys` more keys.
     fn check_positions(shard: &Shard, keys: usize) -> Result<(), UnitLimit> {
         let fits = shard.position as usize + keys <= POSITIONS as usize;
         fits.then_some(()).ok_or(UnitLimit::Keys)
     }
 
-    /// The place of a key that the unit has written.
+    /// Returns a key's place, if it has an unlogged write. For a present key, the place follows from the version of its
+    /// entry `stored`. An absent key is searched for.
     #[inline]
     fn find(&mut self, shard: &Shard, (database, key): (u8, &[u8]), hash: u64, stored: Option<Ref>) -> Option<usize> {
         if let Some(entry) = stored {
@@ -353,7 +390,8 @@ impl Unit {
         places.map(|(_, place)| *place).find(is_it)
     }
 
-    /// Notes that a key is about to be written. Returns its place and its version.
+    /// Registers a key that is about to be written, unless it is registered already. Returns its place and its new
+    /// version.
     #[inline]
     fn touch(&mut self, shard: &mut Shard, name: (u8, &[u8]), hash: u64, stored: Option<Ref>) -> (usize, Version) {
         let place = self.find(shard, name, hash, stored).unwrap_or(self.touched.len());
@@ -379,17 +417,19 @@ impl Unit {
         (place, version)
     }
 
+    /// Returns the version that the unit gives the key at `place`.
     fn version_of(&self, shard: &Shard, place: usize) -> Version {
         Version::new(shard.index, (self.start.position as usize + place) as u16)
     }
 
+    /// Copies a key into `names`, and returns a reference to it.
     fn name(&mut self, (database, key): (u8, &[u8])) -> Name {
         let start = self.names.len();
         self.names.extend_from_slice(key);
         (database, start..self.names.len())
     }
 
-    /// Notes that a key has a value which owes nothing to its earlier edits.
+    /// Records that the key at `place` has a new source and edits, which replace its earlier ones.
     fn replace(&mut self, place: usize, source: Source, edits: &[u8]) {
         let touched = &mut self.touched[place];
         self.len_bytes = self.len_bytes + edits.len() - touched.edits.len();

@@ -1,5 +1,8 @@
-//! Counts reads. Every way to read ends in [`Shard::count_read`], which keeps the entry in the eviction order, samples the read for the
-//! other replicas, and replays it for the [miss-ratio curve](crate::curve). The order can also be handed to another replica.
+//! Counts reads, and shares them with other replicas, so that all replicas have about the same eviction order.
+//!
+//! A *use* is an access that delays an entry's eviction. Every kind of read ends in [`Shard::count_read`], which counts
+//! the use, samples it for the other replicas, and reports it to the [miss-ratio curve](crate::curve). The whole
+//! eviction order can also be transferred to another replica.
 
 #[cfg(test)]
 mod tests;
@@ -13,16 +16,16 @@ use crate::curve::{Dimensions, Lookups, MissCurve};
 use crate::s3_fifo::MAX_USES;
 use crate::store::OrderPage;
 
-/// What a lookup was for.
+/// The purpose of a lookup, which decides whether it delays the entry's eviction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
-    /// To use the entry, which is therefore evicted later.
+    /// The lookup uses the entry, which is therefore evicted later.
     Use,
-    /// Only to describe it, as `TYPE` and `TTL` do. That leaves the eviction order alone.
+    /// The lookup only describes the entry, as `TYPE` and `TTL` do, and leaves the eviction order unchanged.
     Inspection,
 }
 
-/// A callback that returns nothing has used its entry.
+/// A callback that returns nothing counts as using its entry.
 impl From<()> for Purpose {
     #[inline]
     fn from((): ()) -> Self {
@@ -30,12 +33,12 @@ impl From<()> for Purpose {
     }
 }
 
-/// Which replicas execute a read.
+/// The replicas that execute a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Executors {
-    /// Only this one, which reports it to the others.
+    /// Only this replica, which must report the read to the others.
     One,
-    /// All, because it is in the log.
+    /// All replicas, because the read is in the log.
     All,
 }
 
@@ -51,7 +54,8 @@ impl Shard {
         }
     }
 
-    /// Counts a read of the key with this hash as a use of the entry that it has `found`.
+    /// Counts a read of the key with this hash as a use of its entry `found`, or as a miss for the curve if there is
+    /// none.
     #[inline]
     pub(super) fn count_read(&mut self, hash: u64, found: Option<Ref>, executors: Executors) {
         if let Some(entry) = found {
@@ -64,6 +68,8 @@ impl Shard {
         }
     }
 
+    /// Counts a read of a key that the miss-ratio curve samples. Such hits take precedence in the sample for other
+    /// replicas.
     #[cold]
     fn count_sampled_read(&mut self, hash: u64, found: Option<Ref>, executors: Executors) {
         let Some(entry) = found else {
@@ -75,13 +81,16 @@ impl Shard {
         }
     }
 
-    /// Takes the hashes of a sample of the entries that this replica has served since the last call, for [`Shard::note_uses`] at the
-    /// others. The next sample has at most `limit`. Nothing is sampled before the first call.
+    /// Returns the key hashes of a sample of the hits that this replica has served since the last call. Other replicas
+    /// pass them to [`Shard::note_uses`].
+    ///
+    /// `limit` is the maximum size of the next sample. Nothing is sampled before the first call.
     pub fn take_samples(&mut self, limit: usize) -> Vec<u64> {
         self.samples.take(limit)
     }
 
-    /// Counts entries as used that another replica has served, by the hashes of their keys. What is not here is passed over.
+    /// Counts the reads that another replica has served as uses here, given the hashes of their keys. Unknown hashes
+    /// are ignored.
     pub fn note_uses(&mut self, hashes: &[u64]) {
         self.noted_uses += hashes.len() as u64;
         self.touch_all(hashes);
@@ -94,14 +103,15 @@ impl Shard {
         }
     }
 
-    /// The number of hashes that [`Shard::note_uses`] was given.
+    /// Returns the total number of hashes that [`Shard::note_uses`] has received.
     pub const fn noted_uses(&self) -> u64 {
         self.noted_uses
     }
 
-    /// Moves the entries whose keys have these hashes up in the eviction order.
+    /// Counts a use of the entry for each of these key hashes, in order.
     pub(super) fn touch_all(&mut self, hashes: &[u64]) {
-        // Most reads are of few keys, and only the last uses of each count: S3-FIFO counts three, and LRU one.
+        // Most reads are of a few keys, and only each key's last uses matter: three under S3-FIFO, and one under LRU.
+        // Earlier ones are skipped.
         let mut later = [(0, 0_u8); 256];
         let counts = |hash: &&u64| {
             let (known, uses) = &mut later[usize::from(**hash as u8)];
@@ -121,15 +131,18 @@ impl Shard {
         }
     }
 
-    /// At most `most` hashes, of the entries that would be evicted last, hottest last. [`Shard::note_uses`] with them gives another
-    /// replica about the same order. Releases up to 0.6.0 ask for this instead of [`Shard::export_order`].
+    /// Returns at most `most` key hashes of the entries that would be evicted last, with the hottest at the end.
+    /// Passing them to [`Shard::note_uses`] gives another replica about the same order. Releases up to 0.6.0 request
+    /// this instead of [`Shard::export_order`].
     pub fn recent_uses(&self, most: usize) -> Vec<u64> {
         self.store.recent_uses(most)
     }
 
-    /// The next `most` entries of the eviction order. `next` is 0 for the first page, and then [`OrderPage::next`].
+    /// Returns the next page of the eviction order, with at most `most` entries. `next` is 0 for the first page, and
+    /// after that [`OrderPage::next`].
     ///
-    /// `None`: too many replicas are asking, or this one has waited too long, or the policy has changed.
+    /// Returns `None` if too many transfers are in progress, or if this one has ended because it was idle for too long
+    /// or the policy changed.
     pub fn export_order(&mut self, next: u64, most: usize) -> Option<OrderPage> {
         if !self.evicts() {
             return Some(OrderPage::default());
@@ -137,13 +150,14 @@ impl Shard {
         self.store.export_order(next, most)
     }
 
-    /// Adopts a page of another replica's eviction order. Returns `false` if the pages before it have been forgotten.
+    /// Applies a page of another replica's eviction order. Returns `false` if the transfer to which it belongs is no
+    /// longer in progress.
     pub fn import_order(&mut self, page: &OrderPage, is_first: bool) -> bool {
         self.store.import_order(page, is_first)
     }
 
-    /// Adopts a page of the eviction order of a backup, which names entries by their keys. Returns `false` if the pages before it have been
-    /// forgotten, or if nothing is evicted here.
+    /// Applies a page of a backup's eviction order, which identifies entries by their keys. Returns `false` if the
+    /// transfer is no longer in progress, or if the shard evicts nothing.
     pub fn import_ranked_keys<'k>(
         &mut self,
         keys: impl Iterator<Item = RankedKey<'k>>,
@@ -159,8 +173,8 @@ impl Shard {
         self.evicts() && self.store.import_order(&page, is_first)
     }
 
-    /// Lets the miss-ratio curve follow the shard's limits, and ends the hand-overs of the eviction order that were abandoned. Call it
-    /// periodically. No curve is estimated before the first call.
+    /// Updates the miss-ratio curve with the shard's current limits, and ends abandoned transfers of the eviction
+    /// order. Call it periodically. No curve is estimated before the first call.
     pub fn update_usage(&mut self, now_ms: u64) {
         let dimensions = self.evicts().then(|| Dimensions {
             policy: self.config.policy,
@@ -174,7 +188,8 @@ impl Shard {
         self.store.end_idle_walks(now_ms);
     }
 
-    /// How many of this replica's recent reads would have missed at other sizes. `None` if the shard evicts nothing.
+    /// Estimates how many of this replica's recent reads would have missed at other cache sizes. Returns `None` if the
+    /// shard evicts nothing.
     pub fn miss_curve(&self) -> Option<MissCurve> {
         self.store.curve.estimate(self.lookups())
     }

@@ -1,4 +1,6 @@
-//! Offers an entry only when a write needs its room, and then the right one: an expired entry before any live one.
+//! Chooses victims for writes that need room, and avoids needless evictions.
+//!
+//! An expired entry is chosen before any live one. A conditional write that is going to fail gets no victim.
 
 #[cfg(test)]
 mod tests;
@@ -9,13 +11,14 @@ use crate::store::Shortage;
 use crate::version::Version;
 
 impl Shard {
-    /// Whether entries that have expired may make room. The removal of a locked one would have to wait, so none does beside a lock.
+    /// Returns whether expired entries may be removed to make room. None is while any key is locked, because the
+    /// removal of a locked entry would have to wait.
     #[inline]
     pub(super) fn may_reclaim_expired(&self) -> bool {
         self.store.may_have_expired(self.time_ms) && !self.has_lock() && !self.is_held()
     }
 
-    /// Whether expired entries of one database may make room.
+    /// Returns whether expired entries of one database may be removed to make room.
     pub(super) fn may_reclaim_expired_in(&self, database: u8) -> bool {
         self.key_counts()[usize::from(database)].expiring > 0
             && self.rules.followed >> database & 1 == 0
@@ -31,7 +34,8 @@ impl Shard {
         Some(Victim { hash, version })
     }
 
-    /// Offers the next victim of the whole shard, which `lacks_bytes` or only has too many entries.
+    /// Offers the next victim of the whole shard. `lacks_bytes` is false if only the number of entries is too high, so
+    /// that sizes do not matter.
     #[inline]
     pub(super) fn next_victim(&mut self, lacks_bytes: bool) -> Option<Victim> {
         if self.may_reclaim_expired()
@@ -48,7 +52,8 @@ impl Shard {
         Some(Victim { hash, version })
     }
 
-    /// Offers the next victim of a database, unless that is live and `is_spared` holds for its hash. Also returns its cost.
+    /// Offers the next victim of a database, and returns it with its cost. Returns `None` if there is none, or if it is
+    /// live and `is_spared` accepts its hash.
     pub(super) fn next_victim_in(&mut self, database: u8, is_spared: impl Fn(u64) -> bool) -> Option<(Victim, u64)> {
         let expired = self.may_reclaim_expired().then(|| {
             self.store
@@ -60,7 +65,7 @@ impl Shard {
         Some((Victim { hash, version }, cost))
     }
 
-    /// The command that removes a victim which was offered to make room: its expiry if its time has come, and otherwise its eviction.
+    /// Returns the command that removes an offered victim: `Expire` if it has expired, and otherwise `Evict`.
     #[inline]
     pub fn removal_of(&self, Victim { hash, version }: Victim) -> Command<'static> {
         let has_expired = |entry| self.has_expired(entry);
@@ -71,7 +76,8 @@ impl Shard {
         }
     }
 
-    /// The sorted hashes of the keys that several commands name, if any command is a conditional put.
+    /// Returns the sorted hashes of the keys that more than one command names. Only conditional puts need them, so the
+    /// result is empty if there is none.
     pub(super) fn repeated_keys<'a, 'c: 'a>(
         &self,
         commands: &(impl Iterator<Item = (u8, &'a Command<'c>)> + Clone),
@@ -88,7 +94,8 @@ impl Shard {
         repeated.map(|run| run[0]).collect()
     }
 
-    /// [`Shard::needs`], but nothing for a put whose condition fails. Another command may yet change that for the `repeated` keys.
+    /// Returns what a command adds like [`Shard::needs`], but zeros for a put whose condition will fail. That is not
+    /// assumed for the `repeated` keys, which another command of the batch may change first.
     #[inline]
     pub(super) fn needs_among(&self, command: &Command<'_>, repeated: &[u64]) -> (u64, u64) {
         match conditional_put(command) {
@@ -97,10 +104,12 @@ impl Shard {
         }
     }
 
+    /// Returns whether a condition fails now, and neither an offered removal nor another command of the batch can make
+    /// it hold.
     fn is_refused(&self, key: &[u8], condition: Condition, repeated: &[u64]) -> bool {
         let hash = self.hash(key);
         let found = self.find_live(hash, key);
-        // An entry that is offered may be gone by then, or may stay.
+        // An offered entry may or may not be removed before the command is applied.
         let may_go = found.is_some_and(|entry| self.store.is_offered(entry));
         let wants_absence = matches!(condition, Condition::IfAbsent | Condition::IfVersion(Version::ABSENT));
         self.holds(condition, found).is_err() && !(may_go && wants_absence) && repeated.binary_search(&hash).is_err()

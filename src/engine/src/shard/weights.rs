@@ -1,6 +1,8 @@
-//! What a shard's databases hold in each of the runs of slots that splits would divide it into.
+//! Measures how a shard's data would be distributed if it were split. A *run* is a range of slots that would become one
+//! shard, and its *weight* is the size of a database's entries in it.
 //!
-//! It is counted on demand, in hash order, which all replicas share. So any of them can go on where another has stopped.
+//! Weights are counted on demand, in hash order. All replicas have the same order, so any of them can continue a count
+//! that another has begun.
 
 use std::collections::BTreeMap;
 
@@ -8,29 +10,29 @@ use super::Shard;
 use crate::codec::Reader;
 use crate::slots::{Slots, slot_of};
 
-/// The entries of one database in one run of slots, by [`crate::cost`].
+/// The size of one database's entries in one range of slots, by [`crate::cost`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Weight {
-    /// All of them.
+    /// Total cost of the entries.
     pub bytes: u64,
-    /// The pinned ones.
+    /// Total cost of the pinned entries.
     pub pinned_bytes: u64,
-    /// The largest one.
+    /// Cost of the largest entry.
     pub largest_bytes: u64,
 }
 
-/// A [`Weight`] for each database and first slot of a run that has entries.
+/// A [`Weight`] for each database and range of slots that has entries. A range is identified by its first slot.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Weights(BTreeMap<(u8, u16), Weight>);
 
 impl Weights {
-    /// That of a database in a run.
+    /// Returns the weight of a database in a range of slots.
     #[must_use]
     pub fn of(&self, database: u8, run: Slots) -> Weight {
         self.0.get(&(database, run.first)).copied().unwrap_or_default()
     }
 
-    /// Counts further entries of a database in the run that begins at slot `first`.
+    /// Adds `more` to the weight of a database in the range that begins at slot `first`.
     pub fn add(&mut self, database: u8, first: u16, more: Weight) {
         let weight = self.0.entry((database, first)).or_default();
         weight.bytes = weight.bytes.saturating_add(more.bytes);
@@ -38,7 +40,7 @@ impl Weights {
         weight.largest_bytes = weight.largest_bytes.max(more.largest_bytes);
     }
 
-    /// Little-endian, for each: u8 database, u16 first slot, and the three fields as u64.
+    /// Appends each weight, little-endian: u8 database, u16 first slot, and its three fields as u64.
     pub fn encode(&self, out: &mut Vec<u8>) {
         for ((database, first), weight) in &self.0 {
             out.push(*database);
@@ -49,7 +51,7 @@ impl Weights {
         }
     }
 
-    /// Adds what [`Weights::encode`] wrote.
+    /// Adds the weights that [`Weights::encode`] wrote. Returns `None` if the bytes are truncated.
     pub fn add_encoded(&mut self, bytes: &[u8]) -> Option<()> {
         let mut reader = Reader::new(bytes);
         while reader.remaining() > 0 {
@@ -66,8 +68,11 @@ impl Weights {
 }
 
 impl Shard {
-    /// Counts some entries from the hash `from` on: those of the sharded `databases`, a bit for each, in the ascending `runs`.
-    /// Returns the hash to go on from, if there is more.
+    /// Adds the next entries in hash order, from the hash `from` on, to `weights`. Returns the hash to continue from,
+    /// or `None` at the end.
+    ///
+    /// `databases` is a mask of sharded databases. `runs` must be in ascending order, and entries outside them are
+    /// ignored.
     pub fn weigh(&self, databases: u16, runs: &[Slots], from: u64, weights: &mut Weights) -> Option<u64> {
         if self.occupied_databases() & databases == 0 {
             return None;

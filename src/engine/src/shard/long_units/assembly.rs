@@ -1,16 +1,20 @@
-//! Puts a staged element together while its parts are applied, so that its edit copies and hashes nothing.
+//! Builds a long element from its staged pieces while the parts of a long unit are applied. The edit that finally
+//! inserts it then has nothing to copy or hash.
 //!
-//! The staged bytes of a unit are encoded elements, and each begins with a part. An assembly follows from those parts alone. It is not
-//! replicated: a clone is empty, and catches up when it is next used.
+//! A unit's staged bytes are encoded elements, and each element starts at the beginning of a part. The assembly is
+//! derived from the parts alone, and is not replicated. A clone starts empty, and catches up when it is next used.
 
 use std::sync::Arc;
 
 use super::Saved;
 use crate::collection::{Arriving, LongElement};
 
+/// Progress in building the most recently staged element.
 #[derive(Debug, Default)]
 pub(super) struct Assembly {
+    /// Number of parts that have been processed.
     seen_parts: usize,
+    /// The element so far.
     element: Option<Arriving>,
 }
 
@@ -21,7 +25,7 @@ impl Clone for Assembly {
 }
 
 impl Assembly {
-    /// Takes in the parts that it has not seen.
+    /// Adds the staged bytes of the parts that have not been processed yet.
     pub(super) fn follow(&mut self, parts: &[Arc<Saved>]) {
         let unseen = parts.iter().skip(self.seen_parts).map(|part| &part.staged[..]);
         for piece in unseen.filter(|piece| !piece.is_empty()) {
@@ -32,7 +36,7 @@ impl Assembly {
         self.seen_parts = parts.len();
     }
 
-    /// The last element of these parts, if it is complete.
+    /// Takes the last element that these parts have staged, if it is complete.
     pub(super) fn take(&mut self, parts: &[Arc<Saved>]) -> Option<LongElement> {
         self.follow(parts);
         self.element.take()?.finish()

@@ -1,4 +1,4 @@
-//! The state before the open long unit, for readers that cannot wait for its end.
+//! Reconstructs the state before the open long unit, for readers that cannot wait for its end.
 
 use std::collections::BTreeSet;
 
@@ -12,20 +12,21 @@ use crate::shard::undo::{Earlier, Old, Stamp, Undo};
 /// The number of entries in each database.
 pub(in crate::shard) type Counts = [KeyCount; DATABASES as usize];
 
-/// What a unit has added to the counts, with wrapping arithmetic. It follows from the log, and is in no digest or
-/// snapshot.
+/// A long unit's net change of the counts of keys, in wrapping arithmetic, so that it may be negative. It is derived
+/// from the log, and is part of neither the state hash nor a snapshot.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Added(Box<Counts>);
 
 impl Added {
-    /// Counts a change that the unit has made.
+    /// Adds the difference between the counts `after` and `before` a change.
     pub(super) fn add(&mut self, before: &Counts, after: &Counts) {
         for ((added, before), after) in self.0.iter_mut().zip(before).zip(after) {
             *added = less(*added, less(*before, *after));
         }
     }
 
-    /// Works out what a unit that was loaded from a snapshot has added.
+    /// Recomputes the change for a unit that was loaded from a snapshot, by comparing its saved keys with their current
+    /// entries.
     pub(super) fn of(long: &Long, shard: &Shard) -> Self {
         let (mut before, mut after, mut seen) = (Counts::default(), Counts::default(), BTreeSet::new());
         let count = |counts: &mut Counts, database: u8, expires_at_ms: u64| {
@@ -47,6 +48,7 @@ impl Added {
     }
 }
 
+/// Subtracts `other` from `count`, with wrapping.
 const fn less(count: KeyCount, other: KeyCount) -> KeyCount {
     KeyCount {
         keys: count.keys.wrapping_sub(other.keys),
@@ -55,7 +57,7 @@ const fn less(count: KeyCount, other: KeyCount) -> KeyCount {
 }
 
 impl Long {
-    /// All that it has saved, the oldest first.
+    /// Returns the undo records of all parts, oldest first.
     fn records(&self) -> impl DoubleEndedIterator<Item = Earlier<'_>> {
         let parts = self.parts.iter();
         parts.flat_map(|part| (0..part.undo.len()).map(|place| part.undo.get(place)))
@@ -63,7 +65,7 @@ impl Long {
 }
 
 impl Shard {
-    /// The number of entries in a database, without the writes of the open long unit.
+    /// Returns the number of entries in a database, without the writes of the open long unit.
     pub fn settled_count(&self, database: u8) -> KeyCount {
         let place = usize::from(database);
         let long = self.long.as_ref().filter(|_| !active(Mutant::UnitCounted));
@@ -73,16 +75,18 @@ impl Shard {
         )
     }
 
-    /// Whether the open long unit has written few enough keys for all to be [set aside](Self::before_long) at once.
+    /// Returns whether the open long unit has written few enough keys for [`Self::before_long`] to revert all of them
+    /// in one step.
     pub fn may_list_before_long(&self) -> bool {
         self.long.as_ref().is_none_or(|long| long.saved_keys() <= MAX_TOLD)
     }
 
-    /// Runs `read` on a state in which the keys that are `wanted`, each given with its database, hold what they held
-    /// before the open long unit. It takes time in proportion to the keys that the unit has written.
+    /// Temporarily reverts keys to their state before the open long unit, runs `read`, and then restores them. `wanted`
+    /// selects the keys, by database and key. It takes time proportional to the number of keys that the unit has
+    /// written.
     ///
     /// # Panics
-    /// If the shard is ahead of its log.
+    /// If the shard has uncommitted changes.
     pub fn before_long<T>(&mut self, wanted: impl Fn(u8, &[u8]) -> bool, read: impl FnOnce(&mut Self) -> T) -> T {
         assert!(!self.ahead.is_recording(), "the shard has uncommitted entries");
         let (long, mut undo, counts) = (self.long.take(), Undo::default(), *self.key_counts());

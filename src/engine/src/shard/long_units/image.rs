@@ -1,11 +1,25 @@
-//! The long unit in a snapshot, from format 7 on. Only a snapshot that is taken while one is open has such chunks.
+//! Writes an open [long unit](super) into a snapshot, and loads it back. This needs format 7.
 //!
-//! ```text
-//! first chunk   u16 slot, u16 databases, u64 first version, u8 1 while it is being aborted; then records, as in the other chunks
-//! record        u8 1 if it begins a part, u64 the version that the part gave the key, and what the key held, as an entry of
-//!               `crate::snapshot_file::payload`: with version 0 if it was absent, and in several records if it was a large collection
-//!               or a very long string. From format 8 on, a part may begin with u8 2, u32 length and the bytes that it has staged.
-//! ```
+//! A snapshot's entries already include the writes of the unit's parts so far. A replica that starts from the snapshot
+//! must still be able to abort the unit, so it also needs what each written key held before. That undo data, with the
+//! unit's scope, is the unit's *image*. A snapshot has one only if it began while a long unit was open.
+//!
+//! [`LongImage`] encodes the image in *slices*, each of which becomes one chunk of the snapshot. [`LongLoader`] decodes
+//! them in the same order.
+//!
+//! # Format
+//! Numbers are little-endian. The first slice starts with a header. The rest of every slice is whole records, in the
+//! order of the unit's parts.
+//!
+//! | item | fields |
+//! |---|---|
+//! | header | u16 slot, u16 mask of databases, u64 the unit's first version, u8 1 if it is being aborted |
+//! | saved key | u8 1 if the record begins a part and otherwise 0, u64 the version that the part gave the key, the key's previous entry |
+//! | staged bytes | u8 2, u32 length, the bytes. The record begins a part, and needs format 8. |
+//!
+//! The previous entry is encoded as in `crate::snapshot_file::payload`, with version 0 if the key was absent. A large
+//! collection or a very long string takes several consecutive records. *Staged bytes* are a piece of an element that is
+//! too long for one log entry.
 
 use std::sync::Arc;
 
@@ -25,35 +39,43 @@ use crate::snapshot::{Part, SnapshotEntry};
 use crate::store::Lifetime;
 use crate::version::Version;
 
-/// The first byte of a record with staged bytes.
+/// First byte of a record that holds staged bytes.
 const STAGED: u8 = 2;
 
-/// What an image has yet to write.
+/// An encoder of a long unit's undo data, for a snapshot.
 #[derive(Debug)]
 pub struct LongImage {
+    /// The unit as it was when the snapshot began.
     long: Long,
+    /// Whether the header has been written.
     has_begun: bool,
-    /// The next part, its next record, and the next rank or offset of that.
+    /// Where encoding continues: the number of the part, the number of the undo record in that part, and the position
+    /// in that record's value. The position is an element's rank in a collection, or a byte offset in a string.
     next: (usize, usize, u64),
 }
 
-/// What makes bytes no image of a long unit.
+/// The bytes are not a valid encoding of a long unit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the image of an unfinished script or block has a truncated or invalid record")]
 pub struct LongImageError;
 
-/// Puts a long unit together from the slices of its image.
+/// A decoder that rebuilds a long unit from the slices that [`LongImage::slice`] wrote.
 #[derive(Debug, Default)]
 pub struct LongLoader {
+    /// The unit without its parts, once the header has been read.
     long: Option<Long>,
+    /// The parts so far. Records are added to the last one.
     parts: Vec<Saved>,
+    /// A collection of which more records follow.
     partial: Option<Collection>,
+    /// A long string of which more records follow.
     string: StringLoader,
+    /// The pieces so far of a single element that spans several records.
     fragments: Fragments,
 }
 
 impl Shard {
-    /// The long unit as it is now, if one is open.
+    /// Returns an encoder for the open long unit in its current state, if one is open.
     pub fn long_image(&self) -> Option<LongImage> {
         let long = self.long.clone().filter(|_| !active(Mutant::UnitNotInSnapshot))?;
         Some(LongImage {
@@ -63,7 +85,8 @@ impl Shard {
         })
     }
 
-    /// Gives a shard that was restored from a snapshot its long unit.
+    /// Installs the decoded long unit in a shard whose entries were restored from the same snapshot. Fails if the image
+    /// ended in the middle of a value.
     pub fn load_long(&mut self, loader: LongLoader) -> Result<(), LongImageError> {
         let parts = loader.parts.into_iter().map(Arc::new).collect();
         self.long = loader.long.map(|long| Long { parts, ..long }).map(|long| Long {
@@ -75,10 +98,11 @@ impl Shard {
     }
 }
 
-/// A record of an image.
+/// One decoded record of an image.
 enum Record<'a> {
-    /// It begins a part with these staged bytes.
+    /// The start of a part, with the bytes that it has staged.
     Staged(&'a [u8]),
+    /// The previous contents of a key, or a piece of them.
     Saved {
         begins_part: bool,
         /// The version that the part gave the key.
@@ -108,7 +132,7 @@ impl<'a> Record<'a> {
     }
 }
 
-/// Reads what the first slice begins with.
+/// Decodes the header at the start of the first slice, as a unit without parts.
 fn decode_head(reader: &mut Reader<'_>) -> Option<Long> {
     let mut long = Long::new(Scope::decode(reader)?, reader.version()?);
     long.is_aborting = reader.u8()? == 1;
@@ -116,7 +140,8 @@ fn decode_head(reader: &mut Reader<'_>) -> Option<Long> {
 }
 
 impl LongImage {
-    /// What the keys of a slice held before the unit, as entries. That of an absent key has no version.
+    /// Returns the saved entries in one slice, which are what their keys held before the unit. A key that was absent
+    /// has an entry with version 0. `is_first` must be set for the slice that has the header.
     pub(crate) fn saved_entries(slice: &[u8], is_first: bool) -> Result<Vec<SnapshotEntry<'_>>, LongImageError> {
         let (mut reader, mut entries) = (Reader::new(slice), Vec::new());
         if is_first {
@@ -130,7 +155,8 @@ impl LongImage {
         Ok(entries)
     }
 
-    /// Appends whole records, some `max_bytes` of them.
+    /// Appends the next slice to `out`: whole records, until they reach `max_bytes`. Returns [`Progress::Done`] after
+    /// the last record.
     pub fn slice(&mut self, max_bytes: usize, out: &mut Vec<u8>) -> Progress {
         let (long, enough, mut run) = (&self.long, out.len() + max_bytes, Vec::new());
         if !std::mem::replace(&mut self.has_begun, true) {
@@ -195,7 +221,7 @@ impl LongImage {
 }
 
 impl LongLoader {
-    /// Takes the next slice.
+    /// Decodes the next slice.
     pub fn push(&mut self, slice: &[u8]) -> Result<(), LongImageError> {
         self.read(Reader::new(slice)).ok_or(LongImageError)
     }
@@ -222,6 +248,8 @@ impl LongLoader {
         Some(())
     }
 
+    /// Adds one record of a saved key to the last part. A value in several records is collected until its last. Returns
+    /// `None` if the record is invalid or out of order.
     fn add(&mut self, written: Version, entry: &SnapshotEntry<'_>) -> Option<()> {
         let is_in_order = Part::may_follow(entry.part, self.partial.is_some(), &self.string);
         let is_possible = valid_key(entry.key) && entry.has_possible_pin();

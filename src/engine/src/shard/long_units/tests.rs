@@ -1,4 +1,4 @@
-//! What those see who must not see an open long unit.
+//! Tests that counts and listings see the state before an open long unit.
 
 use std::collections::BTreeMap;
 

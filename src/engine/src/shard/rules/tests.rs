@@ -244,7 +244,7 @@ fn one_database_cannot_use_up_the_pins_of_another() {
     set(&mut machine, 1, settings(Retention::Default, 100_000));
     let pinned =
         [0, 1, 2].map(|database| (0..200).filter(|key| pin(machine.shard_mut(), database, *key)).count() as u64);
-    // Those that were never set share theirs.
+    // The databases without settings share one allowance.
     assert_eq!(pinned, [BUDGET / 4, 100_000 / 4, 0].map(|bytes| bytes / cost(4, 1_000)));
 }
 

@@ -1,4 +1,4 @@
-//! Writes, moves and copies of long strings at a leader, through the log and through snapshots, beside a model.
+//! Compares writes, moves and copies of long strings with a model: at a leader, at a follower and after a snapshot.
 
 use std::collections::BTreeMap;
 
@@ -333,7 +333,7 @@ fn entries_without_the_mark_give_the_digests_of_earlier_releases() {
     }
 }
 
-/// So the backups of earlier releases can read it.
+/// The backup tools of earlier releases depend on this to read the snapshot.
 #[test]
 fn a_string_that_was_written_whole_is_a_plain_entry_of_a_snapshot() {
     let (mut shard, value, mut parts) = (Shard::new(config()), &vec![7; 20_000], Vec::new());

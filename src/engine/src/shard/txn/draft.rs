@@ -1,4 +1,7 @@
-//! Runs a transaction's comparisons and steps on a private view of its keys.
+//! Runs a transaction's comparisons and steps on a *draft*: a private view of the keys that it uses.
+//!
+//! The draft has one *row* for each key, which is loaded on first use and updated by later steps. It never changes the
+//! shard. The caller checks the limits and then writes the rows, or drops the draft to abort.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -20,10 +23,10 @@ use crate::shard::committed::Committed;
 use crate::shard::{MAX_EXPIRY_MS, Shard, parse_counter};
 use crate::version::Version;
 
-/// Rows that are searched one by one. More have an index.
+/// Number of rows that are searched linearly. Later rows are indexed by hash.
 const FEW_ROWS: usize = 32;
 
-/// An entry as the steps so far have left it.
+/// A key's entry after the steps that have run so far.
 #[derive(Debug)]
 pub(in crate::shard) struct Entry<'a> {
     pub(in crate::shard) value: Value<'a>,
@@ -33,7 +36,7 @@ pub(in crate::shard) struct Entry<'a> {
 }
 
 impl Entry<'_> {
-    /// An entry of the store.
+    /// Creates the draft's view of an entry in the store, without copying its value.
     #[inline]
     fn stored(shard: &Shard, entry: Ref) -> Self {
         let view = shard.store.view(entry);
@@ -49,7 +52,8 @@ impl Entry<'_> {
         }
     }
 
-    /// A committed entry that the store no longer has. A short string is copied, and a long one shares its pages.
+    /// Creates the draft's view of a committed entry that comes from the undo logs. A short string is copied, and a
+    /// long one shares its pages.
     #[cold]
     fn committed(committed: Committed<'_>) -> Option<Self> {
         let Committed::String(text, stamp) = committed else {
@@ -71,22 +75,27 @@ impl Entry<'_> {
     }
 }
 
+/// The value of an entry in a draft.
 #[derive(Debug)]
 pub(in crate::shard) enum Value<'a> {
-    /// The string that the store holds.
+    /// The string that the store holds for this key, unchanged.
     Stored,
-    /// With how much of it is as it was before the transaction.
+    /// A new string, with the lengths at its start and end that are unchanged since before the transaction.
     String(Cow<'a, [u8]>, Unchanged),
+    /// A long string that shares pages with its origin.
     Patched(Box<Patched>),
+    /// A collection.
     Collection(Box<Contents<'a>>),
 }
 
-/// A long string that was edited page by page, or moved.
+/// A long string that was edited page by page, or moved from another key.
 #[derive(Debug)]
 pub(in crate::shard) struct Patched {
+    /// The resulting string.
     pub(in crate::shard) pages: Pages,
-    /// What it was before the transaction. Another key is named by its row.
+    /// The string to which `patches` apply. Another key is identified by its row.
     pub(in crate::shard) origin: Origin<usize>,
+    /// The encoded writes that turn the origin into `pages`.
     pub(in crate::shard) patches: Vec<u8>,
 }
 
@@ -95,7 +104,7 @@ impl<'a> Value<'a> {
         Self::String(string.into(), Unchanged::default())
     }
 
-    /// The collection that a key had before the transaction.
+    /// Returns a reference to the collection that the key had before the transaction.
     fn own(kind: u8, size: Size) -> Self {
         let (origin, edits) = (Origin::Own, &[][..]);
         Self::Collection(Box::new(Contents {
@@ -107,13 +116,15 @@ impl<'a> Value<'a> {
     }
 }
 
-/// A collection, which a draft only refers to.
+/// A description of a collection. A draft never copies the elements.
 #[derive(Debug)]
 pub(in crate::shard) struct Contents<'a> {
     pub(in crate::shard) kind: u8,
-    /// Another key is named by its row.
+    /// The collection to which `edits` apply. Another key is identified by its row.
     pub(in crate::shard) origin: Origin<usize>,
+    /// The encoded edits, which are applied when the row is written.
     pub(in crate::shard) edits: &'a [u8],
+    /// The collection's size after the edits.
     pub(in crate::shard) size: Size,
 }
 
@@ -123,25 +134,28 @@ pub(in crate::shard) struct Row<'a> {
     pub(in crate::shard) database: u8,
     pub(in crate::shard) key: &'a [u8],
     pub(in crate::shard) hash: u64,
-    /// What the store holds, which may have expired.
+    /// The key's entry in the store, which may have expired.
     pub(in crate::shard) stored: Option<Ref>,
+    /// Whether the key was present before the transaction.
     pub(in crate::shard) was_live: bool,
-    /// A get has named it.
+    /// Whether a `Get` step has named the key, which then counts as a hit or a miss.
     pub(in crate::shard) is_read: bool,
-    /// Something other than an inspection has named it. That is a get which returns no value and has no condition.
+    /// Whether the key counts as used for eviction. A `Get` that returns no value and has no condition is only an
+    /// inspection, and does not set this.
     pub(in crate::shard) is_used: bool,
+    /// The key's current entry in the draft, or `None` if the key is absent.
     pub(in crate::shard) entry: Option<Entry<'a>>,
-    /// The version of its last write; absent if there was none.
+    /// Version of the transaction's last write to the key, or `Version::ABSENT` if there was none.
     pub(in crate::shard) changed: Version,
 }
 
 impl<'a> Row<'a> {
-    /// Whether the store must change. A key that was created and removed again leaves no trace.
+    /// Returns whether the store must change. It need not for a key that was created and removed again.
     pub(in crate::shard) fn is_modified(&self) -> bool {
         !self.changed.is_absent() && (self.was_live || self.entry.is_some())
     }
 
-    /// Its string, if it has one.
+    /// Returns the key's string, or `None` if the key is absent or a collection.
     pub(in crate::shard) fn value<'s>(&'s self, shard: &'s Shard) -> Option<Text<'s>> {
         match &self.entry.as_ref()?.value {
             Value::Stored => self.stored.map(|entry| shard.store.view(entry).value),
@@ -151,6 +165,7 @@ impl<'a> Row<'a> {
         }
     }
 
+    /// Returns the key's collection, or `None` if the key is absent or a string.
     pub(in crate::shard) fn contents(&self) -> Option<&Contents<'a>> {
         match &self.entry.as_ref()?.value {
             Value::Collection(contents) => Some(contents),
@@ -158,7 +173,7 @@ impl<'a> Row<'a> {
         }
     }
 
-    /// The row of the key whose collection or long string it has taken.
+    /// Returns the row of the other key from which this key's collection or long string comes, if any.
     pub(in crate::shard) fn source(&self) -> Option<usize> {
         let origin = match &self.entry.as_ref()?.value {
             Value::Collection(contents) => contents.origin,
@@ -171,7 +186,7 @@ impl<'a> Row<'a> {
         }
     }
 
-    /// What its entry counts against the budget, if it has one.
+    /// Returns the cost of the key's entry. The result is meaningful only if the key is present.
     pub(in crate::shard) fn cost(&self, shard: &Shard) -> u64 {
         match self.contents() {
             Some(contents) => contents.size.cost(self.key.len()),
@@ -183,36 +198,42 @@ impl<'a> Row<'a> {
         self.entry.as_ref().map_or(Version::ABSENT, |entry| entry.version)
     }
 
-    /// The expiry and the pin.
+    /// Returns the entry's expiry and pin.
     fn lifetime(&self) -> (u64, bool) {
         let entry = self.entry.as_ref();
         entry.map_or((0, false), |entry| (entry.expires_at_ms, entry.pinned))
     }
 }
 
-/// See the module.
+/// The state of a running transaction.
 pub(in crate::shard) struct Draft<'s, 'a> {
     shard: &'s Shard,
+    /// The request's limits on lengths, and the offset between wall-clock time and shard time.
     bounds: Bounds,
+    /// The time at which expiry is judged, which is at least shard time.
     now_ms: u64,
-    /// It writes nothing, and reads the committed state of strings instead of the store's.
+    /// Whether strings are read in their committed state instead of the store's. Only a read-only transaction sets
+    /// this.
     pub(in crate::shard) reads_committed: bool,
-    /// The database of the next keys.
+    /// The database of the keys that the next steps name.
     pub(in crate::shard) database: u8,
+    /// The keys used so far, in the order of their first use.
     pub(in crate::shard) rows: Vec<Row<'a>>,
-    /// The hash and the place of each row after the first few.
+    /// Key hash and position of each row after the first [`FEW_ROWS`].
     by_hash: BTreeSet<(u64, usize)>,
-    /// The position of the next write.
+    /// The position in the log entry that the next write takes.
     pub(in crate::shard) position: u32,
-    /// The last step that wrote.
+    /// Number of the last step that wrote. An abort for lack of room is attributed to it.
     pub(in crate::shard) last_writer: u16,
-    /// An entry that has expired by `now_ms`, but not by shard time.
+    /// An entry that the draft treated as absent, because it has expired by `now_ms` but not by shard time.
     pub(in crate::shard) due: Option<Victim>,
-    /// Bytes of values that were returned or built, and the most there may be.
+    /// Bytes of values that the steps have returned or built.
     pub(in crate::shard) copied: usize,
+    /// The limit on `copied`.
     allowance: usize,
-    /// The length of the answer, and the values in it.
+    /// Length of the answer without its values.
     bare_len: usize,
+    /// Total length of the values in the answer.
     returned: usize,
 }
 
@@ -236,7 +257,7 @@ impl<'s, 'a> Draft<'s, 'a> {
         }
     }
 
-    /// Gives a key the state that a procedure has left it in.
+    /// Sets a key's row to the state that a procedure's logged effect describes.
     pub(in crate::shard) fn restore(&mut self, effect: &Effect<'a>) -> Result<(), StepOutcome> {
         self.database = effect.database;
         let row = self.row(effect.key);
@@ -265,6 +286,8 @@ impl<'s, 'a> Draft<'s, 'a> {
         Ok(())
     }
 
+    /// Returns the value for an effect on a collection. Fails unless its origin is empty or a live collection of the
+    /// same kind.
     fn rework(&mut self, row: usize, rework: Rework<'a>) -> Result<Value<'a>, StepOutcome> {
         let (origin, source) = match rework.origin {
             Origin::Empty => (Origin::Empty, None),
@@ -290,7 +313,8 @@ impl<'s, 'a> Draft<'s, 'a> {
         })))
     }
 
-    /// Runs the transaction up to its end, or to the step that aborts it.
+    /// Evaluates the comparisons, and runs the steps that they select. Returns the results so far, and the abort if a
+    /// step caused one.
     pub(in crate::shard) fn run(&mut self, program: Program<'a>) -> (ReplyWriter, Option<Abort>) {
         self.bare_len = bare_len(program.most_steps());
         let mut is_misapplied = false;
@@ -328,8 +352,10 @@ impl<'s, 'a> Draft<'s, 'a> {
         (writer, None)
     }
 
-    /// Runs a step, after it has shown the value that the step returns. The result lacks that value.
-    /// The error is why the value cannot be returned.
+    /// Runs one step. Before the step acts, `show` receives the value that it returns, which the result therefore
+    /// omits.
+    ///
+    /// An error means that the value is too large to return. Other failures are in the result's outcome.
     #[inline]
     pub(in crate::shard) fn step(
         &mut self,
@@ -367,7 +393,8 @@ impl<'s, 'a> Draft<'s, 'a> {
         })
     }
 
-    /// Does what a step says, or nothing. A rename moves `at` to its new key.
+    /// Performs a step's action on row `at`, and sets `number` to its numeric result. A rename changes `at` to the row
+    /// of the new key.
     fn act(&mut self, at: &mut usize, action: Action<'a>, number: &mut i64) -> Result<(), StepOutcome> {
         let row = *at;
         let present = self.rows[row].entry.as_ref().map(drop).ok_or(StepOutcome::NotFound);
@@ -444,7 +471,7 @@ impl<'s, 'a> Draft<'s, 'a> {
         Ok(())
     }
 
-    /// Writes `part` into a value at `offset`.
+    /// Writes `part` into a row's string at `offset`, and pads the string with zeros if necessary.
     fn splice(&mut self, row: usize, offset: usize, part: &[u8]) -> Result<(), StepOutcome> {
         let end = offset + part.len();
         let lifetime = self.rows[row].lifetime();
@@ -469,12 +496,12 @@ impl<'s, 'a> Draft<'s, 'a> {
         Ok(())
     }
 
-    /// A key's value as it is, for a step that is going to write the key.
+    /// Takes the value out of a row. The caller must write the row next.
     fn take_entry(&mut self, row: usize) -> Result<Value<'a>, StepOutcome> {
         Ok(self.rows[row].entry.take().ok_or(StepOutcome::NotFound)?.value)
     }
 
-    /// A key's string as pages, for a step that is going to write or remove the key.
+    /// Takes a row's string as pages. The caller must write or remove the row next.
     fn take_pages(&mut self, row: usize) -> Box<Patched> {
         let (stored, mut patches) = (self.rows[row].stored, Vec::new());
         let (pages, origin) = match (self.rows[row].entry.take().map(|entry| entry.value), stored) {
@@ -489,7 +516,8 @@ impl<'s, 'a> Draft<'s, 'a> {
         Box::new(Patched { pages, origin, patches })
     }
 
-    /// A key's value for another key. Neither a collection nor a string that is edited page by page is copied.
+    /// Takes the value of `row` for a rename to `target`. Collections and strings that are edited page by page are not
+    /// copied.
     fn take_for(&mut self, row: usize, target: usize) -> Result<Value<'a>, StepOutcome> {
         let moved = |origin| match origin {
             Origin::Own => Origin::Other(row),
@@ -511,7 +539,8 @@ impl<'s, 'a> Draft<'s, 'a> {
         Ok(value)
     }
 
-    /// A key's value, padded to `min_len`, for a step that is going to write or remove the key.
+    /// Returns a row's string as an owned buffer, padded with zeros to `min_len`. The caller must write or remove the
+    /// row next.
     fn take_value(&mut self, row: usize, min_len: usize) -> Result<Vec<u8>, StepOutcome> {
         let (old_len, len) = (self.len(row), self.len(row).max(min_len));
         if len > MAX_VALUE_BYTES {
@@ -530,7 +559,7 @@ impl<'s, 'a> Draft<'s, 'a> {
         Ok(value)
     }
 
-    /// Counts bytes that are about to be returned or built.
+    /// Counts bytes that are about to be returned or built, and fails if they exceed a limit.
     fn copy(&mut self, returned: usize, built: usize) -> Result<(), StepOutcome> {
         let (copied, returned) = (self.copied + returned + built, self.returned + returned);
         let max_len = self.bounds.max_len as usize;
@@ -542,7 +571,7 @@ impl<'s, 'a> Draft<'s, 'a> {
         Ok(())
     }
 
-    /// An expiry that has passed removes the entry, unless its database is followed.
+    /// Writes a row. If the expiry has already passed, the key is removed instead, unless its database is followed.
     fn write(&mut self, row: usize, value: Value<'a>, (expires_at_ms, pinned): (u64, bool)) {
         let entry = Entry {
             pinned: pinned
@@ -557,6 +586,7 @@ impl<'s, 'a> Draft<'s, 'a> {
         self.set(row, stays.then_some(entry));
     }
 
+    /// Replaces or removes a row's entry, and takes the next position of the log entry.
     fn set(&mut self, row: usize, entry: Option<Entry<'a>>) {
         self.rows[row].changed = self.next_version();
         self.rows[row].entry = entry;
@@ -568,14 +598,14 @@ impl<'s, 'a> Draft<'s, 'a> {
         Version::new(self.shard.index, position)
     }
 
-    /// The row of a key, which is looked up on first use.
+    /// Returns the position of a key's row, which is loaded on first use, and marks the key as used.
     fn row(&mut self, key: &'a [u8]) -> usize {
         let at = self.find_row(key);
         self.rows[at].is_used = true;
         at
     }
 
-    /// [`Draft::row`] that does not count as a use.
+    /// Returns the position of a key's row like [`Draft::row`], without marking the key as used.
     fn find_row(&mut self, key: &'a [u8]) -> usize {
         let (shard, database) = (self.shard, self.database);
         let hash = shard.hash_in(database, key);
@@ -622,6 +652,7 @@ impl<'s, 'a> Draft<'s, 'a> {
         self.rows.len() - 1
     }
 
+    /// Evaluates a test on a row's current state.
     fn holds(&self, row: usize, test: Test<'_>) -> bool {
         let row = &self.rows[row];
         match test {
@@ -630,14 +661,14 @@ impl<'s, 'a> Draft<'s, 'a> {
             Test::Present => row.entry.is_some(),
             Test::Version(relation, version) => relates(relation, Some(row.version().get().cmp(&version))),
             Test::Value(relation, value) => {
-                // One more byte tells a longer string from an equal one.
+                // One more byte than `value` has is enough to distinguish a longer string from an equal one.
                 let order = |held: Text<'_>| (*held.slice(0..value.len() + 1)).cmp(value);
                 relates(relation, row.value(self.shard).map(order))
             }
         }
     }
 
-    /// An expiry in shard time; 0: never.
+    /// Converts a requested expiry to shard time, where 0 means never. `current_ms` is the entry's present expiry.
     fn resolve(&self, expiry: Expiry, current_ms: u64) -> u64 {
         let at_ms = match expiry {
             Expiry::Never => return 0,
@@ -648,6 +679,7 @@ impl<'s, 'a> Draft<'s, 'a> {
         at_ms.clamp(1, MAX_EXPIRY_MS)
     }
 
+    /// Checks a string's length against the limits of the shard and the request.
     fn check_len(&self, len: usize) -> Result<(), StepOutcome> {
         let limit = self
             .shard
@@ -657,7 +689,8 @@ impl<'s, 'a> Draft<'s, 'a> {
         (len <= limit).then_some(()).ok_or(StepOutcome::ValueTooLarge)
     }
 
-    /// [`Draft::check_len`] for a string that is edited page by page.
+    /// Checks the length of a string that is edited page by page. It may be longer than other values, unless the
+    /// shard's limit was lowered.
     fn check_edited_len(&self, len: usize) -> Result<(), StepOutcome> {
         if self.shard.config.max_value_bytes < MAX_VALUE_BYTES {
             return self.check_len(len);
@@ -675,7 +708,8 @@ impl<'s, 'a> Draft<'s, 'a> {
     }
 }
 
-/// Whether an ordering satisfies a relation. `None` is that of an absent key's value, which differs from every value.
+/// Returns whether an ordering satisfies a relation. `None` stands for the value of an absent key, which is unequal to
+/// every value, and neither less nor greater.
 fn relates(relation: Relation, ordering: Option<Ordering>) -> bool {
     match relation {
         Relation::Equal => ordering == Some(Ordering::Equal),
@@ -685,7 +719,7 @@ fn relates(relation: Relation, ordering: Option<Ordering>) -> bool {
     }
 }
 
-/// Whether a step makes sense only for a string.
+/// Returns whether a step applies only to strings.
 fn needs_string(step: &Step<'_>) -> bool {
     step.returns_value
         || matches!(step.condition, Test::Value(..))
@@ -695,8 +729,9 @@ fn needs_string(step: &Step<'_>) -> bool {
         )
 }
 
+/// Returns whether the condition `only` allows the expiry to change from `current_ms` to `new_ms`.
 fn may_expire(only: ExpireIf, current_ms: u64, new_ms: u64) -> bool {
-    // Never, which is 0, becomes the latest time.
+    // An expiry of 0 means never. The wrapping subtraction makes it the latest time.
     let order = new_ms.wrapping_sub(1).cmp(&current_ms.wrapping_sub(1));
     match only {
         ExpireIf::Always => true,

@@ -1,44 +1,51 @@
-//! What the jobs that were taken from a full database allow their takers to put back. It is a leader's soft state.
+//! *Credit* lets the workers of a queue put jobs back into a full database, while producers are refused. It is local to
+//! a leader, and is lost when the leader changes. [`super::reserve`] decides when credit is earned and how much room it
+//! gives.
 //!
-//! A job earns credit three times: for its connection, for that connection's identity, and for its database. The first is for a worker that
-//! puts its own job back, and nobody can take it away. The second is for one that does so on another connection. The third is for
-//! what is not pushed to a queue: a retry in a sorted set, or a result.
+//! A worker that takes a job from a full database earns credit in three accounts:
 //!
-//! A connection that is refused is *barred* from the credit of others until its identity has taken as many jobs as it had refusals. So a
-//! producer that pushes faster than the workers take gets none.
+//! - That of its **connection**, for a worker that puts its own job back. No other connection can spend it.
+//! - That of its **identity**, for a worker that puts the job back on another connection.
+//! - That of the **database**, for writes other than pushes to a queue: a retry that is scheduled in a sorted set, or a
+//!   job's result.
+//!
+//! A producer may have the same identity as the workers. So a connection whose job is refused is *barred* from the
+//! other two accounts, until its identity has taken one more job for each refusal. A producer that pushes faster than
+//! the workers take thus gets no credit.
 
 use std::collections::BTreeMap;
 
 use crate::config::DATABASES;
 use crate::mutants::{Mutant, active};
 
-/// The accounts of connections, and those of identities, that a shard keeps. A new one replaces any other.
+/// Maximum number of accounts of connections in a shard, and separately of identities. At the limit, a new account
+/// replaces an arbitrary one.
 const MAX_ACCOUNTS: usize = 4_096;
 
-/// The most jobs that an account has in hand, and that a connection is barred for.
+/// Maximum number of outstanding jobs in an account, and of jobs for which a connection is barred.
 const MAX_JOBS: u64 = 1_024;
 
-/// Who has sent a unit. Both are hashes.
+/// The client that sent a unit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Claimant {
-    /// Its identity.
+    /// Hash of the client's authenticated identity.
     pub identity: u64,
-    /// Its connection, which is unique among all identities.
+    /// Hash that identifies the client's connection, among those of all identities.
     pub connection: u64,
 }
 
-/// What a unit adds to a full database.
+/// The kind of data that a unit adds to a full database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Addition {
-    /// A job in a list or a stream.
+    /// A job that is pushed to a list or a stream.
     Push,
-    /// A job in a sorted set.
+    /// A job that is added to a sorted set, as for a retry.
     Schedule,
     /// The result of a job.
     Result,
 }
 
-/// Whose credit pays for an addition.
+/// The account whose credit pays for an addition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Payer {
     Connection,
@@ -46,17 +53,21 @@ pub(super) enum Payer {
     Database,
 }
 
+/// The credit of one connection or identity in one database.
 #[derive(Debug, Clone, Copy, Default)]
 struct Account {
+    /// Number of bytes that may still be put back.
     bytes: u64,
-    /// The jobs that it has taken and not put back, and all that it has taken.
+    /// Number of jobs that were taken and not put back.
     jobs: u64,
+    /// Number of jobs that were ever taken.
     taken: u64,
-    /// Of a connection: how many jobs its identity must have taken for it not to be barred.
+    /// For a connection: it is barred until its identity's `taken` reaches this number.
     barred_until: u64,
 }
 
 impl Account {
+    /// Returns whether the account can pay for one job of this size.
     const fn covers(&self, bytes: u64) -> bool {
         self.jobs > 0 && self.bytes >= bytes
     }
@@ -66,7 +77,7 @@ impl Account {
     }
 }
 
-/// By database and hash.
+/// Accounts by database and by the hash of a connection or an identity.
 #[derive(Debug, Default)]
 struct Accounts(BTreeMap<(u8, u64), Account>);
 
@@ -75,6 +86,7 @@ impl Accounts {
         self.0.get(&key).copied().unwrap_or_default()
     }
 
+    /// Returns an account, and creates it if necessary. At the limit, it first drops the next account in key order.
     fn open(&mut self, key: (u8, u64)) -> &mut Account {
         if self.0.len() >= MAX_ACCOUNTS && !self.0.contains_key(&key) {
             let next = self.0.range(key..).chain(&self.0).next().map(|(key, _)| *key);
@@ -84,11 +96,12 @@ impl Accounts {
     }
 }
 
-/// See the module.
+/// All credit accounts of one shard.
 #[derive(Debug, Default)]
 pub(in crate::shard) struct Credits {
-    /// The databases that have accounts, a bit for each.
+    /// Mask of the databases that have accounts.
     databases: u16,
+    /// Each database's own credit, in bytes.
     bytes: [u64; DATABASES as usize],
     identities: Accounts,
     connections: Accounts,
@@ -100,7 +113,8 @@ impl Credits {
         self.databases == 0
     }
 
-    /// Credits a job. No account grows beyond `most_bytes`, unless this one job earns more.
+    /// Credits `bytes` for one job to all three accounts. No account grows beyond `most_bytes`, unless this one job
+    /// earns more.
     pub(super) fn earn(&mut self, database: u8, claimant: Claimant, bytes: u64, most_bytes: u64) {
         let add = |held: u64| (held + bytes).min(most_bytes.max(bytes).max(held));
         self.databases |= 1 << database;
@@ -114,7 +128,7 @@ impl Credits {
         }
     }
 
-    /// Whose credit covers an addition of so many bytes, if anybody's does.
+    /// Returns the account that can pay for an addition of `bytes`, if any can.
     pub(super) fn payer(&self, database: u8, claimant: Claimant, addition: Addition, bytes: u64) -> Option<Payer> {
         let own = self.connections.get((database, claimant.connection));
         let identity = self.identities.get((database, claimant.identity));
@@ -123,7 +137,7 @@ impl Credits {
         match addition {
             Addition::Result => (shared_bytes >= bytes).then_some(Payer::Database),
             _ if own.covers(bytes) => Some(Payer::Connection),
-            // A worker's pool of connections may take a job on one, and schedule its retry on another.
+            // A worker with a pool of connections may take a job on one connection, and schedule its retry on another.
             Addition::Schedule if own.taken > 0 && own.bytes.max(identity.bytes) >= bytes => Some(Payer::Connection),
             _ if is_barred => None,
             _ if identity.covers(bytes) => Some(Payer::Identity),
@@ -132,7 +146,8 @@ impl Credits {
         }
     }
 
-    /// Debits an addition that stays. One that has fitted its limits only settles a job of its own connection.
+    /// Debits an addition that takes effect. If it fitted the limits without the reserve (`has_fitted`), it is debited
+    /// only if it puts back an outstanding job of its own connection.
     pub(super) fn spend(&mut self, database: u8, claimant: Claimant, addition: Addition, bytes: u64, has_fitted: bool) {
         let own = self.connections.0.get_mut(&(database, claimant.connection));
         if has_fitted && (addition == Addition::Result || own.as_ref().is_none_or(|own| own.jobs == 0)) {
@@ -146,7 +161,7 @@ impl Credits {
         *shared_bytes = shared_bytes.saturating_sub(bytes);
     }
 
-    /// Bars a connection for one more job.
+    /// Records a refusal, which bars the connection until its identity has taken one more job.
     pub(super) fn note_refusal(&mut self, database: u8, claimant: Claimant) {
         let taken = self.identities.get((database, claimant.identity)).taken;
         let own = self.connections.open((database, claimant.connection));
@@ -154,7 +169,7 @@ impl Credits {
         self.databases |= 1 << database;
     }
 
-    /// Forgets a database that has room again.
+    /// Drops all accounts of a database, because it has room again.
     pub(super) fn close(&mut self, database: u8) {
         if self.databases >> database & 1 == 1 {
             self.databases &= !(1 << database);

@@ -1,4 +1,12 @@
-//! The writes of a unit: steps of transactions, and edits of keys that have been opened.
+//! The writes of a unit. Strings are written through the steps of transactions, and collections are edited through
+//! opened keys.
+//!
+//! The first edit of an opened key takes its collection out of the store, and [`Unit::close`] puts it back. So a
+//! command with many edits updates the entry and the state hash once.
+//!
+//! If a key takes its value from another key, as by `RENAME` or `COPY`, the log refers to that key instead of carrying
+//! the value. The value's *lineage* is then its origin before the unit, together with the edits or patches that the
+//! unit has made since.
 
 use std::ops::Range;
 
@@ -18,11 +26,14 @@ use crate::shard::{Shard, view_digest};
 use crate::store::Lifetime;
 use crate::version::Version;
 
-/// An edit that removes more elements, or a longer one, keeps the old collection, and not a copy of them.
+/// Maximum number of removed elements that an edit copies into the undo log. Beyond it, the undo log shares the whole
+/// old collection instead.
 const COPIED_ELEMENTS: u64 = 64;
+/// Maximum length of a removed element that is copied, with the same fallback.
 const COPIED_BYTES: u64 = 4 << 20;
 
-/// What a key takes from another. All but a string that is logged whole come with their source, and its edits or patches.
+/// A value that is being copied to another key. A collection or a paged string comes with its lineage. Any other string
+/// is logged whole.
 enum Copied {
     String(Vec<u8>),
     Long(Pages, Source, Vec<u8>),
@@ -30,7 +41,8 @@ enum Copied {
 }
 
 impl Unit {
-    /// Runs a transaction. The versions that its answer gives for its writes are not those of their keys.
+    /// Runs a transaction. The versions that its answer reports for writes are provisional, and differ from those that
+    /// the keys get.
     pub fn execute(&mut self, shard: &mut Shard, database: u8, txn: &Txn<'_>) -> Result<Answer, UnitLimit> {
         let mut draft = Self::draft(shard, database, txn.into());
         let (writer, fault) = draft.run(txn.program);
@@ -41,7 +53,8 @@ impl Unit {
         })
     }
 
-    /// Runs a step as a transaction of only that step does, and shows the value that it returns. The inner error is why that aborts.
+    /// Runs one step as if it were a whole transaction, and passes the value that it returns to `show`. The inner error
+    /// is the reason why the step aborted.
     pub fn step(
         &mut self,
         shard: &mut Shard,
@@ -61,12 +74,12 @@ impl Unit {
     #[inline]
     fn draft<'a>(shard: &Shard, database: u8, bounds: Bounds) -> Draft<'_, 'a> {
         let mut draft = Draft::new(shard, bounds, shard.time_ms, usize::MAX);
-        // Before the first entry, position 0 would be the absent version.
+        // Before the first log entry the index is 0, so position 0 would give the version that means absence.
         (draft.database, draft.position) = (database, 1);
         draft
     }
 
-    /// Notes what a draft has used, and writes what it has changed if it is to take effect.
+    /// Records the keys that a draft has used. If `takes_effect`, it also writes the draft's changed rows.
     fn commit(&mut self, mut rows: Vec<Row<'_>>, shard: &mut Shard, takes_effect: bool) -> Result<(), UnitLimit> {
         for row in &rows {
             self.note_use(shard, row.hash, row.stored, row.was_live);
@@ -76,7 +89,7 @@ impl Unit {
             return Ok(());
         }
         Self::check_positions(shard, rows.len())?;
-        // Only a rename copies a value, and only a write makes references stale.
+        // With a single row, no value comes from another key, and no earlier write has made the row's reference stale.
         if let [only] = &rows[..] {
             if only.is_modified() {
                 self.write(shard, (only, only.stored), None, None);
@@ -117,7 +130,8 @@ impl Unit {
         Ok(())
     }
 
-    /// Gives a key, which has this entry, the state of its row. If it takes another's collection or long string, that comes with its lineage.
+    /// Writes a row's state to its key, whose current entry is `stored`. If the value comes from another key, `lineage`
+    /// describes it, and for a collection `copy` has it.
     fn write(
         &mut self,
         shard: &mut Shard,
@@ -141,7 +155,7 @@ impl Unit {
         shard.store.removals.set_paused(false);
     }
 
-    /// [`Unit::step`] while keys are open.
+    /// Runs a step like [`Unit::step`] while keys are open. It closes them first, and looks them up again afterwards.
     pub fn step_beside(
         &mut self,
         shard: &mut Shard,
@@ -159,7 +173,8 @@ impl Unit {
         Ok(result?.map_or_else(|reason| reason, |result| result.outcome))
     }
 
-    /// Replaces the elements of some ranks in a key that is absent or a collection of this kind. It is deleted with its last element.
+    /// Replaces the elements at `ranks` with `added`. The key must be absent or hold a collection of this `kind`. It is
+    /// deleted if no element remains.
     pub fn splice(
         &mut self,
         shard: &mut Shard,
@@ -211,7 +226,7 @@ impl Unit {
         Ok(())
     }
 
-    /// [`Unit::splice`] for the element that has been [staged](Unit::stage).
+    /// Does the work of [`Unit::splice`] when the added element is the one that has been [staged](Unit::stage).
     #[cold]
     fn splice_staged(
         &mut self,
@@ -290,7 +305,8 @@ impl Unit {
         Ok(())
     }
 
-    /// Gives a key the value and the expiry of another, if that is present. A move also takes its pin, and deletes it.
+    /// Copies the value and the expiry of `from` to `to`, if `from` is present. With `is_move`, it also transfers the
+    /// pin, and deletes `from`.
     pub fn copy(
         &mut self,
         shard: &mut Shard,
@@ -347,7 +363,8 @@ impl Unit {
         Ok(())
     }
 
-    /// Puts a collection that has been edited back into the store.
+    /// Puts an edited collection back into the store, or deletes the key if the collection is empty. It does nothing
+    /// for a key that was not edited.
     #[inline]
     pub fn close(&mut self, shard: &mut Shard, key: &mut Opened<'_>) {
         if !matches!(key.contents, Contents::Edited(_)) {
@@ -385,7 +402,8 @@ impl Unit {
         (key.stored, key.is_live) = (Some(entry), true);
     }
 
-    /// Takes a key's collection out of the store and of the state hash, or makes a new one.
+    /// Takes a key's collection out of the store and the state hash for editing. For an absent key it creates an empty
+    /// collection.
     #[inline]
     fn take_out(&mut self, shard: &mut Shard, key: &mut Opened<'_>, kind: u8) -> Result<(), UnitLimit> {
         Self::check_positions(shard, 1)?;
@@ -424,7 +442,8 @@ impl Unit {
         Ok(())
     }
 
-    /// Notes that a key has become a string of this length, of which so much is as before.
+    /// Records that the key at `place` now holds a string of `len` bytes. `unchanged` is the part that this write left
+    /// as it was.
     fn note_string(&mut self, place: usize, len: usize, unchanged: Unchanged) {
         let kept = match self.touched[place].source {
             Source::Same => unchanged,
@@ -436,14 +455,16 @@ impl Unit {
         self.met.has_produced = true;
     }
 
-    /// Notes that a key, which holds `old`, gets a long string. One that is another key's comes with its lineage.
+    /// Records that the key at `place`, which holds `old`, gets a long string. If that comes from another key,
+    /// `lineage` describes it.
     fn note_patches(&mut self, place: usize, old: Text<'_>, patched: &Patched, lineage: Option<&(Source, Vec<u8>)>) {
         match (lineage, patched.origin, &self.touched[place].source) {
             (Some((source, earlier)), ..) => self.replace(place, source.clone(), earlier),
             (None, Origin::Own, Source::Patched(_)) => {}
             (None, Origin::Own, Source::Same) => self.replace(place, Source::Patched(Origin::Own), &[]),
             (None, Origin::Own, _) => {
-                // The unit has written all of it, or it was short.
+                // The unit wrote the old string whole, or it was short, so it is logged as a first patch on an empty
+                // string.
                 let touched = &mut self.touched[place];
                 touched.source = Source::Patched(Origin::Empty);
                 put_patch(&mut touched.edits, 0, old);
@@ -456,7 +477,8 @@ impl Unit {
         self.met.has_produced = true;
     }
 
-    /// How another key gets `text`, the string of one that has this place, or that the unit has not written.
+    /// Returns the lineage of `text`, the string of the key `name`, for another key that takes it. `place` is `None` if
+    /// the key has no unlogged write.
     fn string_lineage(&mut self, name: (u8, &[u8]), place: Option<usize>, text: Text<'_>) -> (Source, Vec<u8>) {
         let touched = place.map(|place| &self.touched[place]);
         let mut patches = touched.map(|touched| touched.edits.clone()).unwrap_or_default();
@@ -470,7 +492,8 @@ impl Unit {
         }
     }
 
-    /// How another key gets the collection of one that has this place, or that the unit has not written.
+    /// Returns the lineage of the collection of the key `name`, for another key that takes it. `place` is `None` if the
+    /// key has no unlogged write.
     fn lineage(&mut self, name: (u8, &[u8]), place: Option<usize>) -> (Source, Vec<u8>) {
         let touched = place.map(|place| &self.touched[place]);
         let edits = touched.map(|touched| touched.edits.clone()).unwrap_or_default();

@@ -1,4 +1,8 @@
-//! Ends a unit, or a part of a long one: checks that its writes fit, and encodes their net effect.
+//! Ends a unit, or one part of a long unit: encodes the net effect of its writes for the log, and checks that they fit
+//! the limits.
+//!
+//! The writes are already in the store at this point, so their growth is known exactly. If they do not fit, the caller
+//! discards the unit, and may run it again after making room.
 
 use super::{Name, Source, Touched, Unit};
 use crate::arena::Ref;
@@ -17,67 +21,74 @@ use crate::shard::need::Need;
 use crate::shard::rules::{Delta, Shares, numbers};
 use crate::version::Version;
 
-/// Edits that are longer than twice their collection and this many bytes are logged as that collection.
+/// If a collection's edits are longer than twice the collection plus this many bytes, the whole collection is logged
+/// instead.
 const LONG_EDITS: usize = 256;
 
-/// So many times its quota may a long unit add to a database for a while, at the expense of other databases.
+/// Multiple of a database's quota that a long unit may add to it temporarily, at the expense of other databases.
 const COPIED_QUOTAS: u64 = 4;
 
-/// What a unit may take.
+/// The limits and the rights that apply to one unit.
 #[derive(Debug, Clone, Copy)]
 pub struct Admission {
-    /// The bytes above which the shard should first ask for a larger budget.
+    /// Size in bytes above which the shard should first ask for a larger budget. A unit that grows it beyond this does
+    /// not fit.
     pub loan_bytes: u64,
-    /// What it may have of the reserve above a limit.
+    /// The unit's right to the reserve above a quota or a budget.
     pub claim: Claim,
-    /// Replicas will check its effects by the rules of [`crate::format::JOBS`], which know no reserve above a limit.
+    /// Whether every replica will check the unit's effects, by the rules of [`crate::format::JOBS`]. Those rules allow
+    /// no reserve.
     pub is_checked: bool,
-    /// The most that it may take in the log.
+    /// Maximum size of the unit's effects in the log.
     pub max_bytes: usize,
 }
 
-/// What the caller knows of a unit that gives it a claim to the reserve.
+/// A fact about a unit, known to the caller, that entitles it to the *reserve*: room above a full quota or budget,
+/// which lets a full queue be drained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Claim {
-    /// Nothing.
+    /// No such fact is known. The unit may still qualify by what it does.
     #[default]
     None,
-    /// It stores a job's result, which may be in another database than the job.
+    /// The unit stores a job's result, which may be in another database than the job.
     Result,
-    /// It writes a key with which workers keep their books. What it takes is no job, and earns no credit.
+    /// The unit writes a key that workers use for their bookkeeping. What it removes is not a job, and earns no credit.
     Worker,
-    /// Its commands take jobs out of a queue, whether or not they have found any.
+    /// The unit's commands take jobs from a queue, whether or not they found any.
     Taking,
-    /// It belongs to a restore, which has checked that its entries fit the nodes as a whole.
+    /// The unit belongs to the restore of a backup, which has checked that its entries fit the nodes as a whole.
     Restoring {
-        /// The most by which it may exceed its shard's budget.
+        /// The most by which the shard may exceed its budget, in KiB.
         excess_kib: u32,
     },
 }
 
-/// Why a unit's writes cannot stay.
+/// The reason why a unit's writes cannot take effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Misfit {
-    /// They exceed a budget or a quota, unless this much room is made first.
+    /// They exceed a budget or a quota, unless this room is made first.
     Room(Box<Need>),
-    /// They exceed the share of pinned entries.
+    /// They exceed the allowance for pinned entries.
     Pins,
-    /// They are too long for the log.
+    /// Their effects are too long for the log.
     Length,
 }
 
-/// What writes add to a shard.
+/// The net growth of a shard from a unit's writes.
 #[derive(Debug, Default)]
 pub(super) struct Growth {
+    /// The change of each database.
     deltas: [Delta; DATABASES as usize],
-    /// The databases that have a delta, a bit for each.
+    /// Mask of the databases that were written.
     databases: u16,
+    /// The change of the whole shard, in bytes and entries.
     pub(super) total: (i64, i64),
     /// Some written key is a pinned collection.
     has_pinned_collection: bool,
 }
 
 impl Growth {
+    /// Returns each written database with its change.
     pub(super) fn each(&self) -> impl Iterator<Item = (u8, Delta)> {
         numbers(self.databases).map(|number| (number, self.deltas[usize::from(number)]))
     }
@@ -91,7 +102,8 @@ impl Growth {
 }
 
 impl Unit {
-    /// Ends a unit that is not long, and adds its net effect to `out`. After an error it must be [discarded](Unit::discard).
+    /// Ends a unit that is not long: checks the limits, appends its effects to `out` and reports its changes. After an
+    /// error `out` is unchanged, and the unit must be [discarded](Unit::discard).
     pub fn keep(
         &mut self,
         shard: &mut Shard,
@@ -129,14 +141,16 @@ impl Unit {
         Ok(())
     }
 
-    /// Notes that the unit which has just failed to stay gets an error, and does not run again.
+    /// Records that the unit that just failed to fit is answered with an error, and will not run again. A refused job
+    /// counts against its connection's credit.
     pub fn refuse(&self, shard: &mut Shard, admission: Admission, misfit: &Misfit) {
         if matches!(misfit, Misfit::Room(_)) {
             self.note_refusal(shard, admission);
         }
     }
 
-    /// Encodes its unlogged writes as a part of a long unit. If that fits the log, [`Unit::keep_part`] must follow.
+    /// Encodes the unlogged writes as one part of a long unit. If the part fits the log, [`Unit::keep_part`] must
+    /// follow.
     pub fn encode_part(&mut self, shard: &Shard, out: &mut EffectsWriter) {
         if !self.is_long() {
             self.growth.clear();
@@ -144,7 +158,8 @@ impl Unit {
         self.encode(shard, out);
     }
 
-    /// Makes the part that was encoded one of the shard's long unit, as applying it would.
+    /// Adds the part that was just encoded to the shard's long unit, with the same result as applying it. The first
+    /// part opens the long unit.
     ///
     /// # Panics
     /// If the shard has another long unit.
@@ -153,7 +168,8 @@ impl Unit {
             saved.staged = part.reply.unwrap_or_default().to_vec();
             shard.add_part(std::mem::take(saved), &self.counts);
         } else {
-            // Until now nothing was saved of the keys that it has written.
+            // The unit was not long until now, so its keys' old contents were not saved. Roll back and apply the part,
+            // which saves them.
             shard.return_to(self.start);
             shard.apply_effects(part, None);
             let first = shard.open_long(scope, false);
@@ -166,13 +182,13 @@ impl Unit {
         self.restart(shard);
     }
 
-    /// Checks what a long unit has added since it began.
+    /// Checks the growth from all parts of a long unit against the limits.
     pub fn check_parts(&self, shard: &Shard, admission: Admission) -> Result<(), Misfit> {
         self.check(shard, admission)
     }
 
-    /// Whether its parts have added more to a database than a copy of all that this may hold, with the reserve above
-    /// its quota.
+    /// Returns whether the unit's parts have added more than four times its quota to any database. That is more than a
+    /// copy of everything that the quota and its reserve can hold.
     pub fn is_far_above_quota(&self, shard: &Shard) -> bool {
         self.growth.each().any(|(number, delta)| {
             let most = shard.quota(number).saturating_mul(COPIED_QUOTAS);
@@ -180,12 +196,13 @@ impl Unit {
         })
     }
 
-    /// By how many bytes the last unit that was encoded has grown the shard, or shrunk it.
+    /// Returns the bytes by which the last encoded unit has grown the shard. It is negative if the shard shrank.
     pub const fn added_bytes(&self) -> i64 {
         self.growth.total.0
     }
 
-    /// The highest version that the units of the open entry have assigned since a point.
+    /// Returns the highest version that the open log entry has assigned since the mark `since`, or the absent version
+    /// if it has assigned none.
     pub fn last_version(shard: &Shard, since: super::Mark) -> Version {
         if shard.position == since.position {
             return Version::ABSENT;
@@ -193,7 +210,7 @@ impl Unit {
         Version::new(shard.index, (shard.position - 1) as u16)
     }
 
-    /// Has the shard remember the keys that its unlogged writes have left absent.
+    /// Records the keys that the unlogged writes have left absent, so that `WATCH` notices their removal.
     fn note_removals(&self, shard: &mut Shard) {
         for (place, touched) in self.touched.iter().enumerate() {
             let (database, key) = (touched.name.0, &self.names[touched.name.1.clone()]);
@@ -206,7 +223,7 @@ impl Unit {
         }
     }
 
-    /// Adds its unlogged writes to `out` as one unit, and to its growth.
+    /// Appends the unlogged writes to `out` as the effects of one unit, and adds them to `growth`.
     fn encode(&mut self, shard: &Shard, out: &mut EffectsWriter) {
         let start = out.begin_unit();
         for touched in &mut self.touched {
@@ -237,7 +254,8 @@ impl Unit {
         out.end_unit(start, growth);
     }
 
-    /// What does not grow is never refused.
+    /// Checks `growth` against the limits, allowing for the reserve. An amount that does not grow never causes a
+    /// refusal.
     fn check(&self, shard: &Shard, admission: Admission) -> Result<(), Misfit> {
         let growth = &self.growth;
         let expired = if admission.is_checked {
@@ -277,7 +295,8 @@ impl Unit {
         }
     }
 
-    /// The entries that had expired, and whose keys it has written and deleted. A checked deletion would leave them.
+    /// Returns the expired entries whose keys the unit has written and then deleted. Replicas that check effects would
+    /// ignore such a deletion and keep the entry, so it must be expired through the log first.
     fn dropped_expired(&self, shard: &Shard) -> Vec<Victim> {
         let dropped = self.touched.iter().filter_map(|touched| {
             let (version, ..) = touched.before.filter(|_| touched.was == Was::Absent)?;
@@ -288,6 +307,7 @@ impl Unit {
         dropped.collect()
     }
 
+    /// Describes the room that must be made before the unit runs again.
     fn need(&self, shard: &Shard, admission: Admission, expired: Vec<Victim>) -> Need {
         let positive = |amount: i64| amount.max(0).cast_unsigned();
         let mut need = Need {
@@ -298,7 +318,7 @@ impl Unit {
             ..Need::default()
         };
         for (number, delta) in self.growth.each() {
-            // What the reserve above its quota takes needs room only in the shard.
+            // Growth that fits the reserve above the quota needs room only within the shard's budget.
             let [is_reserved, _] = self.fits_reserves(shard, admission, (number, delta));
             need.by_database[usize::from(number)] = if is_reserved { 0 } else { positive(delta.bytes) };
         }
@@ -307,7 +327,7 @@ impl Unit {
 }
 
 impl Touched {
-    /// The effect that gives its key this entry. The bytes of a long string are put together in `buffer`.
+    /// Returns the new entry for this key's effect. `buffer` is used to join the changed bytes of a paged string.
     #[inline]
     fn new_entry<'a>(
         &'a mut self,

@@ -1,11 +1,21 @@
-//! The reserve above a quota or a budget that evicts nothing, which lets a full queue be drained. Only a leader knows of it.
+//! The *reserve*: room above a full quota or budget that lets the workers of a job queue drain it.
 //!
-//! It is granted by what a unit does and what its client has done, and never by the contents of a value:
+//! A database that evicts nothing refuses growth once it is full. But workers must write in order to make progress:
+//! they move a job to a list of running jobs, put it back after a failure, or store its result. If those writes were
+//! refused too, a full queue would stay full. So they may exceed the limit by the reserve, while producers may not.
 //!
-//! | a unit that | may fill it up to |
+//! The reserve above a quota is three times the quota. The reserve above a shard's budget is its *margin*: 1/32 of the
+//! budget, and at most 4 MiB. A write must fit both. Only the leader checks this, because other replicas apply a unit's
+//! effects without checking limits.
+//!
+//! A unit's share of the reserve depends on what it does and on what its client has done, never on the contents of a
+//! value. To *take a job* is to remove an element from a list or a sorted set, or to run a command that the caller
+//! marks as taking. Doing so in a nearly full database earns [credit](super::credits) for putting one job back.
+//!
+//! | a unit that | may fill the reserve up to |
 //! |---|---|
-//! | takes a job | all of it, so nothing else can lock the workers out |
-//! | writes a worker's key, or puts back a job with the [credit](super::credits) of its own connection | 15/16 |
+//! | takes a job | all of it, so that no other write can lock the workers out |
+//! | writes a key for the workers' bookkeeping, or puts back a job with the credit of its own connection | 15/16 |
 //! | puts back a job with the credit of its identity | 3/4 |
 //! | schedules a job or stores a result with the credit of its database | 1/2 |
 //!
@@ -18,28 +28,38 @@ use crate::mutants::{Mutant, active};
 use crate::shard::Shard;
 use crate::shard::rules::Delta;
 
-/// The reserve above a quota is so many times that quota. A short job that has failed takes almost four times its former room, as a
-/// member of a sorted set with the text of its error, and its worker drops it if that is refused.
+/// Size of the reserve above a quota, as a multiple of that quota.
+///
+/// A short job that has failed takes almost four times its former room, as a member of a sorted set with the text of
+/// its error. Its worker drops the job if that write is refused.
 const QUOTAS: u64 = 3;
 
-/// The margin of a limit is this share of it, and at most so many bytes. That of a budget is its reserve.
+/// The margin of a limit is the limit divided by this, and at most [`MAX_BYTES`].
 const SHARE: u64 = 32;
+/// Maximum size of a margin.
 const MAX_BYTES: u64 = 4 << 20;
 
-/// What a job may grow by beyond twice its size, as with the text of an error.
+/// Taking a job earns credit of twice the freed bytes plus this, which allows for additions such as the text of an
+/// error.
 const CREDIT_BYTES: u64 = 4 << 10;
 
-/// The parts of the reserve, and how many of them each kind of unit may fill.
+/// Number of equal parts into which a reserve is divided.
 const PARTS: u64 = 16;
+/// Parts that may be filled by a write to a workers' bookkeeping key, or with a connection's credit.
 const WORKER_PARTS: u64 = 15;
+/// Parts that may be filled with an identity's credit.
 const IDENTITY_PARTS: u64 = 12;
+/// Parts that may be filled with a database's credit.
 const DATABASE_PARTS: u64 = 8;
 
+/// Returns the margin of a limit. It is the size of the reserve above a budget, the distance from a limit within which
+/// a database counts as nearly full, and the normal cap on an account's credit.
 fn margin_of(limit: u64) -> u64 {
     MAX_BYTES.min(limit / SHARE)
 }
 
-/// A database's quota and its shard's budget, each with the bytes that count against it. A limit of 0 is none.
+/// Returns the two limits on a database, each as `(limit, used)` in bytes: its quota, and the shard's budget. A limit
+/// of 0 means that there is none.
 fn limits(shard: &Shard, database: u8) -> [(u64, u64); 2] {
     let quota = (
         shard.quota(database),
@@ -50,7 +70,7 @@ fn limits(shard: &Shard, database: u8) -> [(u64, u64); 2] {
 }
 
 impl Shard {
-    /// The reserve above a quota, in bytes.
+    /// Returns the size in bytes of the reserve above a quota.
     pub const fn quota_reserve(quota_bytes: u64) -> u64 {
         quota_bytes.saturating_mul(QUOTAS)
     }
@@ -69,7 +89,8 @@ impl Shard {
         margin_of(budget_bytes).max(budget_bytes / crate::config::SLACK)
     }
 
-    /// Whether a database has been about full, so that it matters to whom a unit's jobs are credited.
+    /// Returns whether any database has credit accounts. That is so from when it is nearly full until a write finds it
+    /// less than half full.
     #[inline]
     pub const fn has_credits(&self) -> bool {
         !self.credits.is_empty()
@@ -77,18 +98,22 @@ impl Shard {
 }
 
 impl Unit {
-    /// Says who has sent the units from here on.
+    /// Sets the client whose credit the following units earn and spend.
     pub const fn set_claimant(&mut self, claimant: Claimant) {
         self.claimant = claimant;
     }
 
-    /// Whether what it has added above a limit may stay.
+    /// Returns whether every database that the unit has grown may use both reserves, and fits the unit's share of them.
     pub(super) fn is_in_reserve(&self, shard: &Shard, admission: Admission) -> bool {
         let mut grown = self.growth.each().filter(|(_, delta)| delta.bytes > 0);
         grown.all(|growth| self.fits_reserves(shard, admission, growth) == [true; 2])
     }
 
-    /// Whether what it has added to a database may use, and fits, the reserve above its quota and that above the budget.
+    /// Returns whether the unit's growth `delta` in database `number` is allowed by the reserve above the quota, and by
+    /// the reserve above the budget.
+    ///
+    /// Both are false if the unit has no share, if the database evicts, or if other replicas will check the unit's
+    /// effects.
     pub(super) fn fits_reserves(&self, shard: &Shard, admission: Admission, (number, delta): (u8, Delta)) -> [bool; 2] {
         let parts = self.parts(shard, admission, (number, delta));
         let is_kept = !shard.is_evictable(number) || delta.is_of_lasting_pins();
@@ -104,7 +129,8 @@ impl Unit {
         [fits(quota, shard.reserve_of(number)), fits(budget, budget_reserve)]
     }
 
-    /// Counts what a unit that stays has taken from, or put back into, a database that is about full.
+    /// Updates the credit accounts for a unit that takes effect. Taking a job from a nearly full database earns credit,
+    /// and putting one back spends it.
     #[inline]
     pub(super) fn settle_credit(&self, shard: &mut Shard, admission: Admission) {
         if self.takes(admission) || shard.has_credits() {
@@ -112,7 +138,8 @@ impl Unit {
         }
     }
 
-    /// Notes that a job has found no room in its database.
+    /// Records a refusal against the unit's connection, if the unit tried to add a job to a full database without
+    /// credit.
     #[cold]
     pub(super) fn note_refusal(&self, shard: &mut Shard, admission: Admission) {
         let is_job = matches!(self.addition(admission), Some(Addition::Push | Addition::Schedule));
@@ -124,6 +151,8 @@ impl Unit {
         }
     }
 
+    /// Updates the accounts of each database that the unit has written. Those of a database that is below half of its
+    /// limits are dropped.
     fn settle_each(&self, shard: &mut Shard, admission: Admission) {
         for (number, delta) in self.growth.each() {
             let (limits, freed) = (limits(shard, number), delta.bytes.min(0).unsigned_abs());
@@ -145,7 +174,8 @@ impl Unit {
         }
     }
 
-    /// How many parts of a database's reserve it may fill.
+    /// Returns how many of the [`PARTS`] of a reserve the unit may fill in database `number`, or 0 if it may not use
+    /// the reserve.
     fn parts(&self, shard: &Shard, admission: Admission, (number, delta): (u8, Delta)) -> u64 {
         let payer = |addition| {
             shard
@@ -167,7 +197,8 @@ impl Unit {
         admission.claim == Claim::Taking || self.met.has_taken
     }
 
-    /// What it adds, if it is of a kind that credit pays for.
+    /// Returns the kind of addition that the unit makes, if credit can pay for it. Returns `None` if the unit needs no
+    /// credit, or adds something else.
     fn addition(&self, admission: Admission) -> Option<Addition> {
         match admission.claim {
             Claim::Taking | Claim::Worker | Claim::Restoring { .. } => None,
@@ -179,6 +210,7 @@ impl Unit {
     }
 }
 
+/// Returns whether a pair from [`limits`] is above its limit.
 const fn is_exceeded(&(limit, used): &(u64, u64)) -> bool {
     limit > 0 && used > limit
 }
