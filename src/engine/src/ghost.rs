@@ -1,20 +1,30 @@
-//! What S3-FIFO remembers of entries that left its small queue: a fingerprint each.
+//! S3-FIFO's *ghost queue*: an approximate set of the keys that were recently evicted from its small queue. A key that
+//! is written again while it is in this set was evicted too early, so the store favours its new entry.
+//!
+//! The set stores neither keys nor values, only a *fingerprint* of 10 bits from each key's hash. It is a hash table
+//! whose *buckets* are 128-bit integers with twelve fingerprints each. A bucket is a small FIFO queue: an insertion
+//! shifts its fingerprints up, and drops the oldest.
+//!
+//! A key takes about 11 bits. About one lookup in 85 finds a key that was never inserted, which affects only the choice
+//! of victims.
 
 use std::ops::Range;
 
 use crate::cpu;
 
-/// Fingerprints of a bucket, the newest in the lowest bits.
+/// A queue of fingerprints, with the newest in the lowest bits. Unused positions are zero.
 type Bucket = u128;
 
 const FINGERPRINT_BITS: u32 = 10;
 
-/// Fingerprints in a bucket.
+/// Number of fingerprints in a bucket.
 const HELD: u32 = Bucket::BITS / FINGERPRINT_BITS;
 
+/// Mask of the bits of one fingerprint.
 const FINGERPRINT: Bucket = (1 << FINGERPRINT_BITS) - 1;
 
-/// The lowest bit of each fingerprint.
+/// A bucket with the lowest bit of every position set. Multiplying a fingerprint by it repeats the fingerprint in all
+/// positions.
 const LOWEST: Bucket = {
     let (mut lowest, mut place) = (0, 0);
     while place < HELD {
@@ -24,21 +34,26 @@ const LOWEST: Bucket = {
     lowest
 };
 
-/// How many entries are remembered for each that is held. The paper has 0.9; together with readmitting only every second of them
-/// (`Store::insert`) this keeps part of loops that are longer than the cache, as a policy with frequencies does.
+/// Number of keys that are remembered for each entry in the store.
+///
+/// The paper uses 0.9. A longer memory, together with readmitting only every second remembered key (`Store::admit`),
+/// retains part of a loop over more keys than the cache holds, as a frequency-based policy would.
 const MEMORY: u64 = 2;
 
-/// A set of hashes that forgets, bucket by bucket, in the order they came: 11 bits an entry, wrong about one hash in 85.
+/// An approximate set of key hashes, in which each bucket forgets its oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct Ghost {
+    /// The table, which is empty until the first insertion.
     buckets: Vec<Bucket>,
-    /// The numbers of entries that the table is right for.
+    /// The range of store sizes, in entries, for which the table's size is adequate.
     fits: Range<u64>,
 }
 
 impl Ghost {
-    /// Remembers `hash`. The table is made for `records` entries when first used, and made anew (empty) when that has changed
-    /// by more than half: forgetting costs a few misses, copying would cost a pause.
+    /// Adds `hash` to the set. `records` is the current number of entries in the store.
+    ///
+    /// The table is sized for `records` on first use, and replaced by an empty one when that number has changed by more
+    /// than half. Forgetting costs a few misses, whereas resizing with the contents would cause a pause.
     pub(crate) fn insert(&mut self, hash: u64, records: u64) {
         if !self.fits.contains(&records) {
             self.buckets = vec![0; (records * MEMORY).div_ceil(u64::from(HELD)).max(1) as usize];
@@ -50,7 +65,7 @@ impl Ghost {
         *bucket = oldest_out | fingerprint(hash);
     }
 
-    /// What is remembered of `hash` will be asked for soon.
+    /// Prefetches the bucket of `hash`.
     #[inline]
     pub(crate) fn prefetch(&self, hash: u64) {
         if let Some(bucket) = self.buckets.get(self.bucket(hash)) {
@@ -58,14 +73,16 @@ impl Ghost {
         }
     }
 
-    /// Whether `hash` is remembered; it is forgotten by that.
+    /// Removes `hash` from the set, and returns whether it was there.
     pub(crate) fn take(&mut self, hash: u64) -> bool {
         if self.buckets.is_empty() {
             return false;
         }
         let at = self.bucket(hash);
         let bucket = &mut self.buckets[at];
-        // Of the fingerprints that are zero now the lowest is the first to borrow from its highest bit.
+        // Compare all positions at once. The XOR turns each matching fingerprint into zero, and subtracting 1 from
+        // every position then sets the top bit of a zero one. The borrow may also mark higher positions, so only the
+        // lowest mark is used.
         let differing = *bucket ^ (fingerprint(hash) * LOWEST);
         let equal = differing.wrapping_sub(LOWEST) & !differing & LOWEST << (FINGERPRINT_BITS - 1);
         if equal == 0 {
@@ -81,12 +98,14 @@ impl Ghost {
         (self.buckets.capacity() * size_of::<Bucket>()) as u64
     }
 
+    /// Returns the bucket of `hash`, which depends on its high bits.
     fn bucket(&self, hash: u64) -> usize {
         ((u128::from(hash) * self.buckets.len() as u128) >> 64) as usize
     }
 }
 
-/// From the low bits, which do not choose the bucket; never zero, which stands for nothing.
+/// Returns the fingerprint of `hash`. It comes from the low bits, which are independent of the bucket. It is never
+/// zero, which marks an unused position.
 fn fingerprint(hash: u64) -> Bucket {
     (Bucket::from(hash) & FINGERPRINT).max(1)
 }

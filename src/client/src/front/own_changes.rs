@@ -1,7 +1,16 @@
-//! The log positions of what a client's typed caches have put and invalidated, so that their relaxed reads return nothing older.
+//! Gives a client's typed caches read-your-writes consistency, even for reads that a follower or the near cache may
+//! answer.
 //!
-//! Positions are kept by key, because a position for the whole shard would reject the near cache's entries of all other keys until its watch
-//! has passed it. Only those of the oldest changes are merged by shard, when the watch has long passed them.
+//! Every reply has a *position*: a point in its shard's log. This module records the position of each put and
+//! invalidation that the client has made. A read whose reply has an earlier position may lack that change, and the
+//! caller must not use it.
+//!
+//! Positions are kept for each key. With one position for a whole shard, every write would make the near cache's
+//! entries for all other keys of that shard unusable, until the near cache's watch had caught up with the write.
+//!
+//! To bound memory, the keys are kept in two *generations*. When the newer one is full, the older one is reduced to one
+//! position for each shard. The watch has normally passed those positions long before. So a change is never forgotten,
+//! and only applies to more keys than necessary.
 
 use std::hash::{BuildHasher as _, RandomState};
 
@@ -10,36 +19,41 @@ use rustc_hash::FxHashMap;
 use crate::core::reply::Meta;
 use crate::core::session::SessionToken;
 
-/// The keys of one generation. Two generations are kept.
+/// Maximum number of keys in one generation.
 const GENERATION_KEYS: usize = 28_000;
 
-/// Epoch, shard and index, which is also their order: a key moves only to a shard with a higher number.
+/// The shard's epoch, the shard's number and the log index. Tuples compare in that order, which is also the order of
+/// time for one key, because a split moves a key only to a shard with a higher number.
 type Position = (u32, u16, u64);
 
 const fn position(meta: &Meta) -> Position {
     (meta.shard_epoch, meta.shard, meta.index)
 }
 
+/// The changes of a bounded number of keys.
 #[derive(Default)]
 struct Generation {
-    /// By a hash of the database and the key.
+    /// The position of each key's latest change, by a hash of its database and key.
     keys: FxHashMap<u64, Position>,
-    /// The latest of those in each shard.
+    /// The latest of those positions in each shard.
     shards: SessionToken,
 }
 
-/// See the module.
+/// The positions of the changes that a client has made through its typed caches.
 #[derive(Default)]
 pub(super) struct OwnChanges {
     hasher: RandomState,
+    /// The generation to which changes are added.
     newer: Generation,
+    /// The previous generation.
     older: Generation,
-    /// Positions that apply to all keys of a shard.
+    /// Positions that apply to all keys of a shard: those of dropped generations, and those from
+    /// [`Self::record_shard`].
     shards: SessionToken,
 }
 
 impl OwnChanges {
-    /// Records the reply to a change of a key in a database.
+    /// Records the position of the reply to a change. `name` is the changed key with its database.
     pub(super) fn record(&mut self, name: (u8, &[u8]), meta: &Meta) {
         if self.newer.keys.len() >= GENERATION_KEYS {
             self.shards.merge(&self.older.shards);
@@ -50,18 +64,19 @@ impl OwnChanges {
         self.newer.shards.observe(meta.shard, meta.shard_epoch, meta.index);
     }
 
-    /// Records a reply that all keys of its shard must reflect.
+    /// Records the position of a reply that later reads of any key in its shard must reflect.
     pub(super) fn record_shard(&mut self, meta: &Meta) {
         self.shards.observe(meta.shard, meta.shard_epoch, meta.index);
     }
 
-    /// Whether the reply to a read of a key may lack a recorded change. The client's map has this many `shards`.
+    /// Returns whether the reply to a read of the key `name` may be older than a recorded change. `shards` is the
+    /// number of shards in the client's map.
     pub(super) fn may_lack(&self, name: (u8, &[u8]), meta: &Meta, shards: u16) -> bool {
         let hash = self.hasher.hash_one(name);
         let latest = self.newer.keys.get(&hash).max(self.older.keys.get(&hash));
         latest.is_some_and(|latest| *latest > position(meta))
             || self.shards.seen(meta.shard) > (meta.shard_epoch, meta.index)
-            // A shard that the map lacks may have been split off with this key.
+            // A position in a shard that the map does not have yet may belong to this key, after a split.
             || self.shards.reaches(shards)
     }
 }

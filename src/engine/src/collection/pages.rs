@@ -1,14 +1,25 @@
-//! Long strings, held as pages of one size.
+//! Long strings, stored as *pages* of a fixed size.
 //!
-//! The pages are the elements of a list's [tree](super::tree), so a clone shares all of them, and a write copies and hashes only those that
-//! it changes. A freed page fits any other string.
+//! The pages are the elements of a copy-on-write [tree](super::tree), the same structure that holds a large list. So a
+//! clone shares all pages, and a write copies and hashes only those that it changes. Because pages have one size, a
+//! freed page can be reused by any other string.
+//!
+//! [`Pages`] owns such a string. [`Text`] is a borrowed view of any string, whether it is paged or *flat*, which means
+//! contiguous.
+//!
+//! # Digests
+//! A string's *digest* is the hash that represents it in the shard's state hash. There are two kinds. A string that was
+//! written whole has the hash of all its bytes, as a flat one does. Its first edit changes that to the combined digest
+//! of its pages, which later edits can update cheaply.
 //!
 //! # Invariants
-//! - Every page but the last has [`PAGE_BYTES`], and the last is not empty. So the digest follows from the bytes alone.
+//! - Every page but the last has [`PAGE_BYTES`], and the last is not empty. So the digest of the pages depends only on
+//!   the bytes, and not on the edits that produced them.
 //! - The store holds a string as pages exactly if it is longer than [`FLAT_BYTES`].
 //!
 //! # Patches
-//! What the log carries of writes into a string, one after the other. Zeros fill a gap between the string's end and an offset.
+//! A *patch* is the log's encoding of one write into a string. Several are simply concatenated. If the offset is beyond
+//! the string's end, zeros fill the gap.
 //! ```text
 //! patch   varint offset, varint length, so many bytes
 //! ```
@@ -23,30 +34,35 @@ use crate::config::{MAX_STRING_BYTES, MAX_VALUE_BYTES};
 use crate::digest;
 use crate::repack::Repack;
 
-/// The longest string that the store holds in one piece.
+/// Maximum length of a string that the store keeps contiguous.
 pub(crate) const FLAT_BYTES: usize = 8 << 10;
 
-/// With its lengths and its reference counts, a page takes 4 KiB. State hashes depend on this number.
+/// Bytes of a string in one page. With its lengths and reference counts, a page then takes 4 KiB. State hashes depend
+/// on this number, so it must not change.
 const PAGE_BYTES: usize = 4077;
 
-/// Pages that a long write puts together at a time.
+/// Number of pages that a long write builds before it inserts them into the tree.
 const BATCH_PAGES: usize = 64;
 
-/// A string of up to this length is not searched for pages that it shares, and a search ends at a level of so many nodes.
+/// Length up to which [`Pages::apart_from`] does not look for shared pages.
 const UNCOMPARED_BYTES: usize = 64 << 10;
+/// Number of nodes in one level of the tree at which [`Pages::apart_from`] stops descending.
 const COMPARED_NODES: usize = 1024;
 
-/// A string whose clones share its memory.
+/// A string that is stored as pages, which its clones share.
 #[derive(Clone)]
 pub struct Pages {
+    /// The pages, in order.
     tree: Tree,
+    /// Length of the string in bytes.
     len: usize,
-    /// The hash of all its bytes, until it is edited. Its pages are not hashed meanwhile.
+    /// The hash of all bytes, for a string that was written whole and has not been edited. While it is set, the pages
+    /// have no digests.
     whole_hash: Option<u64>,
 }
 
 impl Pages {
-    /// A copy of these bytes.
+    /// Copies `bytes` into pages. The result has the digest of its pages.
     pub fn new(bytes: &[u8]) -> Self {
         Self {
             tree: Tree::of_values(bytes.chunks(PAGE_BYTES)).hashed(),
@@ -55,7 +71,7 @@ impl Pages {
         }
     }
 
-    /// A copy that has the digest of a string in one piece.
+    /// Copies `bytes` into pages. The result has the same digest as a flat string with these bytes.
     pub(crate) fn hashed_whole(bytes: &[u8]) -> Self {
         Self {
             tree: Tree::of_values(bytes.chunks(PAGE_BYTES)),
@@ -64,34 +80,35 @@ impl Pages {
         }
     }
 
-    /// Gives it the digest of its pages.
+    /// Switches to the digest of the pages, and computes it if necessary.
     fn hash_pages(&mut self) {
         if self.whole_hash.take().is_some() {
             self.tree = self.tree.hashed();
         }
     }
 
-    /// Its length in bytes.
+    /// Returns the length in bytes.
     pub const fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether it has no bytes.
+    /// Returns whether the string is empty.
     pub const fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Lends it to a reader.
+    /// Returns a borrowed view of the string.
     pub const fn text(&self) -> Text<'_> {
         Text::Paged(self)
     }
 
-    /// Adds bytes at its end.
+    /// Appends bytes to the string.
     pub fn append(&mut self, bytes: &[u8]) {
         self.write(self.len, bytes);
     }
 
-    /// Writes bytes from an offset on. Zeros fill a gap before them.
+    /// Overwrites the string from `offset` on, and extends it if necessary. If `offset` is beyond the end, zeros fill
+    /// the gap.
     pub fn write(&mut self, offset: usize, bytes: &[u8]) {
         let (end, mut run) = (offset + bytes.len(), Vec::new());
         let (len, last) = (self.len.max(end), end.div_ceil(PAGE_BYTES));
@@ -126,25 +143,25 @@ impl Pages {
         }
     }
 
-    /// Applies patches that [`are_patches`] has accepted.
+    /// Applies encoded patches, which [`are_patches`] must have accepted.
     pub(crate) fn patch(&mut self, mut patches: &[u8]) {
         while let Some((offset, bytes)) = take_patch(&mut patches) {
             self.write(offset, bytes);
         }
     }
 
-    /// What stands for its bytes in its entry's digest.
+    /// Returns the string's digest.
     #[inline]
     pub(crate) fn digest(&self) -> u64 {
         self.whole_hash.unwrap_or(self.tree.sum.digest)
     }
 
-    /// Whether it has the digest of a string in one piece.
+    /// Returns whether the digest is the hash of all bytes, and not that of the pages.
     pub(crate) const fn is_hashed_whole(&self) -> bool {
         self.whole_hash.is_some()
     }
 
-    /// The bytes of its pages that `other` does not share, or more.
+    /// Returns an upper bound of the bytes in the pages that `other` does not share.
     pub(crate) fn apart_from(&self, other: &Self) -> u64 {
         if self.len <= UNCOMPARED_BYTES {
             return self.len as u64;
@@ -152,7 +169,8 @@ impl Pages {
         self.tree.apart_from(&other.tree, COMPARED_NODES, &mut 0).bytes
     }
 
-    /// Gives up the store's own, which `next` may replace, and counts what that leaves to its clones.
+    /// Drops the store's copy of a string, which `next` may replace. The bytes that `next` does not share are counted
+    /// in `scrap`: as kept alive by clones if there are any, and otherwise as discarded.
     pub(crate) fn discard(self, next: Option<&Self>, scrap: &mut Scrap) {
         let own_bytes = next.map_or(self.len as u64, |next| self.apart_from(next));
         if self.tree.is_shared() {
@@ -163,19 +181,20 @@ impl Pages {
         self.free(own_bytes, scrap);
     }
 
-    /// Frees one that may be the last to hold so many bytes: at once, unless they are more than a write may bring.
+    /// Drops a string that may be the last owner of `own_bytes`. If that is more than one write can carry, `scrap`
+    /// frees it in later steps, to avoid a pause.
     pub(crate) fn free(self, own_bytes: u64, scrap: &mut Scrap) {
         if own_bytes > MAX_VALUE_BYTES as u64 {
             scrap.free_later(self.tree);
         }
     }
 
-    /// [`Tree::repack`] for its pages.
+    /// Moves the string's pages out of sparse heap pages, as [`Tree::repack`] does.
     pub(crate) fn repack(&mut self, from: u64, step: &mut Repack) -> Option<u64> {
         self.tree.repack(from, step)
     }
 
-    /// Panics on a broken invariant.
+    /// Verifies the tree and the lengths of the pages, and panics if an invariant is broken.
     pub(crate) fn check(&self) {
         self.text().to_pages().tree.check(Order::Position);
         let mut left = self.len;
@@ -194,17 +213,18 @@ impl fmt::Debug for Pages {
     }
 }
 
-/// Puts a long string together from the parts of a snapshot.
+/// Rebuilds a long string from its consecutive parts in a snapshot.
 #[derive(Debug, Default)]
 pub(crate) struct StringLoader(Option<Pages>);
 
 impl StringLoader {
+    /// Returns whether a string has been started and not finished.
     #[inline]
     pub(crate) const fn has_begun(&self) -> bool {
         self.0.is_some()
     }
 
-    /// Takes the next part. `None`: no string is so long.
+    /// Appends the next part. Returns `None` if the string would exceed the maximum length.
     pub(crate) fn push(&mut self, part: &[u8]) -> Option<()> {
         match &mut self.0 {
             None => self.0 = Some(Pages::new(part)),
@@ -214,26 +234,26 @@ impl StringLoader {
         Some(())
     }
 
-    /// The string after its last part. `None`: it is too short to be held as pages.
+    /// Returns the finished string, or `None` if it is too short to be stored as pages.
     pub(crate) fn finish(&mut self) -> Option<Pages> {
         self.0.take().filter(|pages| pages.len > FLAT_BYTES)
     }
 }
 
-/// A string as a reader sees it. Two are equal if their bytes are.
+/// A borrowed view of a string, however it is stored. Two views are equal if their bytes are.
 #[derive(Debug, Clone, Copy)]
 pub enum Text<'a> {
-    /// One that is in one piece.
+    /// A contiguous string.
     Flat(&'a [u8]),
-    /// A long one.
+    /// A string that is stored as pages.
     Paged(&'a Pages),
 }
 
 impl<'a> Text<'a> {
-    /// The string without bytes.
+    /// The empty string.
     pub const EMPTY: Self = Self::Flat(&[]);
 
-    /// Its hash, for the digest of its entry.
+    /// Returns the string's digest.
     #[inline]
     pub(crate) fn digest(self) -> u64 {
         match self {
@@ -242,7 +262,7 @@ impl<'a> Text<'a> {
         }
     }
 
-    /// Its length in bytes.
+    /// Returns the length in bytes.
     #[inline]
     pub const fn len(self) -> usize {
         match self {
@@ -251,12 +271,12 @@ impl<'a> Text<'a> {
         }
     }
 
-    /// Whether it has no bytes.
+    /// Returns whether the string is empty.
     pub const fn is_empty(self) -> bool {
         self.len() == 0
     }
 
-    /// Its bytes, if they are in one piece.
+    /// Returns the bytes, if the string is contiguous.
     #[inline]
     pub const fn flat(self) -> Option<&'a [u8]> {
         match self {
@@ -265,7 +285,8 @@ impl<'a> Text<'a> {
         }
     }
 
-    /// Visits the bytes of a range, as far as it has them, in their order.
+    /// Passes the bytes in `range` to `visit` in order, as one or more contiguous pieces. The range is clipped to the
+    /// string's length.
     pub fn pieces(self, range: Range<usize>, mut visit: impl FnMut(&'a [u8])) {
         let range = range.start..range.end.min(self.len());
         match self {
@@ -286,13 +307,13 @@ impl<'a> Text<'a> {
         }
     }
 
-    /// Appends the bytes of a range, as far as it has them.
+    /// Appends the bytes in `range` to `out`. The range is clipped to the string's length.
     pub fn read(self, range: Range<usize>, out: &mut Vec<u8>) {
         out.reserve(range.end.min(self.len()).saturating_sub(range.start));
         self.pieces(range, |piece| out.extend_from_slice(piece));
     }
 
-    /// The bytes of a range, as far as it has them. They are copied only if they are on several pages.
+    /// Returns the bytes in `range`, clipped to the string's length. They are copied only if they span several pages.
     pub fn slice(self, range: Range<usize>) -> Cow<'a, [u8]> {
         let (len, mut bytes) = (range.end.min(self.len()).saturating_sub(range.start), Cow::default());
         self.pieces(range, |piece| match &mut bytes {
@@ -306,13 +327,13 @@ impl<'a> Text<'a> {
         bytes
     }
 
-    /// All its bytes. Those of a long one are copied.
+    /// Returns all bytes. A paged string is copied.
     #[inline]
     pub fn to_cow(self) -> Cow<'a, [u8]> {
         self.flat().map_or_else(|| Cow::Owned(self.to_vec()), Cow::Borrowed)
     }
 
-    /// All its bytes. Those of a long one are copied into `buffer`, in place of what it holds.
+    /// Returns all bytes as one slice. A paged string is copied into `buffer`, whose contents it replaces.
     #[inline]
     pub fn joined(self, buffer: &'a mut Vec<u8>) -> &'a [u8] {
         if let Self::Flat(bytes) = self {
@@ -323,14 +344,15 @@ impl<'a> Text<'a> {
         buffer
     }
 
-    /// A copy of all its bytes.
+    /// Returns a copy of all bytes.
     pub fn to_vec(self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.read(0..self.len(), &mut bytes);
         bytes
     }
 
-    /// A string that stays as this is now. It shares the memory of a long one.
+    /// Returns an owned string that later writes do not affect. A paged string shares its pages, and a contiguous one
+    /// is copied.
     pub fn share(self) -> Pages {
         match self {
             Self::Flat(bytes) => Pages::new(bytes),
@@ -338,7 +360,7 @@ impl<'a> Text<'a> {
         }
     }
 
-    /// [`Text::share`] with the digest of its pages.
+    /// Returns an owned string like [`Text::share`], which always has the digest of its pages.
     pub fn to_pages(self) -> Pages {
         let mut pages = self.share();
         pages.hash_pages();
@@ -367,14 +389,14 @@ impl<T: AsRef<[u8]> + ?Sized> PartialEq<&T> for Text<'_> {
     }
 }
 
-/// Appends the patch that writes these bytes at an offset.
+/// Encodes a patch that writes `bytes` at `offset`, and appends it to `patches`.
 pub(crate) fn put_patch(patches: &mut Vec<u8>, offset: usize, bytes: Text<'_>) {
     put_varint(patches, offset as u64);
     put_varint(patches, bytes.len() as u64);
     bytes.read(0..bytes.len(), patches);
 }
 
-/// Whether these bytes are patches from end to end.
+/// Returns whether the bytes consist entirely of valid patches.
 pub(crate) fn are_patches(mut patches: &[u8]) -> bool {
     while !patches.is_empty() {
         if take_patch(&mut patches).is_none() {
@@ -384,6 +406,8 @@ pub(crate) fn are_patches(mut patches: &[u8]) -> bool {
     true
 }
 
+/// Decodes the first patch as its offset and bytes, and advances `patches`. Returns `None` if it is truncated, or ends
+/// beyond the maximum length of a string.
 fn take_patch<'a>(patches: &mut &'a [u8]) -> Option<(usize, &'a [u8])> {
     let (offset, len) = (take_varint(patches)?, take_varint(patches)?);
     (offset + len <= MAX_STRING_BYTES as u64).then_some(())?;

@@ -1,4 +1,12 @@
-//! Copies of the writes that wait for a loan. A request's own bytes last only for its turn.
+//! A queue of the writes that wait until their shard gets a larger memory budget.
+//!
+//! A shard whose budget is too small for its writes asks to borrow budget from other shards. That is a *loan*, and its
+//! answer comes in a later turn of the core's loop. A request's bytes are valid only during the turn in which it
+//! arrived, so the waiting writes are copied here, in the encoding of a log entry. They leave the queue in the order of
+//! their arrival.
+//!
+//! This module only stores the writes, and adds up the memory that they need. Its caller decides which writes wait,
+//! requests the loan, and executes or refuses them.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -11,15 +19,17 @@ use crate::service::batcher::Batch;
 use crate::service::replies::Replies;
 use crate::shard::writer::Waiter;
 
-/// What writes add to a shard at most.
+/// An upper bound of the bytes that some writes add to a shard.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Demand {
+    /// The sum over all the writes.
     pub(super) bytes: u64,
-    /// The most that one operation adds.
+    /// The most that a single write adds.
     pub(super) largest_bytes: u64,
 }
 
 impl Demand {
+    /// Returns the demand with one more write, which adds at most `bytes`.
     #[inline]
     fn with(self, bytes: u64) -> Self {
         Self {
@@ -29,16 +39,17 @@ impl Demand {
     }
 }
 
-/// The budget that a long unit asks for.
+/// A request for more budget by a long unit, which is a script, block or command whose writes span several log entries.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Loan {
-    /// So many more bytes, if no other shard uses them.
+    /// Asks for this many more bytes, but only from budget that no other shard uses.
     Unused(u64),
-    /// A budget without which it fails, and for which other shards evict. The spare bytes keep the next writes from evicting its entries.
+    /// Asks for a total of `budget_bytes`, without which the unit fails, even if other shards must evict. `spare_bytes`
+    /// is extra room, so that the next writes do not evict the unit's entries.
     Required { budget_bytes: u64, spare_bytes: u64 },
 }
 
-/// What a batch's writes add at most.
+/// Returns an upper bound of what a batch's writes add to their shard.
 #[inline]
 pub(super) fn demand(batch: &Batch<'_>) -> Demand {
     let plain = batch.writes.iter().map(|(_, command)| command.max_cost());
@@ -47,15 +58,19 @@ pub(super) fn demand(batch: &Batch<'_>) -> Demand {
         .fold(Demand::default(), Demand::with)
 }
 
-/// Writes of one turn, encoded as a log entry.
+/// One item of the queue: copies of writes that arrived in the same turn.
 #[derive(Debug, Default)]
 pub(super) struct Held {
+    /// Where to send the reply to each write, in the order of `entry`.
     origins: Vec<Waiter<Origin>>,
+    /// The writes, encoded as a log entry. The encoding only serves as a copy, and is never proposed.
     entry: Vec<u8>,
+    /// The most that the writes add to the shard.
     pub(super) demand: Demand,
 }
 
 impl Held {
+    /// Decodes the writes into a batch that can be executed.
     pub(super) fn batch(&self) -> Batch<'_> {
         let entry = batch::Batch::parse(&self.entry).expect("invariant: the entry was encoded here");
         let mut batch = Batch::default();
@@ -66,31 +81,36 @@ impl Held {
     }
 }
 
-/// One shard's waiting writes, oldest first.
+/// The queue of one shard's waiting writes.
 #[derive(Debug, Default)]
 pub(super) struct Waiting {
-    /// Each with the time at which it began to wait.
+    /// The items, oldest first, each with the time at which it began to wait.
     held: VecDeque<(Instant, Held)>,
+    /// Memory that the items take.
     len_bytes: u64,
-    /// The sum over `held`, and the largest since it was last empty.
+    /// The demand of all items. Its `largest_bytes` is the maximum since the queue was last empty, so it may refer to a
+    /// write that has left.
     demand: Demand,
 }
 
 impl Waiting {
+    /// Returns the oldest item, with the time at which it began to wait.
     pub(super) fn front(&self) -> Option<&(Instant, Held)> {
         self.held.front()
     }
 
-    /// The memory that the copies take.
+    /// Returns the memory that the queued copies take.
     pub(super) const fn len_bytes(&self) -> u64 {
         self.len_bytes
     }
 
+    /// Returns the most that all waiting writes add to the shard.
     pub(super) const fn demand(&self) -> Demand {
         self.demand
     }
 
-    /// Copies and drains operations.
+    /// Moves `operations` to the end of the queue, as one item or as several if they exceed a log entry. An operation
+    /// that cannot be encoded is answered with `ValueTooLarge` instead.
     pub(super) fn push(
         &mut self,
         shard: u16,
@@ -116,7 +136,7 @@ impl Waiting {
         self.finish(now, writer, held);
     }
 
-    /// Waits for room without holding a write.
+    /// Queues an item with a demand but no writes. A long unit uses this to wait for its [`Loan`].
     pub(super) fn ask(&mut self, now: Instant, demand: Demand) {
         let held = Held {
             entry: BatchWriter::new().finish(0),
@@ -126,6 +146,7 @@ impl Waiting {
         self.enqueue(now, held);
     }
 
+    /// Removes and returns the oldest item.
     pub(super) fn pop(&mut self) -> Option<Held> {
         let (_, held) = self.held.pop_front()?;
         self.len_bytes -= len_bytes(&held);
@@ -136,6 +157,7 @@ impl Waiting {
         Some(held)
     }
 
+    /// Completes an item with the writes in `writer`, and queues it unless it is empty.
     fn finish(&mut self, now: Instant, writer: BatchWriter, mut held: Held) {
         if held.origins.is_empty() {
             return;
@@ -152,6 +174,7 @@ impl Waiting {
     }
 }
 
+/// Returns the approximate memory that an item takes.
 fn len_bytes(held: &Held) -> u64 {
     (size_of::<Held>() + held.entry.len() + size_of_val(&held.origins[..])) as u64
 }

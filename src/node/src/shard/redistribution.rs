@@ -1,16 +1,23 @@
-//! Redistributes a node's data directory over another number of cores, before any replica starts.
+//! Adapts a node's data directory to a different number of cores. This runs at startup, before any replica starts.
 //!
-//! 1. Every core's journal is opened, whatever number of cores it names, and interrupted moves are settled.
-//! 2. Each replica moves to its home core, in the steps of [`generation_raft::handover`]. Quarantined files follow.
-//! 3. The journals are marked with the new number.
-//! 4. Each shard's home core gets the marks that any core has of it.
-//! 5. The directories of surplus cores are renamed, for the server to delete.
+//! Each core has its own directory, with a *journal* that holds the Raft logs of its replicas and records the number of
+//! cores that it was written for. A shard's *home core* follows from the shard's number and the number of cores. So
+//! after that number changes, replicas must move between directories. A directory is *surplus* if its core no longer
+//! exists.
+//!
+//! 1. Every core's journal is opened, whatever number of cores it records. Moves that a crash interrupted are resolved.
+//! 2. Each replica moves to its home core, by the protocol of [`generation_raft::handover`]. Quarantined files, which
+//!    were set aside from replicas that cannot be used, move too.
+//! 3. The new number of cores is recorded in the remaining journals.
+//! 4. Each shard's *marks* are copied to its home core. These are empty directories which record that the node has had
+//!    a replica of the shard, or that the replica was superseded.
+//! 5. The surplus directories are renamed, and the server deletes them later.
 //!
 //! # Invariants
-//! - Every step can be repeated, and each leaves every replica whole in exactly one place that counts. So after a crash the node may
-//!   be started with any number of cores.
-//! - Until step 3 is complete, some journal names another number of cores or some directory is surplus, whatever the number is.
-//!   Step 4 runs at every start.
+//! - Every step can be repeated, and after each of them every replica has exactly one authoritative, complete copy. So
+//!   after a crash the node may be started with any number of cores.
+//! - An interruption is always detected, whatever number of cores the next start has: until step 3 is complete, some
+//!   journal records another number, or some directory is surplus. Step 4 runs at every start.
 //! - A replica keeps its id, vote and log, so other nodes see only a restart.
 
 #[cfg(test)]
@@ -35,18 +42,19 @@ use generation_raft::transport::Transport;
 
 use super::assignment::Assignment;
 
-/// The most cores that a node can have had.
+/// Maximum number of cores that a node can have had.
 const MAX_CORES: CoreId = 256;
 
-/// The limit of a journal meanwhile. No snapshot can be taken, so it must not fill up.
+/// Limit on a journal's segments during the redistribution. It is practically unlimited, because no snapshot can be
+/// taken to free segments.
 const SEGMENTS: usize = 1 << 20;
 
-/// The name of a core's directory in its node's.
+/// Returns the name of a core's directory within the node's data directory.
 pub(crate) fn directory(core: CoreId) -> String {
     format!("core-{core}")
 }
 
-/// Brings the directory `root` in line with the number of cores in `config`, which is that of core 0.
+/// Adapts the data directory `root` to the number of cores in `config`, which is the configuration of core 0.
 pub(crate) async fn redistribute(
     ambient: &Rc<dyn Ambient>,
     root: &Disk,
@@ -92,7 +100,8 @@ pub(crate) async fn redistribute(
     Ok(())
 }
 
-/// The number of cores that a core's journal names. What keeps it from being read is reported when the journal is opened.
+/// Returns the number of cores that a core's journal records, or `None` if it cannot be read. Opening the journal
+/// reports that error later.
 async fn cores_of(root: &Disk, core: CoreId) -> Option<CoreId> {
     let path = format!("{}/{IDENTITY}", directory(core));
     let file = root.open(&path, Open::Read).await.ok()?;
@@ -100,11 +109,13 @@ async fn cores_of(root: &Disk, core: CoreId) -> Option<CoreId> {
     Some(Identity::decode(&block).ok()?.cores)
 }
 
+/// Adds the number of the affected core to an error.
 fn of_core(core: CoreId, error: impl Into<ShardsError>) -> ShardsError {
     ShardsError::OfCore(core, Box::new(error.into()))
 }
 
-/// Opens the journal of each core as what it was made for, into `opened`.
+/// Opens each core's journal with the number of cores that `made_for` gives for it. The results are appended to
+/// `opened`, so that the caller can close them even after an error.
 async fn open(
     ambient: &Rc<dyn Ambient>,
     root: &Disk,
@@ -117,7 +128,7 @@ async fn open(
         let mut config = config.clone();
         (config.journal.identity.core, config.journal.identity.cores) = (core, cores);
         config.journal.segments = SEGMENTS;
-        // Nobody reads what is copied.
+        // No replica runs, so there is no reader for which to cache the copied entries.
         config.journal.kept_bytes = 0;
         let disk = root.below(&directory(core)).await?;
         let shards = Shards::open(Rc::clone(ambient), disk, transport.clone(), config).await;
@@ -128,6 +139,8 @@ async fn open(
     Ok(())
 }
 
+/// Resolves interrupted moves, moves every replica and quarantined file to its home core, and records the new number of
+/// cores in the journals. `opened` has the shards of every core, in order.
 async fn move_home(root: &Disk, opened: &[Shards], identity: Identity) -> Result<(), ShardsError> {
     let (mut held, mut mark) = (Vec::new(), Mark::FIRST);
     for shards in opened {
@@ -163,11 +176,12 @@ async fn move_home(root: &Disk, opened: &[Shards], identity: Identity) -> Result
     Ok(())
 }
 
-/// The home core of the shard whose number a file's name begins with.
+/// Returns the home core of the shard whose five-digit number starts a file's name.
 fn home_of(name: &str, cores: CoreId) -> Option<CoreId> {
     Some(home(name.get(..5)?.parse().ok()?, cores))
 }
 
+/// Moves the quarantined files in the first `count` directories to their home cores among `cores`.
 async fn move_quarantine(root: &Disk, count: CoreId, cores: CoreId) -> io::Result<()> {
     let place = |core| format!("{}/{}", directory(core), quarantine::DIRECTORY);
     for from in 0..count {
@@ -185,7 +199,10 @@ async fn move_quarantine(root: &Disk, count: CoreId, cores: CoreId) -> io::Resul
     Ok(())
 }
 
-/// A shard without a replica is on its home core, which must know that its group was formed, and whether it was superseded.
+/// Copies each shard's marks from the first `count` directories to its home core among `cores`.
+///
+/// The home core handles a shard of which the node has no replica. It must know whether the shard's group was already
+/// formed, and whether the replica was superseded.
 async fn copy_marks(root: &Disk, count: CoreId, cores: CoreId) -> io::Result<()> {
     for (inner, suffix) in [(MARKS, ""), (quarantine::DIRECTORY, ".superseded")] {
         let place = |core| format!("{}/{inner}", directory(core));

@@ -1,10 +1,12 @@
-//! What the controller changes next.
+//! Decides which of the cluster's records the controller changes next, to repair and balance the placement of replicas
+//! and leaders.
 //!
-//! [`plan`] compares what records want with what is seen and returns the next changes of records, a few at a time; it is called
-//! again and again with fresh observations, by whoever leads group 0. It remembers nothing: what is under way shows as a shard
-//! whose voters are not its targets.
+//! [`plan`] compares the desired state in the records with the observed state of the nodes, and returns a few changes
+//! of records. The leader of the controller's Raft group (*group 0*) calls it repeatedly with fresh observations. The
+//! planner keeps no state: a move in progress shows as a shard whose voters differ from its targets.
 //!
-//! A core that serves requests gets the same plan from a [`Round`], in bounded steps. A [`Memo`] spares it the work while nothing changes.
+//! A core that also serves requests computes the same plan with a [`Round`], in bounded steps. A [`Memo`] skips the
+//! work while nothing changes.
 //!
 //! # What holds
 //! - **One replica at a time**: a shard's targets change by one element, and only where its actual voters are its targets, no change
@@ -19,17 +21,19 @@
 //! - **It settles**: each step brings targets nearer to what is wanted by an order that only falls (lost replicas, missing ones, leaving
 //!   ones, breaches of the rule of zones, surplus ones, unfairness); with nodes left alone there are no steps after finitely many
 //!   calls.
-//! - **A node is gone only when no group can still take it in**: nobody talks to it afterwards, so a vote given to it by an older record would
-//!   be lost, and with one replica the shard.
-//! - Steps are idempotent: each expects the version it was made for.
-//! - **Leaders follow load one exchange a node at a time**, within what is fair by numbers, and only where it brings more than noise could: see
-//!   [`next_level`] for what counts as a change.
+//! - **A node becomes gone only when no group can still add it.** Nobody contacts a gone node. If a group gave it a
+//!   vote because of an older record, that vote would be lost, and so would a shard with a single replica.
+//! - **Steps are idempotent.** Each applies only to the version of the record that it was planned for.
+//! - **Leaders follow load cautiously.** A node takes part in one exchange of leaders at a time. The numbers of leaders
+//!   stay balanced, and the gain must exceed the noise of the measurement. [`next_level`] defines what counts as a
+//!   change of load.
+//! - **A dead node is never declared gone automatically.** It may return, and then holds the replicas that the targets
+//!   give it. Only an operator removes a node.
 //!
-//! The lost shards of a [cache] are recreated empty, by other rules than these. A cache also waits only briefly for a majority of nodes.
+//! A [cache] has other rules for lost shards, which it recreates empty. It also waits only briefly for a majority of
+//! nodes.
 //!
-//! A dead node is never declared gone: it may come back, and then holds what targets say. Only an operator has a node leave.
-//!
-//! Not here: carrying targets out (the shards' leaders), observing, storing.
+//! The planner neither observes nodes nor stores records. The shards' leaders change their voters to match the targets.
 
 mod change;
 mod findings;
@@ -60,47 +64,48 @@ use super::records::{Cause, Record, RecordKey};
 use super::step::Step;
 use super::view::Cluster;
 
-/// What to change next, and how far everything is.
+/// The next changes of records, and a report on the cluster's progress.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// The next changes, the most urgent first. They are of different records, and independent of each other.
+    /// The next changes, most urgent first. Each is for a different record, and they are independent of each other.
     pub steps: Vec<Step>,
-    /// What should be changed and cannot be.
+    /// The changes that are needed but currently impossible.
     pub stuck: Vec<Stuck>,
-    /// How far it is.
+    /// How close the groups are to their targets.
     pub progress: Progress,
 }
 
-/// How far actual members are what they should be.
+/// A summary of how the groups' actual members compare with their targets, which are the members that their records
+/// require.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Shards whose voters are their targets.
+    /// Number of shards whose voters equal their targets.
     pub settled: usize,
-    /// Shards, and group 0, whose members are on their way to the targets.
+    /// The groups whose members are changing to match their targets. These may include the controller's group.
     pub moving: Vec<Moving>,
-    /// Shards that wait for others to be through.
+    /// Number of shards whose change waits for other moves to finish.
     pub waiting: usize,
 }
 
-/// A group whose members are on their way to the targets.
+/// A Raft group whose members are changing to match its targets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Moving {
     /// The group's record.
     pub about: RecordKey,
-    /// Nodes that are to have a vote and have none yet, and by how many log entries they lag behind, where that is known.
+    /// The targets that are not voters yet, each with the number of log entries by which it lags, if that is known.
     pub joining: Vec<(u64, Option<u64>)>,
-    /// Nodes that have a vote and are to have none.
+    /// The voters that are no longer targets.
     pub parting: Vec<u64>,
-    /// Why.
+    /// The reason for the change.
     pub cause: Cause,
 }
 
-/// Something that should be changed and cannot be.
+/// A change that is needed but currently impossible.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stuck {
-    /// The record of what is stuck.
+    /// The record of the affected shard, node or configuration.
     pub about: RecordKey,
-    /// Why.
+    /// The obstacle.
     pub reason: Reason,
 }
 
@@ -110,36 +115,36 @@ impl fmt::Display for Stuck {
     }
 }
 
-/// Why something cannot be changed now, and what helps.
+/// The reason why a change is currently impossible. The messages are for operators.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Reason {
-    /// There is no configuration.
+    /// The cluster has no configuration record.
     #[error("the cluster is not bootstrapped")]
     NotFounded,
-    /// Too many nodes do not answer for anybody to know what is so.
+    /// Too few nodes respond for the observations to be trusted.
     #[error("only {alive} of {nodes} nodes are reachable, and changes require a majority: start more of them")]
     NoMajority {
-        /// Nodes that answer.
+        /// Number of nodes that respond.
         alive: usize,
-        /// Nodes that are not gone.
+        /// Number of nodes that have not been removed from the cluster.
         nodes: usize,
     },
-    /// A shard without a record.
+    /// The shard has no record.
     #[error("has no record")]
     NoRecord,
-    /// Nobody leads the group, or its leader has not reported.
+    /// The group has no leader, or its leader has not reported.
     #[error("has no leader: a majority of nodes {targets:?} must be up")]
     NoLeader {
         /// The group's targets.
         targets: Vec<u64>,
     },
-    /// A node that is to have a replica does not answer, or cannot store it.
+    /// A node that should have a replica does not respond, or cannot store it.
     #[error("is waiting for node {node}, which is unreachable or cannot write to its disk")]
     Waiting {
         /// The node.
         node: u64,
     },
-    /// A node is dead for group 0's leader and not for the group's.
+    /// The controller's leader considers a node dead, but the group's own leader can reach it.
     #[error("node {node} appears dead, but the group's leader can reach it: check the network between nodes")]
     Unconfirmed {
         /// The node.
@@ -148,10 +153,10 @@ pub enum Reason {
     /// No node can take a replica.
     #[error("no node can take a replica{}: add a node, or memory", in_place_of(*.of))]
     NoCandidate {
-        /// The node whose replica it should take.
+        /// The node whose replica needs a new place, if the new replica is a replacement.
         of: Option<u64>,
     },
-    /// A node does not store newer records.
+    /// A node fails to store newer versions of the records.
     #[error(
         "is not storing the cluster metadata, which blocks replica moves and node removals: check its log, and free \
          space on its disk"
@@ -169,16 +174,18 @@ fn in_place_of(node: Option<u64>) -> String {
     node.map(|node| format!(" in place of node {node}")).unwrap_or_default()
 }
 
-/// The next changes of records.
+/// Computes a whole plan in one call, from the records in `cluster` and the observations in `seen`.
 pub fn plan(cluster: &Cluster, seen: &Observed) -> Plan {
     Round::new(cluster, seen, &mut findings::Findings::default(), Allowance::default()).finish()
 }
 
 impl Plan {
+    /// Reports that a needed change of a record is impossible.
     fn stuck(&mut self, about: RecordKey, reason: Reason) {
         self.stuck.push(Stuck { about, reason });
     }
 
+    /// Adds a step that writes `record`. `text` describes the change for operators.
     fn step(&mut self, cluster: &Cluster, record: &Record, text: String) {
         let step = Step::new(cluster, record, text);
         self.steps

@@ -1,7 +1,12 @@
-//! Puts a leader's appends back in order. Several are in flight, and datagrams and the two lanes overtake each other.
+//! Restores the order of a leader's `AppendEntries` requests (*appends*) at a follower.
 //!
-//! This only saves the leader from sending again. An append that still has a gap before it is refused by openraft, as it is by a follower
-//! of a release that does not wait.
+//! A leader has several appends in flight. They can arrive out of order, because they travel as datagrams or on either
+//! of a connection's two streams. An append is *early* if it arrives before one that precedes it in the log. Openraft
+//! would reject it because of the gap, and the leader would have to send it again. So the follower holds an early
+//! append for a short time, until the gap is filled.
+//!
+//! This is only an optimisation. If the gap remains, openraft rejects the append as usual, just as it does at a
+//! follower of a release without this wait.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -15,21 +20,30 @@ use openraft_rt::AsyncRuntime as _;
 use crate::runtime::Runtime;
 use crate::types::{Types, Vote};
 
-/// How long an append waits for those before it.
+/// Maximum time that an early append waits for its predecessors.
 const TIMEOUT: Duration = Duration::from_millis(20);
 
 type Request = AppendEntriesRequest<Types>;
 
-/// See the module. `last_index` gives the end of the log, which lacks what is in openraft's queue.
+/// Tracks how far the current leader's appends have arrived without a gap.
+///
+/// The log alone cannot show that, because it lacks the appends that are still in openraft's queue. Each method takes
+/// `last_index`, which returns the index of the log's last entry.
 #[derive(Debug, Default)]
 pub(super) struct AppendOrder {
-    /// The leader whose append was last passed on, and the index that follows all that it has sent without a gap.
+    /// The vote of the leader whose append was last accepted in order, and the index after the last entry that it has
+    /// sent without a gap.
     next: Cell<Option<(Vote, u64)>>,
+    /// Wakers of the tasks that hold early appends.
     waiting: RefCell<Vec<Waker>>,
 }
 
 impl AppendOrder {
-    /// Whether an append seems to have overtaken another. A leader's search for the end of the log does not count.
+    /// Returns whether an append seems to have overtaken an earlier one of the same leader.
+    ///
+    /// A leader also sends appends beyond the end of the log while it searches for that end, and those must be rejected
+    /// at once. So an append counts as early only if it has entries, it follows an entry that this leader created, and
+    /// an append of this leader has already arrived in order.
     #[inline]
     pub(super) fn is_early(&self, request: &Request, last_index: impl FnOnce() -> u64) -> bool {
         let (Some(next), Some(previous)) = (self.next_of(request.vote), request.prev_log_id) else {
@@ -53,11 +67,13 @@ impl AppendOrder {
             }
             Poll::Pending
         });
-        // After a timeout openraft reports the gap.
+        // After a timeout, openraft rejects the append and so reports the gap to the leader.
         let _ = Runtime::timeout(TIMEOUT, in_order).await;
     }
 
-    /// Records an append that is passed to openraft before its task next waits.
+    /// Records that an append is being passed to openraft. If it leaves no gap, the waiting appends are woken.
+    ///
+    /// The caller must pass the append on before it next awaits, so that a woken append cannot overtake it.
     #[inline]
     pub(super) fn pass(&self, request: &Request, last_index: impl FnOnce() -> u64) {
         let (first, next) = (
@@ -71,6 +87,7 @@ impl AppendOrder {
         }
     }
 
+    /// Returns the next expected index, if the recorded leader is the one with this `vote`.
     fn next_of(&self, vote: Vote) -> Option<u64> {
         self.next.get().filter(|(of, _)| *of == vote).map(|(_, next)| next)
     }

@@ -1,4 +1,11 @@
-//! One run of the planner, in bounded steps. Its result does not depend on where the steps end.
+//! One run of the [planner](super), called a *round*, divided into bounded pieces of work so that a core can serve
+//! requests in between.
+//!
+//! A round goes through the stages of [`Stage`] in order. An [`Allowance`] counts the work, and decides when
+//! [`Round::step`] returns. The resulting plan does not depend on where those pauses fall.
+//!
+//! A plan is *idle* if all shards are settled, and it has no changes and nothing stuck. A round that ends with an idle
+//! plan records that in its [`Findings`], so that later rounds with equivalent observations can end at once.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -14,37 +21,48 @@ use crate::cluster::records::{Config, Node, NodeState, RecordKey, key_of};
 use crate::cluster::view::Cluster;
 use crate::cluster::{cache, memory};
 
-/// Units of an [`Allowance`] for encoding and describing one change of a record.
+/// Work that is charged to the [`Allowance`] for encoding and describing one change of a record.
 const CHANGE_UNITS: usize = 50;
 
-/// The stages in their order, each with the work that is left.
+/// The stages of a round, in order, each with its remaining work.
 enum Stage<'a> {
-    /// Compares the observations with those of the last idle plan.
+    /// Checks whether the observations are equivalent to those of the last idle plan. If so, the round ends.
     Recalling,
+    /// Checks the preconditions of planning, and plans the changes that must precede all others.
     Checking,
+    /// Plans which replicas to add, move and remove.
     Replicas(Box<Replicas<'a>>),
-    /// Records levels of load, except under the keys that earlier stages change.
+    /// Plans updates of the recorded load levels of the remaining shards. The set has the keys of the records that this
+    /// plan already changes, which are skipped.
     Loads(Range<u16>, BTreeSet<Vec<u8>>),
+    /// Chooses each shard's home, which is the node that should lead it.
     ChoosingHomes(Box<HomeChoice>),
-    /// Records the chosen homes, which are by shard.
+    /// Plans updates of the recorded homes of the remaining shards. The vector has the chosen home of each shard, by
+    /// shard number.
     Homes(Range<u16>, Vec<Option<u64>>),
+    /// The plan is complete.
     Done,
 }
 
-/// The computation of a [`Plan`] in bounded steps. A [`Memo`](super::Memo) begins it.
+/// The computation of one [`Plan`] in bounded steps. A [`Memo`](super::Memo) creates it.
 pub struct Round<'a> {
+    /// The records, which are the desired state.
     cluster: &'a Cluster,
+    /// The observed state of the nodes and groups.
     seen: &'a Observed,
+    /// Results of earlier rounds for the same records, which this round uses and updates.
     findings: &'a mut Findings,
+    /// The counter of work that ends each step.
     allowance: Allowance,
     stage: Stage<'a>,
+    /// The plan so far.
     plan: Plan,
-    /// Whether the plan may change with the exact sizes or rates of shards.
+    /// Whether the plan depends on the exact sizes or request rates of shards. Such a plan is not remembered as idle.
     is_sensitive: bool,
 }
 
 impl<'a> Round<'a> {
-    /// `findings` must be about these records.
+    /// Begins a round. `findings` must be empty, or come from rounds with the same records as `cluster`.
     pub(super) fn new(
         cluster: &'a Cluster,
         seen: &'a Observed,
@@ -62,7 +80,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Does a bounded amount of work, and returns the plan if that was the last. It must not be called again after that.
+    /// Does a bounded amount of work, and returns the plan once it is complete. It must not be called again after that.
     pub fn step(&mut self) -> Option<Plan> {
         while !matches!(self.stage, Stage::Done) {
             if self.allowance.ends_step() {
@@ -75,7 +93,7 @@ impl<'a> Round<'a> {
         Some(std::mem::take(&mut self.plan))
     }
 
-    /// Takes all remaining steps.
+    /// Runs the round to its end without pausing, and returns the plan.
     pub fn finish(mut self) -> Plan {
         loop {
             if let Some(plan) = self.step() {
@@ -84,7 +102,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Does one piece of work.
+    /// Does the next piece of work of the current stage, and moves to the next stage when that is finished.
     fn advance(&mut self) {
         let (cluster, seen, plan, allowance) = (self.cluster, self.seen, &mut self.plan, &self.allowance);
         match &mut self.stage {
@@ -132,7 +150,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Homes change only in a cluster with nothing else to do, so they follow levels that are all up to date.
+    /// Starts the choice of homes, or ends the round if the plan has a change or a shard is not settled. Homes are thus
+    /// chosen only from load levels that are all up to date.
     fn choose_homes(&mut self) {
         let (cluster, count) = (self.cluster, usize::from(self.cluster.shard_count()));
         if !self.plan.steps.is_empty() || self.plan.progress.settled != count {
@@ -144,6 +163,7 @@ impl<'a> Round<'a> {
         self.stage = Stage::ChoosingHomes(Box::new(choice));
     }
 
+    /// Completes the plan: reports the nodes that fail to store records, and remembers the plan if it is idle.
     fn end(&mut self) {
         for node in self.cluster.nodes().filter(|node| node.state != NodeState::Gone) {
             if self
@@ -164,7 +184,10 @@ impl<'a> Round<'a> {
     }
 }
 
-/// Plans what has to precede all else. Returns the configuration if there is no such thing.
+/// Checks that the cluster is bootstrapped and that enough nodes are alive. It then plans the changes that must precede
+/// all others: recreating a cache's lost shards, or else recording memory budgets.
+///
+/// Returns the configuration if planning may continue, which is when the checks pass and no such change is needed.
 fn check<'c>(cluster: &'c Cluster, seen: &Observed, plan: &mut Plan) -> Option<&'c Config> {
     let Some(config) = cluster.config() else {
         plan.stuck(RecordKey::Config, Reason::NotFounded);
@@ -182,11 +205,11 @@ fn check<'c>(cluster: &'c Cluster, seen: &Observed, plan: &mut Plan) -> Option<&
         return None;
     }
     if config.is_cache() {
-        // All else is planned with the shards' new places.
+        // Everything else depends on where the recreated shards are, so it waits for a later round.
         plan.steps = heal(cluster, seen);
     }
     if plan.steps.is_empty() {
-        // Placement goes by the budgets, so they come first.
+        // The placement of replicas depends on the budgets, so they are recorded first.
         plan.steps.extend(memory::record(cluster, seen));
     }
     plan.steps.is_empty().then_some(config)
