@@ -36,8 +36,9 @@ const LOWEST: Bucket = {
 
 /// Number of keys that are remembered for each entry in the store.
 ///
-/// The paper uses 0.9. A longer memory, together with readmitting only every second remembered key (`Store::admit`),
-/// retains part of a loop over more keys than the cache holds, as a frequency-based policy would.
+/// The S3-FIFO paper (Yang et al., SOSP '23) uses 0.9. A longer memory, together with readmitting only every second
+/// remembered key (`Store::admit`), retains part of a loop over more keys than the cache holds, as a frequency-based
+/// policy would.
 const MEMORY: u64 = 2;
 
 /// An approximate set of key hashes, in which each bucket forgets its oldest first.

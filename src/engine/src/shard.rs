@@ -4,6 +4,10 @@
 //! # Terms
 //! The submodules use these too.
 //! - An *entry* is a key with its value, version and expiry. A *log entry* is a batch of commands in the Raft log.
+//! - A value is a *string* or a *collection*: a Redis hash, set, sorted set, list or stream. An element's *rank* is its
+//!   index in its collection.
+//! - A *pinned* entry is never evicted. An entry's *lifetime* is its expiry together with whether it is pinned.
+//! - Every key maps to one of 16,384 hash *slots*, as in Redis Cluster. A shard owns a range of slots.
 //! - Each write takes the next *position* in its log entry. The log index and the position together are the *version*
 //!   of what it writes.
 //! - *Shard time* is the highest timestamp among the log entries so far. An entry has expired once shard time reaches
@@ -11,13 +15,16 @@
 //! - An entry's *cost* is the number of bytes that it counts against the shard's *budget* and its database's *quota*.
 //!   Counts named `records` are numbers of entries.
 //! - The *ceiling* is the size above which writes are refused. In a shard that evicts, it is 2 % above the budget.
-//! - A shard never removes an entry by itself. The leader asks it for *victims*, which it marks as *offered*, and then
-//!   logs an `Evict` or `Expire` command for each.
+//! - A shard removes entries only while it applies the log. To evict or expire entries, the leader asks it for
+//!   *victims*, which it marks as *offered*, and then logs an `Evict` or `Expire` command for each.
+//! - A *use* of an entry is an access that delays its eviction.
 //! - A *digest* is a hash of one entry. The *state hash* combines all digests with the shard's other replicated state,
 //!   so that replicas can be compared.
 //! - A leader executes a log entry before it is committed. Meanwhile its shard is *ahead*, and keeps an *undo log*.
 //! - A *procedure* is a request that carries Redis commands. Each command, `MULTI` block or script in it is a *unit*,
 //!   which takes effect as a whole. A *long unit* spans several log entries.
+//! - A *format* is a numbered version of the encodings that the nodes of a cluster share. The module `crate::format`
+//!   lists them.
 //! - Keys refer to the *selected database*, unless a method takes a database. A *mask* of databases has bit `n` set for
 //!   database `n`.
 //!
@@ -167,7 +174,8 @@ impl Cursor {
     /// The position at which a scan begins.
     pub const START: Self = Self(0);
 
-    /// Number of low bits that are zero in the cursors of [`Shard::scan_coarsely`].
+    /// The `coarse_bits` to pass to [`Shard::scan_coarsely`] for cursors that fit into 32 bits once their zero bits are
+    /// omitted.
     pub const COARSE_BITS: u32 = 32;
 
     /// Returns the cursor as the number that the protocol carries.
@@ -510,8 +518,8 @@ impl Shard {
         Some(EntryRef::new(&self.store.view(entry)))
     }
 
-    /// Looks up many keys like [`Shard::get`], and calls `each` with the position and the entry of each key, in order.
-    /// `each` may return the lookup's [`Purpose`]. While the shard has uncommitted changes, a key without a
+    /// Looks up many keys like [`Shard::get`], and calls `each` with each key's index in `keys` and its entry, in
+    /// order. `each` may return the lookup's [`Purpose`]. While the shard has uncommitted changes, a key without a
     /// [`Shard::lookup_obstacle`] gets its committed entry.
     ///
     /// Index buckets, entries and list neighbours are prefetched in stages, so that the cache misses of different keys
@@ -606,8 +614,8 @@ impl Shard {
         config::cost(key_len, value_len)
     }
 
-    /// Offers entries for removal to make room for pending writes, and appends them to `victims`. Expired entries come
-    /// first. [`Shard::removal_of`] returns the command that removes each.
+    /// Offers entries for removal to make room for pending writes, and appends them to `victims`. Expired entries are
+    /// preferred, as far as a bounded search finds them. [`Shard::removal_of`] returns the command that removes each.
     ///
     /// `incoming_bytes` (by [`Shard::cost`]) and `incoming_records` must include every write that is proposed and not
     /// yet applied. Entries that are already offered count as removed, and are not offered again.
@@ -760,8 +768,8 @@ impl Shard {
             && ((!self.is_governed() && self.lasting_pins().1 == 0) || self.store.kept().1 > self.fixed().1)
     }
 
-    /// Offers entries that have expired by `now_ms`, and appends them to `expired`, together with the hashes that have
-    /// expired fields. Entries that are already offered are not offered again.
+    /// Offers entries that have expired by `now_ms`, and appends them to `expired`, unless they are already offered. It
+    /// also appends the Redis hashes that have expired fields, but does not mark those as offered.
     ///
     /// It examines about `max_work` entries, and at least one page of them. A page in which nothing is due counts as
     /// one entry. Repeated calls cycle through the shard, and [`Progress::Done`] marks the end of a cycle.
@@ -823,7 +831,8 @@ impl Shard {
             let (group, end) = self.store.group_around(at);
             let group = &group[group.partition_point(|(hash, _)| *hash < at)..];
             for &(hash, entry) in group {
-                // Entries of equal position are visited together: a cursor cannot point between them.
+                // Entries whose hashes are equal without their coarse bits are visited together, because a cursor
+                // cannot point between them.
                 let hash = position(hash);
                 if (entries >= max_entries.max(1) || bytes >= max_bytes.max(1)) && last != Some(hash) {
                     return Some(Cursor(hash.wrapping_add(active(Mutant::CursorSkips).into())));
@@ -1360,7 +1369,8 @@ impl Shard {
         view.expires_at_ms != 0 && view.expires_at_ms <= self.time_ms && !self.follower.is_running
     }
 
-    /// Returns whether an entry counts as absent because of its expiry. None does while a [follower](following) runs.
+    /// Returns whether an entry counts as absent because of its expiry. None does while a unit runs that repeats the
+    /// writes of a [followed](following) Redis server.
     #[inline]
     fn has_expired(&self, entry: Ref) -> bool {
         self.is_past_expiry(entry) && !self.follower.is_running

@@ -9,20 +9,23 @@
 //! - An entry's *cost* is the number of bytes that it counts against the budget.
 //! - An entry's *name* is the hash of its key together with its version. The log identifies entries to evict or expire
 //!   by name.
-//! - A *victim* is an entry chosen for eviction. The leader *offers* it, which only sets a flag: the entry stays
-//!   readable until the log entry that removes it is applied. A write to the entry withdraws the offer. An entry that
-//!   is not offered is *kept*.
+//! - A *victim* is an entry chosen for removal, by eviction or because it has expired. The leader *offers* it, which
+//!   marks it without removing it: the entry stays readable until the log entry that removes it is applied. A write to
+//!   the entry withdraws the offer. An entry that is not offered is *kept*.
 //! - A *pinned* entry is exempt from eviction.
+//! - A *use* of an entry is a read or a write that delays its eviction.
+//! - The *census* is the number and total cost of the entries in each database.
 //! - Methods that take a key but no database use the *selected database*, [`Store::database`]. A `Ref` is valid in all
 //!   databases.
 //! - A *mask* of databases has bit `n` set for database `n`.
 //!
 //! # Eviction lists
-//! Each entry is in one doubly linked list, which runs from its *oldest* entry, the next victim, to its *newest*.
-//! Offered entries stay at the old end. Under LRU there is one list, and a hit moves the entry to the new end. Under
-//! S3-FIFO there are two, the *small queue* for new entries and the *main queue*, and a hit only increments a two-bit
-//! counter. Pinned entries are in a third list, from which no victim is chosen. These three are the *shared* lists. A
-//! database with settings has lists of its [own].
+//! Each entry is in one doubly linked list, which runs from its *oldest* entry to its *newest*. Offered entries stay at
+//! the old end, and the oldest kept entry is the list's next victim. Under LRU there is one list, and a hit moves the
+//! entry to the new end. Under S3-FIFO (Yang et al., SOSP '23, called *the paper* here) there are two, the *small
+//! queue* for new entries and the *main queue*, and a hit only increments a two-bit counter. Pinned entries are in a
+//! third list, from which no victim is chosen. These three are the *shared* lists. A *governed* database, such as one
+//! with its own policy or a quota, has lists of its [own].
 //!
 //! # Snapshots
 //! A snapshot is written in slices while writes continue. Each entry has a *parity* bit, and the store flips its own
@@ -202,7 +205,8 @@ pub(crate) struct Store {
     readmits: bool,
     /// S3-FIFO: total cost of the kept entries when a victim was last chosen.
     full_bytes: u64,
-    /// S3-FIFO: the remainder that is carried over when an entry's weight is rounded to whole uses.
+    /// S3-FIFO: the remainder that is carried over when an entry's *weight*, its cost relative to the average entry's,
+    /// is rounded to whole uses.
     rounding: u8,
     /// Approximate times of last use, for comparing the victims of different lists.
     ages: Ages,
@@ -809,8 +813,8 @@ impl Store {
             self.set_pinned(entry, is_pinned);
             self.add_to_census(entry);
         }
-        // A write that unpins an entry, such as one that replaces a loader's placeholder, is not a use. To the policy
-        // the entry is new.
+        // A write that unpins an entry, such as one that stores a loaded value over the pinned placeholder that
+        // reserved its key, is not a use. To the policy the entry is new.
         if flags & PINNED == 0 || is_pinned {
             self.keep(entry);
         }

@@ -170,7 +170,8 @@ impl Pages {
     }
 
     /// Drops the store's copy of a string, which `next` may replace. The bytes that `next` does not share are counted
-    /// in `scrap`: as kept alive by clones if there are any, and otherwise as discarded.
+    /// in `scrap`, the store's queue of memory to free: as kept alive by clones if there are any, and otherwise as
+    /// discarded.
     pub(crate) fn discard(self, next: Option<&Self>, scrap: &mut Scrap) {
         let own_bytes = next.map_or(self.len as u64, |next| self.apart_from(next));
         if self.tree.is_shared() {
@@ -181,8 +182,8 @@ impl Pages {
         self.free(own_bytes, scrap);
     }
 
-    /// Drops a string that may be the last owner of `own_bytes`. If that is more than one write can carry, `scrap`
-    /// frees it in later steps, to avoid a pause.
+    /// Drops a string that may be the last owner of `own_bytes`. If that is more than [`MAX_VALUE_BYTES`], the string
+    /// goes to `scrap`, which frees it in later steps to avoid a pause.
     pub(crate) fn free(self, own_bytes: u64, scrap: &mut Scrap) {
         if own_bytes > MAX_VALUE_BYTES as u64 {
             scrap.free_later(self.tree);

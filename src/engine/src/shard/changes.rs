@@ -16,7 +16,8 @@ use crate::version::Version;
 pub enum ChangeKind {
     /// The entry was written as a string, or a string's expiry was set.
     Put,
-    /// The entry was removed by [`Command::Delete`], or because its last field expired.
+    /// The entry was removed by [`Command::Delete`], a transaction, a unit, a deletion by prefix or a small flush, or
+    /// because its last field expired.
     Delete,
     /// The entry was removed by [`Command::Evict`].
     Evict,
@@ -70,7 +71,7 @@ pub struct Change<'a> {
     pub version: Version,
     /// The entry's new expiry, as in [`crate::EntryRef::expires_at_ms`]. It is 0 if the entry was removed.
     pub expires_at_ms: u64,
-    /// Whether the next change belongs to the same transaction.
+    /// Whether the next change belongs to the same transaction, unit or flush.
     pub continues: bool,
     /// The key's state before the change. Replicas may differ on this if the entry expired while a long unit ran.
     pub prior: Prior,

@@ -38,7 +38,8 @@ impl Shard {
     /// Takes one step of preparing a child for the `given` slots. Returns [`Progress::Done`] if the copy has caught up.
     ///
     /// Keep calling it after that, because only this call applies the parent's later changes to the child. Without
-    /// `may_grow` it applies those changes, but does not advance to further entries.
+    /// `may_grow` it applies those changes, but does not advance to further entries, and always returns
+    /// [`Progress::More`].
     pub fn prepare_child(&mut self, given: Slots, may_grow: bool) -> Progress {
         self.copy_step(given, may_grow.then_some(Original::Kept))
     }

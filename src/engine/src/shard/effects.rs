@@ -27,7 +27,7 @@ enum Copied {
 
 impl Shard {
     /// Applies a procedure's effects. Returns the answer and whether all units were applied, or `None` if the effects
-    /// belong to a long unit that is not open.
+    /// continue or end a long unit that is not running, or begin one while another is open.
     pub(crate) fn apply_effects(&mut self, effects: &Effects<'_>, mut tell: Tell<'_>) -> Option<(Answer, bool)> {
         let (mut version, mut applied) = (Version::ABSENT, 0);
         match effects.stage {

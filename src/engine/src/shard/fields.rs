@@ -1,4 +1,5 @@
-//! Removes the expired fields of hashes. [`crate::Command::Expire`] does this when the hash itself has not expired.
+//! Removes the expired fields of Redis hashes. [`crate::Command::Expire`] does this when the hash itself has not
+//! expired.
 //!
 //! # Invariants
 //! - The removed fields follow from the hash and from shard time, so replicas agree.
@@ -34,8 +35,8 @@ impl Shard {
         if self.follower.is_running { 0 } else { self.time_ms }
     }
 
-    /// Returns a key's hash as a victim, if its last field expires after shard time but by `now_ms`. A linearizable
-    /// read waits for that removal, so that afterwards no command sees the key.
+    /// Returns an opened key as a victim, if it holds a Redis hash whose last field expires after shard time but by
+    /// `now_ms`. A linearizable read waits for that removal, so that afterwards no command sees the key.
     #[cold]
     pub fn due_hash(&self, key: &Opened<'_>, now_ms: u64) -> Option<Victim> {
         let entry = key.live().filter(|_| !self.is_followed(key.database))?;

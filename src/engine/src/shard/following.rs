@@ -1,7 +1,7 @@
-//! Support for *followed* databases, which copy a running Redis server as its replica would. Only that server's
-//! deletions remove their entries.
+//! Support for *followed* databases, which copy a running Redis server as its replica would. That server decides when
+//! their entries expire or are evicted, and sends a deletion for each.
 //!
-//! The *follower* is the client that repeats the server's writes here.
+//! The *follower* is the client that repeats the server's writes here. It has nothing to do with a Raft follower.
 //!
 //! # Invariants
 //! - Neither the expiry sweep nor an eviction removes an entry of a followed database. A write whose expiry has already
@@ -32,7 +32,8 @@ impl Shard {
     }
 
     /// Makes expired entries visible to the running unit, until [`Shard::leave_follower`]. Returns `false`, and leaves
-    /// them hidden, if the database is not followed.
+    /// them hidden, if the database is not followed. In either case it records `unix_ms` for
+    /// [`Shard::follower_seen_at_ms`].
     pub fn enter_follower(&mut self, database: u8, unix_ms: u64) -> bool {
         self.follower.is_running = self.is_followed(database);
         self.follower.seen_at_ms[database as usize] = unix_ms;

@@ -18,7 +18,8 @@
 //! - The saved contents of keys are replicated state, and are included in a [snapshot](image).
 //! - A collection's element that is too long for one log entry is *staged*: earlier parts carry its bytes, and a later
 //!   part inserts it. Staged bytes are replicated state too.
-//! - Each key's change is reported once, when the unit ends.
+//! - Each key's change is reported once, when the unit ends. If it wrote more than [`MAX_TOLD`] keys, none is reported,
+//!   and [`Shard::take_untold`] returns `true` instead.
 //! - Counts of keys, and reads that cannot wait, see the state [`before`] the unit.
 
 mod assembly;
@@ -53,7 +54,8 @@ const MAX_TOLD: usize = 1 << 15;
 /// The data that an abort needs to undo one part.
 #[derive(Debug, Default)]
 pub(super) struct Saved {
-    /// The previous contents of the keys that this part was the first in its unit to write.
+    /// The previous contents of the keys that this part was the first in its unit to write. A key that an earlier part
+    /// has deleted is saved again, as absent.
     undo: Undo,
     /// The version that the part gave each of those keys, in the order of `undo`.
     versions: Vec<Version>,

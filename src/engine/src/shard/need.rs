@@ -26,7 +26,8 @@ pub struct Need {
     pub by_database: ByDatabase,
     /// Hashes of the keys that the write uses, which must not be evicted for it.
     pub spared: Vec<u64>,
-    /// Expired entries that must be removed before the write.
+    /// Expired entries that must be removed before the write. The caller logs their removal, and [`Shard::offer_room`]
+    /// ignores them.
     pub expired: Vec<Victim>,
     /// The shard's expected size in bytes after the victims of the last call of [`Shard::offer_room`] are removed.
     /// `None` before the first call.

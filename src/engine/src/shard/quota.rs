@@ -25,7 +25,7 @@ impl Shard {
         numbers(self.rules.limited & !self.rules.bounded)
     }
 
-    /// Returns whether `bytes` would exceed the selected database's quota even if the database were empty.
+    /// Returns whether `bytes` would exceed the selected database's quota plus 2 %, even if the database were empty.
     #[inline]
     pub(super) fn never_fits_quota(&self, bytes: u64) -> bool {
         self.is_governed() && (1..bytes).contains(&self.quota_ceiling(self.store.database))

@@ -79,9 +79,9 @@ impl Restore {
 
     /// Adds a batch of entries, whose cache misses overlap.
     ///
-    /// The parts of a collection must be in order. Otherwise any order works, but the eviction order is best preserved
-    /// if the coldest entries of each recency level come first. Duplicate keys are not detected here, but by the state
-    /// hash in [`Restore::finish`].
+    /// The parts of a collection or of a long string must be consecutive and in order. Otherwise any order works, but
+    /// the eviction order is best preserved if the coldest entries of each recency level come first. Duplicate keys are
+    /// not detected here, but by the state hash in [`Restore::finish`].
     ///
     /// # Errors
     /// If an entry is invalid.

@@ -130,7 +130,8 @@ impl Shard {
         self.store.deleted_bytes()
     }
 
-    /// Returns whether [`Shard::reclaim`] has anything left to free.
+    /// Returns whether [`Shard::reclaim`] has anything left to free. This is unrelated to the leftover entries of a
+    /// split.
     pub fn has_leftovers(&self) -> bool {
         !self.readers.retained.is_empty() || self.store.has_scrap() || self.store.has_flushed()
     }

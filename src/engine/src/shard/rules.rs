@@ -5,8 +5,8 @@
 //! - An *unsharded* database keeps all its keys in one slot, and so in one shard.
 //! - A database is *closed* in a shard that must not store its keys: while its placement changes, or because it is
 //!   unsharded in another shard.
-//! - A database is *governed* if it is unsharded, or has its own eviction policy or a quota. It then has its own
-//!   eviction lists and its own allowance for pinned entries.
+//! - A database is *governed* if it is unsharded or [followed](super::following), or has its own eviction policy or a
+//!   quota. It then has its own eviction lists and, if it evicts, its own allowance for pinned entries.
 //! - A *volatile* database evicts only entries with an expiry.
 //! - An entry is *protected* if its database's policy never evicts it, and *fixed* if it is protected or pinned.
 //!
@@ -14,7 +14,7 @@
 //! - A closed database has no entries here, and gets none.
 //! - No eviction removes a protected entry, and protected entries never grow past the budget.
 //! - A write never takes a database past its quota, plus 2 % if the database evicts. It can be above that only after
-//!   the quota was lowered.
+//!   the quota was lowered, or temporarily while a long unit is open.
 //!
 //! The [reserve](super::unit) for the workers of a full queue is an exception to these limits.
 
@@ -182,7 +182,7 @@ impl Shard {
         self.rules.evictable >> database & 1 == 1
     }
 
-    /// Returns whether any database is unsharded, or has its own policy or a quota.
+    /// Returns whether any database is unsharded or followed, or has its own policy or a quota.
     #[inline]
     pub const fn is_governed(&self) -> bool {
         self.rules.governed != 0

@@ -53,8 +53,8 @@ pub(super) enum Old {
     },
     /// The value is unchanged. Only the version and the lifetime differed.
     Retimed,
-    /// The key's current collection, or an empty one, after replacing the `added` elements from rank `start` on with
-    /// the elements in the record's bytes.
+    /// An edit inserted `added` elements at rank `start`, in place of the elements in the record's bytes. Undoing it
+    /// swaps them back. If the key is absent by then, that starts from an empty collection of this `kind`.
     Spliced {
         kind: u8,
         start: u64,

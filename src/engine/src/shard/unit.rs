@@ -138,8 +138,8 @@ pub struct Unit {
     touched: Vec<Touched>,
     /// The bytes of those keys and of the keys that their values come from, concatenated.
     names: Vec<u8>,
-    /// Hash and place of the keys in `touched`. It is filled only when there are many, and an absent key is searched
-    /// among them.
+    /// Hash and place of the keys in `touched`. It is filled lazily, when [`Unit::find`] looks for an absent key among
+    /// more than [`FEW_KEYS`] written keys.
     by_hash: BTreeSet<(u64, usize)>,
     /// Whether an unlogged write has removed a key.
     has_removed: bool,
@@ -231,7 +231,7 @@ impl Unit {
             len += bytes.len();
         }
         self.staged_bytes = wanted.end.min(len);
-        // Count at least a full slice, so that even a short piece makes a part due.
+        // Overstate the size of a short piece, so that the caller logs a part after every piece.
         self.len_bytes += self.staging.len().max(crate::snapshot::SLICE_BYTES);
         self.staged_bytes < len
     }

@@ -1,8 +1,9 @@
 //! Counts reads, and shares them with other replicas, so that all replicas have about the same eviction order.
 //!
-//! A *use* is an access that delays an entry's eviction. Every kind of read ends in [`Shard::count_read`], which counts
-//! the use, samples it for the other replicas, and reports it to the [miss-ratio curve](crate::curve). The whole
-//! eviction order can also be transferred to another replica.
+//! A *use* is an access that delays an entry's eviction. Every read that is not a mere
+//! [inspection](Purpose::Inspection) ends in [`Shard::count_read`], which counts the use, samples it for the other
+//! replicas, and reports it to the [miss-ratio curve](crate::curve). The whole eviction order can also be transferred
+//! to another replica.
 
 #[cfg(test)]
 mod tests;

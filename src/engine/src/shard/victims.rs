@@ -1,6 +1,7 @@
 //! Chooses victims for writes that need room, and avoids needless evictions.
 //!
-//! An expired entry is chosen before any live one. A conditional write that is going to fail gets no victim.
+//! An expired entry is chosen before a live one, if a bounded search finds it and no key is locked. A conditional write
+//! that is going to fail gets no victim.
 
 #[cfg(test)]
 mod tests;
@@ -11,7 +12,7 @@ use crate::store::Shortage;
 use crate::version::Version;
 
 impl Shard {
-    /// Returns whether expired entries may be removed to make room. None is while any key is locked, because the
+    /// Returns whether expired entries may be removed to make room. It is `false` while any key is locked, because the
     /// removal of a locked entry would have to wait.
     #[inline]
     pub(super) fn may_reclaim_expired(&self) -> bool {

@@ -25,8 +25,8 @@ const PAGES_PER_LOOK: usize = 128;
 /// Evidence of the age of the entries that a shard would evict next.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Coldest {
-    /// Log index of the newest write among the examined entries. `None` if there are none, or if S3-FIFO would requeue
-    /// them all.
+    /// Log index of a write that dates the next victims. Each list contributes the newest write among its examined
+    /// entries, and this is the oldest of those. `None` if no entry was examined, or if S3-FIFO would requeue them all.
     pub written_index: Option<u64>,
     /// Under LRU: the stamp of the newest examined entry, and the number of the latest generation with that stamp. A
     /// stamp is a generation's number modulo 8, so the entry may be older.

@@ -15,8 +15,8 @@
 //! # Invariants
 //! - A flushed entry is never offered for removal, and is freed only after its flush is final.
 //! - A snapshot includes the entries of exactly those flushes that happened after it began.
-//! - Freeing keeps up with new writes. Apart from uncommitted writes, new and flushed entries together take no more
-//!   memory than the store held before the flush.
+//! - Freeing keeps up with new writes. While entries of a final flush remain, each log entry begins by freeing them
+//!   until the store, with its new entries, is no larger than before the flush.
 
 use super::departed::Departed;
 use super::{LISTS, OWN, PINS, Store};

@@ -32,7 +32,7 @@ const MAX_CHANGED: usize = 1 << 18;
 pub(crate) struct Selection {
     pub(crate) slots: Slots,
     /// For each unsharded database, the slot that holds all its keys. In other databases a key's slot follows from its
-    /// hash.
+    /// bytes, by [`slot_of`].
     pub(crate) homes: [Option<u16>; DATABASES as usize],
 }
 

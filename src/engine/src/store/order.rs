@@ -43,7 +43,8 @@ struct Walk {
     list: usize,
     /// The last entry that was sent or placed in each list, or [`NIL`] before the first.
     positions: [Ref; LISTS],
-    /// When [`Store::end_idle_walks`] first saw the walk after its last page.
+    /// When [`Store::end_idle_walks`] first saw the walk since it was last continued. `None` if it has not seen it
+    /// since.
     idle_since_ms: Option<u64>,
 }
 

@@ -1,4 +1,5 @@
-//! Per-database eviction lists, for the databases that have settings.
+//! Per-database eviction lists, for the *governed* databases: those that are unsharded, follow a Redis server, or have
+//! their own policy or a quota.
 //!
 //! Under S3-FIFO such a database has a small and a main queue, and otherwise one list in LRU order. The
 //! [ages](super::ages) of the lists decide which of them supplies the next victim.
@@ -42,8 +43,7 @@ pub(super) struct OwnLists {
 }
 
 impl OwnLists {
-    /// Returns whether any database has settings. Unlike the progress of a migration, this is the same on every
-    /// replica.
+    /// Returns whether any database is governed. Unlike the progress of a migration, this is the same on every replica.
     #[inline]
     pub(super) const fn is_governed(&self) -> bool {
         self.wanted != 0
@@ -148,8 +148,8 @@ impl Store {
         }
     }
 
-    /// Moves an entry from the list `from` to the list in which it belongs, if they differ, and withdraws any offer. A
-    /// cold entry goes to the old end, and any other to the new end.
+    /// Moves an entry from the list `from` to the list in which it belongs, if they differ, and withdraws any offer. An
+    /// entry in the lower half of the recency levels goes to the old end, and any other to the new end.
     pub(super) fn relist(&mut self, entry: Ref, from: usize) {
         if self.list_of(entry) == from {
             return;
@@ -305,8 +305,9 @@ impl Store {
         (OWN..LISTS).filter(|list| self.kept[*list] != NIL && self.may_evict(self.kept[*list]))
     }
 
-    /// Moves protected entries from the old end of a list to its new end. A list has such entries until they have
-    /// migrated. Returns whether an evictable entry was reached within a bounded number of moves.
+    /// Moves *protected* entries, which their database's settings exempt from eviction, from the old end of a list to
+    /// its new end. A list has such entries until they have migrated. Returns whether an evictable entry was reached
+    /// within a bounded number of moves.
     pub(super) fn skip_protected(&mut self, list: usize) -> bool {
         for _ in 0..MAX_PASSED_OVER {
             if self.has_flushed() && !self.pass_over_flushed(list) {

@@ -2,14 +2,15 @@
 //! again.
 //!
 //! Each removal records the entry's version in a fixed table, in the bucket for the key's hash. A bucket keeps its
-//! newest removal exactly, and one upper bound for all its other keys. So a key is falsely reported as changed only if
-//! two other keys of its bucket were both written and removed during the watch. Evictions and flushes record one bound
-//! for their whole database instead, which avoids a cache miss.
+//! newest removal exactly, and one upper bound for all its other keys. So the table falsely reports a key as changed
+//! only if two other keys of its bucket were both written and removed during the watch. Evictions and flushes record
+//! one bound for their whole database instead, which avoids a cache miss. Every absent key of that database counts as
+//! changed if the bound is later than the start of the watch.
 //!
 //! # Invariants
 //! - [`Removals::newest`] is at least the version of every removed entry of that key.
-//! - Nothing is recorded for a unit (a command, `MULTI` block or script) that may still be discarded. Otherwise a block
-//!   that runs again would see its own first attempt as a change, and abort.
+//! - The deletions of a unit (a command, `MULTI` block or script) are not recorded while it may still be discarded.
+//!   Otherwise a block that runs again would see its own first attempt as a change, and abort.
 //! - This state is not replicated. A replica that starts from a snapshot assumes that any key may have existed at the
 //!   snapshot's index.
 

@@ -141,7 +141,8 @@ fn decode_head(reader: &mut Reader<'_>) -> Option<Long> {
 
 impl LongImage {
     /// Returns the saved entries in one slice, which are what their keys held before the unit. A key that was absent
-    /// has an entry with version 0. `is_first` must be set for the slice that has the header.
+    /// has an entry with version 0. A key that the unit deleted and wrote again in a later part has a further entry
+    /// with version 0. `is_first` must be set for the slice that has the header.
     pub(crate) fn saved_entries(slice: &[u8], is_first: bool) -> Result<Vec<SnapshotEntry<'_>>, LongImageError> {
         let (mut reader, mut entries) = (Reader::new(slice), Vec::new());
         if is_first {

@@ -12,10 +12,10 @@ use crate::{Command, Condition, LongLoader, Progress, Shard, ShardConfig, Unit};
 
 const SCOPE: Scope = Scope { slot: 0, databases: 1 };
 
-/// Values by key. That of a collection is its elements in their encoding.
+/// Values by key. A collection is represented by its encoded elements.
 type Values = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// A large list, a long string, and short strings of which one has an expiry.
+/// Creates a machine with a large list, a long string, and two short strings of which one has an expiry.
 fn machine() -> Machine {
     let mut machine = Machine::new(ShardConfig::default(), SessionLimits::default(), 2);
     machine.open_entry(1_000);
@@ -77,7 +77,7 @@ fn open_unit(machine: &mut Machine) {
     }
 }
 
-/// A snapshot, in short chunks.
+/// Takes a snapshot, and returns it as short chunks.
 fn chunks(machine: &mut Machine) -> Vec<Vec<u8>> {
     let header = SnapshotHeader {
         cluster: 1,

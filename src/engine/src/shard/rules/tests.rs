@@ -50,7 +50,7 @@ fn settings(retention: Retention, quota_bytes: u64) -> Database {
     }
 }
 
-/// Writes as a leader does, behind the evictions that the write needs. Returns whether it was stored.
+/// Logs a write after the evictions that it needs, as a leader does. Returns whether it was stored.
 fn put(machine: &mut Machine, database: u8, key: u32, len: usize) -> bool {
     put_until(machine, (database, key), len, 0)
 }
@@ -110,7 +110,7 @@ fn pin(shard: &mut Shard, database: u8, key: u32) -> bool {
     }) != Outcome::OutOfMemory
 }
 
-/// A copy through the encoding of a snapshot.
+/// Copies the shard by encoding a snapshot and restoring it.
 fn copy(machine: &mut Machine) -> Shard {
     let (head, mut state, mut bytes) = (machine.head(), Vec::new(), Vec::new());
     let shard = machine.shard_mut();

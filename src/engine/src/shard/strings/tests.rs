@@ -31,14 +31,14 @@ enum Edit {
     Copy(usize, bool),
 }
 
-/// A leader, and a follower that gets its entries.
+/// A leader, and a follower that applies its log entries.
 struct Pair {
     leader: Machine,
     follower: Machine,
     unit: Unit,
     entry: BatchWriter,
     model: Model,
-    /// The length of the last entry.
+    /// Length of the last log entry.
     logged_bytes: usize,
 }
 
@@ -63,7 +63,7 @@ impl Pair {
         }
     }
 
-    /// Returns the index of the entry before the new one.
+    /// Opens a log entry, with page edits if `is_marked` is set. Returns the index of the previous log entry.
     fn open(&mut self, is_marked: bool) -> u64 {
         self.entry = BatchWriter::new();
         if is_marked {
@@ -148,7 +148,7 @@ impl Pair {
         }
     }
 
-    /// Runs one unit in a new entry, which stays open.
+    /// Runs one unit in a new log entry, which stays open.
     fn short(&mut self, is_marked: bool, edits: &[(usize, Edit)]) {
         let (index, mut effects) = (self.open(is_marked), EffectsWriter::default());
         self.unit.begin(self.leader.shard_mut());
@@ -167,7 +167,8 @@ impl Pair {
         self.log(effects.finish(Stage::Whole, index, None));
     }
 
-    /// Runs a unit with a part for each edit. The follower then takes it from an image, and it ends or is aborted.
+    /// Runs a unit with a part for each edit. The follower then reloads the open unit from its snapshot image, and the
+    /// unit ends or is aborted.
     fn long(&mut self, is_marked: bool, edits: &[(usize, Edit)], is_aborted: bool) {
         let before = self.model.clone();
         for (place, edit) in edits.iter().enumerate() {

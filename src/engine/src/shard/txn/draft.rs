@@ -352,8 +352,8 @@ impl<'s, 'a> Draft<'s, 'a> {
         (writer, None)
     }
 
-    /// Runs one step. Before the step acts, `show` receives the value that it returns, which the result therefore
-    /// omits.
+    /// Runs one step. If the step returns its key's string, `show` receives that string before the step changes it.
+    /// Otherwise `show` receives `None`. The result never contains the string.
     ///
     /// An error means that the value is too large to return. Other failures are in the result's outcome.
     #[inline]
@@ -516,8 +516,8 @@ impl<'s, 'a> Draft<'s, 'a> {
         Box::new(Patched { pages, origin, patches })
     }
 
-    /// Takes the value of `row` for a rename to `target`. Collections and strings that are edited page by page are not
-    /// copied.
+    /// Takes the value of `row` for a rename to `target`. A collection is never copied, and a long string is not copied
+    /// if the log entry edits strings page by page.
     fn take_for(&mut self, row: usize, target: usize) -> Result<Value<'a>, StepOutcome> {
         let moved = |origin| match origin {
             Origin::Own => Origin::Other(row),
@@ -689,8 +689,9 @@ impl<'s, 'a> Draft<'s, 'a> {
         (len <= limit).then_some(()).ok_or(StepOutcome::ValueTooLarge)
     }
 
-    /// Checks the length of a string that is edited page by page. It may be longer than other values, unless the
-    /// shard's limit was lowered.
+    /// Checks the length of a string that is edited page by page. If the shard's `max_value_bytes` is the highest
+    /// possible, [`MAX_VALUE_BYTES`], such a string may grow to [`MAX_STRING_BYTES`]. The request's limit applies in
+    /// any case.
     fn check_edited_len(&self, len: usize) -> Result<(), StepOutcome> {
         if self.shard.config.max_value_bytes < MAX_VALUE_BYTES {
             return self.check_len(len);

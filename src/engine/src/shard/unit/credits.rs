@@ -2,7 +2,7 @@
 //! a leader, and is lost when the leader changes. [`super::reserve`] decides when credit is earned and how much room it
 //! gives.
 //!
-//! A worker that takes a job from a full database earns credit in three accounts:
+//! A worker that takes a job from a nearly full database earns credit in three accounts:
 //!
 //! - That of its **connection**, for a worker that puts its own job back. No other connection can spend it.
 //! - That of its **identity**, for a worker that puts the job back on another connection.
@@ -11,7 +11,8 @@
 //!
 //! A producer may have the same identity as the workers. So a connection whose job is refused is *barred* from the
 //! other two accounts, until its identity has taken one more job for each refusal. A producer that pushes faster than
-//! the workers take thus gets no credit.
+//! the workers take thus gets no credit. The bar applies only to jobs: a barred connection may still store a result
+//! with the database's credit.
 
 use std::collections::BTreeMap;
 

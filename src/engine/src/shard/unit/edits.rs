@@ -29,11 +29,12 @@ use crate::version::Version;
 /// Maximum number of removed elements that an edit copies into the undo log. Beyond it, the undo log shares the whole
 /// old collection instead.
 const COPIED_ELEMENTS: u64 = 64;
-/// Maximum length of a removed element that is copied, with the same fallback.
+/// Maximum length of a removed element that an edit copies into the undo log. For a longer one, the undo log shares the
+/// whole old collection instead.
 const COPIED_BYTES: u64 = 4 << 20;
 
-/// A value that is being copied to another key. A collection or a paged string comes with its lineage. Any other string
-/// is logged whole.
+/// A value that is being copied to another key. A collection comes with its lineage, and so does a paged string if the
+/// log entry edits strings page by page. Any other string is logged whole.
 enum Copied {
     String(Vec<u8>),
     Long(Pages, Source, Vec<u8>),

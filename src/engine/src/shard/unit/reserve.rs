@@ -89,8 +89,8 @@ impl Shard {
         margin_of(budget_bytes).max(budget_bytes / crate::config::SLACK)
     }
 
-    /// Returns whether any database has credit accounts. That is so from when it is nearly full until a write finds it
-    /// less than half full.
+    /// Returns whether any database has credit accounts. A database gets them when a job is taken from it while it is
+    /// nearly full, or when it refuses a job. It loses them when a unit that writes to it finds it less than half full.
     #[inline]
     pub const fn has_credits(&self) -> bool {
         !self.credits.is_empty()
