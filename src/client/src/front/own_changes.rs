@@ -1,5 +1,6 @@
-//! Gives a client's typed caches read-your-writes consistency, even for reads that a follower or the near cache may
-//! answer.
+//! Gives a client's typed caches read-your-writes consistency, even for reads that a Raft follower or the near cache
+//! may answer. The *near cache* holds copies of entries in the client, and a *watch* on the servers' changes keeps it
+//! up to date.
 //!
 //! Every reply has a *position*: a point in its shard's log. This module records the position of each put and
 //! invalidation that the client has made. A read whose reply has an earlier position may lack that change, and the
@@ -9,8 +10,8 @@
 //! entries for all other keys of that shard unusable, until the near cache's watch had caught up with the write.
 //!
 //! To bound memory, the keys are kept in two *generations*. When the newer one is full, the older one is reduced to one
-//! position for each shard. The watch has normally passed those positions long before. So a change is never forgotten,
-//! and only applies to more keys than necessary.
+//! position for each shard. The watch has normally passed those positions long before. So a change is never forgotten.
+//! Its position then applies to all keys of its shard, which is safe but may reject more replies than necessary.
 
 use std::hash::{BuildHasher as _, RandomState};
 

@@ -13,6 +13,9 @@
 //!    a replica of the shard, or that the replica was superseded.
 //! 5. The surplus directories are renamed, and the server deletes them later.
 //!
+//! Steps 1 to 3 apply only with [`Durability::Sync`]. With another durability no replica survives a restart, so of
+//! those steps only the move of the quarantined files remains.
+//!
 //! # Invariants
 //! - Every step can be repeated, and after each of them every replica has exactly one authoritative, complete copy. So
 //!   after a crash the node may be started with any number of cores.

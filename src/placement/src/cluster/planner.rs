@@ -30,8 +30,8 @@
 //! - **A dead node is never declared gone automatically.** It may return, and then holds the replicas that the targets
 //!   give it. Only an operator removes a node.
 //!
-//! A [cache] has other rules for lost shards, which it recreates empty. It also waits only briefly for a majority of
-//! nodes.
+//! A cluster that is declared a [cache] has other rules for lost shards, which it recreates empty. It also waits only
+//! briefly for a majority of nodes.
 //!
 //! The planner neither observes nodes nor stores records. The shards' leaders change their voters to match the targets.
 

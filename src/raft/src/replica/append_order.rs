@@ -98,7 +98,8 @@ mod tests {
     use super::*;
     use crate::types::{Entry, LeaderId, LogId, Payload};
 
-    /// Of the leader of term 2, with one entry behind one of `term`.
+    /// Returns an append from the leader of term 2. Its one entry follows the entry at index `previous`, which is from
+    /// `term`.
     fn append(term: u64, previous: u64) -> Request {
         let at = |term, index| LogId::new(LeaderId { term, node_id: 1 }, index);
         AppendEntriesRequest {

@@ -32,8 +32,9 @@ enum Stage<'a> {
     Checking,
     /// Plans which replicas to add, move and remove.
     Replicas(Box<Replicas<'a>>),
-    /// Plans updates of the recorded load levels of the remaining shards. The set has the keys of the records that this
-    /// plan already changes, which are skipped.
+    /// Plans updates of the recorded *load levels*, which are request rates on a logarithmic scale. The range has the
+    /// numbers of the shards that remain. The set has the keys of the records that this plan already changes, which are
+    /// skipped.
     Loads(Range<u16>, BTreeSet<Vec<u8>>),
     /// Chooses each shard's home, which is the node that should lead it.
     ChoosingHomes(Box<HomeChoice>),
@@ -52,7 +53,7 @@ pub struct Round<'a> {
     seen: &'a Observed,
     /// Results of earlier rounds for the same records, which this round uses and updates.
     findings: &'a mut Findings,
-    /// The counter of work that ends each step.
+    /// The counter of work that ends each call of [`Round::step`].
     allowance: Allowance,
     stage: Stage<'a>,
     /// The plan so far.
