@@ -9,7 +9,7 @@
 //! - No step moves a shard's clock, which goes on with elapsed time. So a step changes no lifetime, whether it is accepted or undone. The
 //!   shard's log records the resulting *offset*, which is shard time minus the wall clock, for the replicas that start later.
 //! - Once the node's time is confirmed, a shard's clock runs backwards only to correct the drift of a node whose clock is wrong, or when a
-//!   replica learns that it has started with an outdated offset. That replica has not led meanwhile.
+//!   replica learns from the log that its leader's time is earlier, as when it has started with an outdated offset.
 //! - Expiry times are stored in shard time. [`ShardTime::to_wall`] converts them for clients.
 //!
 //! Pure: clock readings come in as arguments. Not here: comparing the nodes' clocks (`types::clocks`).
