@@ -77,7 +77,7 @@ pub use watch::{Notice, NoticeKind, Place, PlaceList, Watch};
 pub const MAJOR: u16 = 1;
 
 /// The protocol's minor version. A higher minor only adds opcodes, options that may be ignored, and status codes.
-pub const MINOR: u16 = 14;
+pub const MINOR: u16 = 15;
 
 /// The first minor version whose clients follow a split of a shard.
 pub const SPLITS_MINOR: u16 = 11;

@@ -18,7 +18,7 @@ const ADDITIONS: [&str; (NEWEST - FIRST) as usize] = [
     "functions, long values, fields that expire, followed databases",
     "leases",
     "splits in place, the hand-over of the whole eviction order",
-    "queues that are never evicted",
+    "queues that are never evicted, keyspace events of all nodes, shared quotas",
 ];
 
 /// The field `format` of a status.
