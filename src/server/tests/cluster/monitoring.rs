@@ -365,8 +365,8 @@ fn readiness_follows_the_replicas(nodes: &mut Monitored) {
     nodes.restart(3);
     nodes.wait_for_readyz(3, 200, "ok");
     let records = |node| {
-        let stats = nodes.with_client(async |client| client.stats_of(node).await.unwrap().stats);
-        let records = stats.into_iter().filter(|(name, _)| name.ends_with(".records"));
+        let counters = nodes.with_client(async |client| client.stats_of(node).await.unwrap().stats);
+        let records = counters.into_iter().filter(|(name, _)| name.ends_with(".records"));
         records.map(|(_, value)| value).sum::<u64>()
     };
     assert!(records(3) > 100);
