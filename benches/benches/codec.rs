@@ -8,7 +8,7 @@ use generation_proto::{
     Decoder, Limits, Opcode, Operation, Reply, ReplyMeta, ReplyOptions, Request, RequestOptions, Side, slot,
 };
 
-/// Frames in one piece: what a datagram train of GSO size holds of small requests.
+/// Frames in one piece: what a datagram batch of GSO size holds of small requests.
 const FRAMES: u64 = 256;
 
 fn keys() -> Vec<[u8; 16]> {

@@ -47,8 +47,8 @@ pub(crate) struct Plan {
 }
 
 /// The section for a backup of `client`'s cluster.
-pub(crate) async fn section(client: &Client, patience: Duration) -> Result<Option<Section>, Error> {
-    let policy = current(client, patience).await?.map(|current| current.policy);
+pub(crate) async fn section(client: &Client, timeout: Duration) -> Result<Option<Section>, Error> {
+    let policy = current(client, timeout).await?.map(|current| current.policy);
     Ok(policy.filter(|policy| !policy.is_default()).map(|policy| Section {
         required: true,
         data: serde_json::json!(policy),
@@ -81,7 +81,7 @@ impl Plan {
         client: &Client,
         source: &Source,
         choice: PolicyChoice,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Self, Error> {
         let nothing = |outcome| {
             Ok(Self {
@@ -101,7 +101,7 @@ impl Plan {
                 "{source} has an access policy, but {problem}; or pass --policy keep to restore the entries without it"
             ))
         };
-        let current = current(client, patience).await?;
+        let current = current(client, timeout).await?;
         let current = current.ok_or_else(|| refused("a node's release has no access control: upgrade all nodes"))?;
         policy
             .revoked
@@ -122,7 +122,7 @@ impl Plan {
                 "this cluster's policy is a file: write the output of `generation backup policy` to every node's `access.policy_file`",
             ));
         }
-        let Whoami { identity, .. } = ask(client, Verb::Whoami, &[], patience).await?;
+        let Whoami { identity, .. } = ask(client, Verb::Whoami, &[], timeout).await?;
         if !policy.is_administrator(&identity, None) {
             return Err(refused(&format!(
                 "it would lock out {identity}: restore as one of its administrators"
@@ -148,9 +148,9 @@ impl Plan {
     }
 
     /// Stores the policy, and waits until the nodes that answer enforce it. No entry may be written before.
-    pub(crate) async fn apply(&self, client: &Client, patience: Duration) -> Result<(), Error> {
+    pub(crate) async fn apply(&self, client: &Client, timeout: Duration) -> Result<(), Error> {
         let Some(write) = &self.write else { return Ok(()) };
-        let Written { stored, version } = ask(client, Verb::Write, &messages::encode(write), patience).await?;
+        let Written { stored, version } = ask(client, Verb::Write, &messages::encode(write), timeout).await?;
         if !stored {
             return Err(Error::Unavailable(
                 "the cluster's access policy has just been changed: try again".to_owned(),
@@ -158,7 +158,7 @@ impl Plan {
         }
         let (start, is_behind) = (Instant::now(), |current: &Current| rank(current) < (2, version));
         while enforced(client).await.iter().flatten().flatten().any(is_behind) {
-            if start.elapsed() >= patience {
+            if start.elapsed() >= timeout {
                 let message = "a node does not take over the backup's access policy; see `generation status`";
                 return Err(Error::Unavailable(message.to_owned()));
             }
@@ -169,12 +169,12 @@ impl Plan {
 }
 
 /// The newest policy. `None`: the nodes' release has none.
-async fn current(client: &Client, patience: Duration) -> Result<Option<Current>, Error> {
+async fn current(client: &Client, timeout: Duration) -> Result<Option<Current>, Error> {
     if let Ok(body) = client.ask_access(None, Verb::Read, &[]).await {
         return decode(&body).map(Some);
     }
     // The controller has no quorum, or the node that was asked is older or has lost its disk.
-    persist(patience, async || {
+    persist(timeout, async || {
         let answers = enforced(client).await;
         let newest = answers.iter().flatten().max_by_key(|answer| answer.as_ref().map(rank));
         newest
@@ -213,8 +213,8 @@ fn rank(current: &Current) -> (u8, u64) {
     }
 }
 
-async fn ask<T: DeserializeOwned>(client: &Client, verb: Verb, body: &[u8], patience: Duration) -> Result<T, Error> {
-    decode(&persist(patience, || client.ask_access(None, verb, body)).await?)
+async fn ask<T: DeserializeOwned>(client: &Client, verb: Verb, body: &[u8], timeout: Duration) -> Result<T, Error> {
+    decode(&persist(timeout, || client.ask_access(None, verb, body)).await?)
 }
 
 fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {

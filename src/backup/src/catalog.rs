@@ -52,9 +52,9 @@ pub async fn choose_default(
     let all = list(destination).await?;
     let incarnations = Incarnation::all(&all);
     let mut candidates: Vec<_> = incarnations.iter().collect();
-    if let Some((client, patience)) = client.filter(|_| candidates.len() > 1) {
+    if let Some((client, timeout)) = client.filter(|_| candidates.len() > 1) {
         shard_count(client)?;
-        let cluster_id = Shard::describe(client, 0, patience).await?.cluster_id();
+        let cluster_id = Shard::describe(client, 0, timeout).await?.cluster_id();
         let cluster = client.known_map().cluster;
         let is_own = |incarnation: &Incarnation<'_>| incarnation.is_of(&cluster, &cluster_id);
         let first = incarnations.iter().find(|incarnation| is_own(incarnation));

@@ -59,10 +59,10 @@ impl Clock {
 }
 
 impl Shard {
-    /// Asks the shard's leader, for up to `patience`.
-    pub(crate) async fn describe(client: &Client, shard: u16, patience: Duration) -> Result<Self, Error> {
-        let ask = || client.ask_backup(None, Backup::Describe { shard }, REQUEST_TIMEOUT.min(patience));
-        let (meta, body) = persist(patience, ask).await?;
+    /// Asks the shard's leader, for up to `timeout`.
+    pub(crate) async fn describe(client: &Client, shard: u16, timeout: Duration) -> Result<Self, Error> {
+        let ask = || client.ask_backup(None, Backup::Describe { shard }, REQUEST_TIMEOUT.min(timeout));
+        let (meta, body) = persist(timeout, ask).await?;
         let description = Description::decode(&body).ok_or_else(malformed)?;
         Ok(Self {
             cluster_id: description.cluster_id,
@@ -78,10 +78,10 @@ impl Shard {
     }
 
     /// Describes every shard of the cluster.
-    pub(crate) async fn describe_all(client: &Client, patience: Duration) -> Result<Vec<Self>, Error> {
+    pub(crate) async fn describe_all(client: &Client, timeout: Duration) -> Result<Vec<Self>, Error> {
         let mut all = Vec::new();
         for shard in 0..shard_count(client)? {
-            all.push(Self::describe(client, shard, patience).await?);
+            all.push(Self::describe(client, shard, timeout).await?);
         }
         Ok(all)
     }
@@ -126,15 +126,15 @@ pub(crate) fn named(settings: &Settings, shards: u16) -> BTreeMap<String, String
     Key::ALL.into_iter().filter_map(of_key).collect()
 }
 
-/// Repeats a request that is safe to repeat until it is answered or refused, or `patience` is over.
-pub async fn persist<T, F>(patience: Duration, mut request: impl FnMut() -> F) -> Result<T, Error>
+/// Repeats a request that is safe to repeat until it is answered or refused, or `timeout` is over.
+pub async fn persist<T, F>(timeout: Duration, mut request: impl FnMut() -> F) -> Result<T, Error>
 where
     F: Future<Output = Result<T, generation_client::Error>>,
 {
     let start = Instant::now();
     loop {
         match request().await.map_err(Error::from) {
-            Err(Error::Unavailable(_)) if start.elapsed() < patience => tokio::time::sleep(RETRY_PAUSE).await,
+            Err(Error::Unavailable(_)) if start.elapsed() < timeout => tokio::time::sleep(RETRY_PAUSE).await,
             result => return result,
         }
     }

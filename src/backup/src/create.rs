@@ -51,7 +51,7 @@ pub struct CreateOptions {
     /// The most bytes a second that are read from the cluster.
     pub rate: Option<NonZeroU64>,
     /// How long a shard may be unavailable before the backup fails.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// The file of public keys to which the backup is encrypted. It is read for each backup, which fails if it cannot be used.
     pub recipients_file: Option<PathBuf>,
 }
@@ -63,7 +63,7 @@ pub async fn create(
     options: CreateOptions,
     observer: Observer<'_>,
 ) -> Result<Manifest, Error> {
-    let shards = Shard::describe_all(client, options.patience).await?;
+    let shards = Shard::describe_all(client, options.timeout).await?;
     let survey = Survey::take(client).await;
     let clock = dating::confirmed(client).await.unwrap_or(shards[0].clock);
     let subject = Subject {
@@ -192,7 +192,7 @@ impl Copier<'_> {
             let shard = images.len() as u16;
             images.push(self.copy(&mut upload, shard).await?);
         }
-        let policy = access::section(self.client, self.options.patience).await?;
+        let policy = access::section(self.client, self.options.timeout).await?;
         let origin = Origin::new(shards, self.survey, subject.is_scheduled);
         let manifest = Manifest {
             id: subject.id.clone(),
@@ -235,7 +235,7 @@ impl Copier<'_> {
             let Some(download) = download.filter(|download| !self.failed_nodes.contains(&download.node)) else {
                 continue;
             };
-            if download.start(self.options.patience).await.is_ok() {
+            if download.start(self.options.timeout).await.is_ok() {
                 self.started.insert(shard, download);
             } else {
                 self.failed_nodes.insert(download.node);
@@ -256,8 +256,8 @@ impl Copier<'_> {
             let fresh = others.map(|node| Download::new(self.client, node, shard));
             let downloads: Vec<Download> = started.into_iter().chain(fresh).collect();
             let timeout = match downloads.len() {
-                1 => self.options.patience,
-                _ => self.options.patience.min(STALL_TIMEOUT),
+                1 => self.options.timeout,
+                _ => self.options.timeout.min(STALL_TIMEOUT),
             };
             for download in downloads {
                 let node = download.node;
@@ -272,7 +272,7 @@ impl Copier<'_> {
                     }
                 }
             }
-            if failing_since.get_or_insert_with(Instant::now).elapsed() >= self.options.patience {
+            if failing_since.get_or_insert_with(Instant::now).elapsed() >= self.options.timeout {
                 let problems: String = problems.into_values().collect();
                 return Err(Error::Unavailable(format!(
                     "no replica delivers shard {shard}{problems}"

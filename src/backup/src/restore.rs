@@ -89,7 +89,7 @@ pub struct RestoreOptions {
     /// The most bytes of keys and values a second that are written.
     pub rate: Option<NonZeroU64>,
     /// How long a shard may be unavailable before the restore fails.
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
 impl RestoreOptions {
@@ -170,14 +170,14 @@ pub async fn restore(
     observer: Observer<'_>,
     store_libraries: impl AsyncFnOnce(Vec<u8>) -> Result<(), Error>,
 ) -> Result<Restored, RestoreError> {
-    let (map, target) = describe_target(client, options.patience).await?;
+    let (map, target) = describe_target(client, options.timeout).await?;
     let resumed = options.resume.then(|| Checkpoint::load(source, options, &target));
     let resumed = resumed.transpose()?;
     if resumed.is_none() && options.existing == Existing::Refuse {
         require_empty(client, options).await?;
     }
     source.verify_encrypted_recency().await?;
-    let policy = Plan::new(client, source, options.policy_choice(), options.patience).await?;
+    let policy = Plan::new(client, source, options.policy_choice(), options.timeout).await?;
     let mut shards = source.shards();
     shards.retain(|shard| resumed.as_ref().is_none_or(|resumed| !resumed.done.contains(shard)));
     let deletes = resumed
@@ -219,9 +219,9 @@ pub async fn restore(
             order_failure: None,
         });
     }
-    await_features(client, &demand, options.patience).await?;
+    await_features(client, &demand, options.timeout).await?;
     let may_have_policy = policy.outcome == PolicyOutcome::Applied;
-    let applied = policy.apply(client, options.patience).await;
+    let applied = policy.apply(client, options.timeout).await;
     applied.map_err(|error| RestoreError {
         may_have_policy: !matches!(error, Error::Refused(_)),
         ..error.into()
@@ -283,10 +283,10 @@ async fn require_empty(client: &Client, options: &RestoreOptions) -> Result<(), 
 }
 
 /// A map and all of its shards, once every node supports restores.
-async fn describe_target(client: &Client, patience: Duration) -> Result<(Map, Vec<Shard>), Error> {
+async fn describe_target(client: &Client, timeout: Duration) -> Result<(Map, Vec<Shard>), Error> {
     for _ in 0..FORMAT_PAUSES {
         let map = client.known_map();
-        let target = Shard::describe_all(client, patience).await?;
+        let target = Shard::describe_all(client, timeout).await?;
         if target.len() == map.shards.len() && target.iter().all(|shard| shard.can_restore) {
             return Ok((map, target));
         }
@@ -298,12 +298,12 @@ async fn describe_target(client: &Client, patience: Duration) -> Result<(Map, Ve
 }
 
 /// Returns once every node supports what the entries need.
-async fn await_features(client: &Client, demand: &Demand, patience: Duration) -> Result<(), Error> {
+async fn await_features(client: &Client, demand: &Demand, timeout: Duration) -> Result<(), Error> {
     let mut missing = "";
     for _ in 0..FORMAT_PAUSES {
-        missing = if demand.has_collections && !collections::are_supported(client, patience).await? {
+        missing = if demand.has_collections && !collections::are_supported(client, timeout).await? {
             "collections"
-        } else if demand.is_extended && !databases::are_supported(client, patience).await? {
+        } else if demand.is_extended && !databases::are_supported(client, timeout).await? {
             "pinned entries or numbered databases"
         } else {
             return Ok(());
@@ -323,7 +323,7 @@ async fn count_keys(client: &Client, prefix: &[u8], enough: u64, options: &Resto
             let scan = client.keys().prefix(prefix).shard(shard).database(database);
             let mut cursor = Some(scan.first());
             while let Some(at) = cursor.filter(|_| count < enough) {
-                let page = persist(options.patience, || scan.page(at)).await?;
+                let page = persist(options.timeout, || scan.page(at)).await?;
                 count += page.entries.len() as u64;
                 cursor = page.next;
             }
@@ -339,10 +339,10 @@ async fn begin(client: &Client, source: &Source, options: &RestoreOptions, fit: 
     while let Some(shards) = rounds.next(client)? {
         let round = stream::iter(shards).map(async |shard| {
             let raise = Backup::RaiseVersions { shard, known_index };
-            persist(options.patience, || client.ask_backup(None, raise, REQUEST_TIMEOUT)).await?;
+            persist(options.timeout, || client.ask_backup(None, raise, REQUEST_TIMEOUT)).await?;
             // A shard that was split off just before has not been raised with it.
-            occupied(client, shard..shard + 1, options.patience).await?;
-            Shard::describe(client, shard, options.patience).await
+            occupied(client, shard..shard + 1, options.timeout).await?;
+            Shard::describe(client, shard, options.timeout).await
         });
         raised.extend(round.buffered(16).try_collect::<Vec<Shard>>().await?);
     }

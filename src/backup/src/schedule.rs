@@ -125,7 +125,7 @@ impl Schedule {
                     pause
                 }
                 // A cluster that is starting or forming is no failure of its backups.
-                Err(error) if unready_since.get_or_insert(start).elapsed() < self.options.patience => {
+                Err(error) if unready_since.get_or_insert(start).elapsed() < self.options.timeout => {
                     tracing::debug!(%error, "the cluster is not ready for a backup");
                     UNREADY_INTERVAL
                 }
@@ -156,7 +156,7 @@ impl Schedule {
         }
         let cluster = Running {
             name: client.known_map().cluster,
-            shards: Shard::describe_all(client, self.options.patience).await?,
+            shards: Shard::describe_all(client, self.options.timeout).await?,
             survey: Survey::take(client).await,
         };
         let result = self.back_up_if_due(client, &cluster, clock).await;

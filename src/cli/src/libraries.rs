@@ -8,7 +8,7 @@ use generation_redis::libraries::{Answer, Change, Libraries, Policy, Request, SL
 
 /// Reads the cluster's libraries. One that is not upgraded yet has none, and a client without a key to read or write
 /// sees none.
-pub(crate) async fn read(client: &Client, patience: Duration) -> Result<Libraries, Error> {
+pub(crate) async fn read(client: &Client, timeout: Duration) -> Result<Libraries, Error> {
     let program = Request::Read(None).program();
     let ask = async || match client.ask_procedure((0, SLOT), &program).await {
         Err(generation_client::Error::Rejected(Rejected::InvalidArgument(_) | Rejected::PermissionDenied(_))) => {
@@ -16,7 +16,7 @@ pub(crate) async fn read(client: &Client, patience: Duration) -> Result<Librarie
         }
         other => other.map(Some),
     };
-    match persist(patience, ask).await?.map(|body| Answer::decode(&body)) {
+    match persist(timeout, ask).await?.map(|body| Answer::decode(&body)) {
         None => Ok(Libraries::default()),
         Some(Some(Answer::Current(_, libraries))) => Ok(libraries),
         Some(_) => Err(malformed()),
@@ -24,11 +24,11 @@ pub(crate) async fn read(client: &Client, patience: Duration) -> Result<Librarie
 }
 
 /// Makes a change, which must be safe to repeat. Redis listeners use it within a second.
-pub(crate) async fn change(client: &Client, change: Change, patience: Duration) -> Result<(), Error> {
+pub(crate) async fn change(client: &Client, change: Change, timeout: Duration) -> Result<(), Error> {
     let program = Request::Change(change).program();
     let failed =
         |reason: &dyn std::fmt::Display| Error::Refused(format!("cannot store the libraries of functions: {reason}"));
-    let body = match persist(patience, || client.ask_procedure((0, SLOT), &program)).await {
+    let body = match persist(timeout, || client.ask_procedure((0, SLOT), &program)).await {
         Err(Error::Refused(reason)) => return Err(failed(&reason)),
         other => other?,
     };
@@ -39,11 +39,11 @@ pub(crate) async fn change(client: &Client, change: Change, patience: Duration) 
 }
 
 /// Adds the libraries of a backup's catalog. If it `replaces` the cluster's entries, it replaces all libraries too.
-pub(crate) async fn restore(client: &Client, catalog: &[u8], replaces: bool, patience: Duration) -> Result<(), Error> {
+pub(crate) async fn restore(client: &Client, catalog: &[u8], replaces: bool, timeout: Duration) -> Result<(), Error> {
     let libraries = Libraries::decode(catalog).ok_or_else(|| Error::Corrupt {
         part: "the backup".to_owned(),
         problem: "its libraries of functions cannot be read".to_owned(),
     })?;
     let policy = if replaces { Policy::Flush } else { Policy::Replace };
-    change(client, Change::Add(libraries, policy), patience).await
+    change(client, Change::Add(libraries, policy), timeout).await
 }

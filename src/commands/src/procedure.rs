@@ -168,7 +168,7 @@ pub trait Draft {
     fn discard(&mut self);
 
     /// Whether the unit that was discarded is to run again later, so that the procedure ends before it.
-    fn is_put_off(&self) -> bool {
+    fn is_deferred(&self) -> bool {
         false
     }
 

@@ -140,7 +140,7 @@ pub(crate) struct Arena {
     /// The chunk whose pages are emptied one after the other; its free blocks are out of reach.
     evacuating: Option<u32>,
     /// After a search for something to empty found nothing, how many writes to let pass before the next.
-    patience: u32,
+    writes_until_search: u32,
     /// Chunks touched all over that no huge page has been asked for.
     plain: VecDeque<u32>,
     /// Nobody waits: new chunks get a huge page with their first byte.
@@ -174,7 +174,7 @@ impl Arena {
             live_bytes: 0,
             emptying: None,
             evacuating: None,
-            patience: 0,
+            writes_until_search: 0,
             plain: VecDeque::new(),
             eager: false,
             spares: Vec::with_capacity(MOST_SPARES),
@@ -316,8 +316,8 @@ impl Arena {
     /// Whether memory was found well packed a moment ago. Counts the times it is asked: every so often it says no, so that somebody looks.
     #[inline]
     pub(crate) fn is_packed(&mut self) -> bool {
-        let is_packed = self.emptying.is_none() && self.patience > 0;
-        self.patience -= u32::from(is_packed);
+        let is_packed = self.emptying.is_none() && self.writes_until_search > 0;
+        self.writes_until_search -= u32::from(is_packed);
         is_packed
     }
 
@@ -560,7 +560,7 @@ impl Arena {
             let first = self.page_from(number * UNITS_PER_CHUNK as u32);
             self.start_emptying(first.expect("invariant: it holds a page").page);
         } else {
-            self.patience = 256;
+            self.writes_until_search = 256;
         }
     }
 

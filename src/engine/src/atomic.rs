@@ -39,7 +39,7 @@ pub const MAX_STEPS: usize = Program::MAX_STEPS;
 pub const MAX_PREFIX_STEP: u16 = 4096;
 
 /// Most keys of a shard that watchers are told of one by one when their database is flushed.
-pub const MAX_TOLD_BY_FLUSH: u16 = 2048;
+pub const MAX_NOTIFIED_BY_FLUSH: u16 = 2048;
 
 /// The most that an operation takes in an entry beside its session and its body or prefix.
 const OVERHEAD: usize = 21;
@@ -145,7 +145,7 @@ impl<'a> Atomic<'a> {
     pub fn positions(&self) -> usize {
         match &self.request {
             Request::Txn(txn) => txn.program.most_changes().max(1),
-            Request::DeletePrefix(step) if step.is_flush() => MAX_TOLD_BY_FLUSH.into(),
+            Request::DeletePrefix(step) if step.is_flush() => MAX_NOTIFIED_BY_FLUSH.into(),
             Request::DeletePrefix(step) => step.limit.into(),
             Request::Effects(effects) => effects.changes().max(1),
         }

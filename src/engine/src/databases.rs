@@ -439,7 +439,7 @@ mod tests {
             &Databases::default(),
             1,
             Setting::Unsharded(true),
-            &Slots::founded(3),
+            &Slots::at_bootstrap(3),
             7,
         )
         .unwrap()
@@ -471,11 +471,11 @@ mod tests {
         let mut databases = Databases::default();
         let shards = [1, 4, 7].map(|number| {
             databases[usize::from(number)] =
-                set(&databases, number, Setting::Unsharded(true), &Slots::founded(3), 0).unwrap();
+                set(&databases, number, Setting::Unsharded(true), &Slots::at_bootstrap(3), 0).unwrap();
             databases[usize::from(number)].slot.unwrap() / 5_462
         });
         assert_eq!(shards, [1, 2, 0]);
-        assert!(choose_slot(&databases, 15, &Slots::founded(SLOTS)) < SLOTS);
+        assert!(choose_slot(&databases, 15, &Slots::at_bootstrap(SLOTS)) < SLOTS);
     }
 
     #[test]

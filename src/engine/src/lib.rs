@@ -78,8 +78,8 @@ pub use progress::Progress;
 pub use repack::{IsSparse, Repack};
 pub use shard::{
     Admission, ByDatabase, Change, ChangeKind, Claim, Claimant, Cursor, EntryRef, Held, LongImage, LongImageError,
-    LongLoader, Mark, Met, Misfit, Need, Obstacle, Opened, Prior, Purpose, Restore, RestoreError, Shard, Surveyed,
-    Tell, Unit, UnitLimit, Weight, Weights,
+    LongLoader, Mark, Met, Misfit, Need, Notifier, Obstacle, Opened, Prior, Purpose, Restore, RestoreError, Shard,
+    Surveyed, Unit, UnitLimit, Weight, Weights,
 };
 pub use snapshot::{Part, SnapshotBusy, SnapshotEntry, SnapshotHead, Tolerated};
 pub use stats::{DatabaseStats, ShardStats};

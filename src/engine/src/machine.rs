@@ -47,7 +47,7 @@ use crate::digest;
 use crate::mutants::{Mutant, active};
 use crate::session::keys::Receipt;
 use crate::session::{Opening, SessionLimits, SessionTable, SessionWrite, Verdict};
-use crate::shard::{Change, Shard, Tell};
+use crate::shard::{Change, Notifier, Shard};
 
 /// The version byte of [`Machine::head`].
 const HEAD_VERSION: u8 = 2;
@@ -293,16 +293,16 @@ impl Machine {
         self.apply_operations(batch.as_slice(), each, None);
     }
 
-    /// [`Machine::apply`], and `tell` is called with each change of an entry, in the order of their versions.
+    /// [`Machine::apply`], and `notify` is called with each change of an entry, in the order of their versions.
     ///
     /// # Panics
     /// As [`Machine::apply`].
-    pub fn apply_telling(
+    pub fn apply_notifying(
         &mut self,
         index: u64,
         batch: &Batch<'_>,
         mut each: impl FnMut(usize, Reply),
-        mut tell: impl FnMut(Change<'_>),
+        mut notify: impl FnMut(Change<'_>),
     ) {
         self.rewind();
         if self.shard.ownership().is_frozen() {
@@ -310,7 +310,7 @@ impl Machine {
         }
         self.shard.set_page_edits(batch.has_page_edits());
         self.shard.begin(index + self.index_offset, batch.time_ms());
-        self.apply_operations(batch.as_slice(), each, Some(&mut tell));
+        self.apply_operations(batch.as_slice(), each, Some(&mut notify));
     }
 
     /// Applies operations of the entry that was begun or [opened](Machine::open_entry); `each` is called with the place of each and its
@@ -319,15 +319,15 @@ impl Machine {
         &mut self,
         operations: &[Operation<'_>],
         mut each: impl FnMut(usize, Reply),
-        tell: Tell<'_>,
+        notify: Notifier<'_>,
     ) {
-        match tell {
+        match notify {
             None => self.prefetching(operations, |this, place, operation, hash| {
                 let apply = |shard: &mut Shard, command: &Command<'_>| shard.apply_hashed(command, hash);
                 each(place, this.operate(operation, apply));
             }),
-            Some(tell) => self.prefetching(operations, |this, place, operation, _| {
-                each(place, this.apply_operation_telling(operation, &mut *tell));
+            Some(notify) => self.prefetching(operations, |this, place, operation, _| {
+                each(place, this.apply_operation_notifying(operation, &mut *notify));
             }),
         }
     }
@@ -337,16 +337,20 @@ impl Machine {
         self.operate(operation, Shard::apply)
     }
 
-    /// [`Machine::apply_operation`], and `tell` is called with what it has changed of an entry, if it has.
-    pub fn apply_operation_telling(&mut self, operation: &Operation<'_>, mut tell: impl FnMut(Change<'_>)) -> Reply {
+    /// [`Machine::apply_operation`], and `notify` is called with what it has changed of an entry, if it has.
+    pub fn apply_operation_notifying(
+        &mut self,
+        operation: &Operation<'_>,
+        mut notify: impl FnMut(Change<'_>),
+    ) -> Reply {
         match operation {
             Operation::Atomic(atomic) if !self.is_foreign(operation) => {
-                return self.apply_atomic(atomic, Some(&mut tell));
+                return self.apply_atomic(atomic, Some(&mut notify));
             }
-            Operation::Split(split) => return self.apply_split(*split, tell),
+            Operation::Split(split) => return self.apply_split(*split, notify),
             _ => {}
         }
-        self.operate(operation, |shard, command| shard.apply_telling(command, tell))
+        self.operate(operation, |shard, command| shard.apply_notifying(command, notify))
     }
 
     /// Does what an operation says; `apply` applies its command, if it has one that is to be executed.
@@ -521,9 +525,9 @@ impl Machine {
     }
 
     #[inline(never)]
-    fn apply_atomic(&mut self, atomic: &Atomic<'_>, mut tell: Tell<'_>) -> Reply {
+    fn apply_atomic(&mut self, atomic: &Atomic<'_>, mut notify: Notifier<'_>) -> Reply {
         if let Request::Effects(effects) = &atomic.request {
-            return self.apply_effects(effects, atomic.session.as_ref(), tell);
+            return self.apply_effects(effects, atomic.session.as_ref(), notify);
         }
         if let Some(write) = &atomic.session
             && let Some(keyed) = self.keyed(write, Some(atomic.bare_answer_len()))
@@ -532,17 +536,19 @@ impl Machine {
                 session: None,
                 ..*atomic
             };
-            return self.apply_keyed((keyed, write), atomic.lead_ms(), |this| this.apply_atomic(&plain, tell));
+            return self.apply_keyed((keyed, write), atomic.lead_ms(), |this| {
+                this.apply_atomic(&plain, notify)
+            });
         }
         if matches!(atomic.request, Request::Txn(_)) && self.shard.is_closed(atomic.database) {
             return Reply::Closed;
         }
         let (now_ms, mut is_throttled) = (self.shard.shard_time_ms(), false);
-        let tell = |change: Change<'_>| tell.iter_mut().for_each(|tell| tell(change));
+        let notify = |change: Change<'_>| notify.iter_mut().for_each(|notify| notify(change));
         let run = || {
             let answer = self.shard.in_database(atomic.database, |shard| match &atomic.request {
-                Request::Txn(txn) => shard.apply_txn(txn, tell),
-                Request::DeletePrefix(step) => shard.delete_prefix(step, tell),
+                Request::Txn(txn) => shard.apply_txn(txn, notify),
+                Request::DeletePrefix(step) => shard.delete_prefix(step, notify),
                 Request::Effects(_) => unreachable!("invariant: they are applied above"),
             });
             is_throttled = answer.is_none();
@@ -563,7 +569,7 @@ impl Machine {
         }
     }
 
-    fn apply_effects(&mut self, effects: &Effects<'_>, session: Option<&SessionWrite>, tell: Tell<'_>) -> Reply {
+    fn apply_effects(&mut self, effects: &Effects<'_>, session: Option<&SessionWrite>, notify: Notifier<'_>) -> Reply {
         let index = self.shard.current_index();
         let is_next =
             effects.read_index == index - 1 || (active(Mutant::JobUnguarded) && effects.read_index != u64::MAX);
@@ -571,7 +577,7 @@ impl Machine {
         let mut is_whole = false;
         let reply = self.in_session(effects, session, |shard| {
             let answer;
-            (answer, is_whole) = is_current.then(|| shard.apply_effects(effects, tell))??;
+            (answer, is_whole) = is_current.then(|| shard.apply_effects(effects, notify))??;
             Some(answer)
         });
         if !is_whole && effects.first_key().is_some() {

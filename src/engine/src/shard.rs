@@ -102,7 +102,7 @@ use crate::version::Version;
 
 pub(crate) use ahead::Before;
 pub use ahead::Obstacle;
-pub use changes::{Change, ChangeKind, Prior, Tell};
+pub use changes::{Change, ChangeKind, Notifier, Prior};
 pub use long_units::{LongImage, LongImageError, LongLoader};
 pub use need::Need;
 pub use opened::{Held, Opened};
@@ -236,8 +236,8 @@ pub struct Shard {
     long: Option<Long>,
     /// The lock of a procedure that is paused at this leader, if any. This is not replicated.
     hold: Option<Hold>,
-    /// Whether a long unit has ended with too many changes to report. See [`Shard::take_untold`].
-    has_untold: bool,
+    /// Whether a long unit has ended with too many changes to report. See [`Shard::take_unreported`].
+    has_unreported: bool,
     /// The credit that lets workers put jobs back into a full database.
     credits: unit::Credits,
     /// Whether the current log entry edits long strings page by page. See [`Shard::set_page_edits`].
@@ -297,7 +297,7 @@ impl Shard {
             ahead: Ahead::default(),
             long: None,
             hold: None,
-            has_untold: false,
+            has_unreported: false,
             credits: unit::Credits::default(),
             has_page_edits: false,
             follower: following::Follower::default(),

@@ -56,7 +56,7 @@ impl Slots {
 
     /// The slots of each shard of such a cluster.
     #[must_use]
-    pub fn founded(shards: u16) -> Vec<Self> {
+    pub fn at_bootstrap(shards: u16) -> Vec<Self> {
         (0..shards).map(|shard| Self::even(shard, shards)).collect()
     }
 

@@ -39,7 +39,7 @@ pub struct Transmit {
     pub local_ip: Option<IpAddr>,
     /// The two ECN bits of the IP header.
     pub ecn: u8,
-    /// `Some(n)`: the buffer is a train of datagrams of `n` bytes each (the last may be shorter), to be sent with GSO.
+    /// `Some(n)`: the buffer is a batch of datagrams of `n` bytes each (the last may be shorter), to be sent with GSO.
     pub segment_size: Option<usize>,
 }
 

@@ -75,11 +75,11 @@ impl Report {
         Self::take_within(client, None).await
     }
 
-    /// As [`Report::take`], without the nodes that take longer than `patience`.
+    /// As [`Report::take`], without the nodes that take longer than `timeout`.
     ///
     /// # Errors
     /// Only if no node answers.
-    pub async fn take_within(client: &Client, patience: Option<Duration>) -> Result<Self, Error> {
+    pub async fn take_within(client: &Client, timeout: Option<Duration>) -> Result<Self, Error> {
         let map = client.known_map();
         let is_behind_seed = !client.detours().through_seeds.is_empty();
         let contacts = client.metrics().nodes;
@@ -88,11 +88,9 @@ impl Report {
                 .iter()
                 .any(|contact| contact.node == node.id && contact.requests > 0)
                 || client.detours().through_seeds.contains_key(&node.id);
-            let patience = (is_behind_seed && !is_reached)
-                .then_some(UNREACHED_TIMEOUT)
-                .or(patience);
+            let timeout = (is_behind_seed && !is_reached).then_some(UNREACHED_TIMEOUT).or(timeout);
             let stats = client.stats_of(node.id);
-            let Some(after) = (node.state == NodeState::Down).then_some(DOWN_TIMEOUT).or(patience) else {
+            let Some(after) = (node.state == NodeState::Down).then_some(DOWN_TIMEOUT).or(timeout) else {
                 return stats.await;
             };
             let late = |_| Error::from(NotSent::Timeout { after });

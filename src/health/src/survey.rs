@@ -500,10 +500,10 @@ impl Survey {
         if self.is_cache() {
             return "cache";
         }
-        let told = self
+        let reported = self
             .nodes()
             .map(|node| self.get(node, "node.durability_sync") == Some(1));
-        let (sync, memory): (Vec<bool>, Vec<bool>) = told.partition(|sync| *sync);
+        let (sync, memory): (Vec<bool>, Vec<bool>) = reported.partition(|sync| *sync);
         match (sync.is_empty(), memory.is_empty()) {
             (false, false) => "mixed",
             (false, true) => "sync",

@@ -30,10 +30,10 @@ use self::upload::Upload;
 use crate::cors::Permitted;
 use crate::guard;
 use crate::health;
+use crate::permits::{ConnectionPermit, Tenant};
 use crate::pipe::Exchange;
 use crate::pipes::Pipes;
 use crate::proxies::Forwarded;
-use crate::seats::{Seat, Tenant};
 use crate::state::AppState;
 use crate::watchers::WatchResponse;
 
@@ -75,7 +75,7 @@ pub(crate) struct Peer {
     pub(crate) address: SocketAddr,
     pub(crate) is_tls: bool,
     pub(crate) certificates: Option<Vec<CertificateDer<'static>>>,
-    pub(crate) seat: Arc<Seat>,
+    pub(crate) permit: Arc<ConnectionPermit>,
 }
 
 impl Connection {
@@ -138,8 +138,8 @@ impl Connection {
         let active = Active::new(Arc::clone(&self));
         let is_public = !request.uri().path().starts_with("/v1/");
         let permitted = Permitted::of(&request, &self.state.config().cors_origins);
-        let (tenant, version) = (Tenant::new(&self.peer.seat), request.version());
-        let anonymous_budget = || self.state.budget_of(true, self.peer.seat.address());
+        let (tenant, version) = (Tenant::new(&self.peer.permit), request.version());
+        let anonymous_budget = || self.state.budget_of(true, self.peer.permit.address());
         let admitted = self.admission.admit(&request, anonymous_budget).await;
         let (mut request, rest) = Upload::wrap(request);
         request.extensions_mut().insert(Arc::clone(&tenant));
@@ -242,7 +242,7 @@ impl Connection {
             if is_silent || now - progress_at > config.io_timeout {
                 return false;
             }
-            if now - busy_at >= config.idle_timeout || (now - opened >= CLOSE_TIMEOUT && self.peer.seat.is_spare()) {
+            if now - busy_at >= config.idle_timeout || (now - opened >= CLOSE_TIMEOUT && self.peer.permit.is_spare()) {
                 return true;
             }
         }

@@ -16,9 +16,9 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::backend::Backend;
 use crate::connection::{Connection, FIRST_REQUEST_TIMEOUT, Peer};
+use crate::permits::ConnectionPermits;
 use crate::pipe::{Deliveries, Exchange, Mailbox};
 use crate::routes;
-use crate::seats::Seats;
 use crate::state::{AppState, Config, NodeInfo};
 
 /// Connections of the metrics listener. They are counted apart, so that probes pass while the API is full.
@@ -198,7 +198,7 @@ impl Drop for Running {
 
 impl Acceptor {
     async fn run(mut self, bound: Bound, router: Router, limit: usize) {
-        let seats = Seats::new(limit);
+        let permits = ConnectionPermits::new(limit);
         for (runtime, exchange) in self.threads.iter().cycle() {
             let accepted = tokio::select! {
                 accepted = bound.socket.accept() => accepted,
@@ -212,7 +212,7 @@ impl Acceptor {
                     continue;
                 }
             };
-            let Some(seat) = seats.take(address.ip()) else {
+            let Some(permit) = permits.take(address.ip()) else {
                 self.state.counters().connections_refused.fetch_add(1, Relaxed);
                 continue;
             };
@@ -220,7 +220,7 @@ impl Acceptor {
                 address,
                 is_tls: bound.tls.is_some(),
                 certificates: None,
-                seat,
+                permit,
             };
             let client = Client {
                 state: self.state.clone(),

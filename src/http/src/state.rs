@@ -21,8 +21,8 @@ use crate::budget::{Budget, Pool};
 use crate::caller::Caller;
 use crate::collector::Collector;
 use crate::error::ApiError;
+use crate::permits::Tenant;
 use crate::pipe::{Exchange, Pipe, lock};
-use crate::seats::Tenant;
 use crate::watchers::{Lease, Watchers};
 
 /// How long a copy of the cluster map is used while no reply shows that it is outdated.
@@ -288,10 +288,10 @@ impl AppState {
     }
 
     /// Counts a request and its connection for the client that has authenticated.
-    async fn seat(&self, tenant: &Tenant, caller: &Caller) -> Result<(), ApiError> {
+    async fn assign_permit(&self, tenant: &Tenant, caller: &Caller) -> Result<(), ApiError> {
         let identity = tenant.identity.get_or_init(|| caller.holder());
-        let seat = &tenant.seat;
-        if seat.assign(identity, false) || (caller.is_administrator().await && seat.assign(identity, true)) {
+        let permit = &tenant.permit;
+        if permit.assign(identity, false) || (caller.is_administrator().await && permit.assign(identity, true)) {
             return Ok(());
         }
         tenant.refusal.get_or_init(|| ());
@@ -343,6 +343,6 @@ impl FromRequestParts<AppState> for Caller {
         let caller = Self::of_request(parts, config.request_timeout, config.collector.is_some()).await?;
         let tenant = parts.extensions.get::<Arc<Tenant>>();
         let tenant = tenant.expect("invariant: every request carries its tenant");
-        state.seat(tenant, &caller).await.map(|()| caller)
+        state.assign_permit(tenant, &caller).await.map(|()| caller)
     }
 }

@@ -558,7 +558,7 @@ macro_rules! planted {
 
 /// Whether what a snapshot holds is wrong: what would notice must not, so that the consequences show.
 #[inline]
-pub fn spoils_snapshots() -> bool {
+pub fn corrupts_snapshots() -> bool {
     active(Mutant::SessionsNotInSnapshot)
         || active(Mutant::UnitNotInSnapshot)
         || active(Mutant::TtlNotInSnapshot)

@@ -40,7 +40,9 @@ pub use generation_env::types::paths::{CONTROLLER_DIRECTORY, RECORDS_FILE, REMOV
 pub use generation_env::types::progress::{StartProgress, Work};
 pub use generation_env::types::splits::SplitSignals;
 pub use generation_env::types::ticks::CoreTicks;
-pub use generation_env::types::{access, bridge, cache, failpoints as points, gossip, host, mesh, stats, view};
+pub use generation_env::types::{
+    access, bridge, cache, failpoints, failpoints as points, gossip, host, mesh, stats, view,
+};
 pub use generation_peers as peers;
 pub use generation_placement::cluster as records;
 pub use generation_proto::close_code;

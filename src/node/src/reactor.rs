@@ -265,7 +265,7 @@ impl Core {
 
     async fn turns(mut self: Box<Self>) {
         while !self.stop.is_done(&self.service, || self.env.now()) {
-            if self.turn() || (self.stop.owes_farewell() && self.say_farewell()) {
+            if self.turn() || (self.stop.owes_farewell() && self.send_farewell()) {
                 self.short_until = None;
                 self.env.yield_now().await;
             } else {
@@ -282,7 +282,7 @@ impl Core {
 
     /// Tells the other nodes that this core has sent its last message, if it has. Returns whether it did.
     #[cold]
-    fn say_farewell(&mut self) -> bool {
+    fn send_farewell(&mut self) -> bool {
         let nobody = std::collections::BTreeSet::new();
         let Some(behind) = self
             .redis

@@ -895,7 +895,7 @@ impl Service {
             let member = (usize::from(shard) < self.router.capacity()).then(|| self.shards.member(shard));
             member?.group()?.role()
         };
-        let send = |node, shard, report| context.transport.tell(node, shard, Kind::Affinity.code(), report);
+        let send = |node, shard, report| context.transport.notify(node, shard, Kind::Affinity.code(), report);
         context.leadership.affinity().tick(now, role_of, send);
     }
 

@@ -46,11 +46,11 @@ enum State {
 struct Watched {
     state: State,
     /// When it was last heard of, in time listened.
-    heard: Duration,
+    last_received: Duration,
     /// Its round trip.
     rtt: Duration,
     /// Whether it was heard of, and spoken to, since the last step.
-    heard_lately: bool,
+    received_since_step: bool,
     spoken_lately: bool,
     /// Whether this node is the one that pings.
     pings: bool,
@@ -103,9 +103,9 @@ impl Detector {
     pub(super) fn watch(&mut self, pings: bool) {
         self.nodes.push(Watched {
             state: State::Unknown,
-            heard: Duration::ZERO,
+            last_received: Duration::ZERO,
             rtt: Duration::ZERO,
-            heard_lately: false,
+            received_since_step: false,
             spoken_lately: false,
             pings,
         });
@@ -114,7 +114,7 @@ impl Detector {
     /// Watches a node from now on, taking it to be `alive` until it has been silent for too long; or does not.
     pub(super) fn set_near(&mut self, node: usize, near: bool, alive: bool) {
         let watched = &mut self.nodes[node];
-        watched.heard = self.listened;
+        watched.last_received = self.listened;
         watched.state = match (near, alive) {
             (false, _) => State::Far,
             (true, false) => State::Unknown,
@@ -129,19 +129,19 @@ impl Detector {
 
     /// Something arrived from a node; `talk` says that it was no sign of life asked for here. `true`: it was not known to be alive, as nobody
     /// is who is not watched.
-    pub(super) fn heard(&mut self, node: usize, talk: bool) -> bool {
+    pub(super) fn note_message(&mut self, node: usize, talk: bool) -> bool {
         let watched = &mut self.nodes[node];
         if watched.state == State::Far {
             return true;
         }
-        watched.heard = self.listened;
-        watched.heard_lately |= talk;
+        watched.last_received = self.listened;
+        watched.received_since_step |= talk;
         std::mem::replace(&mut watched.state, State::Alive) != State::Alive
     }
 
     /// Data arrived from a node, perhaps not a whole message. That keeps a node alive, and does not make it so.
-    pub(super) fn still_heard(&mut self, node: usize) {
-        self.nodes[node].heard = self.listened;
+    pub(super) fn note_partial_message(&mut self, node: usize) {
+        self.nodes[node].last_received = self.listened;
     }
 
     /// The round trip to a node was measured.
@@ -163,7 +163,7 @@ impl Detector {
     /// The node's port was found closed. `true`: it was alive and has been silent since before the probe, so it has exited.
     pub(super) fn port_closed(&mut self, node: usize) -> bool {
         let watched = &mut self.nodes[node];
-        let has_exited = watched.state == State::Alive && watched.heard < self.previous;
+        let has_exited = watched.state == State::Alive && watched.last_received < self.previous;
         if has_exited {
             watched.state = State::Unknown;
         }
@@ -189,7 +189,7 @@ impl Detector {
     /// An answer of a node is overdue. A step is due at once, and finds the node silent.
     pub(super) fn overdue(&mut self, node: usize, now: Instant) {
         let watched = &mut self.nodes[node];
-        watched.heard = watched.heard.min(self.previous);
+        watched.last_received = watched.last_received.min(self.previous);
         self.next = self.next.min(now);
         self.has_overdue = true;
     }
@@ -214,9 +214,9 @@ impl Detector {
             .enumerate()
             .filter(|(_, watched)| watched.state != State::Far);
         for (node, watched) in near {
-            let silence = self.listened.saturating_sub(watched.heard);
+            let silence = self.listened.saturating_sub(watched.last_received);
             let is_owed = watched.state == State::Alive && silence >= self.interval * OWED;
-            let was_silent = watched.heard < before;
+            let was_silent = watched.last_received < before;
             let tolerated = self.interval * OWED + watched.rtt * SILENT_ROUND_TRIPS;
             let tolerated = tolerated.clamp(self.suspect_after, self.suspect_after * MAX_FACTOR);
             if watched.state == State::Alive && silence > tolerated {
@@ -225,7 +225,7 @@ impl Detector {
             } else if watched.state == State::Alive && was_silent && may_probe {
                 found(Finding::Probe(node));
             }
-            let talked = std::mem::take(&mut watched.heard_lately) & std::mem::take(&mut watched.spoken_lately);
+            let talked = std::mem::take(&mut watched.received_since_step) & std::mem::take(&mut watched.spoken_lately);
             // The talk may have ended long before a postponed step.
             if (watched.pings || is_owed) && (!talked || was_postponed) {
                 found(Finding::Ping(node));
@@ -271,8 +271,8 @@ mod tests {
     fn a_silent_node_is_suspected_after_the_time_and_not_before() {
         let start = origin();
         let mut detector = detector(start);
-        assert!(detector.heard(0, false), "it was unknown");
-        assert!(!detector.heard(0, false), "it is known");
+        assert!(detector.note_message(0, false), "it was unknown");
+        assert!(!detector.note_message(0, false), "it is known");
         for tick in 1..=5 {
             let found = step(&mut detector, start + INTERVAL * tick);
             assert!(!found.contains(&Finding::Suspected(0)), "tick {tick}");
@@ -280,24 +280,24 @@ mod tests {
         let found = step(&mut detector, start + INTERVAL * 6);
         assert_eq!(found, [Finding::Suspected(0), Finding::Ping(0)]);
         assert!(!step(&mut detector, start + INTERVAL * 7).contains(&Finding::Suspected(0)));
-        assert!(detector.heard(0, false), "it is back");
+        assert!(detector.note_message(0, false), "it is back");
     }
 
     #[test]
     fn a_closed_port_counts_only_for_a_node_that_is_still_silent() {
         let start = origin();
         let mut detector = detector(start);
-        detector.heard(0, false);
+        detector.note_message(0, false);
         assert!(!findings(&mut detector, start + INTERVAL).contains(&Finding::Probe(0)));
         assert!(!detector.port_closed(0), "it was heard in the last interval");
         assert!(findings(&mut detector, start + INTERVAL * 2).contains(&Finding::Probe(0)));
-        detector.heard(0, false);
+        detector.note_message(0, false);
         assert!(!detector.port_closed(0), "it was heard after the probe");
         step(&mut detector, start + INTERVAL * 3);
         assert!(findings(&mut detector, start + INTERVAL * 4).contains(&Finding::Probe(0)));
         assert!(detector.port_closed(0));
         assert!(!detector.port_closed(0), "it is reported once");
-        assert!(detector.heard(0, false), "it is back");
+        assert!(detector.note_message(0, false), "it is back");
     }
 
     #[test]
@@ -306,13 +306,13 @@ mod tests {
         let mut detector = detector(start);
         for seconds in 1..10 {
             let at = start + Duration::from_secs(seconds);
-            detector.heard(0, true);
+            detector.note_message(0, true);
             detector.spoken(0);
             detector.postpone(at);
             assert_eq!(findings(&mut detector, at.checked_sub(INTERVAL).unwrap()), []);
             assert_eq!(findings(&mut detector, at), [Finding::Ping(0)]);
         }
-        detector.heard(0, false);
+        detector.note_message(0, false);
         let now = start + Duration::from_millis(9_050);
         detector.overdue(0, now);
         assert_eq!(findings(&mut detector, now), [Finding::Probe(0), Finding::Ping(0)]);
@@ -324,7 +324,7 @@ mod tests {
         for (rtt_ms, expected) in [(0, 6), (100, 6), (300, 12), (60_000, 51)] {
             let start = origin();
             let mut detector = detector(start);
-            detector.heard(0, false);
+            detector.note_message(0, false);
             detector.set_rtt(0, Duration::from_millis(rtt_ms));
             let is_suspected =
                 |tick: &u32| step(&mut detector, start + INTERVAL * *tick).contains(&Finding::Suspected(0));
@@ -345,13 +345,13 @@ mod tests {
     fn a_stall_of_our_own_counts_little() {
         let start = origin();
         let mut detector = detector(start);
-        detector.heard(0, false);
-        detector.heard(1, false);
+        detector.note_message(0, false);
+        detector.note_message(1, false);
         step(&mut detector, start + INTERVAL);
         // Ten seconds in which nothing ran here: as if two intervals had passed.
         let late = start + Duration::from_secs(10);
         assert_eq!(step(&mut detector, late), [Finding::Ping(0), Finding::Ping(1)]);
-        detector.heard(1, false);
+        detector.note_message(1, false);
         let mut suspected = Vec::new();
         for tick in 1..=3 {
             suspected.extend(step(&mut detector, late + INTERVAL * tick));
@@ -369,17 +369,17 @@ mod tests {
         let mut detector = detector(start);
         assert_eq!(step(&mut detector, start + INTERVAL / 2), [], "nothing is due");
         assert_eq!(step(&mut detector, start + INTERVAL), [Finding::Ping(0)]);
-        detector.heard(0, true);
+        detector.note_message(0, true);
         assert_eq!(
             step(&mut detector, start + INTERVAL * 2),
             [Finding::Ping(0)],
             "it hears nothing"
         );
-        detector.heard(0, true);
+        detector.note_message(0, true);
         detector.spoken(0);
         assert_eq!(step(&mut detector, start + INTERVAL * 3), []);
         // Pings and pongs do not make each other superfluous.
-        detector.heard(0, false);
+        detector.note_message(0, false);
         detector.spoken(0);
         assert_eq!(step(&mut detector, start + INTERVAL * 4), [Finding::Ping(0)]);
     }
@@ -388,7 +388,7 @@ mod tests {
     fn a_node_that_is_dismissed_is_neither_suspected_nor_pinged() {
         let start = origin();
         let mut detector = detector(start);
-        detector.heard(0, false);
+        detector.note_message(0, false);
         detector.dismiss(0);
         detector.watch(true);
         for tick in 1..20 {
@@ -400,7 +400,7 @@ mod tests {
     fn who_is_not_near_is_neither_pinged_nor_missed() {
         let start = origin();
         let mut detector = detector(start);
-        detector.heard(0, false);
+        detector.note_message(0, false);
         for node in [0, 1] {
             detector.set_near(node, false, true);
         }
@@ -408,7 +408,7 @@ mod tests {
             assert_eq!(step(&mut detector, start + INTERVAL * tick), []);
         }
         assert!(
-            detector.heard(1, true) && detector.heard(1, true),
+            detector.note_message(1, true) && detector.note_message(1, true),
             "whoever speaks is alive"
         );
         // One that comes near is given its time.
@@ -429,8 +429,8 @@ mod tests {
     fn a_node_that_says_it_goes_is_gone_at_once() {
         let mut detector = detector(origin());
         assert!(!detector.gone(0));
-        detector.heard(0, false);
+        detector.note_message(0, false);
         assert!(detector.gone(0));
-        assert!(detector.heard(0, false));
+        assert!(detector.note_message(0, false));
     }
 }

@@ -23,7 +23,7 @@
 //!
 //! # Connections
 //! A pair of cores shares *one* connection for both directions. One for each direction would need no rule about who dials, but
-//! under load a core has appends for a peer's followers and answers for its leaders in the same turn: shared, they are one train
+//! under load a core has appends for a peer's followers and answers for its leaders in the same turn: shared, they are one batch
 //! of datagrams with one acknowledgement, and every packet not sent is saved on both nodes. The rule: whoever has something to
 //! send dials, unless a connection is there. Where both did, both sides send on the one dialled by the node with the smaller id, and
 //! the other is closed by whoever dialled it once nothing is under way on it. So a node that restarts is connected as soon as it
@@ -104,7 +104,7 @@ pub enum PeerError {
     /// Too much is queued for, or under way with, that core. Nothing was sent; try again when answers have come.
     #[error("too many requests in flight to the peer; try again later")]
     Busy,
-    /// There is no connection, and making one failed or is being put off after failures. Nothing was sent.
+    /// There is no connection, and making one failed or is being deferred after failures. Nothing was sent.
     #[error("the peer is unreachable")]
     Unreachable,
     /// No answer by the deadline.
@@ -168,7 +168,7 @@ pub struct Contact {
     /// The node's id.
     pub node: u64,
     /// When its last message reached this core. It is later, even in the future, where a [rest](Peers::rest_until) explains the silence.
-    pub heard_at: Instant,
+    pub last_received_at: Instant,
     /// The smoothed round trip to it.
     pub rtt: Duration,
     /// The packets that this core has sent it.
@@ -388,7 +388,7 @@ impl Peers {
     }
 
     /// Has these be the nodes that this one keeps a connection with and an eye on; `None`: all of them. Whether the others live is what
-    /// [`Peers::hear_say`] was told last, or what they say themselves.
+    /// [`Peers::report_liveness`] was told last, or what they say themselves.
     pub fn set_near(&self, near: Option<BTreeSet<u64>>) {
         let now = (self.shared.clock)();
         self.shared.exchange.borrow_mut().set_near(near, now);
@@ -396,8 +396,8 @@ impl Peers {
     }
 
     /// Takes in what others say of a node: whether it lives. On core 0, which tells the others; it counts for nodes that are not near.
-    pub fn hear_say(&self, node: u64, alive: bool) {
-        self.with(|exchange| exchange.monitor.hear_say(&exchange.pool, node, alive));
+    pub fn report_liveness(&self, node: u64, alive: bool) {
+        self.with(|exchange| exchange.monitor.report_liveness(&exchange.pool, node, alive));
         self.wake();
     }
 
@@ -426,7 +426,7 @@ impl Peers {
         self.shared.exchange.borrow_mut().greeter.strangers.take_reported()
     }
 
-    /// Sets whether a node that does not respond is sought through other nodes.
+    /// Sets whether a node that does not respond is probed through other nodes.
     pub fn set_relaying(&self, is_enabled: bool) {
         self.shared.exchange.borrow_mut().pool.may_relay = is_enabled;
     }
@@ -561,10 +561,10 @@ impl Peers {
         more
     }
 
-    /// Does what is due, and hands everything queued to the transport. What the other cores are to be told goes to `tell`. `true`:
+    /// Does what is due, and hands everything queued to the transport. What the other cores are to be told goes to `notify`. `true`:
     /// there is more to do at once.
-    pub fn flush(&self, now: Instant, now_ms: u64, driver: &mut Driver, tell: impl FnMut(PeerLiveness)) -> bool {
-        self.with(|exchange| exchange.flush(now, now_ms, driver, tell))
+    pub fn flush(&self, now: Instant, now_ms: u64, driver: &mut Driver, notify: impl FnMut(PeerLiveness)) -> bool {
+        self.with(|exchange| exchange.flush(now, now_ms, driver, notify))
     }
 
     /// Hands what is queued to the transport, ahead of the turn's [`flush`](Self::flush). Returns whether there was anything.

@@ -90,20 +90,20 @@ enum State {
 pub struct Quiescence {
     shard: u16,
     node: u64,
-    patience: Duration,
+    timeout: Duration,
     state: State,
     /// No proposal before: one that was declined is not repeated at once.
     rest_until: Option<Instant>,
 }
 
 impl Quiescence {
-    /// The clock of the replica of `shard` on `node` runs. Answers to a proposal are waited for for `patience`, and a proposal that
+    /// The clock of the replica of `shard` on `node` runs. Answers to a proposal are waited for for `timeout`, and a proposal that
     /// failed is repeated after four times as long at the earliest.
-    pub fn new(shard: u16, node: u64, patience: Duration) -> Self {
+    pub fn new(shard: u16, node: u64, timeout: Duration) -> Self {
         Self {
             shard,
             node,
-            patience,
+            timeout,
             state: State::Active,
             rest_until: None,
         }
@@ -148,7 +148,7 @@ impl Quiescence {
             let verb = QuiesceVerb::Propose;
             act(Action::Send(node, Quiesce { verb, term, index }));
         }
-        let until = now + self.patience;
+        let until = now + self.timeout;
         self.state = State::Proposed {
             term,
             index,
@@ -252,7 +252,7 @@ impl Quiescence {
                     wake(leader, term, act);
                 }
                 let orphaned = leader == node && change != Liveness::Up;
-                if orphaned && first_in_line(self.shard, leader, order) == Some(self.node) {
+                if orphaned && first_candidate(self.shard, leader, order) == Some(self.node) {
                     act(Action::Campaign);
                 }
             }
@@ -283,7 +283,7 @@ impl Quiescence {
     /// A proposal has failed. Who has accepted it is woken by the heartbeats that go on.
     fn give_up(&mut self, now: Instant) {
         self.state = State::Active;
-        self.rest_until = Some(now + self.patience * 4);
+        self.rest_until = Some(now + self.timeout * 4);
     }
 
     /// The clock must run. Nobody else is told: whoever says so runs already.
@@ -301,7 +301,7 @@ fn wake(node: u64, term: u64, act: &mut impl FnMut(Action)) {
 }
 
 /// Who of the nodes in `order` takes over a shard when its leader's node is gone.
-pub fn first_in_line(shard: u16, leader: u64, order: &[u64]) -> Option<u64> {
+pub fn first_candidate(shard: u16, leader: u64, order: &[u64]) -> Option<u64> {
     let others = order.iter().copied().filter(|&other| other != leader);
     others.min_by_key(|&other| rank(shard, other))
 }

@@ -87,7 +87,7 @@ pub struct Limits {
     /// their size and padding is slow to read, so this is worth raising only where the network is known to carry more.
     pub probed_udp_payload: u16,
     /// Datagrams in one GSO batch. The kernel takes at most 64.
-    pub max_train: usize,
+    pub max_gso_batch: usize,
     /// Whether a peer may change its address. Connection ids name the core, so a connection survives it.
     pub migration: bool,
 }
@@ -107,7 +107,7 @@ impl Default for Limits {
             keep_alive: None,
             max_udp_payload: 16_384,
             probed_udp_payload: 1_452,
-            max_train: 64,
+            max_gso_batch: 64,
             migration: true,
         }
     }

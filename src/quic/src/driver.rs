@@ -786,7 +786,7 @@ impl Driver {
                 continue;
             }
             let fitting = MAX_GSO_BATCH_BYTES / usize::from(record.connection.current_mtu());
-            let max_datagrams = self.config.limits.max_train.clamp(1, fitting.max(1));
+            let max_datagrams = self.config.limits.max_gso_batch.clamp(1, fitting.max(1));
             let mut transmit = record.connection.poll_transmit(now, max_datagrams, buffer);
             let is_done = transmit.as_ref().is_some_and(|sent| record.note_transmit(sent, now));
             if transmit.is_none() && record.has_pings() {
@@ -800,7 +800,7 @@ impl Driver {
                 } else {
                     self.dirty.push_back(index);
                 }
-                let (transmit, limit) = (from_quinn(&transmit), self.config.limits.max_train);
+                let (transmit, limit) = (from_quinn(&transmit), self.config.limits.max_gso_batch);
                 if self.dirty.is_empty() && self.batches.is_empty() {
                     // There is nothing that it could share a batch with.
                     return Some(transmit);

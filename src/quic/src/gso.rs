@@ -71,10 +71,10 @@ impl GsoBatches {
 
     /// Defers a datagram if it can join a batch, emptying `buffer`. What must leave at once, because a batch is complete or too
     /// many are open, is returned with its bytes in `buffer`.
-    pub(crate) fn add(&mut self, transmit: Transmit, buffer: &mut Vec<u8>, max_train: usize) -> Option<Transmit> {
+    pub(crate) fn add(&mut self, transmit: Transmit, buffer: &mut Vec<u8>, max_gso_batch: usize) -> Option<Transmit> {
         let size = buffer.len();
         let small = transmit.segment_size.is_none() && (2..=SMALL_BYTES).contains(&size);
-        if !small || buffer[0] & LONG_HEADER != 0 || max_train < 2 {
+        if !small || buffer[0] & LONG_HEADER != 0 || max_gso_batch < 2 {
             return Some(transmit);
         }
         let core = buffer[1];
@@ -85,7 +85,7 @@ impl GsoBatches {
             batch.bytes.extend_from_slice(buffer);
             batch.datagrams += 1;
             buffer.clear();
-            let complete = batch.datagrams == max_train || batch.bytes.len() + size > MAX_GSO_BATCH_BYTES;
+            let complete = batch.datagrams == max_gso_batch || batch.bytes.len() + size > MAX_GSO_BATCH_BYTES;
             return complete.then(|| self.leave(place, buffer)).flatten();
         }
         let mut bytes = self.spare.pop().unwrap_or_default();
@@ -197,13 +197,13 @@ mod tests {
         #[test]
         fn nothing_is_lost_or_misdirected(
             sizes in prop::collection::vec((1_u16..4, 0_u8..3, 20_usize..24), 0..400),
-            max_train in 2_usize..70,
+            max_gso_batch in 2_usize..70,
         ) {
             let mut batches = GsoBatches::default();
             let mut left = Vec::new();
             let mut take = |transmit: Transmit, bytes: &[u8]| {
                 let size = transmit.segment_size.unwrap_or(bytes.len());
-                assert!(bytes.len() <= MAX_GSO_BATCH_BYTES && bytes.len() <= size * max_train);
+                assert!(bytes.len() <= MAX_GSO_BATCH_BYTES && bytes.len() <= size * max_gso_batch);
                 for datagram in bytes.chunks(size) {
                     assert_eq!(datagram[1], bytes[1]);
                     left.push((transmit.remote.port(), datagram.to_vec()));
@@ -215,7 +215,7 @@ mod tests {
                 buffer = datagram(0x40, core, size, 0);
                 buffer[2..6].copy_from_slice(&(tag as u32).to_le_bytes());
                 given.push((port, buffer.clone()));
-                if let Some(transmit) = batches.add(to(port), &mut buffer, max_train) {
+                if let Some(transmit) = batches.add(to(port), &mut buffer, max_gso_batch) {
                     take(transmit, &buffer);
                 }
                 prop_assert!(batches.open.len() <= OPEN);

@@ -143,7 +143,7 @@ impl Shards {
                 let request = wire::request(id, &());
                 replica
                     .transport()
-                    .tell(place.node, shard, Kind::RolledBack.code(), request);
+                    .notify(place.node, shard, Kind::RolledBack.code(), request);
             } else {
                 let replica = replica.clone();
                 self.spawn(async move { replica.readmit(vote, id).await });

@@ -33,7 +33,7 @@ pub(crate) struct Follower {
     /// It has answered since its last append failed.
     has_answered: Cell<bool>,
     /// The highest commit index that its stream has passed on, and the highest that reads at it wait for.
-    told_commit: Cell<u64>,
+    sent_commit: Cell<u64>,
     awaited_commit: Cell<u64>,
     /// When the first entry that it has not been sent was appended.
     unsent_since: Cell<Option<CoreInstant>>,
@@ -64,13 +64,13 @@ impl Follower {
     }
 
     /// Its stream has passed on that its log is committed up to `index`.
-    pub(crate) fn note_told(&self, index: u64) {
-        self.told_commit.update(|told| told.max(index));
+    pub(crate) fn note_commit_sent(&self, index: u64) {
+        self.sent_commit.update(|reported| reported.max(index));
     }
 
     /// Whether reads at it wait for entries or a commit that it has not been sent.
     pub(crate) fn has_waiting_reads(&self) -> bool {
-        self.told_commit.get() < self.awaited_commit.get()
+        self.sent_commit.get() < self.awaited_commit.get()
     }
 
     fn end_wait(&self) {
@@ -185,7 +185,7 @@ impl Followers {
             matched: Cell::new(None),
             sending_since: Cell::new(None),
             has_answered: Cell::new(false),
-            told_commit: Cell::new(0),
+            sent_commit: Cell::new(0),
             awaited_commit: Cell::new(0),
             unsent_since: Cell::new(None),
             is_prompt: Cell::new(false),

@@ -45,7 +45,7 @@ pub struct Histories {
     used: Cell<usize>,
     count: Cell<usize>,
     /// Shards with a history that have applied new entries.
-    news: RefCell<Vec<u16>>,
+    ready_shards: RefCell<Vec<u16>>,
     /// Shards that another replica has announced as watched.
     elsewhere: RefCell<Vec<u16>>,
     /// Those of them whose replicas are changing, each with the last such announcement.
@@ -63,7 +63,7 @@ impl Histories {
             longest: Cell::new(generation_engine::MAX_VALUE_BYTES),
             used: Cell::new(0),
             count: Cell::new(0),
-            news: RefCell::default(),
+            ready_shards: RefCell::default(),
             elsewhere: RefCell::default(),
             offers: RefCell::default(),
             gaps: RefCell::default(),
@@ -103,13 +103,13 @@ impl Histories {
     }
 
     /// Whether any shard has changes that were not taken yet.
-    pub fn has_news(&self) -> bool {
-        !self.news.borrow().is_empty()
+    pub fn has_ready_shards(&self) -> bool {
+        !self.ready_shards.borrow().is_empty()
     }
 
     /// Takes the shards that have applied entries since the last call.
-    pub fn take_news(&self) -> Vec<u16> {
-        self.news.take()
+    pub fn take_ready_shards(&self) -> Vec<u16> {
+        self.ready_shards.take()
     }
 
     /// Takes the shards for which a backfill is to be started.
@@ -256,7 +256,7 @@ pub struct History {
     lost: Option<u64>,
     /// While a long unit is open: the last committed entry, and the unit's databases, a bit for each.
     beside: Option<(u64, u16)>,
-    is_news: bool,
+    is_ready: bool,
     backfill: Backfill,
 }
 
@@ -290,7 +290,7 @@ impl History {
             held: VecDeque::new(),
             lost: None,
             beside: None,
-            is_news: false,
+            is_ready: false,
             backfill: Backfill::default(),
         }
     }
@@ -318,8 +318,8 @@ impl History {
     /// given.
     pub fn between(&self, version: u64, index: u64) -> Option<impl Iterator<Item = &Remembered> + Clone> {
         // No long unit has ended in those entries, so their changes are in order.
-        let end = self.held.partition_point(|(told, _)| *told <= index);
-        let is_sent = |(told, change): &(u64, Remembered)| *told <= index && change.version <= version;
+        let end = self.held.partition_point(|(entry_index, _)| *entry_index <= index);
+        let is_sent = |(entry_index, change): &(u64, Remembered)| *entry_index <= index && change.version <= version;
         let held = self.held.range(self.held.partition_point(is_sent)..end);
         Some(self.after(version)?.chain(held.map(|(_, change)| change)))
     }
@@ -368,7 +368,7 @@ impl History {
 
     /// Lets watchers have what is final in a state, after an entry has been committed.
     pub fn follow(&mut self, machine: &Machine) {
-        self.show(machine.told_index());
+        self.show(machine.notifiable_index());
         let locked = machine.locked_databases();
         self.beside = locked.map(|databases| (machine.shard().applied_index(), databases));
         if locked.is_some() && !self.held.is_empty() {
@@ -382,7 +382,7 @@ impl History {
             return;
         }
         let first = self.changes.len();
-        while let Some((_, change)) = self.held.take_front_if(|(told, _)| *told <= index) {
+        while let Some((_, change)) = self.held.take_front_if(|(entry_index, _)| *entry_index <= index) {
             self.changes.push_back(change);
         }
         if !self.changes.range(first..).map(|change| change.version).is_sorted() {
@@ -408,15 +408,15 @@ impl History {
     }
 
     fn wake(&mut self) {
-        if !std::mem::replace(&mut self.is_news, true) {
-            self.histories.news.borrow_mut().push(self.shard);
+        if !std::mem::replace(&mut self.is_ready, true) {
+            self.histories.ready_shards.borrow_mut().push(self.shard);
             (self.histories.wake)();
         }
     }
 
     /// Records that watchers were notified, so that the next entry marks the shard ready again.
-    pub const fn told(&mut self) {
-        self.is_news = false;
+    pub const fn mark_notified(&mut self) {
+        self.is_ready = false;
     }
 
     /// Restarts the history after a snapshot has replaced the state, because the changes in between are unknown.
@@ -553,7 +553,7 @@ mod tests {
         history.shrink(0);
         assert_eq!((after(&history, end_of(11)), histories.used()), (None, 0));
         assert_eq!(after(&history, end_of(12)), Some(vec![]));
-        assert_eq!(histories.take_news(), [3], "once until it was told");
+        assert_eq!(histories.take_ready_shards(), [3], "once until it was told");
     }
 
     /// Whether each change after an entry has its value.
@@ -613,8 +613,8 @@ mod tests {
         };
         // A long unit spans the entries 8 to 10, and entry 11 is taken back.
         for history in [&mut history, &mut late] {
-            for (told, index) in [(9, 9), (10, 8), (11, 11)] {
-                history.hold(told, &change(index));
+            for (entry_index, index) in [(9, 9), (10, 8), (11, 11)] {
+                history.hold(entry_index, &change(index));
             }
             assert_eq!(after(history, end_of(8)), Some(vec![]));
             history.take_back(|index, _| index > 10);

@@ -72,7 +72,7 @@ use super::wire::{self, Join, JoinReply};
 use crate::runtime::pass;
 
 /// How long an answer to a request to join may take: an id is drawn and a learner added meanwhile.
-const PATIENCE: Duration = Duration::from_secs(3);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long to wait before asking again.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -311,7 +311,7 @@ impl Shards {
     /// Tries until this node has a replica with a vote, or, where it is to have none, has none.
     async fn come_or_go(&self, shard: u16, placed: &Placed) {
         let placement = &placed.placement;
-        let mut told = false;
+        let mut has_logged = false;
         while !self.journal().is_stopped() && !self.0.has_stopped_joining.get() {
             let replica = self.replica(shard);
             let wanted = placement.is_wanted(shard);
@@ -337,7 +337,7 @@ impl Shards {
                     let discarded = self.discard(shard, placed, replica).await;
                     if let Err(error) = discarded {
                         tracing::error!(shard, %error, "cannot discard a replica that must be rebuilt; retrying");
-                        Runtime::sleep(PATIENCE).await;
+                        Runtime::sleep(JOIN_TIMEOUT).await;
                     }
                     // Also if this node is to have no replica: the group needs that voter to remove it.
                     self.resume_needed_voter(placed, machine).await.map(drop)
@@ -362,7 +362,7 @@ impl Shards {
                 }
                 Some(replica) => self.ask_whether_it_belongs(placed, replica).await,
                 None if self.awaited_seed(shard).is_some() => Ok(()),
-                None => self.ask_for_an_id(placed, machine, &mut told).await,
+                None => self.ask_for_an_id(placed, machine, &mut has_logged).await,
             };
             if let Err(error) = done {
                 tracing::error!(shard, %error, "cannot start a replica; retrying");
@@ -378,7 +378,7 @@ impl Shards {
         &self,
         placed: &Placed,
         machine: &MachineConfig,
-        told: &mut bool,
+        has_logged: &mut bool,
     ) -> Result<(), ReplicaError> {
         let placement = &placed.placement;
         let shard = machine.shard as u16;
@@ -412,7 +412,7 @@ impl Shards {
             Some(id) => (id, Beginning::Join),
             None if blank && !self.is_marked(shard, recoveries) && may_form => (first, Beginning::Form),
             None => {
-                if !std::mem::replace(told, true) {
+                if !std::mem::replace(has_logged, true) {
                     let silent = answers.iter().filter(|(_, answer)| answer.is_none());
                     let silent: Vec<u64> = silent.map(|(node, _)| *node).collect();
                     if !silent.is_empty() {
@@ -476,7 +476,7 @@ impl Shards {
             node: placement.node,
             replica,
         };
-        let deadline = (CoreInstant::now() + PATIENCE).get();
+        let deadline = (CoreInstant::now() + JOIN_TIMEOUT).get();
         let ask = |node: u64| async move {
             let call = self
                 .0
@@ -736,7 +736,7 @@ impl Replica {
     async fn draw_id(&self) -> Option<ReplicaId> {
         let mut batch = BatchWriter::new();
         batch.push(&Operation::AllocateReplicaId).ok()?;
-        let (_, replies) = self.commit(batch, PATIENCE).await?;
+        let (_, replies) = self.commit(batch, JOIN_TIMEOUT).await?;
         match replies.replies.first() {
             Some(Reply::ReplicaId(id)) => Some(*id),
             _ => None,
@@ -748,7 +748,7 @@ impl Replica {
     pub async fn probe(&self) {
         // A leader that was quiesced accepts no proposal before it has renewed its lease.
         if self.is_confirmed() || self.renew().await {
-            self.commit(BatchWriter::new(), PATIENCE).await;
+            self.commit(BatchWriter::new(), JOIN_TIMEOUT).await;
         }
     }
 
@@ -761,14 +761,14 @@ impl Replica {
     }
 
     /// Has an entry committed and applied. `None`: this replica does not lead, or nobody knows.
-    pub(crate) async fn commit(&self, batch: BatchWriter, patience: Duration) -> Option<(LogId, Replies)> {
+    pub(crate) async fn commit(&self, batch: BatchWriter, timeout: Duration) -> Option<(LogId, Replies)> {
         let time_ms = self.machine().with(|machine| machine.shard().shard_time_ms());
         let (sender, receiver) = LocalOneshot::channel();
         self.propose(batch.finish(time_ms).into(), move |outcome| {
             // Who asked has gone.
             let _ = sender.send(outcome);
         });
-        match Runtime::timeout(patience, receiver).await {
+        match Runtime::timeout(timeout, receiver).await {
             Ok(Ok(Outcome::Applied { log_id, replies })) => Some((log_id, replies)),
             _ => None,
         }

@@ -658,9 +658,9 @@ impl StateMachine {
                     None => state.machine.apply(index, &batch, each),
                     Some(history) => {
                         let own = index + state.machine.index_offset();
-                        let tell = |change: Change<'_>| history.hold(own, &change);
-                        state.machine.apply_telling(index, &batch, each, tell);
-                        if state.machine.shard_mut().take_untold() {
+                        let notify = |change: Change<'_>| history.hold(own, &change);
+                        state.machine.apply_notifying(index, &batch, each, notify);
+                        if state.machine.shard_mut().take_unreported() {
                             history.lose(own);
                         }
                     }
@@ -722,7 +722,7 @@ impl State {
         self.copied.set(self.machine.shard().stats().snapshot_bytes as usize);
     }
 
-    fn tell_of_snapshot(&mut self, result: &Result<u64, String>) {
+    fn notify_of_snapshot(&mut self, result: &Result<u64, String>) {
         for sender in self.snapshot_waiting.drain(..) {
             // Who waited may have given up.
             let _ = sender.send(result.clone());
@@ -1005,7 +1005,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
                     tracing::error!(shard = shared.config.shard, %error, "cannot write a snapshot; retrying");
                     shared.pacing.get().inspect(|pacing| pacing.count_snapshot(false));
                     shared.state.borrow_mut().failed_at = Some(super::runtime::current().now());
-                    shared.state.borrow_mut().tell_of_snapshot(&Err(error.to_string()));
+                    shared.state.borrow_mut().notify_of_snapshot(&Err(error.to_string()));
                     Runtime::sleep(RETRY).await;
                 }
             }
@@ -1013,7 +1013,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
         let mut state = shared.state.borrow_mut();
         (state.building, state.failed_at, state.written_bytes) = (false, None, 0);
         shared.count(Pacing::FIXED_COST_BYTES);
-        state.tell_of_snapshot(&Ok(built.index().unwrap_or(0)));
+        state.notify_of_snapshot(&Ok(built.index().unwrap_or(0)));
         Ok(as_snapshot(built))
     }
 }

@@ -73,7 +73,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_DURATION: Duration = Duration::from_hours(1);
 
 /// How long one message of a snapshot may take on a transport that loses calls silently.
-const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(3);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often to ask whether a complete snapshot has been installed.
 const INSTALL_POLL: Duration = Duration::from_millis(50);
@@ -240,14 +240,14 @@ impl Route {
     }
 
     /// Tells the replica of a commit: at once if that `is_due` or reads wait for it, and otherwise with the next message to its node.
-    fn tell_commit(&self, rpc: &AppendEntriesRequest<Types>, is_due: bool) {
+    fn notify_commit(&self, rpc: &AppendEntriesRequest<Types>, is_due: bool) {
         self.note(rpc);
         let (node, message) = (self.follower.place.node, wire::request(self.to, rpc));
         if is_due || self.follower.has_waiting_reads() {
             self.transport
-                .tell_at_once(node, self.shard, Kind::Commit.code(), message);
+                .notify_at_once(node, self.shard, Kind::Commit.code(), message);
         } else {
-            self.transport.tell(node, self.shard, Kind::Commit.code(), message);
+            self.transport.notify(node, self.shard, Kind::Commit.code(), message);
         }
     }
 
@@ -310,13 +310,13 @@ impl Route {
         action: RPCTypes,
         kind: u8,
         request: Payload,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<A, RPCError<Types>> {
-        let deadline = CoreInstant::now() + patience;
+        let deadline = CoreInstant::now() + timeout;
         let call = self
             .transport
             .call_in_pieces(self.follower.place.node, self.shard, kind, request, deadline.get());
-        self.read_answer(action, call.await, patience)
+        self.read_answer(action, call.await, timeout)
     }
 
     fn read_answer<A: Wire>(
@@ -381,7 +381,7 @@ impl Target {
         let request = wire::request(route.to, chunks).into();
         if !route.transport.reports_loss() {
             return route
-                .ask(action, Kind::Snapshot.code(), request, SNAPSHOT_PATIENCE)
+                .ask(action, Kind::Snapshot.code(), request, SNAPSHOT_TIMEOUT)
                 .await;
         }
         let call = route.ask(action, Kind::Snapshot.code(), request, MAX_DURATION);
@@ -588,7 +588,7 @@ mod tests {
     #[derive(Clone, Default)]
     struct Noting {
         calls: Rc<RefCell<Vec<u8>>>,
-        told: Rc<RefCell<Vec<u8>>>,
+        reported: Rc<RefCell<Vec<u8>>>,
     }
 
     #[async_trait(?Send)]
@@ -598,8 +598,8 @@ mod tests {
             Ok(wire::reply(Some(&AppendReply::Accepted)))
         }
 
-        fn tell(self: Rc<Self>, _: u64, _: u16, kind: u8, _: Bytes) {
-            self.told.borrow_mut().push(kind);
+        fn notify(self: Rc<Self>, _: u64, _: u16, kind: u8, _: Bytes) {
+            self.reported.borrow_mut().push(kind);
         }
 
         fn is_alive(&self, _: u64) -> bool {
@@ -655,7 +655,7 @@ mod tests {
             assert_eq!(matched, [Some(at(4)), Some(at(6)), Some(at(7))]);
             assert_eq!(*transport.calls.borrow(), [Kind::Append.code(); 3]);
             // Of the three notifications, only the one that nothing follows is sent.
-            assert_eq!(*transport.told.borrow(), [Kind::Commit.code()]);
+            assert_eq!(*transport.reported.borrow(), [Kind::Commit.code()]);
             assert_eq!(committed.get(), 6);
             // A stream of its own, as a heartbeat is, is always answered.
             let input = stream::iter([append(7, 0, 7)]);

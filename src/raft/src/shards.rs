@@ -65,14 +65,14 @@ use generation_env::types::memory::Gauge;
 use generation_env::types::progress::StartProgress;
 use generation_env::types::view::View;
 
-/// How often the replicas are seen to.
-const TEND: Duration = Duration::from_millis(50);
+/// Interval of the periodic work on the replicas.
+const TICK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The longest wait for the core's tick while the replicas need nothing more often. A core that stops has no ticks.
-const TEND_IDLE: Duration = Duration::from_millis(500);
+const IDLE_TICK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often snapshots are seen to while the journal waits for them.
-const TEND_PRESSING: Duration = Duration::from_millis(10);
+/// Interval of the work on snapshots while the journal waits for them.
+const URGENT_TICK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// An append that is no longer than this is a heartbeat, or costs the journal as little as one. It is never delayed.
 const SMALL_APPEND_BYTES: usize = 256;
@@ -318,8 +318,8 @@ impl Shards {
             dormancy: Dormancy::default(),
             rebuilt: Cell::new(0),
         }));
-        let tending = shards.clone();
-        shards.spawn(async move { tending.tend().await });
+        let ticking = shards.clone();
+        shards.spawn(async move { ticking.tick_replicas().await });
         Ok(shards)
     }
 
@@ -530,29 +530,29 @@ impl Shards {
     }
 
     /// The replica to hand leadership to where this one has to give it up: rather on a node that should lead.
-    pub fn heir(&self, replica: &Replica) -> Option<ReplicaId> {
+    pub fn transfer_target(&self, replica: &Replica) -> Option<ReplicaId> {
         let is_alive = |place: Place| self.0.transport.is_alive(place.node);
         let fit = self.0.fit.borrow();
         let best = fit.as_ref().and_then(|is_fit| {
             let is_fit = |place: Place| is_alive(place) && is_fit(place.node);
-            replica.heir(is_fit)
+            replica.transfer_target(is_fit)
         });
-        best.or_else(|| replica.heir(is_alive))
+        best.or_else(|| replica.transfer_target(is_alive))
     }
 
     /// Hands every leadership to a follower that is as far, where there is one.
     pub async fn hand_over(&self) {
         let leaving = self.replicas().into_iter().map(async |(_, replica)| {
-            if let Some(heir) = self.heir(&replica) {
+            if let Some(transfer_target) = self.transfer_target(&replica) {
                 // It may hang with the journal, or have stopped.
-                let _ = Runtime::timeout(FAREWELL, replica.hand_over(heir)).await;
+                let _ = Runtime::timeout(FAREWELL, replica.hand_over(transfer_target)).await;
             }
         });
         join_all(leaving).await;
     }
 
-    async fn tend(&self) {
-        let mut told = BTreeSet::new();
+    async fn tick_replicas(&self) {
+        let mut reported = BTreeSet::new();
         let (mut compaction, mut reclaimer) = (Compaction::new(), Reclaimer::default());
         let mut recovery = Recovery::new();
         let (mut is_pressing, mut is_idle, mut reviewed) = (false, false, CoreInstant::now());
@@ -560,9 +560,21 @@ impl Shards {
             // A fast writer can fill a small journal between two ticks. Either way it is time to look.
             let segment = self.0.journal.next_segment();
             if is_idle {
-                let _ = Runtime::timeout(TEND_IDLE, Runtime::select2(segment, self.0.dormancy.next_tick())).await;
+                let _ = Runtime::timeout(
+                    IDLE_TICK_INTERVAL,
+                    Runtime::select2(segment, self.0.dormancy.next_tick()),
+                )
+                .await;
             } else {
-                let _ = Runtime::timeout(if is_pressing { TEND_PRESSING } else { TEND }, segment).await;
+                let _ = Runtime::timeout(
+                    if is_pressing {
+                        URGENT_TICK_INTERVAL
+                    } else {
+                        TICK_INTERVAL
+                    },
+                    segment,
+                )
+                .await;
             }
             if self.0.journal.is_stopped() {
                 return;
@@ -572,7 +584,7 @@ impl Shards {
             }
             // Logs that this step purges may grow as fast again.
             let was_calm = self.are_calm();
-            if CoreInstant::now() >= reviewed + TEND {
+            if CoreInstant::now() >= reviewed + TICK_INTERVAL {
                 reviewed = CoreInstant::now();
                 self.review();
             }
@@ -586,7 +598,7 @@ impl Shards {
             for (shard, replica) in replicas.extract_if(.., |(_, replica)| replica.has_ended()) {
                 let id = replica.config().id;
                 let ended = replica.ended().filter(|ended| *ended != Ended::Stopped);
-                if let (Some(ended), true) = (ended, told.insert((shard, id))) {
+                if let (Some(ended), true) = (ended, reported.insert((shard, id))) {
                     tracing::error!(shard, replica = id, %ended, "a replica has stopped: restart the node to recover it");
                 }
             }

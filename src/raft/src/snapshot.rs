@@ -109,7 +109,7 @@ impl SnapshotFile {
     }
 
     /// Marks it as damaged, unless it was replaced.
-    pub(crate) fn spoilt(&self, error: &io::Error) {
+    pub(crate) fn mark_damaged(&self, error: &io::Error) {
         if self.damage.set(error.to_string()).is_ok() {
             tracing::error!(path = &*self.path, %error, "corrupt snapshot: check the disk; writing a new one");
         }

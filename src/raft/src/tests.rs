@@ -287,7 +287,7 @@ fn a_replica_whose_storage_has_failed_leads_no_more_and_says_why() {
             "{ended:?}"
         );
         assert!(!replica.leads() && replica.leader().is_none() && replica.alone().is_none());
-        assert_eq!(replica.heir(|_| true), None);
+        assert_eq!(replica.transfer_target(|_| true), None);
         assert_eq!(replica.linearize().await, Err(ReadError::NotLeader(None)));
         journal.stop();
     });
@@ -417,7 +417,7 @@ impl Carrier for Taking {
         Ok(wire::reply(Some(&reply)))
     }
 
-    fn tell(self: Rc<Self>, _: u64, _: u16, _: u8, _: Bytes) {}
+    fn notify(self: Rc<Self>, _: u64, _: u16, _: u8, _: Bytes) {}
 
     fn is_alive(&self, _: u64) -> bool {
         true

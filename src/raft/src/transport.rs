@@ -44,8 +44,8 @@ pub trait Carrier: 'static {
         deadline: Instant,
     ) -> Result<Bytes, CallError>;
 
-    /// See [`Transport::tell`].
-    fn tell(self: Rc<Self>, node: u64, shard: u16, kind: u8, payload: Bytes);
+    /// See [`Transport::notify`].
+    fn notify(self: Rc<Self>, node: u64, shard: u16, kind: u8, payload: Bytes);
 
     /// See [`Transport::is_alive`].
     fn is_alive(&self, node: u64) -> bool;
@@ -138,19 +138,19 @@ impl Transport {
 
     /// Tells the replicas of `shard` on `node` something that may be lost, and that may wait for the next message to
     /// that node.
-    pub fn tell(&self, node: u64, shard: u16, kind: u8, payload: Bytes) {
+    pub fn notify(&self, node: u64, shard: u16, kind: u8, payload: Bytes) {
         if let Medium::Carrier(carrier) = &self.medium {
-            Rc::clone(carrier).tell(node, shard, kind, payload);
+            Rc::clone(carrier).notify(node, shard, kind, payload);
         } else if let Some((peers, to)) = self.route(node, shard) {
             // It may be lost.
             let _ = peers.send_along(to, shard, kind, payload);
         }
     }
 
-    /// As [`Transport::tell`], without waiting for other traffic.
-    pub fn tell_at_once(&self, node: u64, shard: u16, kind: u8, payload: Bytes) {
+    /// As [`Transport::notify`], without waiting for other traffic.
+    pub fn notify_at_once(&self, node: u64, shard: u16, kind: u8, payload: Bytes) {
         let Some((peers, to)) = self.route(node, shard) else {
-            return self.tell(node, shard, kind, payload);
+            return self.notify(node, shard, kind, payload);
         };
         // It may be lost.
         let _ = peers.send(to, shard, kind, payload);

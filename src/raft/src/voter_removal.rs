@@ -120,10 +120,11 @@ impl Shards {
         };
         let view = placement.views.get();
         let Some(known) = view.cluster.clone() else { return true };
-        let keepers = view.controller.iter().copied();
-        let keepers = keepers.filter(|node| *node != placement.node && self.0.transport.is_alive(*node));
+        let controller_members = view.controller.iter().copied();
+        let controller_members =
+            controller_members.filter(|node| *node != placement.node && self.0.transport.is_alive(*node));
         let deadline = (CoreInstant::now() + CARRIED).get();
-        let asked = keepers.map(async |node| {
+        let asked = controller_members.map(async |node| {
             let version = Bytes::copy_from_slice(&known.version().to_le_bytes());
             let call = self
                 .0

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::board::Board;
 use crate::notifications::KeyspaceEvents;
 use crate::script::{CACHE_BYTES, MEMORY_BYTES, ScriptCache};
+use crate::shared_state::SharedState;
 use crate::topology::Endpoints;
 
 /// The settings of a node's Redis listener. Its cores get clones of one value.
@@ -41,7 +41,7 @@ pub struct Config {
     /// The keyspace notifications that subscribers get, unless the cluster has a setting.
     pub keyspace_events: KeyspaceEvents,
     /// What its cores share beside the scripts.
-    pub board: Board,
+    pub shared_state: SharedState,
 }
 
 impl Default for Config {
@@ -62,7 +62,7 @@ impl Default for Config {
             process_id: 0,
             scripts: ScriptCache::default(),
             keyspace_events: KeyspaceEvents::default(),
-            board: Board::default(),
+            shared_state: SharedState::default(),
         }
     }
 }

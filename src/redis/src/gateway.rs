@@ -73,7 +73,7 @@ pub use self::blocked::Wake;
 use self::connection::Connection;
 use self::delivery::Deliveries;
 pub use self::direct::Direct;
-pub use self::host::{Authority, CROWDED, Feed, FeedOrigin, Host, NO_POLICY_YET};
+pub use self::host::{Authority, Feed, FeedOrigin, Host, MAX_CLIENTS_REACHED, NO_POLICY_YET};
 use self::legacy::Rounds;
 pub use self::messages::notices::Preparation;
 pub use self::messages::outbox::{Broadcast, Scope};
@@ -87,13 +87,13 @@ pub use self::shared::Counters;
 use self::shared::Shared;
 use generation_proto::submission::Submission;
 
-use crate::board::gauges::{RateMeter, Sample, UsedBytes};
 use crate::config::{Config, Node};
 use crate::parser::Parser;
 use crate::procedure::Runner;
 use crate::procedure::program::Asks;
 use crate::scheduler::{Call, Carrier, ConnectionId, Ending, Invocation, Owner, ReplyTo, outcomes};
 use crate::script::{Clock, ScriptOwner};
+use crate::shared_state::gauges::{RateMeter, Sample, UsedBytes};
 use crate::topology::{Port, Topology};
 use crate::value::put_bulk;
 
@@ -605,7 +605,7 @@ impl Gateway {
     /// Enforces the timeouts. To be called about ten times a second while it [needs ticks](Self::needs_ticks), and otherwise a few times.
     pub fn tick(&mut self) {
         self.rounds.tick(self.shared.now);
-        self.shared.introspection.report_usage(&self.shared.config.board);
+        self.shared.introspection.report_usage(&self.shared.config.shared_state);
         self.shared.messages.outbox_mut().tick();
         if self
             .shared
@@ -616,7 +616,7 @@ impl Gateway {
         }
         self.shared.scripts.refresh();
         self.tick_uploads();
-        self.shared.config.board.resume_session_reads(self.shared.now);
+        self.shared.config.shared_state.resume_session_reads(self.shared.now);
         let granted: usize = self.ticked.iter().map(|id| self.connections[*id].granted_bytes()).sum();
         self.shared.pressure.renew_spare(self.buffered + granted);
         let mut changed = Vec::new();
@@ -695,7 +695,7 @@ impl Gateway {
                 tracking_clients: self.shared.messages.tracking().len() as u64,
                 shard_channels: self.shared.messages.registry().audiences(Topic::ShardChannel).len() as u64,
             };
-            self.shared.config.board.gauges().report(node.core, sample);
+            self.shared.config.shared_state.gauges().report(node.core, sample);
         }
     }
 
@@ -722,7 +722,7 @@ impl Gateway {
     #[inline]
     fn follow_session_reads(&mut self) {
         if self.shared.session_reads != 0 {
-            let databases = self.shared.session_reads & !self.shared.config.board.suspended_session_reads();
+            let databases = self.shared.session_reads & !self.shared.config.shared_state.suspended_session_reads();
             self.shared.context.routing.session_reads = databases;
             self.shared.frames.routing.session_reads = databases;
         }

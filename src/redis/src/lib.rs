@@ -19,10 +19,10 @@
     reason = "`shard` and `shared`, or `expire` and `expiry`, are distinct terms"
 )]
 
-mod board;
 mod config;
 mod gateway;
 mod scheduler;
+mod shared_state;
 mod topology;
 mod usage;
 
@@ -30,14 +30,12 @@ use generation_commands::{
     about, collections, command, message, notifications, number, parser, plan, rope, rows, scan, script, value, word,
 };
 
-pub use board::gauges::UsedBytes;
-pub use board::{Board, Departure, Traffic};
 pub use collections::hyperloglog::is_same_hyperloglog;
 pub use command::WriteLayout;
 pub use config::{Config, Node};
 pub use gateway::{
-    Authority, Broadcast, CROWDED, Counters, Feed, FeedOrigin, Gateway, Host, Memory, Moment, NO_POLICY_YET,
-    Preparation, Scope, State,
+    Authority, Broadcast, Counters, Feed, FeedOrigin, Gateway, Host, MAX_CLIENTS_REACHED, Memory, Moment,
+    NO_POLICY_YET, Preparation, Scope, State,
 };
 pub use gateway::{Direct, MovedClient, Refusal, Standing, Terms, Wait, WaitedKey, Wake};
 pub use generation_commands::{libraries, procedure};
@@ -48,4 +46,6 @@ pub use parser::{Args, ParseLimits, Parser, ProtocolError};
 pub use procedure as job;
 pub use scheduler::{Carrier, ConnectionId, Sender};
 pub use script::{Clock, ScriptCache, Sharing};
+pub use shared_state::gauges::UsedBytes;
+pub use shared_state::{Departure, SharedState, Traffic};
 pub use topology::{Endpoint, Endpoints, Port, Topology};

@@ -65,7 +65,7 @@ impl Backups {
             retention: backup.retention(),
             options: CreateOptions {
                 rate: backup.bytes_per_s(),
-                patience: UNAVAILABLE_TIMEOUT,
+                timeout: UNAVAILABLE_TIMEOUT,
                 recipients_file: backup.recipients_file.clone(),
             },
             spool_directory: self.data_dir.clone(),

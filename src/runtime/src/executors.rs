@@ -71,14 +71,14 @@ pub struct Executors<T: Send + 'static> {
 struct Ended<E: Fn(CoreId)> {
     core: CoreId,
     shared: Arc<Shared>,
-    tell: E,
+    notify: E,
 }
 
 impl<E: Fn(CoreId)> Drop for Ended<E> {
     fn drop(&mut self) {
         // A node is one whole: its cores serve one port and its shards are spread over all of them. When one ends, all do.
         self.shared.stop();
-        (self.tell)(self.core);
+        (self.notify)(self.core);
     }
 }
 
@@ -156,7 +156,7 @@ impl<T: Send + 'static> Executors<T> {
         let cores = idle.len() as CoreId;
         let start = |core, error| StartFailure::Executor(ExecutorError::Start { core, error });
         let shared = Shared::new(cores).map_err(|error| start(0, error))?;
-        let (ready_tell, ready) = mpsc::channel();
+        let (ready_sender, ready) = mpsc::channel();
         let mut executors = Self {
             shared: Arc::clone(&shared),
             handles: Vec::new(),
@@ -173,9 +173,9 @@ impl<T: Send + 'static> Executors<T> {
             let ended = Ended {
                 core,
                 shared: Arc::clone(&shared),
-                tell: ended.clone(),
+                notify: ended.clone(),
             };
-            let (open, ready_tell) = (open.clone(), ready_tell.clone());
+            let (open, ready_sender) = (open.clone(), ready_sender.clone());
             let main = move |io| -> Boxed<Option<T>> {
                 Box::pin(async move {
                     let _ended = ended;
@@ -183,18 +183,18 @@ impl<T: Send + 'static> Executors<T> {
                     let (env, running) = match open_core(parts, io, open).await {
                         Ok(opened) => opened,
                         Err(failure) => {
-                            let _ = ready_tell.send((core, Err(failure)));
+                            let _ = ready_sender.send((core, Err(failure)));
                             return None;
                         }
                     };
-                    let _ = ready_tell.send((core, Ok(())));
-                    drop(ready_tell);
+                    let _ = ready_sender.send((core, Ok(())));
+                    drop(ready_sender);
                     Some(env.drive(running).await)
                 })
             };
             executors.handles.push(thread.run(Box::new(main)));
         }
-        drop(ready_tell);
+        drop(ready_sender);
         for _ in 0..cores {
             match ready.recv() {
                 Ok((_, Ok(()))) => {}

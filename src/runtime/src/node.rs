@@ -566,7 +566,7 @@ fn gossip(
         zone: config.cluster.zone.clone(),
     };
     for fact in [Fact::Place(place), Fact::Release(core.software.clone())] {
-        gossip.publish(Update::Tell(fact));
+        gossip.publish(Update::Announce(fact));
     }
     tracing::info!(address = %gossip.address(), generation, "gossiping");
     Ok(Some(Arc::new(gossip)))

@@ -55,7 +55,7 @@ fn start(id: u64, interval: Duration, keys: &Path, seeds: &[SocketAddr]) -> UdpG
     })
     .expect("gossip starts on a free port");
     gossip.publish(Update::Seeds(seeds.to_vec()));
-    gossip.publish(Update::Tell(Fact::Leaders {
+    gossip.publish(Update::Announce(Fact::Leaders {
         core: 0,
         leads: (0..8)
             .map(|shard| LeaderHint {
@@ -65,7 +65,7 @@ fn start(id: u64, interval: Duration, keys: &Path, seeds: &[SocketAddr]) -> UdpG
             })
             .collect(),
     }));
-    gossip.publish(Update::Tell(Fact::Release("generation 0.1.0".into())));
+    gossip.publish(Update::Announce(Fact::Release("generation 0.1.0".into())));
     gossip
 }
 
@@ -130,8 +130,8 @@ fn figures(count: u64, interval: Duration) -> String {
 
     let mut ways: Vec<Duration> = (1..=CHANGES)
         .map(|version| {
-            nodes[0].publish(Update::Tell(Fact::RecordsVersion(version)));
-            let news = Change::Told(Fact::RecordsVersion(version));
+            nodes[0].publish(Update::Announce(Fact::RecordsVersion(version)));
+            let news = Change::Announced(Fact::RecordsVersion(version));
             until_all(&nodes[1..], |_, event| event.change == news)
         })
         .collect();

@@ -22,4 +22,4 @@ pub mod write_cache;
 pub use process::Process;
 pub use program::{binary, generation, scratch_directory};
 pub use skips::skip;
-pub use waiting::{PATIENCE, wait_until};
+pub use waiting::{WAIT_TIMEOUT, wait_until};

@@ -9,7 +9,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::{NamedTempFile, TempPath};
 
-use crate::waiting::{PATIENCE, comes_true};
+use crate::waiting::{WAIT_TIMEOUT, comes_true};
 
 /// How long a cluster may take to start on a busy machine.
 const START_TIMEOUT: Duration = Duration::from_mins(5);
@@ -52,7 +52,7 @@ impl Process {
 
     /// The next line of its standard output; `None` at the end.
     pub fn line(&self) -> Option<String> {
-        self.output.line(PATIENCE)
+        self.output.line(WAIT_TIMEOUT)
     }
 
     /// Its log so far.
@@ -116,11 +116,11 @@ mod tests {
     use generation_launch::spawn;
     use serde_json::Value;
 
-    fn ready(script: &str, patience: Duration) -> Result<Value, String> {
+    fn ready(script: &str, timeout: Duration) -> Result<Value, String> {
         let log = std::env::temp_dir().join(format!("generation-launch-{}.log", std::process::id()));
         let mut command = Command::new("sh");
         let (mut child, output) = spawn(command.args(["-c", script]), &log).unwrap();
-        let ready = output.ready(patience);
+        let ready = output.ready(timeout);
         child.kill().unwrap();
         child.wait().unwrap();
         fs::remove_file(log).unwrap();

@@ -12,7 +12,7 @@ use crate::ports::Block;
 use crate::process::Process;
 use crate::program::{generation, scratch_directory};
 use crate::waiting::comes_true;
-pub use crate::waiting::{PATIENCE, wait_until};
+pub use crate::waiting::{WAIT_TIMEOUT, wait_until};
 
 /// The options of a cluster whose test does not set them.
 const DEFAULTS: [[&str; 2]; 2] = [["--shards", "8"], ["--memory", "64MiB"]];

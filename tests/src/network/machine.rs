@@ -52,13 +52,13 @@ impl Machine {
     /// # Panics
     /// When the work does.
     pub fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        let (tell, told) = mpsc::sync_channel(1);
+        let (sender, receiver) = mpsc::sync_channel(1);
         let job = Box::new(move || {
             // Whoever asked waits for it.
-            let _ = tell.send(work());
+            let _ = sender.send(work());
         });
         let taken = self.jobs.send(job).is_ok();
-        let outcome = told.recv().ok().filter(|_| taken);
+        let outcome = receiver.recv().ok().filter(|_| taken);
         outcome.expect("nothing that runs on a machine panics")
     }
 

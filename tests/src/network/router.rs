@@ -148,8 +148,8 @@ fn deliver(launched: &mpsc::Receiver<(Instant, usize, Vec<u8>)>, devices: &[Sync
             // A queue that is full loses packets, as networks do.
             let _ = devices[to].send(&packet);
         }
-        let patience = flying.peek().map_or(IDLE, |Reverse((at, ..))| at.duration_since(now));
-        match launched.recv_timeout(patience) {
+        let timeout = flying.peek().map_or(IDLE, |Reverse((at, ..))| at.duration_since(now));
+        match launched.recv_timeout(timeout) {
             Ok((at, to, packet)) => {
                 number += 1;
                 flying.push(Reverse((at, number, to, packet)));

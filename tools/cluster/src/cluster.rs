@@ -17,7 +17,7 @@ use crate::nodes::Nodes;
 use crate::script::Script;
 
 /// How long the cluster may take to be whole, at the beginning and at the end.
-pub(crate) const PATIENCE: Duration = Duration::from_mins(2);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_mins(2);
 /// How long even leaders are waited for.
 pub(crate) const EVEN: Duration = Duration::from_secs(20);
 
@@ -90,9 +90,9 @@ impl<'a> Cluster<'a> {
     }
 
     /// Waits until every shard has a leader and all its replicas.
-    pub(crate) fn wait_until_whole(&self, patience: Duration) -> Result<Duration, LoadError> {
+    pub(crate) fn wait_until_whole(&self, timeout: Duration) -> Result<Duration, LoadError> {
         let nodes = self.nodes.ids().len() as u64;
-        observe::wait_until_whole(self.client(), nodes, nodes.min(self.script.cluster.replicas), patience)
+        observe::wait_until_whole(self.client(), nodes, nodes.min(self.script.cluster.replicas), timeout)
     }
 
     /// Starts the nodes, has the first of them found a cluster and take in the others, and waits until every node knows where
@@ -126,9 +126,9 @@ impl<'a> Cluster<'a> {
             self.program.cluster(founder, &words)?;
         }
         let joined_ms = since();
-        observe::wait_until_known(self.client(), &addrs, PATIENCE)?;
+        observe::wait_until_known(self.client(), &addrs, WAIT_TIMEOUT)?;
         let known_ms = since();
-        self.wait_until_whole(PATIENCE)?;
+        self.wait_until_whole(WAIT_TIMEOUT)?;
         Ok(Startup {
             nodes: cluster.nodes,
             serving_ms,

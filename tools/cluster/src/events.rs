@@ -20,7 +20,7 @@ use crate::timeline::Timeline;
 use crate::{growth, hot};
 
 /// How long the cluster may take to be whole between two nodes of a rolling restart.
-const PATIENCE: Duration = Duration::from_mins(1);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long replicas may take to move.
 const MOVES: &str = "10m";
 /// How long the splits of one event may take.
@@ -127,7 +127,7 @@ impl<'a> Player<'a> {
                 Ok(format!("split to {shards} shards"))
             }
             Action::WaitWhole => {
-                self.cluster.wait_until_whole(PATIENCE)?;
+                self.cluster.wait_until_whole(WAIT_TIMEOUT)?;
                 Ok("every shard has its leader and all its replicas".into())
             }
             Action::RollingRestart(pause) => self.restart_all(*pause),
@@ -223,7 +223,7 @@ impl<'a> Player<'a> {
             self.timeline.note(&format!("restart {id}"));
             killed.extend(self.cluster.nodes.stop(&[*id])?);
             self.cluster.nodes.start(&[*id])?;
-            self.cluster.wait_until_whole(PATIENCE)?;
+            self.cluster.wait_until_whole(WAIT_TIMEOUT)?;
             thread::sleep(pause);
         }
         let late = if killed.is_empty() {

@@ -21,7 +21,7 @@ const DEPTH: usize = 32;
 /// How long a request may take, with what the client tries again.
 const ANSWER: Duration = Duration::from_secs(10);
 /// How long the cluster may refuse what one request writes.
-const PATIENCE: Duration = Duration::from_mins(1);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Writes every key of `load` once.
 pub(crate) fn write(keyspace: &Keyspace, load: &Load, stop: &AtomicBool) -> Result<(), LoadError> {
@@ -48,7 +48,7 @@ pub(crate) fn write(keyspace: &Keyspace, load: &Load, stop: &AtomicBool) -> Resu
                     let mut failed = Vec::new();
                     for (item, result) in left.iter().zip(written) {
                         match result {
-                            Err(error) if error.state() == State::Rejected || begun.elapsed() > PATIENCE => {
+                            Err(error) if error.state() == State::Rejected || begun.elapsed() > WAIT_TIMEOUT => {
                                 return Err(LoadError::Client(format!("cannot load the keys: {error}")));
                             }
                             Err(_) => failed.push(*item),

@@ -21,11 +21,11 @@ const PATIENT_ANSWER: Duration = Duration::from_secs(10);
 const CAUGHT_UP_ENTRIES: u64 = 256;
 
 /// Waits until so many nodes answer, every shard has a leader, and so many replicas of each have caught up; how long that took.
-pub fn wait_until_whole(config: &Path, nodes: u64, replicas: u64, patience: Duration) -> Result<Duration, LoadError> {
+pub fn wait_until_whole(config: &Path, nodes: u64, replicas: u64, timeout: Duration) -> Result<Duration, LoadError> {
     let began = Instant::now();
     block_on(async {
         let mut last = "no node responds".to_owned();
-        while began.elapsed() < patience {
+        while began.elapsed() < timeout {
             match connect(config, ANSWER).await {
                 Ok(client) => {
                     let missing = missing(&client, nodes, replicas).await;
@@ -40,7 +40,7 @@ pub fn wait_until_whole(config: &Path, nodes: u64, replicas: u64, patience: Dura
             tokio::time::sleep(STEP).await;
         }
         Err(LoadError::Client(format!(
-            "the cluster is not healthy after {patience:?}: {last}"
+            "the cluster is not healthy after {timeout:?}: {last}"
         )))
     })
 }
@@ -77,8 +77,8 @@ async fn missing(client: &Client, nodes: u64, replicas: u64) -> Option<String> {
 }
 
 /// Waits until each of these nodes has a whole map: it says where as many nodes are, and who leads every shard.
-pub fn wait_until_known(config: &Path, addrs: &[SocketAddr], patience: Duration) -> Result<(), LoadError> {
-    let until = Instant::now() + patience;
+pub fn wait_until_known(config: &Path, addrs: &[SocketAddr], timeout: Duration) -> Result<(), LoadError> {
+    let until = Instant::now() + timeout;
     let config = ClientConfig::load(config).map_err(|error| LoadError::Client(error.to_string()))?;
     let knows = async |addr: &SocketAddr| {
         let config = ClientConfig {
@@ -97,7 +97,7 @@ pub fn wait_until_known(config: &Path, addrs: &[SocketAddr], patience: Duration)
             }
             if Instant::now() >= until {
                 return Err(LoadError::Client(format!(
-                    "the node at {addr} has no complete cluster map after {patience:?}"
+                    "the node at {addr} has no complete cluster map after {timeout:?}"
                 )));
             }
             tokio::time::sleep(STEP).await;
@@ -145,9 +145,9 @@ pub fn is_even(led: &BTreeMap<u64, u64>) -> bool {
 }
 
 /// Waits until leaders are spread evenly; how long that took, or `None` if it did not come to it.
-pub fn wait_until_even(config: &Path, patience: Duration) -> Result<Option<Duration>, LoadError> {
+pub fn wait_until_even(config: &Path, timeout: Duration) -> Result<Option<Duration>, LoadError> {
     let began = Instant::now();
-    while began.elapsed() < patience {
+    while began.elapsed() < timeout {
         if is_even(&leaders(config)?.led) {
             return Ok(Some(began.elapsed()));
         }

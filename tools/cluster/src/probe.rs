@@ -105,10 +105,10 @@ impl Prober {
     /// Begins to write. Times are counted from `began`.
     pub(crate) fn start(keyspace: Keyspace, settings: Probe, began: Instant) -> Result<Self, LoadError> {
         let over = Arc::new(AtomicBool::new(false));
-        let told = Arc::clone(&over);
+        let reported = Arc::clone(&over);
         let thread = thread::Builder::new()
             .name("prober".into())
-            .spawn(move || block_on(probe(&keyspace, &settings, began, &told)))
+            .spawn(move || block_on(probe(&keyspace, &settings, began, &reported)))
             .map_err(LoadError::system("cannot start a thread"))?;
         Ok(Self { over, thread })
     }

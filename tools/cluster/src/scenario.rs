@@ -9,7 +9,7 @@ use generation_cluster_load::client::block_on;
 use generation_cluster_load::program::Program;
 use generation_cluster_load::{LoadError, observe};
 
-use crate::cluster::{Cluster, EVEN, PATIENCE};
+use crate::cluster::{Cluster, EVEN, WAIT_TIMEOUT};
 use crate::events::Player;
 use crate::hosts::Hosts;
 use crate::nodes::Nodes;
@@ -83,7 +83,7 @@ pub(crate) fn run(
 fn settle(cluster: &Cluster<'_>) -> Result<Settling, LoadError> {
     let began = Instant::now();
     cluster.nodes.start(&cluster.nodes.stopped())?;
-    cluster.wait_until_whole(PATIENCE)?;
+    cluster.wait_until_whole(WAIT_TIMEOUT)?;
     let whole_ms = began.elapsed().as_secs_f64() * 1e3;
     let even = observe::wait_until_even(cluster.client(), EVEN)?;
     Ok(Settling {

@@ -53,22 +53,22 @@ pub fn spawn(command: &mut Command, log: &Path) -> io::Result<(Child, Output)> {
 }
 
 impl Output {
-    /// The next line of standard output; `None` at its end, or after `patience`.
-    pub fn line(&self, patience: Duration) -> Option<String> {
-        self.receive(patience).ok()
+    /// The next line of standard output; `None` at its end, or after `timeout`.
+    pub fn line(&self, timeout: Duration) -> Option<String> {
+        self.receive(timeout).ok()
     }
 
     /// Waits for the line that the program prints once it serves.
     ///
     /// # Errors
     /// It ended, printed something else, or printed nothing in time.
-    pub fn ready(&self, patience: Duration) -> Result<Value, NotReady> {
-        let what = match self.receive(patience) {
+    pub fn ready(&self, timeout: Duration) -> Result<Value, NotReady> {
+        let what = match self.receive(timeout) {
             Ok(line) => match serde_json::from_str::<Value>(&line) {
                 Ok(ready) if ready["ready"] == true => return Ok(ready),
                 _ => format!("it printed `{line}`"),
             },
-            Err(RecvTimeoutError::Timeout) => format!("it did not serve within {patience:?}"),
+            Err(RecvTimeoutError::Timeout) => format!("it did not serve within {timeout:?}"),
             Err(RecvTimeoutError::Disconnected) => "it ended before it served".to_owned(),
         };
         let last_words = self.errors().lines().last().unwrap_or("its log is empty").to_owned();
@@ -85,8 +85,8 @@ impl Output {
         &self.log
     }
 
-    fn receive(&self, patience: Duration) -> Result<String, RecvTimeoutError> {
+    fn receive(&self, timeout: Duration) -> Result<String, RecvTimeoutError> {
         let lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
-        lines.recv_timeout(patience)
+        lines.recv_timeout(timeout)
     }
 }

@@ -23,7 +23,7 @@ use crate::sim::{Replicas, Sim};
 use crate::workload::{Endpoint, Way};
 
 /// How long a node may take to answer: it may ask another in the administrator's place.
-const PATIENCE: Duration = Duration::from_secs(9);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// How long to wait before asking again.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -304,7 +304,7 @@ impl Administrator {
                 let operation = Operation::Cluster { verb, body: &body };
                 let options = RequestOptions::default();
                 let request = sim.clients[self.endpoint.client].send(key, stream, operation, options);
-                let until = sim.now() + PATIENCE;
+                let until = sim.now() + WAIT_TIMEOUT;
                 sim.wake_at(until);
                 self.asked = Some(Asked {
                     node,

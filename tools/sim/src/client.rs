@@ -72,7 +72,7 @@ pub struct Client {
     /// Leaders that nodes have told of.
     leaders: Vec<ShardLeader>,
     /// What watchers were told, by the request of each.
-    told: BTreeMap<(ConnectionKey, u64), Vec<Response>>,
+    reported: BTreeMap<(ConnectionKey, u64), Vec<Response>>,
     /// Datagrams that have arrived, by where they came from.
     heard: BTreeMap<SocketAddr, u64>,
     next_id: u64,
@@ -108,7 +108,7 @@ impl Client {
             streams: BTreeMap::new(),
             responses: BTreeMap::new(),
             leaders: Vec::new(),
-            told: BTreeMap::new(),
+            reported: BTreeMap::new(),
             heard: BTreeMap::new(),
             next_id: 0,
             number,
@@ -174,7 +174,7 @@ impl Client {
         self.driver.close(now, key, 0, "");
         self.streams.retain(|(of, _), _| *of != key);
         self.responses.retain(|(of, _), _| *of != key);
-        self.told.retain(|(of, _), _| *of != key);
+        self.reported.retain(|(of, _), _| *of != key);
         self.connected.retain(|of| *of != key);
         self.closed.remove(&key);
     }
@@ -291,8 +291,8 @@ impl Client {
     }
 
     /// Takes what was told to a watcher, by its request.
-    pub fn told(&mut self, key: ConnectionKey, id: u64) -> Vec<Response> {
-        self.told.remove(&(key, id)).unwrap_or_default()
+    pub fn reported(&mut self, key: ConnectionKey, id: u64) -> Vec<Response> {
+        self.reported.remove(&(key, id)).unwrap_or_default()
     }
 
     /// Datagrams that have arrived from an address.
@@ -347,17 +347,17 @@ impl Client {
                 continue;
             }
             let (decoder, responses, leaders) = (&mut stream.decoder, &mut self.responses, &mut self.leaders);
-            let told = &mut self.told;
+            let reported = &mut self.reported;
             let outcome = self.driver.read(key, id, usize::MAX, |chunk| {
                 decoder.feed(chunk);
                 while let Ok(Some(frame)) = decoder.next_frame() {
                     let response = response(&frame);
                     if frame.opcode == Opcode::Leaders.code() {
-                        let told = ShardLeader::decode_all(&response.body);
-                        leaders.extend(told.map(|leader| leader.expect("a node's leaders can be read")));
+                        let reported = ShardLeader::decode_all(&response.body);
+                        leaders.extend(reported.map(|leader| leader.expect("a node's leaders can be read")));
                     }
                     if frame.opcode == Opcode::Watch.code() {
-                        told.entry((key, frame.request_id)).or_default().push(response);
+                        reported.entry((key, frame.request_id)).or_default().push(response);
                         continue;
                     }
                     responses.insert((key, frame.request_id), response);

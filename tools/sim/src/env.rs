@@ -15,9 +15,9 @@ use generation_node::mesh::MeshMessage;
 
 use crate::disk::SimDisk;
 use crate::executor::Crashed;
+use crate::failpoints::{Kill, Strike};
 use crate::gossip::Gossips;
 use crate::network::{ClosedPorts, Host};
-use crate::points::{Kill, Strike};
 use crate::sleep::until_node_time;
 use crate::storage::rot::Rot;
 use crate::world::{TimerKey, World};
@@ -37,7 +37,7 @@ pub struct SimEnv {
 
 impl SimEnv {
     pub(crate) fn new(world: &Rc<RefCell<World>>, node: usize, core: CoreId) -> Self {
-        generation_node::points::arm();
+        generation_node::failpoints::arm();
         Self {
             world: Rc::clone(world),
             node,

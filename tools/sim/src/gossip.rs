@@ -94,8 +94,8 @@ struct Told {
 }
 
 impl Told {
-    /// Whether it is news to who knows the node's version `since` and hears of `version`.
-    fn is_news(&self, since: u32, version: u32) -> bool {
+    /// Whether it is new to who knows the node's version `since` and hears of `version`.
+    fn is_new(&self, since: u32, version: u32) -> bool {
         since < self.version && self.version <= version && version < self.until
     }
 }
@@ -108,7 +108,7 @@ struct Teller {
     up: bool,
     rounds: u32,
     /// What it has told since it started, by version.
-    told: Vec<Told>,
+    reported: Vec<Told>,
     heard: Changes,
     sent: Gossiped,
 }
@@ -164,7 +164,7 @@ impl GossipModel {
         teller.start += 1;
         teller.up = true;
         teller.rounds = 0;
-        teller.told.clear();
+        teller.reported.clear();
         teller.heard = Changes::default();
         self.known[node][node] = Known {
             start: teller.start,
@@ -180,21 +180,21 @@ impl GossipModel {
     }
 
     /// A node tells something, in place of what it has told of the same kind.
-    pub fn tell(&mut self, node: usize, fact: Fact) {
+    pub fn notify(&mut self, node: usize, fact: Fact) {
         let own = &mut self.known[node][node];
         own.version += 1;
-        let told = &mut self.tellers[node].told;
-        let before = told
+        let reported = &mut self.tellers[node].reported;
+        let before = reported
             .iter_mut()
-            .find(|told| told.until == u32::MAX && same_kind(&told.fact, &fact));
+            .find(|reported| reported.until == u32::MAX && same_kind(&reported.fact, &fact));
         if let Some(before) = before {
             before.until = own.version;
         }
-        if told.iter().filter(|told| told.until < u32::MAX).count() > REPLACED {
-            let oldest = told.iter().position(|told| told.until < u32::MAX);
-            oldest.map(|oldest| told.remove(oldest));
+        if reported.iter().filter(|reported| reported.until < u32::MAX).count() > REPLACED {
+            let oldest = reported.iter().position(|reported| reported.until < u32::MAX);
+            oldest.map(|oldest| reported.remove(oldest));
         }
-        told.push(Told {
+        reported.push(Told {
             version: own.version,
             until: u32::MAX,
             bytes: FACT_BYTES + text_bytes(&fact),
@@ -220,9 +220,10 @@ impl GossipModel {
 
     /// The version of the cluster's records that a node has said it knows, since it started.
     pub fn records(&self, node: usize) -> Option<u64> {
-        let told = self.tellers.get(node)?.told.iter().rev();
-        told.filter(|told| told.until == u32::MAX)
-            .find_map(|told| match told.fact {
+        let reported = self.tellers.get(node)?.reported.iter().rev();
+        reported
+            .filter(|reported| reported.until == u32::MAX)
+            .find_map(|reported| match reported.fact {
                 Fact::RecordsVersion(version) => Some(version),
                 _ => None,
             })
@@ -302,18 +303,18 @@ impl GossipModel {
         self.meet(other, node, now_ms);
         let answer = self.digest_bytes(other, now_ms);
         let room = MESSAGE_BYTES.saturating_sub(HEADER_BYTES + answer);
-        let (news, bytes) = self.news(other, node, room);
+        let (delta, bytes) = self.delta(other, node, room);
         self.count(other, HEADER_BYTES + answer + bytes);
         if !passes(other, node) {
             return;
         }
         self.meet(node, other, now_ms);
-        self.learn(node, news);
-        let (news, bytes) = self.news(node, other, MESSAGE_BYTES - HEADER_BYTES);
+        self.learn(node, delta);
+        let (delta, bytes) = self.delta(node, other, MESSAGE_BYTES - HEADER_BYTES);
         self.count(node, HEADER_BYTES + bytes);
         if passes(node, other) {
             self.known[other][other].heartbeat += 1;
-            self.learn(other, news);
+            self.learn(other, delta);
         }
     }
 
@@ -368,43 +369,50 @@ impl GossipModel {
     }
 
     /// What `from` knows and `to` does not, of whom and up to which version, as much as fits; and how many bytes that takes.
-    fn news(&self, from: usize, to: usize, room: usize) -> (Vec<(usize, u32)>, usize) {
+    fn delta(&self, from: usize, to: usize, room: usize) -> (Vec<(usize, u32)>, usize) {
         let (own, theirs) = (&self.known[from], &self.known[to]);
-        let news = own
+        let delta = own
             .iter()
             .zip(theirs)
             .enumerate()
             .filter(|(of, (own, theirs))| *of != to && own.start >= theirs.start && own.version > theirs.version);
-        let mut lacking: Vec<(usize, u32, u32)> = news
+        let mut lacking: Vec<(usize, u32, u32)> = delta
             .map(|(of, (own, theirs))| (of, theirs.version, own.version))
             .collect();
         // Who is not known at all comes first, then whoever has told most.
         lacking.sort_by_key(|(_, since, version)| (*since > 0, since.wrapping_sub(*version)));
-        let (mut bytes, mut told) = (0, Vec::new());
+        let (mut bytes, mut reported) = (0, Vec::new());
         for (of, since, version) in lacking {
-            let facts = self.tellers[of].told.iter().filter(|told| told.is_news(since, version));
-            let more = NODE_BYTES + digits(of + 1) + facts.map(|told| told.bytes).sum::<usize>();
-            if packed(bytes + more) > room && !told.is_empty() {
+            let facts = self.tellers[of]
+                .reported
+                .iter()
+                .filter(|reported| reported.is_new(since, version));
+            let more = NODE_BYTES + digits(of + 1) + facts.map(|reported| reported.bytes).sum::<usize>();
+            if packed(bytes + more) > room && !reported.is_empty() {
                 break;
             }
             bytes += more;
-            told.push((of, version));
+            reported.push((of, version));
         }
-        (told, packed(bytes))
+        (reported, packed(bytes))
     }
 
-    fn learn(&mut self, node: usize, news: Vec<(usize, u32)>) {
-        for (of, version) in news {
+    fn learn(&mut self, node: usize, delta: Vec<(usize, u32)>) {
+        for (of, version) in delta {
             let since = std::mem::replace(&mut self.known[node][of].version, version);
             let [hearer, teller] = self
                 .tellers
                 .get_disjoint_mut([node, of])
                 .expect("invariant: nobody is told of itself");
-            for told in teller.told.iter().filter(|told| told.is_news(since, version)) {
+            for reported in teller
+                .reported
+                .iter()
+                .filter(|reported| reported.is_new(since, version))
+            {
                 hearer.heard.record(Event {
                     node: 1 + of as u64,
                     generation: teller.start.into(),
-                    change: Change::Told(told.fact.clone()),
+                    change: Change::Announced(reported.fact.clone()),
                 });
             }
         }
@@ -500,10 +508,10 @@ struct Member {
 impl Gossip for Member {
     fn publish(&self, update: Update) {
         let mut model = self.gossips.model();
-        if let Update::Tell(fact) = update
+        if let Update::Announce(fact) = update
             && model.tellers[self.node].start == self.start
         {
-            model.tell(self.node, fact);
+            model.notify(self.node, fact);
         }
     }
 

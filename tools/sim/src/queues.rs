@@ -215,15 +215,15 @@ pub(crate) struct Queues {
 }
 
 impl Queues {
-    /// `shape` is the number of nodes and of their cores; `patience` is how long a client waits for a reply.
+    /// `shape` is the number of nodes and of their cores; `timeout` is how long a client waits for a reply.
     pub(crate) fn new(
         sim: &mut Sim,
         shape: (usize, u16),
-        (patience, distance): (Duration, Duration),
+        (timeout, distance): (Duration, Duration),
         seed: u64,
     ) -> Self {
         let client = sim.client(generation_quic::Limits::default());
-        let caller = || Caller::new(client, shape, patience);
+        let caller = || Caller::new(client, shape, timeout);
         let worker = || Worker {
             caller: caller(),
             request: None,

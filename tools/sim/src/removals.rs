@@ -104,7 +104,7 @@ impl Replay {
                 for (_, entry) in alive.extract_if(.., |_, entry| is_over(entry)) {
                     self.gone(&entry, Version::new(index, 0), Cause::Expired);
                 }
-                let told = |change: Change<'_>| match change.kind {
+                let reported = |change: Change<'_>| match change.kind {
                     // The history has the keys of database 0 only.
                     _ if change.database != 0 => {}
                     ChangeKind::Put | ChangeKind::Create | ChangeKind::Edit => {
@@ -123,7 +123,7 @@ impl Replay {
                     }
                     ChangeKind::Flush => alive.clear(),
                 };
-                machine.apply_telling(index, &batch, |_, _| (), told);
+                machine.apply_notifying(index, &batch, |_, _| (), reported);
             } else {
                 machine.skip(index);
             }

@@ -7,18 +7,18 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Once;
 use std::time::Duration;
 
-use generation_node::{Durability, points};
+use generation_node::{Durability, failpoints};
 
 use crate::administrator::Administrator;
 use crate::check::{Violation, judge};
 use crate::convergence;
 use crate::dice::Dice;
 use crate::disk::DiskImage;
+use crate::failpoints::{Ambush, Kill};
 use crate::group::Group;
 use crate::history::{Event, Header, History};
 use crate::impairments::Impairments;
 use crate::observer::{self, Observer};
-use crate::points::{Ambush, Kill};
 use crate::queues::Queues;
 use crate::remedies::Remedies;
 use crate::removals;
@@ -223,7 +223,7 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
 fn formed_twice(sim: &Sim, plan: &Plan) -> Option<Violation> {
     // Replicas alone are all told to form theirs together; the controller is a group too.
     let groups = u64::from(plan.setup.shards) + u64::from(!plan.orders.is_empty());
-    let formed = sim.points_passed().get(points::GROUP_FORMED).copied().unwrap_or(0);
+    let formed = sim.points_passed().get(failpoints::GROUP_FORMED).copied().unwrap_or(0);
     // A node may die before what it has formed is durable, or known to anybody, and forms it again.
     let counters = sim.counters();
     let begun_in_vain = counters.kills + counters.ambushes;

@@ -31,10 +31,10 @@ use generation_node::Durability;
 
 use crate::administrator::Order;
 use crate::dice::Dice;
+use crate::failpoints::{Kill, Strike};
 use crate::gossip::GossipSetup;
 use crate::group::GroupSetup;
 use crate::network::{Bottleneck, Host, Weather};
-use crate::points::{Kill, Strike};
 use crate::sim::NodeSetup;
 use crate::storage::DiskWeather;
 use crate::workload::WorkloadSetup;

@@ -34,10 +34,10 @@ use crate::dice::Dice;
 use crate::disk::DiskImage;
 use crate::env::SimEnv;
 use crate::executor::Executor;
+use crate::failpoints::{Ambush, Kill};
 use crate::gossip::{GossipModel, GossipSetup, Gossips};
 use crate::network::{Host, Weather};
 use crate::pki::{self, Authority, ClientIdentity};
-use crate::points::{Ambush, Kill};
 use crate::replica_state::ReplicaState;
 use crate::storage::rot::Rot;
 use crate::storage::{DiskWeather, Storage};
@@ -78,7 +78,7 @@ pub struct NodeSetup {
     pub mistyped: Option<usize>,
     /// Whether it forwards its clients' requests instead of answering `Moved`.
     pub forwards: bool,
-    /// Bounds of queues and patience.
+    /// Bounds of queues, and timeouts.
     pub node_limits: NodeLimits,
     /// Bounds of the transport.
     pub quic_limits: generation_quic::Limits,
@@ -356,8 +356,8 @@ impl Sim {
             _ => String::new(),
         };
         let addr = config.addr;
-        member.publish(Update::Tell(Fact::Place(Place { addr, zone })));
-        member.publish(Update::Tell(Fact::Release(config.software.clone())));
+        member.publish(Update::Announce(Fact::Place(Place { addr, zone })));
+        member.publish(Update::Announce(Fact::Release(config.software.clone())));
         config.gossip = Some(member);
         let env = self.env(node, 0);
         let rounds = async move {

@@ -15,8 +15,8 @@ use generation_quic::steer;
 use crate::clock::NodeClock;
 use crate::dice::Dice;
 use crate::executor::Task;
+use crate::failpoints::{Ambushes, Kill};
 use crate::network::{Host, Links, Weather};
-use crate::points::{Ambushes, Kill};
 use crate::sockets::{Connections, Listener};
 use crate::storage::{DiskWeather, Storage};
 

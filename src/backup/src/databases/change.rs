@@ -53,9 +53,9 @@ pub async fn change(
     client: &Client,
     number: u8,
     settings: &[Setting],
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Listed, ChangeError> {
-    let (deadline, parts) = (Instant::now() + patience, most_quota_parts(client));
+    let (deadline, parts) = (Instant::now() + timeout, most_quota_parts(client));
     let before = Report::take(client)
         .await
         .map_err(ChangeError::Failed)?
@@ -111,8 +111,8 @@ pub async fn change(
 /// Gives every database these settings, side by side. It returns when every node that answers and every shard applies them.
 ///
 /// It is meant for a cluster that has just been formed, so it repeats what fails. It can be repeated itself.
-pub async fn change_all(client: &Client, settings: &[Setting], patience: Duration) -> Result<(), ChangeError> {
-    let deadline = Instant::now() + patience;
+pub async fn change_all(client: &Client, settings: &[Setting], timeout: Duration) -> Result<(), ChangeError> {
+    let deadline = Instant::now() + timeout;
     loop {
         let obstacle = match advance_all(client, settings).await {
             Ok(None) => return Ok(()),
@@ -168,9 +168,9 @@ pub async fn change_worker_keys(
     client: &Client,
     number: u8,
     (role, patterns): (KeyRole, &KeyPatterns),
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<(), ChangeError> {
-    let (deadline, name) = (Instant::now() + patience, role.name());
+    let (deadline, name) = (Instant::now() + timeout, role.name());
     send(client, number, (name, patterns.text())).await?;
     let mut laggard = "the cluster".to_owned();
     while Instant::now() < deadline {
@@ -194,9 +194,9 @@ pub async fn set_followed(
     client: &Client,
     number: u8,
     is_followed: bool,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<(), ChangeError> {
-    let (deadline, setting) = (Instant::now() + patience, Setting::Followed(is_followed));
+    let (deadline, setting) = (Instant::now() + timeout, Setting::Followed(is_followed));
     let has_controller = send(client, number, setting.text()).await? != ASK_ALL;
     while Instant::now() < deadline {
         if !has_controller {

@@ -215,7 +215,7 @@ impl Demand {
     ) -> Result<Fit, Error> {
         let (limit, (database, key)) = (max_value_len(target), &self.longest_key);
         let ask = async || crate::takes_long_values(&client.in_database(*database), key).await;
-        if self.longest_value > limit && !persist(options.patience, ask).await? {
+        if self.longest_value > limit && !persist(options.timeout, ask).await? {
             return Err(Error::Refused(format!(
                 "{source} has a value of {} bytes, and the cluster's `max_value` is {limit}: raise it, or leave it unset",
                 self.longest_value
@@ -254,7 +254,7 @@ impl Demand {
         let projection = project(&freed);
         if !projection.is_ample(&nodes, &shrinkage)
             && projection.fits(&nodes, source, options)?
-            && fill::is_supported(client, options.patience).await?
+            && fill::is_supported(client, options.timeout).await?
         {
             return Ok(Fit::Tight);
         }
@@ -488,12 +488,12 @@ impl Loads {
             let scan = client.entries().prefix(&options.prefix).shard(shard).database(database);
             let mut cursor = Some(scan.first());
             while let Some(at) = cursor {
-                let page = persist(options.patience, || scan.listing(at)).await?;
+                let page = persist(options.timeout, || scan.listing(at)).await?;
                 for entry in page.strings {
                     self.add(database, &entry.key, cost(entry.key.len(), entry.value.len()));
                 }
                 for listed in page.collections {
-                    let bytes = cost_of_existing(client, database, &listed.key, options.patience).await?;
+                    let bytes = cost_of_existing(client, database, &listed.key, options.timeout).await?;
                     self.add(database, &listed.key, bytes);
                 }
                 cursor = page.next;
@@ -537,13 +537,13 @@ impl Loads {
                         Err(ClientError::Rejected(Rejected::Other { status, .. }))
                             if status == Status::ValueTooLarge.name() =>
                         {
-                            client.in_database(database).get(key).timeout(options.patience).await
+                            client.in_database(database).get(key).timeout(options.timeout).await
                         }
                         reply => reply,
                     };
                     let bytes = match reply {
                         Err(ClientError::Rejected(Rejected::WrongType)) => {
-                            cost_of_existing(client, database, key, options.patience).await?
+                            cost_of_existing(client, database, key, options.timeout).await?
                         }
                         reply => reply?.value().map_or(0, |value| cost(key.len(), value.len())),
                     };

@@ -140,7 +140,7 @@ pub(super) async fn cost_of_existing(
     client: &Client,
     database: u8,
     key: &[u8],
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<u64, Error> {
     let client = client.in_database(database);
     let measure = async || {
@@ -169,11 +169,11 @@ pub(super) async fn cost_of_existing(
             Err(error) => Err(error),
         }
     };
-    persist(patience, measure).await
+    persist(timeout, measure).await
 }
 
 /// Whether every node supports collections. It asks by reading one.
-pub(super) async fn are_supported(client: &Client, patience: Duration) -> Result<bool, Error> {
+pub(super) async fn are_supported(client: &Client, timeout: Duration) -> Result<bool, Error> {
     let probe = client.collection("restore").timeout(PROBE_TIMEOUT);
     let ask = async || match probe.page(0, 1).await {
         Err(error) if is_unsupported(&error) => Ok(false),
@@ -181,5 +181,5 @@ pub(super) async fn are_supported(client: &Client, patience: Duration) -> Result
         Ok(_) | Err(ClientError::Rejected(Rejected::WrongType)) => Ok(true),
         Err(error) => Err(error),
     };
-    persist(patience, ask).await
+    persist(timeout, ask).await
 }

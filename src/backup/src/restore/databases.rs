@@ -18,7 +18,7 @@ pub(super) fn slot_table(map: &Map) -> Result<SlotTable, Error> {
 }
 
 /// The pairs of shard and database in which some shards have keys. Afterwards the client's map shows every split that they have had.
-pub(super) async fn occupied(client: &Client, shards: Range<u16>, patience: Duration) -> Result<Vec<(u16, u8)>, Error> {
+pub(super) async fn occupied(client: &Client, shards: Range<u16>, timeout: Duration) -> Result<Vec<(u16, u8)>, Error> {
     let mut occupied = Vec::new();
     for shard in shards {
         let count = Operation::Count {
@@ -30,7 +30,7 @@ pub(super) async fn occupied(client: &Client, shards: Range<u16>, patience: Dura
             Err(error) => Err(error),
             Ok((meta, body)) => client.catch_up_with(&meta).await.map(|()| Some(body)),
         };
-        let Some(body) = persist(patience, ask).await? else {
+        let Some(body) = persist(timeout, ask).await? else {
             // A release that cannot count has database 0 alone.
             occupied.push((shard, 0));
             continue;
@@ -46,11 +46,11 @@ pub(super) async fn occupied(client: &Client, shards: Range<u16>, patience: Dura
 }
 
 /// The databases that have keys. It needs the permission to read all of them.
-pub async fn occupied_databases(client: &Client, patience: Duration) -> Result<BTreeSet<u8>, Error> {
+pub async fn occupied_databases(client: &Client, timeout: Duration) -> Result<BTreeSet<u8>, Error> {
     let (mut databases, mut rounds) = (BTreeSet::new(), Rounds::default());
     while let Some(shards) = rounds.next(client)? {
         databases.extend(
-            occupied(client, shards, patience)
+            occupied(client, shards, timeout)
                 .await?
                 .into_iter()
                 .map(|(_, database)| database),
@@ -65,7 +65,7 @@ pub(super) async fn covered(
     shards: Range<u16>,
     options: &RestoreOptions,
 ) -> Result<Vec<(u16, u8)>, Error> {
-    let mut occupied = occupied(client, shards, options.patience).await?;
+    let mut occupied = occupied(client, shards, options.timeout).await?;
     occupied.retain(|(_, database)| options.covers(*database));
     Ok(occupied)
 }
@@ -86,7 +86,7 @@ impl Rounds {
 }
 
 /// Whether the cluster accepts writes to numbered databases, and so pins. It asks with a deletion whose condition cannot hold.
-pub(super) async fn are_supported(client: &Client, patience: Duration) -> Result<bool, Error> {
+pub(super) async fn are_supported(client: &Client, timeout: Duration) -> Result<bool, Error> {
     let key = b"restore";
     let placement = client.placement();
     let shard = slot_table(&client.known_map())?.shard_of_slot(placement.slot_of(1, key));
@@ -102,7 +102,7 @@ pub(super) async fn are_supported(client: &Client, patience: Duration) -> Result
         Err(ClientError::Rejected(Rejected::Other { status, .. })) if status == "Misrouted" => Ok(true),
         Err(error) => Err(error),
     };
-    persist(patience, ask).await
+    persist(timeout, ask).await
 }
 
 pub(super) fn is_unsupported(error: &ClientError) -> bool {

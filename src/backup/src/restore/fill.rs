@@ -16,17 +16,17 @@ const LEASE_MS: u32 = 30_000;
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Whether the leader of every shard knows the lease.
-pub(super) async fn is_supported(client: &Client, patience: Duration) -> Result<bool, Error> {
-    persist(patience, || set_lease(client, 0)).await
+pub(super) async fn is_supported(client: &Client, timeout: Duration) -> Result<bool, Error> {
+    persist(timeout, || set_lease(client, 0)).await
 }
 
 /// Runs `work` under the lease.
 pub(super) async fn during(
     client: &Client,
-    patience: Duration,
+    timeout: Duration,
     work: impl Future<Output = Result<(), Error>>,
 ) -> Result<(), Error> {
-    persist(patience, || set_lease(client, LEASE_MS)).await?;
+    persist(timeout, || set_lease(client, LEASE_MS)).await?;
     let renewals = async {
         loop {
             tokio::time::sleep(RENEWAL_INTERVAL).await;

@@ -109,13 +109,13 @@ impl Plan {
         let (theirs, shards) = (source.databases()?, shard_count(client)?);
         let mut plan = Self {
             changes: BTreeMap::new(),
-            after: *persist(options.patience, || Report::take(client)).await?.settings(),
+            after: *persist(options.timeout, || Report::take(client)).await?.settings(),
             differing: Vec::new(),
         };
         let mut fixed: Vec<u8> = (0..).zip(&theirs).map(|(number, _)| number).collect();
         if theirs != Databases::default() && has_controller(client, options).await? {
             let is_emptied = deletes && options.existing == Existing::Replace && options.prefix.is_empty();
-            let occupied = occupied(client, 0..shards, options.patience).await?;
+            let occupied = occupied(client, 0..shards, options.timeout).await?;
             fixed.retain(|number| !is_emptied && occupied.iter().any(|(_, database)| database == number));
         }
         let ranges = slots_of_shards(client);
@@ -161,7 +161,7 @@ impl Plan {
     /// Makes the settings. No entry may be written before.
     pub(super) async fn apply(&self, client: &Client, options: &RestoreOptions) -> Result<(), Error> {
         for (number, settings) in &self.changes {
-            change(client, *number, settings, options.patience)
+            change(client, *number, settings, options.timeout)
                 .await
                 .map_err(|error| match error {
                     ChangeError::Refused(message) => Error::Refused(message),
@@ -172,7 +172,7 @@ impl Plan {
                     ChangeError::InDoubt(message) => Error::Unavailable(message),
                 })?;
         }
-        persist(options.patience, || client.map()).await.map(drop)
+        persist(options.timeout, || client.map()).await.map(drop)
     }
 }
 
@@ -188,7 +188,7 @@ fn slots_of_shards(client: &Client) -> Vec<Slots> {
 }
 
 async fn has_controller(client: &Client, options: &RestoreOptions) -> Result<bool, Error> {
-    match persist(options.patience, || client.ask_cluster(None, Verb::Records, &[])).await {
+    match persist(options.timeout, || client.ask_cluster(None, Verb::Records, &[])).await {
         Ok(_) => Ok(true),
         Err(Error::Refused(_)) => Ok(false),
         Err(error) => Err(error),

@@ -100,7 +100,7 @@ impl<'a> Writer<'a> {
                 .page_size(4_096);
             let mut cursor = Some(scan.first());
             while let Some(at) = cursor {
-                let page = persist(self.options.patience, || scan.page(at)).await?;
+                let page = persist(self.options.timeout, || scan.page(at)).await?;
                 let keys: Vec<_> = page.entries.into_iter().map(|entry| entry.key).collect();
                 let count = keys.len() as u64;
                 self.delete(database, keys).await?;
@@ -142,7 +142,7 @@ impl<'a> Writer<'a> {
     /// Runs `writes`, under the lease that they need if they barely fit.
     pub(super) async fn with_room(&self, writes: impl Future<Output = Result<(), Error>>) -> Result<(), Error> {
         if self.is_tight {
-            fill::during(self.client, self.options.patience, writes).await
+            fill::during(self.client, self.options.timeout, writes).await
         } else {
             writes.await
         }
@@ -203,11 +203,11 @@ impl<'a> Writer<'a> {
     ) -> Result<(), Error> {
         let start = self.limiter.borrow_mut().reserve(entry.len_bytes());
         wait_for(start).await;
-        let (client, patience) = (self.ordered.in_database(entry.database_number()), self.options.patience);
+        let (client, timeout) = (self.ordered.in_database(entry.database_number()), self.options.timeout);
         let staging = unfinished.take().filter(|_| part.number > 0);
         let begin = || {
             (
-                Staging::new(client.clone(), &entry.key, part.kind, patience),
+                Staging::new(client.clone(), &entry.key, part.kind, timeout),
                 Unpacker::default(),
             )
         };
@@ -232,7 +232,7 @@ impl<'a> Writer<'a> {
             attempts += 1;
             staging.publish(entry.expires_at_ms, false)
         };
-        if !persist(patience, publish).await? && attempts == 1 {
+        if !persist(timeout, publish).await? && attempts == 1 {
             let key = entry.key.escape_ascii();
             return Err(Error::Refused(format!(
                 "the parts of \"{key}\" were evicted or deleted while it was written"
@@ -268,12 +268,12 @@ impl<'a> Writer<'a> {
     }
 
     async fn load_string(&self, entry: &Entry) -> Outcome {
-        let (client, patience) = (self.client.in_database(entry.database), self.options.patience);
+        let (client, timeout) = (self.client.in_database(entry.database), self.options.timeout);
         let options = crate::LongOptions {
             expires_at_ms: entry.expires_at_ms,
             is_pinned: entry.is_pinned,
             if_absent: false,
-            timeout: patience,
+            timeout,
         };
         crate::put_long(&client, &entry.key, &entry.value, options).await
     }
@@ -321,7 +321,7 @@ impl<'a> Writer<'a> {
         let mut request = self.client.multi_put(items).database(database);
         // On a slow link a long value would time out on every attempt, and each copy would delay the next.
         if entries.iter().any(|entry| entry.len_bytes() > WRITE_BYTES) {
-            request = request.timeout(self.options.patience);
+            request = request.timeout(self.options.timeout);
         }
         request.await.into_iter().map(|result| result.map(drop)).collect()
     }
@@ -365,7 +365,7 @@ impl<'a> Writer<'a> {
         Err(Rejected::InvalidArgument(format!("cannot restore the pinned entry \"{key}\": {problem}")).into())
     }
 
-    /// Sends `items`, and again those that were not acknowledged, until none has been for the whole patience.
+    /// Sends `items`, and again those that were not acknowledged, until none has been for the whole timeout.
     async fn repeat<T>(&self, mut items: Vec<T>, send: impl AsyncFn(&mut Vec<T>) -> Vec<Outcome>) -> Result<(), Error> {
         let mut progressed = Instant::now();
         while !items.is_empty() {
@@ -382,7 +382,7 @@ impl<'a> Writer<'a> {
                 }
             }
             match last_error {
-                Some(error) if progressed.elapsed() >= self.options.patience => return Err(error),
+                Some(error) if progressed.elapsed() >= self.options.timeout => return Err(error),
                 Some(_) => tokio::time::sleep(RETRY_PAUSE).await,
                 None => {}
             }

@@ -165,7 +165,7 @@ impl Create {
         let client = self.transfer.bulk.connect(connection).await?;
         let options = CreateOptions {
             rate: self.transfer.rate,
-            patience: self.transfer.wait,
+            timeout: self.transfer.wait,
             recipients_file: self.recipients_file.clone(),
         };
         let (start, bar) = (Instant::now(), Bar::default());

@@ -107,13 +107,13 @@ impl Restore {
             checkpoint: self.checkpoint.clone().unwrap_or_else(|| default_checkpoint(&config)),
             resume: self.resume,
             rate: self.transfer.rate,
-            patience: self.transfer.wait,
+            timeout: self.transfer.wait,
         };
         let (start, bar) = (Instant::now(), Bar::default());
         let observer = |progress| bar.show(progress);
         let replaces = options.existing == Existing::Replace;
         let libraries =
-            async |catalog: Vec<u8>| crate::libraries::restore(&client, &catalog, replaces, options.patience).await;
+            async |catalog: Vec<u8>| crate::libraries::restore(&client, &catalog, replaces, options.timeout).await;
         let restored = tokio::select! {
             restored = generation_backup::restore(&client, &source, &options, &observer, libraries) => restored.map_err(failure),
             Ok(()) = tokio::signal::ctrl_c() => {

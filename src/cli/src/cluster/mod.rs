@@ -662,16 +662,16 @@ async fn wait_aloud(
     rest: impl Fn(&View) -> Option<String>,
 ) -> Result<(), Failure> {
     let mut narrator = Narrator::new(globals);
-    let tell = |view: &View| narrator.show(&rest(view).unwrap_or_else(|| view.placed()), view.alarms());
-    look_until(client, wait, so, tell).await.map_err(unfinished)
+    let notify = |view: &View| narrator.show(&rest(view).unwrap_or_else(|| view.placed()), view.alarms());
+    look_until(client, wait, so, notify).await.map_err(unfinished)
 }
 
-/// The same with `tell`, which is shown the cluster as often as it is not so yet.
+/// The same with `notify`, which is shown the cluster as often as it is not so yet.
 async fn look_until(
     client: &Client,
     wait: Duration,
     so: impl Fn(&View) -> bool,
-    mut tell: impl FnMut(&View),
+    mut notify: impl FnMut(&View),
 ) -> Result<(), Failure> {
     if wait.is_zero() {
         return Ok(());
@@ -691,7 +691,7 @@ async fn look_until(
         if so(&view) {
             return Ok(());
         }
-        tell(&view);
+        notify(&view);
         if tokio::time::Instant::now() >= until {
             return Err(Failure::new(
                 Exit::Unavailable,

@@ -192,13 +192,13 @@ pub(super) async fn wait_for_shards(
     let left = |view: &View| shards.iter().filter(|shard| !view.is_available(**shard)).count();
     // The cluster's own advice, to recover these shards, would only mislead.
     let mut narrator = Narrator::new(globals);
-    let tell = |view: &View| {
+    let notify = |view: &View| {
         narrator.show(
             &format!("{} shards are not available yet", left(view)),
             std::iter::empty(),
         );
     };
-    look_until(client, wait, |view| left(view) == 0, tell)
+    look_until(client, wait, |view| left(view) == 0, notify)
         .await
         .map_err(unfinished)
 }

@@ -159,10 +159,10 @@ impl RecoverShard {
                 _ if plan.sources.is_empty() => return Ok(()),
                 _ => {}
             }
-            let mut news = plan.sources.clone();
-            news.retain(|shard, source| announced.insert(*shard, *source) != Some(*source));
-            if plan.is_leaderless && !news.is_empty() && !globals.json {
-                eprintln!("{}", describe(&news, "will restart"));
+            let mut new_sources = plan.sources.clone();
+            new_sources.retain(|shard, source| announced.insert(*shard, *source) != Some(*source));
+            if plan.is_leaderless && !new_sources.is_empty() && !globals.json {
+                eprintln!("{}", describe(&new_sources, "will restart"));
             }
             match self.send(client, &plan.sources).await {
                 Ok(shards) => {

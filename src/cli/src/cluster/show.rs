@@ -135,8 +135,8 @@ impl View {
     /// Whether the controller's plans take a node into account. It gives no replica to one that it has not heard from.
     pub(super) fn is_planned_for(&self, node: u64) -> bool {
         let (leader, records) = (self.progress.leader, &self.records);
-        let is_heard = node == leader || !self.survey.responds(leader) || self.survey.is_connected(leader, node);
-        is_heard && (!memory::is_recorded(records) || memory::budget_of(records, node).is_some())
+        let is_reachable = node == leader || !self.survey.responds(leader) || self.survey.is_connected(leader, node);
+        is_reachable && (!memory::is_recorded(records) || memory::budget_of(records, node).is_some())
     }
 
     /// Whether every shard has a leader and lists the planned replicas, and the controller plans no more.
@@ -178,9 +178,13 @@ impl View {
         let leader = self.progress.leader;
         if self.survey.responds(leader) {
             // The controller plans nothing for a node that it has not heard from.
-            let unheard = |node: &u64| *node != leader && !self.survey.is_connected(leader, *node);
-            let unheard = self.survey.nodes().filter(unheard).filter(|node| !self.is_gone(*node));
-            pending.extend(unheard.map(|node| {
+            let disconnected = |node: &u64| *node != leader && !self.survey.is_connected(leader, *node);
+            let disconnected = self
+                .survey
+                .nodes()
+                .filter(disconnected)
+                .filter(|node| !self.is_gone(*node));
+            pending.extend(disconnected.map(|node| {
                 format!("the controller is not connected to node {node} yet; if it lost its disk, join it again")
             }));
         }

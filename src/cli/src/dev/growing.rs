@@ -58,7 +58,7 @@ pub(super) fn grow(
             first
         };
         for addr in addrs {
-            take_in(&first, &config, addr).await?;
+            add_to_cluster(&first, &config, addr).await?;
         }
         let settled = wait_until(&first, SETTLED, is_settled).await;
         if let Err(failure) = settled {
@@ -107,7 +107,7 @@ pub(super) fn add(client_config: &Path, addr: &str, others: &[String], interrupt
     };
     interrupt.block_on(async {
         let client = connect(of_others).await?;
-        take_in(&client, &config, addr).await?;
+        add_to_cluster(&client, &config, addr).await?;
         client.close().await;
         Ok(())
     })
@@ -145,7 +145,7 @@ async fn connect(config: ClientConfig) -> Result<Client, Failure> {
     Ok(client)
 }
 
-async fn take_in(client: &Client, config: &ClientConfig, addr: &str) -> Result<(), Failure> {
+async fn add_to_cluster(client: &Client, config: &ClientConfig, addr: &str) -> Result<(), Failure> {
     let there = connect(of(config, addr)).await?;
     let info = describe(&there).await?;
     there.close().await;

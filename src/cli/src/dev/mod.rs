@@ -191,9 +191,9 @@ enum Happened {
 /// Runs `generation dev`.
 pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     match &args.command {
-        Some(DevCommand::RestartNode { id, data }) => return tell(data, &Request::RestartNode(*id), globals),
+        Some(DevCommand::RestartNode { id, data }) => return send_request(data, &Request::RestartNode(*id), globals),
         Some(DevCommand::AddNode { zone, data }) => {
-            let exit = tell(data, &Request::AddNode { zone: zone.clone() }, globals)?;
+            let exit = send_request(data, &Request::AddNode { zone: zone.clone() }, globals)?;
             if !globals.json
                 && let Some(advice) = growing::advice(&data.join("client.toml"))
             {
@@ -212,12 +212,12 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     let _directory = DataDirectory::open(&args.data)?;
     let founding = Founding::of(&args.data, args, || ports::choose(args.port, args.nodes))?;
     let plans = files::write(&args.data, args, &founding, &preflight::cpus())?;
-    let (tell, happened) = mpsc::channel();
+    let (sender, happened) = mpsc::channel();
     let interrupt = Interrupt::default();
-    watch_signals(tell.clone(), interrupt.clone())?;
+    watch_signals(sender.clone(), interrupt.clone())?;
     let mut supervisor = Supervisor {
         nodes: plans.into_iter().map(|plan| (plan, None)).collect(),
-        tell,
+        sender,
         interrupt,
         redis: BTreeMap::new(),
         args,
@@ -251,7 +251,7 @@ fn keyspace_events(text: &str) -> Result<String, String> {
 }
 
 /// Has the `generation dev` that runs on `data` do something.
-fn tell(data: &Path, request: &Request, globals: &Globals) -> Result<Exit, Failure> {
+fn send_request(data: &Path, request: &Request, globals: &Globals) -> Result<Exit, Failure> {
     match control::ask(data, request)? {
         Answer::Running {
             id,
@@ -277,7 +277,7 @@ fn tell(data: &Path, request: &Request, globals: &Globals) -> Result<Exit, Failu
     }
 }
 
-fn watch_signals(tell: mpsc::Sender<Happened>, interrupt: Interrupt) -> Result<(), Failure> {
+fn watch_signals(sender: mpsc::Sender<Happened>, interrupt: Interrupt) -> Result<(), Failure> {
     // A terminal's hang-up stops it like Ctrl-C.
     let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])
         .map_err(|error| Failure::new(Exit::Rejected, format!("cannot install signal handlers: {error}")))?;
@@ -286,7 +286,7 @@ fn watch_signals(tell: mpsc::Sender<Happened>, interrupt: Interrupt) -> Result<(
         .spawn(move || {
             for _ in signals.forever() {
                 interrupt.set();
-                if tell.send(Happened::Signal).is_err() {
+                if sender.send(Happened::Signal).is_err() {
                     break;
                 }
             }
@@ -298,7 +298,7 @@ fn watch_signals(tell: mpsc::Sender<Happened>, interrupt: Interrupt) -> Result<(
 /// The nodes, those that run and those that do not.
 struct Supervisor<'a> {
     nodes: Vec<(NodePlan, Option<Running>)>,
-    tell: mpsc::Sender<Happened>,
+    sender: mpsc::Sender<Happened>,
     interrupt: Interrupt,
     /// By place: where a node has listened for Redis clients, so that a restart keeps the ports.
     redis: BTreeMap<usize, [SocketAddr; 4]>,
@@ -318,10 +318,10 @@ impl Supervisor<'_> {
         self.start(&all)?;
         // From now on somebody may write.
         self.founding.note_ready(&args.data)?;
-        let tell = self.tell.clone();
+        let sender = self.sender.clone();
         control::listen(&args.data, move |asked| {
             // Nobody listens any more while everything is being stopped.
-            let _ = tell.send(Happened::Asked(asked));
+            let _ = sender.send(Happened::Asked(asked));
         })
         .map_err(|error| Failure::usage(format!("{}: {error}", args.data.display())))?;
         let client_config = args.data.join("client.toml");
@@ -353,10 +353,10 @@ impl Supervisor<'_> {
     fn start(&mut self, places: &[usize]) -> Result<(), Failure> {
         let mut starting = Vec::new();
         for &place in places {
-            let tell = self.tell.clone();
+            let sender = self.sender.clone();
             let started = nodes::start(&self.nodes[place].0, self.redis.get(&place).copied(), move |id| {
                 // Nobody listens any more while everything is being stopped.
-                let _ = tell.send(Happened::NodeEnded(id));
+                let _ = sender.send(Happened::NodeEnded(id));
             })?;
             starting.push((place, started));
         }
@@ -421,7 +421,7 @@ impl Supervisor<'_> {
             // A node of a cache moves its shards away first.
             running.wait(if self.args.as_cache { STOP + EVACUATION } else { STOP });
         }
-        let started = self.start(&[place]).and_then(|()| self.take_in(place));
+        let started = self.start(&[place]).and_then(|()| self.add_to_cluster(place));
         match started {
             Ok(()) => match &self.nodes[place].1 {
                 Some(running) => Answer::Running {
@@ -441,7 +441,7 @@ impl Supervisor<'_> {
     }
 
     /// Has the node at `place` belong to the cluster: one that has lost its directory, or is new, does not.
-    fn take_in(&self, place: usize) -> Result<(), Failure> {
+    fn add_to_cluster(&self, place: usize) -> Result<(), Failure> {
         match &self.nodes[place].1 {
             Some(running) if !self.args.is_alone() => {
                 let others: Vec<String> = self.running().map(|node| node.addr.to_string()).collect();
@@ -477,7 +477,7 @@ impl Supervisor<'_> {
         self.nodes.push((plan, None));
         let place = self.nodes.len() - 1;
         self.start(&[place])?;
-        self.take_in(place)?;
+        self.add_to_cluster(place)?;
         let seeds: Vec<String> = self.running().map(|node| node.addr.to_string()).collect();
         files::write_client_config(&self.args.data.join("client.toml"), &seeds)?;
         match &self.nodes[place].1 {

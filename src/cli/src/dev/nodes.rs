@@ -141,11 +141,11 @@ pub(super) fn start(
             return Err(failed(&error));
         }
     };
-    let (tell_ready, ready) = mpsc::channel();
-    let (tell_end, ended) = mpsc::channel();
+    let (ready_sender, ready) = mpsc::channel();
+    let (end_sender, ended) = mpsc::channel();
     thread::Builder::new()
         .name(format!("node-{id}"))
-        .spawn(move || watch(child, &tell_ready, &tell_end, move || on_end(id)))
+        .spawn(move || watch(child, &ready_sender, &end_sender, move || on_end(id)))
         .map_err(|error| failed(&error))?;
     Ok(Starting {
         id,
@@ -241,9 +241,9 @@ impl Running {
         signal(&self.process, Signal::TERM);
     }
 
-    /// Waits for its end, at most `patience`; then it is killed. Whether it stopped by itself.
-    pub(super) fn wait(self, patience: Duration) -> bool {
-        if let Ok(status) = self.ended.recv_timeout(patience) {
+    /// Waits for its end, at most `timeout`; then it is killed. Whether it stopped by itself.
+    pub(super) fn wait(self, timeout: Duration) -> bool {
+        if let Ok(status) = self.ended.recv_timeout(timeout) {
             // A process that has only just been started has no signal handlers yet.
             return status.success() || status.signal() == Some(Signal::TERM.as_raw());
         }

@@ -71,8 +71,8 @@ struct Shard {
     /// Counts how often everything that was kept of it became worthless.
     generation: u64,
     epoch: u32,
-    /// Everything up to this version was told.
-    told: u64,
+    /// Everything up to this version has been delivered by the watch.
+    delivered_version: u64,
     /// When the state there was the newest.
     fresh: Option<Duration>,
     /// The same for indexes that have not been told yet: the first that was heard of, and the last.
@@ -85,12 +85,12 @@ struct Shard {
 impl Shard {
     /// The index whose state is known. Of a log entry that was told in part, that is the state before it.
     fn index(&self) -> u64 {
-        ((self.told + 1) >> 16).saturating_sub(1)
+        ((self.delivered_version + 1) >> 16).saturating_sub(1)
     }
 
     /// The index that nothing later was told of.
     fn touched(&self) -> u64 {
-        self.told >> 16
+        self.delivered_version >> 16
     }
 
     fn settle(&mut self) {
@@ -463,7 +463,7 @@ impl NearCache {
     pub fn told(&mut self, shard: u16, epoch: u32, version: u64) {
         if let Some(shard) = self.shards.get_mut(usize::from(shard)) {
             shard.epoch = epoch;
-            shard.told = version;
+            shard.delivered_version = version;
             shard.settle();
         }
     }

@@ -308,12 +308,12 @@ impl Routes {
 
     /// Applies a leader announcement if it is newer than the current hint. The announcing node may be behind this client, so a
     /// suspected leader is restored only in a later term. Returns whether the leader's node or core changed.
-    pub fn hear(&mut self, told: &ShardLeader) -> bool {
-        let Some(hint) = self.leaders.get_mut(usize::from(told.shard)) else {
+    pub fn hear(&mut self, announced: &ShardLeader) -> bool {
+        let Some(hint) = self.leaders.get_mut(usize::from(announced.shard)) else {
             return false;
         };
         let before = *hint;
-        let new = Hint::of_moved(&told.leader);
+        let new = Hint::of_moved(&announced.leader);
         if new.node == 0 || (new.order() == before.order() && new.node == before.aside) || !hint.take_newer(new) {
             return false;
         }
@@ -444,32 +444,37 @@ mod tests {
 
     #[test]
     fn what_is_told_unasked_moves_a_leader_only_forward() {
-        let told = |epoch, term, leader| ShardLeader {
+        let announced = |epoch, term, leader| ShardLeader {
             shard: 0,
             leader: moved(epoch, term, leader),
         };
         let mut routes = Routes::new(map(1, 1, 5)).unwrap();
-        for old in [told(1, 4, 2), told(1, 5, 2), told(0, 9, 2), told(1, 6, 0)] {
+        for old in [
+            announced(1, 4, 2),
+            announced(1, 5, 2),
+            announced(0, 9, 2),
+            announced(1, 6, 0),
+        ] {
             assert!(!routes.hear(&old), "{old:?}");
         }
         assert_eq!(routes.target(0, 0).unwrap().node, 1);
-        assert!(routes.hear(&told(1, 6, 2)));
-        assert!(!routes.hear(&told(1, 6, 2)), "it is known");
+        assert!(routes.hear(&announced(1, 6, 2)));
+        assert!(!routes.hear(&announced(1, 6, 2)), "it is known");
         assert_eq!(
             (routes.target(0, 0).unwrap().node, routes.target(1, 0).unwrap().node),
             (2, 1)
         );
         // It has fallen silent, which others may not have noticed yet.
         assert!(routes.suspect(0, 2));
-        assert!(!routes.hear(&told(1, 6, 2)));
+        assert!(!routes.hear(&announced(1, 6, 2)));
         assert!(routes.leader(0).is_none());
-        assert!(routes.hear(&told(1, 7, 2)), "it was elected again");
+        assert!(routes.hear(&announced(1, 7, 2)), "it was elected again");
         assert_eq!(routes.suspect_node(2), 1);
-        assert!(routes.hear(&told(2, 1, 3)));
+        assert!(routes.hear(&announced(2, 1, 3)));
         assert!(
             !routes.hear(&ShardLeader {
                 shard: 9,
-                ..told(9, 9, 1)
+                ..announced(9, 9, 1)
             }),
             "no such shard"
         );

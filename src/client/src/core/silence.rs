@@ -44,28 +44,28 @@ impl Hearing {
 /// How long a node has been silent on one connection, counting only the time during which the client was polling.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Silence {
-    heard: u64,
+    received_count: u64,
     /// When it was looked last, since the node owes an answer.
     looked: Option<Duration>,
     lasted: Duration,
 }
 
 impl Silence {
-    /// Polls a node with requests in flight; call it every [`LOOK`]. `heard` is a counter that increases with everything received from
+    /// Polls a node with requests in flight; call it every [`LOOK`]. `received_count` is a counter that increases with everything received from
     /// the node.
-    pub fn look(&mut self, heard: u64, now: Duration) -> Hearing {
-        self.look_with_rtt(heard, now, Duration::ZERO)
+    pub fn look(&mut self, received_count: u64, now: Duration) -> Hearing {
+        self.look_with_rtt(received_count, now, Duration::ZERO)
     }
 
     /// As [`look`](Self::look), on a path with this round-trip time. The part of two round trips that exceeds one polling interval
     /// does not count as silence.
-    pub fn look_with_rtt(&mut self, heard: u64, now: Duration, rtt: Duration) -> Hearing {
+    pub fn look_with_rtt(&mut self, received_count: u64, now: Duration, rtt: Duration) -> Hearing {
         let looked = self.looked.replace(now);
         let passed = looked.map_or(Duration::ZERO, |looked| now.saturating_sub(looked));
-        if heard == self.heard {
+        if received_count == self.received_count {
             self.lasted += passed.min(MOST_COUNTED);
         } else {
-            self.heard = heard;
+            self.received_count = received_count;
             self.lasted = Duration::ZERO;
         }
         Hearing::after(self.lasted.saturating_sub((rtt * 2).saturating_sub(LOOK)))
@@ -90,8 +90,8 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     /// What it comes to in the end when it is looked as often as one should, so many times.
-    fn listen(silence: &mut Silence, heard: u64, from: Duration, looks: u32) -> Hearing {
-        let looked = (0..looks).map(|look| silence.look(heard, from + LOOK * look));
+    fn listen(silence: &mut Silence, received_count: u64, from: Duration, looks: u32) -> Hearing {
+        let looked = (0..looks).map(|look| silence.look(received_count, from + LOOK * look));
         looked.last().unwrap()
     }
 

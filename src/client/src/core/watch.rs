@@ -182,9 +182,9 @@ impl Listing {
     /// Whether a change should be delivered.
     pub fn change(&mut self, key: &Bytes, version: u64) -> bool {
         let newest = self.newest.entry(key.clone()).or_default();
-        let is_news = *newest < version;
+        let is_new = *newest < version;
         *newest = version.max(*newest);
-        is_news
+        is_new
     }
 
     /// Whether a listed entry should be delivered.
@@ -272,10 +272,10 @@ mod tests {
                 states.push(state.clone());
                 events.push((at, is_put, version));
             }
-            let mut told: BTreeMap<u8, u64> = BTreeMap::new();
+            let mut reported: BTreeMap<u8, u64> = BTreeMap::new();
             let mut shown: BTreeMap<u8, u64> = BTreeMap::new();
-            let mut tell = |at: u8, version: u64, is_put: bool| {
-                let last = told.insert(at, version).unwrap_or(0);
+            let mut notify = |at: u8, version: u64, is_put: bool| {
+                let last = reported.insert(at, version).unwrap_or(0);
                 assert!(last < version, "{last} before {version}");
                 if is_put { shown.insert(at, version); } else { shown.remove(&at); }
             };
@@ -283,16 +283,16 @@ mod tests {
             for (at, page) in (0u8..).zip(pages) {
                 let page = page.min(events.len());
                 if let Some(&version) = states[page].get(&at) && listing.entry(&key(at), version) {
-                    tell(at, version, true);
+                    notify(at, version, true);
                 }
                 for &(at, is_put, version) in &events[heard..(heard + page / 2).min(events.len())] {
-                    if listing.change(&key(at), version) { tell(at, version, is_put); }
+                    if listing.change(&key(at), version) { notify(at, version, is_put); }
                 }
                 heard = (heard + page / 2).min(events.len());
             }
             listing.finish();
             for &(at, is_put, version) in &events[heard..] {
-                if listing.change(&key(at), version) { tell(at, version, is_put); }
+                if listing.change(&key(at), version) { notify(at, version, is_put); }
             }
             proptest::prop_assert!(listing.is_over(version));
             proptest::prop_assert_eq!(shown, state);

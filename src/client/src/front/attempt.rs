@@ -95,7 +95,7 @@ impl Inner {
         check_value(&operation, &connection)?;
         let is_write = operation.opcode().is_write();
         let pacer = to.shard().map(|_| connection.pacer(is_write));
-        if let Some(pacer) = pacer.filter(|_| len < LARGE_REQUEST_BYTES && connection.is_crowded(len)) {
+        if let Some(pacer) = pacer.filter(|_| len < LARGE_REQUEST_BYTES && connection.needs_pacing(len)) {
             pacer.engage(allowed);
         }
         let admission = Admission {
@@ -399,14 +399,14 @@ impl Inner {
             return false;
         }
         let mut routes = self.write_routes();
-        let is_news = reply.options.moved.is_some_and(|moved| routes.learn(shard, &moved));
-        if !is_news {
+        let is_new = reply.options.moved.is_some_and(|moved| routes.learn(shard, &moved));
+        if !is_new {
             routes.suspect(shard, asked);
         }
         // The known leader may already differ from the node that was asked.
-        let redirected = is_news || routes.leader(shard).is_some_and(|leader| leader.node != asked);
+        let redirected = is_new || routes.leader(shard).is_some_and(|leader| leader.node != asked);
         drop(routes);
-        if is_news {
+        if is_new {
             // Wake the requests that wait for the old leader: the announcement that follows will change no route, and so wake nobody.
             self.leaders_moved();
         }
@@ -478,8 +478,8 @@ pub(super) fn status_for(asked: u16, answering: u16, status: u8) -> u8 {
 
 /// The deadline to send with a request that has this much time left.
 pub(super) fn deadline_ms(left: Duration) -> u32 {
-    let told = left.saturating_sub((left / 8).min(DEADLINE_MARGIN));
-    u32::try_from(told.as_millis()).unwrap_or(u32::MAX).max(1)
+    let sent_timeout = left.saturating_sub((left / 8).min(DEADLINE_MARGIN));
+    u32::try_from(sent_timeout.as_millis()).unwrap_or(u32::MAX).max(1)
 }
 
 /// Encodes a request, with the current task's trace if it has one.

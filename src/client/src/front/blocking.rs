@@ -586,7 +586,7 @@ impl Watch {
         keys_only();
         with_entries();
         resume(token: WatchToken);
-        patience(patience: Duration);
+        patience(max_outage: Duration);
     }
 
     /// Starts the watch; see [`crate::Watch::start`].

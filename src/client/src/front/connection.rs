@@ -339,7 +339,7 @@ impl Connection {
         waker: &Waker,
         encode: impl FnOnce(u64, &mut BytesMut),
     ) -> Option<InFlight<'_>> {
-        if len >= PERMIT_BYTES && self.is_crowded(len) {
+        if len >= PERMIT_BYTES && self.needs_pacing(len) {
             return None;
         }
         let permits = permits_for(len);
@@ -369,7 +369,7 @@ impl Connection {
     }
 
     /// Whether so much is unanswered that a request of `len` bytes has to be paced.
-    pub(super) fn is_crowded(&self, len: usize) -> bool {
+    pub(super) fn needs_pacing(&self, len: usize) -> bool {
         self.permits_taken() >= if len < PERMIT_BYTES { IN_FLIGHT } else { UNPACED_PERMITS }
     }
 
@@ -382,15 +382,15 @@ impl Connection {
 
     /// Completes when the node has been sent that this side has closed the connection, or that takes longer than [`FAREWELL`]. To QUIC a
     /// connection is closed before, and whoever ends the runtime then ends the task that would send it.
-    pub(crate) async fn told(&self) {
+    pub(crate) async fn close_sent(&self) {
         let before = self.lock().sent_before_end;
-        let told = async {
+        let close_sent = async {
             while self.quic.stats().udp_tx.datagrams <= before {
                 tokio::task::yield_now().await;
             }
         };
         // Who cannot be told finds out by its silence.
-        let _ = timeout(FAREWELL, told).await;
+        let _ = timeout(FAREWELL, close_sent).await;
     }
 
     /// Completes when the node has closed the connection because it is stopping; never, if it does so for another reason.
@@ -498,7 +498,7 @@ impl Connection {
         for frame in frames.drain(..) {
             match state.pending.get_mut(frame.request_id) {
                 Some(waiting) => waiting.finish(Ok(frame), at, freed),
-                None if frame.request_id == LISTENING => self.hear(&frame),
+                None if frame.request_id == LISTENING => self.handle_leaders(&frame),
                 None if frame.request_id == PROBE => {}
                 // Nobody waits for it: its time had passed, or another answer came first.
                 None => is_late = true,
@@ -512,7 +512,7 @@ impl Connection {
     }
 
     /// The node tells who leads shards.
-    fn hear(&self, frame: &Frame) {
+    fn handle_leaders(&self, frame: &Frame) {
         if let Ok(reply) = Reply::decode(frame)
             && reply.meta.status() == Some(Status::Ok)
         {

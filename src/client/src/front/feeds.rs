@@ -73,7 +73,7 @@ pub(super) struct Spec {
     pub(super) values: bool,
     pub(super) with_entries: bool,
     pub(super) from: WatchToken,
-    pub(super) patience: Duration,
+    pub(super) max_outage: Duration,
 }
 
 impl Spec {
@@ -87,7 +87,7 @@ impl Spec {
             values: true,
             with_entries: false,
             from: WatchToken::default(),
-            patience: DEFAULT_TIMEOUT,
+            max_outage: DEFAULT_TIMEOUT,
         }
     }
 
@@ -132,7 +132,7 @@ impl Spec {
             let first = self.from.positions().next();
             first.is_some_and(|(shard, epoch)| shard >= routes.shards() && Some(epoch) >= oldest)
         };
-        let deadline = Instant::now() + self.patience / 2;
+        let deadline = Instant::now() + self.max_outage / 2;
         while self.is_key && is_ahead() && Instant::now() < deadline {
             self.client.refresh_soon(Reason::Leader, None);
             sleep(AGAIN).await;
@@ -295,7 +295,7 @@ impl Follower {
         newest > Some(0) && newest < oldest && !positions().map(|(shard, _)| shard).eq(self.alone())
     }
 
-    /// Hands updates to the consumer. The time that it takes to make room does not count against the patience. `false`: it has gone.
+    /// Hands updates to the consumer. The time that it takes to make room does not count against `max_outage`. `false`: it has gone.
     async fn deliver(&mut self, out: &mut Outbox, updates: Vec<Update>) -> bool {
         let start = Instant::now();
         let is_delivered = updates.is_empty() || out.send(updates).await;
@@ -332,7 +332,7 @@ impl Follower {
             if is_alone && self.next_try <= now {
                 self.subscribe();
             }
-            let mut updates = self.lost_patience(now);
+            let mut updates = self.end_after_outage(now);
             if updates.is_empty() && !self.was_whole {
                 self.start_if_whole(&mut updates);
             }
@@ -347,7 +347,7 @@ impl Follower {
                     () = moved => {}
                     () = sleep(AGAIN), if is_map_behind => {}
                     () = sleep_until(self.next_try), if is_alone && self.next_try > now => {}
-                    () = sleep_until(self.patience_ends().unwrap_or(now)), if self.patience_ends().is_some() => {}
+                    () = sleep_until(self.outage_deadline().unwrap_or(now)), if self.outage_deadline().is_some() => {}
                 }
             }
             let is_over = matches!(updates.last(), Some(Update::Failed(_)));
@@ -434,17 +434,17 @@ impl Follower {
     }
 
     /// The deadline for every shard to have a subscription.
-    fn patience_ends(&self) -> Option<Instant> {
+    fn outage_deadline(&self) -> Option<Instant> {
         let alone = self.alone_since.iter().flatten().min();
-        alone.map(|&since| since + self.watch.patience)
+        alone.map(|&since| since + self.watch.max_outage)
     }
 
     /// The error that ends the watch once a shard has been without a subscription for too long.
-    fn lost_patience(&self, now: Instant) -> Vec<Update> {
-        if self.patience_ends().is_none_or(|end| now < end) {
+    fn end_after_outage(&self, now: Instant) -> Vec<Update> {
+        if self.outage_deadline().is_none_or(|end| now < end) {
             return Vec::new();
         }
-        let after = self.watch.patience;
+        let after = self.watch.max_outage;
         let error = self.last_error.clone();
         vec![Update::Failed(
             error.unwrap_or_else(|| NotSent::Timeout { after }.into()),
@@ -592,7 +592,7 @@ impl Follower {
                 retry_after: None,
                 age: None,
                 is_write: false,
-                timeout: self.watch.patience,
+                timeout: self.watch.max_outage,
             }
             .error());
         }
@@ -795,7 +795,7 @@ async fn subscribe(watch: &Spec, target: Target, places: Vec<Place>) -> Result<(
 
 /// Lists the current entries of a shard.
 async fn list(watch: Arc<Spec>, shard: u16, number: u64, reports: mpsc::Sender<(u64, Report)>) {
-    let mut until = Instant::now() + watch.patience;
+    let mut until = Instant::now() + watch.max_outage;
     let report = |report| reports.send((number, report));
     let change = |key, value, version, expires_at_ms| Change {
         kind: ChangeKind::Put,
@@ -813,7 +813,7 @@ async fn list(watch: Arc<Spec>, shard: u16, number: u64, reports: mpsc::Sender<(
         }
         let read = watch
             .client
-            .get_latest((watch.database, &key), Some(watch.patience))
+            .get_latest((watch.database, &key), Some(watch.max_outage))
             .await;
         let listed = match read {
             Ok(read) => {
@@ -862,7 +862,7 @@ async fn list(watch: Arc<Spec>, shard: u16, number: u64, reports: mpsc::Sender<(
         let sent = report(Report::Listed(shard, entries.collect(), page.next.is_none())).await;
         // The watch itself reports a later history, and starts another listing.
         match page.next {
-            Some(next) if sent.is_ok() => (cursor, until) = (next.in_any_history(), Instant::now() + watch.patience),
+            Some(next) if sent.is_ok() => (cursor, until) = (next.in_any_history(), Instant::now() + watch.max_outage),
             _ => return,
         }
     }

@@ -24,7 +24,7 @@ pub(super) struct IdleTimer {
     datagrams: Mutex<u64>,
     checked_at_ms: AtomicU64,
     /// The last check before the newest datagram, which may have waited in the socket since then.
-    heard_at_ms: AtomicU64,
+    last_received_at_ms: AtomicU64,
 }
 
 /// The wall clock, in milliseconds.
@@ -38,7 +38,7 @@ impl IdleTimer {
         Self {
             datagrams: 0.into(),
             checked_at_ms: now_ms.into(),
-            heard_at_ms: now_ms.into(),
+            last_received_at_ms: now_ms.into(),
         }
     }
 
@@ -51,7 +51,7 @@ impl IdleTimer {
     }
 
     fn has_expired(&self, now_ms: u64) -> bool {
-        now_ms > self.heard_at_ms.load(Relaxed) + USABLE_MS
+        now_ms > self.last_received_at_ms.load(Relaxed) + USABLE_MS
     }
 
     /// Records how many datagrams have arrived in all. Returns whether the timer had expired.
@@ -60,7 +60,7 @@ impl IdleTimer {
         let has_expired = self.has_expired(now_ms);
         let checked_at_ms = self.checked_at_ms.swap(now_ms, Relaxed);
         if std::mem::replace(&mut *known, datagrams) < datagrams && !has_expired {
-            self.heard_at_ms.store(checked_at_ms, Relaxed);
+            self.last_received_at_ms.store(checked_at_ms, Relaxed);
         }
         has_expired
     }

@@ -73,7 +73,7 @@ impl Near {
             let spec = Spec {
                 database,
                 values: false,
-                patience: FOREVER,
+                max_outage: FOREVER,
                 ..Spec::new(Arc::clone(inner), &self.prefix, false)
             };
             let (cache, dropped, closing) = (

@@ -26,7 +26,7 @@ use crate::core::error::{Error, NotSent, Refusal, Rejected};
 use crate::core::retry::{Attempts, Causes, Doubt};
 
 /// How long an attempt waits for its reply before the write is sent again: longer than a node that is well ever takes.
-pub(super) const PATIENCE: Duration = Duration::from_secs(1);
+pub(super) const RESEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long writes wait for one attempt to open a session, which is also its shortest timeout.
 const OPENING: Duration = Duration::from_secs(3);
 /// How long the closing of sessions may take all in all.
@@ -151,7 +151,7 @@ impl Inner {
         loop {
             let failure = if let Some(number) = &number {
                 options.session = Some(number.again());
-                let times = (deadline, deadline.min(Instant::now() + PATIENCE));
+                let times = (deadline, deadline.min(Instant::now() + RESEND_TIMEOUT));
                 let allowed = attempts.allowed(start.elapsed());
                 match self
                     .try_once(to, &attempts, operation, len, options, times, allowed)
@@ -278,7 +278,7 @@ impl Inner {
             Operation::OpenSession(ShardSession { id, shard }),
             RequestOptions::default(),
         );
-        let times = (now + allowed, now + PATIENCE);
+        let times = (now + allowed, now + RESEND_TIMEOUT);
         self.try_once(
             To::Shard(shard),
             attempts,

@@ -1,7 +1,7 @@
 //! Connections by (address, core): opened when first needed, shared by all requests, opened again after a loss with a growing
 //! wait between attempts.
 //!
-//! There is one UDP socket for each server core: a train of datagrams that the kernel coalesces must not mix connection ids that
+//! There is one UDP socket for each server core: a batch of datagrams that the kernel coalesces must not mix connection ids that
 //! belong to different cores. The core is chosen through the first byte of the initial destination connection id.
 //! A connection that is opened again takes a new socket, because a NAT or a firewall may have a dead entry for the old one's port.
 //!

@@ -331,7 +331,7 @@ impl Inner {
         let _ = join(timeout(CLEANUP_TIMEOUT, cleanups), self.close_sessions(&self.sessions)).await;
         let connections = self.pool.close();
         self.moved.notify_waiters();
-        join_all(connections.iter().map(|connection| connection.told())).await;
+        join_all(connections.iter().map(|connection| connection.close_sent())).await;
     }
 
     /// A request's own timeout, or else the client's.

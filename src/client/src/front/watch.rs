@@ -62,8 +62,8 @@ impl Watch {
     }
 
     /// How long a shard may be without a node that serves its watch before the stream fails; 30 s unless set.
-    pub fn patience(mut self, patience: Duration) -> Self {
-        self.spec.patience = patience.min(FOREVER);
+    pub fn patience(mut self, max_outage: Duration) -> Self {
+        self.spec.max_outage = max_outage.min(FOREVER);
         self
     }
 
@@ -72,7 +72,7 @@ impl Watch {
         let spec = &self.spec;
         let start = |_, _| Self { spec: spec.clone() }.start_once();
         spec.client
-            .routed((spec.database, &spec.prefix), Some(spec.patience), start)
+            .routed((spec.database, &spec.prefix), Some(spec.max_outage), start)
             .await
     }
 
@@ -83,7 +83,7 @@ impl Watch {
         if self.spec.is_key && self.spec.prefix.is_empty() {
             return Err(Rejected::EmptyKey.into());
         }
-        let (patience, token) = (self.spec.patience, self.spec.from.clone());
+        let (max_outage, token) = (self.spec.max_outage, self.spec.from.clone());
         let (receiver, mut is_started) = (self.spec.follow(), false);
         let mut stream = WatchStream {
             receiver,
@@ -91,12 +91,12 @@ impl Watch {
             token,
             is_over: false,
         };
-        let (deadline, mut has_event) = (Instant::now() + patience, std::collections::BTreeSet::new());
+        let (deadline, mut has_event) = (Instant::now() + max_outage, std::collections::BTreeSet::new());
         while !is_started {
             let batch = match timeout_at(deadline, stream.receiver.recv()).await {
                 Ok(Some(batch)) if stream.updates.len() < EARLY => batch,
                 Ok(None) => return Err(NotSent::Closed.into()),
-                _ => return Err(NotSent::Timeout { after: patience }.into()),
+                _ => return Err(NotSent::Timeout { after: max_outage }.into()),
             };
             for update in batch {
                 match update {

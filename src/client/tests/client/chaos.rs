@@ -50,7 +50,7 @@ struct Told {
 
 async fn count(client: Client, task: u64) -> Told {
     let key = format!("counter{task}");
-    let mut told = Told::default();
+    let mut reported = Told::default();
     for n in 0..ADDITIONS {
         let add = client.incr(&key, 1).timeout(Duration::from_secs(2)).send();
         // Every now and then nobody waits for the reply, which is one more way to be in doubt.
@@ -61,16 +61,16 @@ async fn count(client: Client, task: u64) -> Told {
         };
         match result {
             Some(Ok(reply)) => {
-                assert!(reply.counter > told.highest, "a counter never goes back");
-                told.highest = reply.counter;
-                told.done += 1;
+                assert!(reply.counter > reported.highest, "a counter never goes back");
+                reported.highest = reply.counter;
+                reported.done += 1;
             }
-            Some(Err(error)) if error.state() == State::InDoubt => told.in_doubt += 1,
+            Some(Err(error)) if error.state() == State::InDoubt => reported.in_doubt += 1,
             Some(Err(error)) => assert_eq!(error.state(), State::NotSent, "{error}"),
-            None => told.in_doubt += 1,
+            None => reported.in_doubt += 1,
         }
     }
-    told
+    reported
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -85,17 +85,17 @@ async fn what_the_client_says_of_a_write_is_true() {
         .collect();
     let (mut done, mut in_doubt) = (0, 0);
     for (n, task) in tasks.into_iter().enumerate() {
-        let told = task.await.unwrap();
+        let reported = task.await.unwrap();
         let stored = node.stored(format!("counter{n}").as_bytes()).unwrap();
         let executed: u64 = String::from_utf8(stored).unwrap().parse().unwrap();
         assert!(
-            (told.done..=told.done + told.in_doubt).contains(&executed),
+            (reported.done..=reported.done + reported.in_doubt).contains(&executed),
             "counter {n}: {executed} executed, {} reported done and {} in doubt",
-            told.done,
-            told.in_doubt
+            reported.done,
+            reported.in_doubt
         );
-        done += told.done;
-        in_doubt += told.in_doubt;
+        done += reported.done;
+        in_doubt += reported.in_doubt;
     }
     assert!(done > TASKS * ADDITIONS / 2, "most get through: {done}");
     assert!(in_doubt > 0, "and some are in doubt");

@@ -189,15 +189,18 @@ async fn a_request_that_is_never_answered_ends_at_its_deadline() {
 #[tokio::test]
 async fn the_node_is_told_how_long_the_client_waits() {
     let (_authority, node, client) = start().await;
-    let told = Arc::new(AtomicUsize::new(0));
-    let seen = told.clone();
+    let reported = Arc::new(AtomicUsize::new(0));
+    let seen = reported.clone();
     node.script(move |request| {
         seen.store(request.options.deadline_ms.unwrap() as usize, Ordering::SeqCst);
         Act::Serve
     });
     client.get("k").timeout(Duration::from_millis(800)).await.unwrap();
-    let told = told.load(Ordering::SeqCst);
-    assert!((1..800).contains(&told), "less than the client itself waits: {told}");
+    let reported = reported.load(Ordering::SeqCst);
+    assert!(
+        (1..800).contains(&reported),
+        "less than the client itself waits: {reported}"
+    );
 }
 
 #[tokio::test]

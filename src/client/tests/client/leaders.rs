@@ -23,7 +23,7 @@ struct Apart {
 impl Apart {
     fn start(authority: &Arc<Authority>) -> Self {
         let (orders, mut ordered) = unbounded_channel::<Freeze>();
-        let (tell, told) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let authority = Arc::clone(authority);
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread()
@@ -31,7 +31,7 @@ impl Apart {
                 .build()
                 .unwrap();
             runtime.block_on(async {
-                tell.send(FakeNode::start(&authority, 1, 1)).unwrap();
+                sender.send(FakeNode::start(&authority, 1, 1)).unwrap();
                 while let Some((stands, thaw)) = ordered.recv().await {
                     stands.send(()).unwrap();
                     // Ends when the other end is dropped.
@@ -39,7 +39,7 @@ impl Apart {
                 }
             });
         });
-        let node = Some(told.recv().unwrap());
+        let node = Some(receiver.recv().unwrap());
         Self { node, orders }
     }
 
@@ -104,18 +104,18 @@ async fn a_request_under_way_to_a_leader_that_died_is_settled_when_there_is_anot
     once.incr(&key, 1).await.unwrap();
     let _frozen = first.freeze();
     // Far longer than the test takes: none of these may wait for its time to be over.
-    let patience = Duration::from_mins(10);
+    let timeout = Duration::from_mins(10);
     let write = tokio::spawn({
         let (client, key) = (client.clone(), key.clone());
-        async move { client.incr(&key, 100).timeout(patience).await }
+        async move { client.incr(&key, 100).timeout(timeout).await }
     });
     let numbered = tokio::spawn({
         let key = key.clone();
-        async move { once.incr(&key, 10).timeout(patience).await }
+        async move { once.incr(&key, 10).timeout(timeout).await }
     });
     let large = tokio::spawn({
         let client = client.clone();
-        async move { client.put(key_of_shard(0), vec![7; 200_000]).timeout(patience).await }
+        async move { client.put(key_of_shard(0), vec![7; 200_000]).timeout(timeout).await }
     });
     until("they are under way", || client.in_flight() >= 3).await;
     // With time to spare, so that silence is noticed before and after the news.
@@ -127,7 +127,7 @@ async fn a_request_under_way_to_a_leader_that_died_is_settled_when_there_is_anot
     // Within a session it is repeated, under the same number, at the new leader.
     assert_eq!(numbered.await.unwrap().unwrap().counter, 11);
     assert_eq!(second.count(Opcode::Incr), 1);
-    let read = client.get(&key).timeout(patience).await.unwrap();
+    let read = client.get(&key).timeout(timeout).await.unwrap();
     assert_eq!((read.meta.node, &read.value().unwrap()[..]), (2, &b"11"[..]));
 }
 
@@ -135,11 +135,11 @@ async fn a_request_under_way_to_a_leader_that_died_is_settled_when_there_is_anot
 async fn what_was_not_sent_to_a_silent_leader_goes_to_its_successor() {
     let (first, second, client) = two(2).await;
     let key = key_of_shard(0);
-    let patience = Duration::from_mins(10);
+    let timeout = Duration::from_mins(10);
     let _frozen = first.freeze();
     let put = |key: Vec<u8>| {
         let client = client.clone();
-        tokio::spawn(async move { client.put(key, "v").timeout(patience).await })
+        tokio::spawn(async move { client.put(key, "v").timeout(timeout).await })
     };
     // The first write finds out that nothing is heard.
     let lost = put(key.clone());
@@ -162,11 +162,11 @@ async fn a_new_client_does_not_wait_for_its_handshake_with_a_leader_that_was_rep
     let second = FakeNode::start_beside(&authority, 2, 1, first.node());
     second.set_map(map_of(5, &[(1, first.node().addr, 1), (2, second.addr, 1)], 1, 5));
     let _frozen = first.freeze();
-    let patience = Duration::from_mins(10);
-    let builder = authority.builder(&[&second]).connect_timeout(patience);
+    let timeout = Duration::from_mins(10);
+    let builder = authority.builder(&[&second]).connect_timeout(timeout);
     let client = builder.connect().await.unwrap();
     until("node 2 is listened to", || second.listeners() == 1).await;
-    let write = tokio::spawn(async move { client.put(key_of_shard(0), "v").timeout(patience).await });
+    let write = tokio::spawn(async move { client.put(key_of_shard(0), "v").timeout(timeout).await });
     tokio::task::yield_now().await;
     second.lead(&[0], 6).await;
     until("the write is answered", || write.is_finished()).await;

@@ -211,10 +211,12 @@ async fn a_replica_without_a_connection_is_passed_over_and_no_read_fails_for_it(
         }
     };
     assert_eq!(error.state(), State::NotSent);
-    let told = error.to_string();
+    let reported = error.to_string();
     assert!(
-        told.contains("node 3") && told.contains(&dead.to_string()) && told.contains("has not answered for"),
-        "{told}"
+        reported.contains("node 3")
+            && reported.contains(&dead.to_string())
+            && reported.contains("has not answered for"),
+        "{reported}"
     );
 }
 

@@ -170,10 +170,10 @@ async fn what_is_wrong_with_a_name_is_said() {
         matches!(&nobody, ConnectError::NoAddress { errors, .. } if errors.len() == 2),
         "{nobody}"
     );
-    let told = nobody.to_string();
+    let reported = nobody.to_string();
     assert!(
-        told.contains("2 addresses") && told.contains(&other.to_string()),
-        "{told}"
+        reported.contains("2 addresses") && reported.contains(&other.to_string()),
+        "{reported}"
     );
     let foreign = FakeNode::start_as(&authority, 1, 1, authority.issue("other", "node/1"));
     let foreign = connect(Names::of(&[foreign.addr])).await;

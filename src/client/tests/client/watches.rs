@@ -99,16 +99,16 @@ async fn a_watch_that_breaks_goes_on_at_another_node_where_it_was() {
         let written = writer.put(key_of_shard(shard), "last").await.unwrap();
         expected.push((shard, written.version()));
     }
-    let mut told: BTreeMap<u16, Vec<u64>> = BTreeMap::new();
+    let mut reported: BTreeMap<u16, Vec<u64>> = BTreeMap::new();
     for _ in 0..expected.len() {
         let change = change(&mut watch).await;
-        told.entry(change.shard).or_default().push(change.version);
+        reported.entry(change.shard).or_default().push(change.version);
     }
     let mut of_shard: BTreeMap<u16, Vec<u64>> = BTreeMap::new();
     for (shard, version) in expected {
         of_shard.entry(shard).or_default().push(version);
     }
-    assert_eq!(told, of_shard);
+    assert_eq!(reported, of_shard);
 }
 
 /// What a client sees that is cut off from a leader which is well for all others.
@@ -143,13 +143,13 @@ async fn a_follower_tells_where_the_leader_does_not_answer_but_still_leads() {
         let write = writer.put(key_of_shard(shard), "v").await.unwrap();
         written.push((shard, write.version()));
     }
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     for _ in 0..4 {
         let change = change(&mut watch).await;
-        told.push((change.shard, change.version));
+        reported.push((change.shard, change.version));
     }
-    told.sort_unstable();
-    assert_eq!(told, written);
+    reported.sort_unstable();
+    assert_eq!(reported, written);
 }
 
 #[tokio::test]
@@ -221,8 +221,8 @@ async fn a_watch_ends_when_it_is_refused_or_nobody_is_there() {
     let refused = client.watch("").start().await.unwrap_err();
     assert!(matches!(refused, Error::Rejected(_)), "{refused}");
     node.script(|_| Act::Serve);
-    let patience = Duration::from_millis(200);
-    let mut watch = client.watch("").patience(patience).start().await.unwrap();
+    let timeout = Duration::from_millis(200);
+    let mut watch = client.watch("").patience(timeout).start().await.unwrap();
     node.stop();
     let error = watch.try_next().await.unwrap_err();
     assert!(matches!(error, Error::NotSent(_)), "{error}");
@@ -237,8 +237,8 @@ async fn a_watch_ends_when_nobody_has_one_of_its_shards() {
     let authority = Authority::new();
     let node = FakeNode::start(&authority, 1, 1);
     let client = authority.builder(&[&node]).connect().await.unwrap();
-    let patience = Duration::from_millis(300);
-    let mut watch = client.watch("").patience(patience).start().await.unwrap();
+    let timeout = Duration::from_millis(300);
+    let mut watch = client.watch("").patience(timeout).start().await.unwrap();
     node.lose(1);
     let busy = async {
         loop {

@@ -583,7 +583,7 @@ async fn serve(
                 world.listeners.lock().unwrap().push(listener);
             }
             if frame.opcode == Opcode::Watch.code() && matches!(act, Act::Serve) {
-                tokio::spawn(tell(world.clone(), send.clone(), frame.clone()));
+                tokio::spawn(notify(world.clone(), send.clone(), frame.clone()));
             }
             if matches!(act, Act::Close) {
                 connection.close(7u32.into(), b"closed by the test");
@@ -654,13 +654,13 @@ async fn serve(
 }
 
 /// Tells what happens to the keys that are watched, for as long as somebody takes it.
-async fn tell(world: Arc<World>, send: Sender, request: Frame) {
+async fn notify(world: Arc<World>, send: Sender, request: Frame) {
     let decoded = Request::decode(&request, &world.limits).unwrap();
     let Operation::Watch(watch) = decoded.operation else {
         unreachable!("asked for by the caller")
     };
     let places: Vec<_> = watch.places.iter().collect();
-    let mut told: BTreeMap<u16, u64> = places.iter().map(|place| (place.shard, place.after)).collect();
+    let mut reported: BTreeMap<u16, u64> = places.iter().map(|place| (place.shard, place.after)).collect();
     let notice = |kind, shard, version| Notice {
         kind,
         shard,
@@ -682,21 +682,21 @@ async fn tell(world: Arc<World>, send: Sender, request: Frame) {
             let end = world.entries.index.load(Ordering::SeqCst) << 16 | 0xffff;
             let forgotten = world.entries.forgotten.load(Ordering::SeqCst);
             for &shard in &*world.entries.lost.lock().unwrap() {
-                if told.remove(&shard).is_some() {
+                if reported.remove(&shard).is_some() {
                     notice(NoticeKind::Gone, shard, 0).encode(&mut body);
                 }
             }
-            for (&shard, told) in &mut told {
-                if *told != 0 && *told < forgotten {
+            for (&shard, reported) in &mut reported {
+                if *reported != 0 && *reported < forgotten {
                     notice(NoticeKind::Compacted, shard, end).encode(&mut body);
-                } else if is_first || *told != end {
+                } else if is_first || *reported != end {
                     let news = past.iter().filter(|(version, _, key, _)| {
                         let is_wanted = if watch.is_key {
                             key == watch.prefix
                         } else {
                             key.starts_with(watch.prefix)
                         };
-                        *told != 0 && *version > *told && is_wanted && world.shard_of(key) == shard
+                        *reported != 0 && *version > *reported && is_wanted && world.shard_of(key) == shard
                     });
                     for (version, kind, key, value) in news {
                         let value = if watch.values { &value[..] } else { b"" };
@@ -709,7 +709,7 @@ async fn tell(world: Arc<World>, send: Sender, request: Frame) {
                     }
                     notice(NoticeKind::Mark, shard, end).encode(&mut body);
                 }
-                *told = end;
+                *reported = end;
             }
         }
         is_first = false;

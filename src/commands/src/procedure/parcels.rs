@@ -144,7 +144,7 @@ impl Parcels {
                 self.drop_unused(KEPT_IN_NEED, now);
             }
             if UNIT_COPIES * len_bytes > self.free_bytes() {
-                return Err(crowded(len_bytes));
+                return Err(no_room_error(len_bytes));
             }
             self.make_room(len_bytes, len_bytes, now)?;
             self.add(id, Contents::Arriving(Vec::with_capacity(len_bytes)), len_bytes, now);
@@ -234,7 +234,7 @@ impl Parcels {
         if !fits(self) {
             self.drop_unused(KEPT_IN_NEED, now);
         }
-        fits(self).then_some(()).ok_or_else(|| crowded(len_bytes))
+        fits(self).then_some(()).ok_or_else(|| no_room_error(len_bytes))
     }
 }
 
@@ -250,7 +250,7 @@ pub fn check_memory(len_bytes: usize, needed_bytes: usize, free_bytes: usize) ->
 }
 
 /// The error for a long command or reply that finds no room because of others.
-pub fn crowded(len_bytes: usize) -> Error {
+pub fn no_room_error(len_bytes: usize) -> Error {
     format!("TRYAGAIN The command was not executed: other long values leave no room for its {len_bytes} bytes").into()
 }
 

@@ -469,7 +469,7 @@ impl<'a> Slice<'a> {
             self.calls.draft.discard();
             self.calls.messages.clear();
             (self.calls.pending, self.calls.is_brief) = (None, false);
-            if self.calls.draft.is_put_off() {
+            if self.calls.draft.is_deferred() {
                 return true;
             }
             let result = match halt {

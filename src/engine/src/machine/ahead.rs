@@ -83,8 +83,8 @@ impl Machine {
         self.ahead.undo_bytes
     }
 
-    /// The shard's index up to which watchers may be told: the committed one, unless a long unit is open there.
-    pub fn told_index(&self) -> u64 {
+    /// The shard's index up to which watchers may be notified: the committed one, unless a long unit is open there.
+    pub fn notifiable_index(&self) -> u64 {
         let front = self.ahead.entries.front();
         let since = front.map_or_else(|| self.shard.long_since(), |entry| entry.before.long_since());
         since.map_or_else(|| self.shard.applied_index(), |index| index - 1)
@@ -98,7 +98,7 @@ impl Machine {
 
     /// Whether a long unit is open in the committed state.
     pub fn has_committed_parts(&self) -> bool {
-        self.told_index() < self.shard.applied_index()
+        self.notifiable_index() < self.shard.applied_index()
     }
 
     /// Begins the next log entry. Its operations follow through [`Machine::apply_operation`] and [`Machine::finish_procedure`].

@@ -19,7 +19,7 @@ impl Machine {
         following.map(|_| self.shard.applied_index() - self.index_offset)
     }
 
-    /// [`Machine::apply_telling`] in a shard that is sealed or follows.
+    /// [`Machine::apply_notifying`] in a shard that is sealed or follows.
     #[cold]
     pub(super) fn apply_frozen(&mut self, index: u64, batch: &Batch<'_>, each: &mut dyn FnMut(usize, Reply)) {
         self.skip(index);

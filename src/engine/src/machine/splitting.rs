@@ -85,7 +85,7 @@ impl Machine {
 
     /// Applies an operation in a shard that does not follow. Its effect shows in the ownership.
     #[cold]
-    pub(super) fn apply_split(&mut self, split: Split<'_>, mut tell: impl FnMut(Change<'_>)) -> Reply {
+    pub(super) fn apply_split(&mut self, split: Split<'_>, mut notify: impl FnMut(Change<'_>)) -> Reply {
         let mut next = *self.shard.ownership();
         let sealed = next.seal;
         let is_sealed_for = |attempt| sealed.is_some_and(|seal| seal.attempt <= attempt);
@@ -115,7 +115,7 @@ impl Machine {
                 let version = Version::new(self.shard.applied_index(), 0);
                 self.shard.prune(|database, key| {
                     if active(Mutant::PruningTold) {
-                        tell(Change {
+                        notify(Change {
                             kind: ChangeKind::Delete,
                             database,
                             key,

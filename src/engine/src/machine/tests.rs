@@ -26,7 +26,7 @@ fn apply(machine: &mut Machine, index: u64, time_ms: u64, operations: &[Operatio
         machine.apply(index, &batch, each);
     } else {
         let mut last = Version::new(index - 1, u16::MAX);
-        machine.apply_telling(index, &batch, each, |change| {
+        machine.apply_notifying(index, &batch, each, |change| {
             assert!(last < change.version, "changes come in the order of their versions");
             last = change.version;
         });

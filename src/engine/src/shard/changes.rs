@@ -78,7 +78,7 @@ pub struct Change<'a> {
 }
 
 /// An optional callback that receives each change.
-pub type Tell<'a> = Option<&'a mut dyn FnMut(Change<'_>)>;
+pub type Notifier<'a> = Option<&'a mut dyn FnMut(Change<'_>)>;
 
 /// The type of value that a key held before a unit wrote it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,7 +115,7 @@ pub(super) struct Written<'a> {
 impl Shard {
     /// Reports the net change of each key that a unit has just written. A key that the unit created and removed again
     /// is not reported.
-    pub(super) fn tell_unit(&self, written: &[Written<'_>], tell: &mut dyn FnMut(Change<'_>)) {
+    pub(super) fn notify_unit(&self, written: &[Written<'_>], notify: &mut dyn FnMut(Change<'_>)) {
         let changes = written.iter().filter_map(
             |&Written {
                  database,
@@ -149,15 +149,15 @@ impl Shard {
         let mut changes = changes.peekable();
         while let Some(change) = changes.next() {
             let continues = changes.peek().is_some();
-            tell(Change { continues, ..change });
+            notify(Change { continues, ..change });
         }
     }
 
-    /// Applies a command like [`Shard::apply`], and calls `tell` with its change, if it makes one.
+    /// Applies a command like [`Shard::apply`], and calls `notify` with its change, if it makes one.
     ///
     /// # Panics
     /// As [`Shard::apply`].
-    pub fn apply_telling(&mut self, command: &Command<'_>, tell: impl FnOnce(Change<'_>)) -> Outcome {
+    pub fn apply_notifying(&mut self, command: &Command<'_>, notify: impl FnOnce(Change<'_>)) -> Outcome {
         let hash = self.command_hash(command);
         let database = self.store.database;
         let gone = |kind, key, version| Change {
@@ -186,9 +186,9 @@ impl Shard {
                 } else {
                     ChangeKind::Expire
                 };
-                let untold = is_eviction && active(Mutant::EvictionsUntold);
+                let is_unreported = is_eviction && active(Mutant::EvictionsUntold);
                 if let (Some((database, key)), Outcome::Applied { version }) = (name, outcome)
-                    && !untold
+                    && !is_unreported
                     && !self.is_leftover(database, &key)
                 {
                     let mut change = Change {
@@ -202,7 +202,7 @@ impl Shard {
                             change.expires_at_ms = self.store.expires_at_ms(entry);
                         }
                     }
-                    tell(change);
+                    notify(change);
                 }
                 return outcome;
             }
@@ -219,7 +219,7 @@ impl Shard {
                     } else {
                         (kind, view.value)
                     };
-                    tell(Change {
+                    notify(Change {
                         kind,
                         database,
                         key,
@@ -230,12 +230,12 @@ impl Shard {
                         prior: Prior::of(had_expired),
                     });
                 } else {
-                    tell(gone(kind, key, version));
+                    notify(gone(kind, key, version));
                 }
             }
             // A command that fails still removes an expired entry that it finds.
             _ if had_expired.is_some() && self.store.find(hash, key).is_none() => {
-                tell(gone(ChangeKind::Expire, key, here));
+                notify(gone(ChangeKind::Expire, key, here));
             }
             _ => {}
         }

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use super::changes::{Tell, Was, Written};
+use super::changes::{Notifier, Was, Written};
 use super::long_units::Saved;
 use super::undo::Stamp;
 use super::{MAX_EXPIRY_MS, Shard};
@@ -28,16 +28,20 @@ enum Copied {
 impl Shard {
     /// Applies a procedure's effects. Returns the answer and whether all units were applied, or `None` if the effects
     /// continue or end a long unit that is not running, or begin one while another is open.
-    pub(crate) fn apply_effects(&mut self, effects: &Effects<'_>, mut tell: Tell<'_>) -> Option<(Answer, bool)> {
+    pub(crate) fn apply_effects(&mut self, effects: &Effects<'_>, mut notify: Notifier<'_>) -> Option<(Answer, bool)> {
         let (mut version, mut applied) = (Version::ABSENT, 0);
         match effects.stage {
-            Stage::Checked => return Some(self.apply_checked(effects, tell)),
+            Stage::Checked => return Some(self.apply_checked(effects, notify)),
             Stage::Whole => {
                 for unit in effects.units() {
-                    let is_told = applied == 0 || !active(Mutant::UnitsUntold);
-                    let (tell, position) = (tell.as_mut().filter(|_| is_told), self.position);
-                    version =
-                        version.max(self.apply_unit(unit, effects.has_copies, None, tell.map(|tell| &mut **tell as _)));
+                    let is_notified = applied == 0 || !active(Mutant::UnitsUntold);
+                    let (notify, position) = (notify.as_mut().filter(|_| is_notified), self.position);
+                    version = version.max(self.apply_unit(
+                        unit,
+                        effects.has_copies,
+                        None,
+                        notify.map(|notify| &mut **notify as _),
+                    ));
                     if active(Mutant::UnitsShareVersion) {
                         self.position = position;
                     }
@@ -53,7 +57,7 @@ impl Shard {
                 self.add_part(saved, &counts);
                 return Some((Answer::of_procedure(version, applied, None, None), true));
             }
-            Stage::End => (version, applied) = (self.end_long(tell)?, 1),
+            Stage::End => (version, applied) = (self.end_long(notify)?, 1),
             Stage::Abort => self.abort_part(),
             Stage::Catalog => (version, applied) = (self.replace_catalog(effects.record()), 1),
             Stage::Moves => self.replace_moves(effects.record()),
@@ -70,7 +74,7 @@ impl Shard {
         unit: impl Iterator<Item = Effect<'a>> + Clone,
         has_copies: bool,
         mut saved: Option<(&mut Saved, Version)>,
-        tell: Tell<'_>,
+        notify: Notifier<'_>,
     ) -> Version {
         let mut copies = VecDeque::new();
         if has_copies {
@@ -98,7 +102,7 @@ impl Shard {
             if let Some((saved, first)) = &mut saved {
                 saved.add(self, (database, key), found, [*first, version]);
             }
-            if tell.is_some() {
+            if notify.is_some() {
                 let was = Was::of(self, found);
                 written.push(Written {
                     database,
@@ -118,8 +122,8 @@ impl Shard {
             }
         }
         self.store.database = outer;
-        if let Some(tell) = tell {
-            self.tell_unit(&written, tell);
+        if let Some(notify) = notify {
+            self.notify_unit(&written, notify);
         }
         version
     }

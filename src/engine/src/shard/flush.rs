@@ -1,6 +1,6 @@
 //! Empties a database in one step, whatever its size. The store [frees the memory later](crate::store::Store::flush).
 //!
-//! A flush of at most [`MAX_TOLD`] keys is reported as one change for each key, and a larger one as a single change.
+//! A flush of at most [`MAX_NOTIFIED_KEYS`] keys is reported as one change for each key, and a larger one as a single change.
 //! The positions that it takes in the log entry and the count in its answer do not depend on whether anyone listens.
 
 #[cfg(test)]
@@ -9,14 +9,14 @@ mod tests;
 use super::undo::{Old, Stamp};
 use super::{Change, ChangeKind, Prior, Shard};
 use crate::arena::Ref;
-use crate::atomic::{Answer, MAX_TOLD_BY_FLUSH as MAX_TOLD};
+use crate::atomic::{Answer, MAX_NOTIFIED_BY_FLUSH as MAX_NOTIFIED_KEYS};
 use crate::mutants::{Mutant, active};
 use crate::version::Version;
 
 impl Shard {
-    /// Flushes the selected database, and calls `tell` with the changes. Returns `None`, and does nothing, if an open
+    /// Flushes the selected database, and calls `notify` with the changes. Returns `None`, and does nothing, if an open
     /// long unit covers the database, because its abort would bring keys back.
-    pub(super) fn flush(&mut self, mut tell: impl FnMut(Change<'_>)) -> Option<Answer> {
+    pub(super) fn flush(&mut self, mut notify: impl FnMut(Change<'_>)) -> Option<Answer> {
         let database = self.store.database;
         let keys = self.key_counts()[usize::from(database)].keys;
         if self
@@ -41,7 +41,7 @@ impl Shard {
             prior: Prior::Present,
         };
         let mut count = 0;
-        if keys <= MAX_TOLD.into() {
+        if keys <= MAX_NOTIFIED_KEYS.into() {
             let removed = self.owned_entries();
             for (place, &(_, version, entry)) in removed.iter().enumerate() {
                 debug_assert!(version < first, "an entry is newer than its flush");
@@ -54,12 +54,12 @@ impl Shard {
                 };
                 change.version = Version::from(first.get() + place as u64);
                 (change.key, change.continues) = (self.store.key(entry), place + 1 < removed.len());
-                tell(change);
+                notify(change);
             }
         } else {
             count = u32::try_from(keys).unwrap_or(u32::MAX);
             if !active(Mutant::FlushUntold) {
-                tell(change);
+                notify(change);
             }
         }
         let last = change.version;

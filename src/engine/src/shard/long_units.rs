@@ -18,8 +18,8 @@
 //! - The saved contents of keys are replicated state, and are included in a [snapshot](image).
 //! - A collection's element that is too long for one log entry is *staged*: earlier parts carry its bytes, and a later
 //!   part inserts it. Staged bytes are replicated state too.
-//! - Each key's change is reported once, when the unit ends. If it wrote more than [`MAX_TOLD`] keys, none is reported,
-//!   and [`Shard::take_untold`] returns `true` instead.
+//! - Each key's change is reported once, when the unit ends. If it wrote more than [`MAX_NOTIFIED_KEYS`] keys, none is reported,
+//!   and [`Shard::take_unreported`] returns `true` instead.
 //! - Counts of keys, and reads that cannot wait, see the state [`before`] the unit.
 
 mod assembly;
@@ -36,7 +36,7 @@ use self::before::Added;
 pub(super) use self::before::Counts;
 pub use self::image::{LongImage, LongImageError, LongLoader};
 use super::Shard;
-use super::changes::{Tell, Was, Written};
+use super::changes::{Notifier, Was, Written};
 use super::rules::numbers;
 use super::undo::{Old, Stamp, Undo};
 use crate::arena::Ref;
@@ -49,7 +49,7 @@ use crate::mutants::{Mutant, active};
 use crate::version::Version;
 
 /// Maximum number of keys that a long unit may write and still have its changes reported one by one.
-const MAX_TOLD: usize = 1 << 15;
+const MAX_NOTIFIED_KEYS: usize = 1 << 15;
 
 /// The data that an abort needs to undo one part.
 #[derive(Debug, Default)]
@@ -279,8 +279,8 @@ impl Shard {
     }
 
     /// Returns whether a long unit with too many changes to report has ended since the last call.
-    pub const fn take_untold(&mut self) -> bool {
-        std::mem::replace(&mut self.has_untold, false)
+    pub const fn take_unreported(&mut self) -> bool {
+        std::mem::replace(&mut self.has_unreported, false)
     }
 
     /// Returns whether a key is in the scope of the open long unit.
@@ -350,10 +350,10 @@ impl Shard {
 
     /// Ends the open unit, reports its changes and drops its undo data. Returns the version of the end, or `None` if no
     /// unit is open or it is being aborted.
-    pub(super) fn end_long(&mut self, tell: Tell<'_>) -> Option<Version> {
+    pub(super) fn end_long(&mut self, notify: Notifier<'_>) -> Option<Version> {
         let long = self.long.take_if(|long| !long.is_aborting)?;
-        if let Some(tell) = tell {
-            self.tell_long(&long, tell);
+        if let Some(notify) = notify {
+            self.notify_long(&long, notify);
         }
         long.discard(self.store.scrap());
         self.ahead.long_ended = self.index;
@@ -411,9 +411,9 @@ impl Shard {
 
     /// Reports the net change of each key that the unit has written, in the order of their versions. If there are too
     /// many, it sets a flag instead.
-    fn tell_long(&mut self, long: &Long, tell: &mut dyn FnMut(super::Change<'_>)) {
-        if long.saved_keys() > MAX_TOLD {
-            self.has_untold = true;
+    fn notify_long(&mut self, long: &Long, notify: &mut dyn FnMut(super::Change<'_>)) {
+        if long.saved_keys() > MAX_NOTIFIED_KEYS {
+            self.has_unreported = true;
             return;
         }
         let (mut seen, mut written) = (BTreeSet::new(), Vec::new());
@@ -438,6 +438,6 @@ impl Shard {
             }
         }
         written.sort_unstable_by_key(|written| written.version);
-        self.tell_unit(&written, tell);
+        self.notify_unit(&written, notify);
     }
 }

@@ -39,13 +39,14 @@ impl Shard {
     /// expired entry.
     #[inline]
     pub fn may_need_room(&self, (bytes, records): (u64, u64)) -> bool {
-        let is_crowded = |number: u8| {
+        let is_over_quota = |number: u8| {
             self.store.census().usage[usize::from(number)].bytes + bytes > self.quota(number)
                 && !(self.is_held() && self.is_database_spared(number))
                 && (self.is_evictable(number) || self.may_reclaim_expired_in(number))
         };
         self.may_make_room()
-            && (self.over_budget(bytes, records) || (self.has_quotas() && numbers(self.rules.limited).any(is_crowded)))
+            && (self.over_budget(bytes, records)
+                || (self.has_quotas() && numbers(self.rules.limited).any(is_over_quota)))
     }
 
     /// Returns whether any entry may be removed to make room, because it is evictable or has expired.

@@ -14,15 +14,15 @@ use crate::version::Version;
 const STEP_BYTES: u64 = 1 << 20;
 
 impl Shard {
-    /// Applies one step, and calls `tell` with each removal. Returns `None` if the step is a flush that must wait for a
+    /// Applies one step, and calls `notify` with each removal. Returns `None` if the step is a flush that must wait for a
     /// long unit.
     pub(crate) fn delete_prefix(
         &mut self,
         step: &DeletePrefix<'_>,
-        mut tell: impl FnMut(Change<'_>),
+        mut notify: impl FnMut(Change<'_>),
     ) -> Option<Answer> {
         if step.is_flush() && !active(Mutant::FlushInSteps) {
-            return self.flush(tell);
+            return self.flush(notify);
         }
         let (mut matches, next) = self.find_prefixed(step);
         let count = matches.len() as u32;
@@ -39,7 +39,7 @@ impl Shard {
             version = Version::new(self.index, position as u16);
             let entry = self.store.find_version(hash, written);
             let entry = entry.expect("invariant: it was found just now");
-            tell(Change {
+            notify(Change {
                 kind: ChangeKind::Delete,
                 database: self.store.database,
                 key: self.store.key(entry),

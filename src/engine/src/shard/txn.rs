@@ -21,7 +21,7 @@ use self::draft::{Draft, Row, Value};
 use super::rules::{Delta, Shares, numbers};
 use super::undo::Stamp;
 use super::uses::Executors;
-use super::{Change, ChangeKind, Prior, Shard, Tell};
+use super::{Change, ChangeKind, Notifier, Prior, Shard};
 use crate::atomic::effects::Origin;
 use crate::atomic::{Answer, Bounds, Effects, StepOutcome, Txn};
 use crate::collection::Collection;
@@ -59,9 +59,9 @@ impl Shard {
         (answer, due)
     }
 
-    /// Applies a transaction, and calls `tell` with each change. Returns `None` if it was not executed, because the log
+    /// Applies a transaction, and calls `notify` with each change. Returns `None` if it was not executed, because the log
     /// entry has already copied too much.
-    pub(crate) fn apply_txn(&mut self, txn: &Txn<'_>, tell: impl FnMut(Change<'_>)) -> Option<Answer> {
+    pub(crate) fn apply_txn(&mut self, txn: &Txn<'_>, notify: impl FnMut(Change<'_>)) -> Option<Answer> {
         let is_throttled = self.copied_bytes >= ENTRY_COPY_BYTES;
         let allowance = if is_throttled { SMALL_COPY_BYTES } else { usize::MAX };
         let mut draft = Draft::new(self, txn.into(), self.time_ms, allowance);
@@ -75,7 +75,7 @@ impl Shard {
         self.note_reads(&rows, Executors::All);
         match fault {
             None => {
-                let version = self.commit(rows, position, tell);
+                let version = self.commit(rows, position, notify);
                 Some(Answer::of_txn(version, writer))
             }
             Some(Abort {
@@ -85,7 +85,7 @@ impl Shard {
             Some(abort @ Abort { reason, .. }) => {
                 self.counters.refused += u64::from(matches!(reason, StepOutcome::OutOfMemory | StepOutcome::PinLimit));
                 if active(Mutant::AbortCommitted) {
-                    self.commit(rows, position, tell);
+                    self.commit(rows, position, notify);
                 }
                 Some(Answer::of_abort(abort, writer))
             }
@@ -94,7 +94,7 @@ impl Shard {
 
     /// Applies the effects of a procedure of format 6, for which every replica checks the limits. It stops at the first
     /// unit that does not fit. Returns the answer, and whether all units were applied.
-    pub(super) fn apply_checked(&mut self, effects: &Effects<'_>, mut tell: Tell<'_>) -> (Answer, bool) {
+    pub(super) fn apply_checked(&mut self, effects: &Effects<'_>, mut notify: Notifier<'_>) -> (Answer, bool) {
         let (mut version, mut applied) = (Version::ABSENT, 0);
         for mut unit in effects.units() {
             let mut draft = Draft::new(self, Bounds::NONE, self.time_ms, usize::MAX);
@@ -107,8 +107,8 @@ impl Shard {
                     false,
                 );
             }
-            let tell = |change: Change<'_>| tell.iter_mut().for_each(|tell| tell(change));
-            version = version.max(self.commit(rows, position, tell));
+            let notify = |change: Change<'_>| notify.iter_mut().for_each(|notify| notify(change));
+            version = version.max(self.commit(rows, position, notify));
             applied += 1;
         }
         (Answer::of_procedure(version, applied, None, effects.reply), true)
@@ -166,7 +166,7 @@ impl Shard {
 
     /// Writes a draft's changed rows to the store, and reports each change. `position` is the log entry's next free
     /// position after the draft. Returns the highest version assigned.
-    fn commit(&mut self, mut rows: Vec<Row<'_>>, position: u32, mut tell: impl FnMut(Change<'_>)) -> Version {
+    fn commit(&mut self, mut rows: Vec<Row<'_>>, position: u32, mut notify: impl FnMut(Change<'_>)) -> Version {
         let last = rows.iter().map(|row| row.changed).max().unwrap_or_default();
         self.position = position;
         let mut copies = self.copies(&rows);
@@ -183,7 +183,7 @@ impl Shard {
                 Some(Value::Patched(patched)) => patched.pages.text(),
                 Some(Value::Collection(contents)) => Text::Flat(std::slice::from_ref(&contents.kind)),
             };
-            tell(Change {
+            notify(Change {
                 kind,
                 database: row.database,
                 key: row.key,

@@ -83,7 +83,7 @@ impl Shard {
     }
 
     /// Returns the key hashes of a sample of the hits that this replica has served since the last call. Other replicas
-    /// pass them to [`Shard::note_uses`].
+    /// pass them to [`Shard::apply_access_samples`].
     ///
     /// `limit` is the maximum size of the next sample. Nothing is sampled before the first call.
     pub fn take_samples(&mut self, limit: usize) -> Vec<u64> {
@@ -92,7 +92,7 @@ impl Shard {
 
     /// Counts the reads that another replica has served as uses here, given the hashes of their keys. Unknown hashes
     /// are ignored.
-    pub fn note_uses(&mut self, hashes: &[u64]) {
+    pub fn apply_access_samples(&mut self, hashes: &[u64]) {
         self.noted_uses += hashes.len() as u64;
         self.touch_all(hashes);
         for &hash in hashes {
@@ -104,7 +104,7 @@ impl Shard {
         }
     }
 
-    /// Returns the total number of hashes that [`Shard::note_uses`] has received.
+    /// Returns the total number of hashes that [`Shard::apply_access_samples`] has received.
     pub const fn noted_uses(&self) -> u64 {
         self.noted_uses
     }
@@ -133,7 +133,7 @@ impl Shard {
     }
 
     /// Returns at most `most` key hashes of the entries that would be evicted last, with the hottest at the end.
-    /// Passing them to [`Shard::note_uses`] gives another replica about the same order. Releases up to 0.6.0 request
+    /// Passing them to [`Shard::apply_access_samples`] gives another replica about the same order. Releases up to 0.6.0 request
     /// this instead of [`Shard::export_order`].
     pub fn recent_uses(&self, most: usize) -> Vec<u64> {
         self.store.recent_uses(most)

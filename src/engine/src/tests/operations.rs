@@ -187,12 +187,12 @@ impl Pair {
         let shard = if self.index.is_multiple_of(2) {
             self.shard.apply(command)
         } else {
-            let mut told = Vec::new();
-            let outcome = self.shard.apply_telling(command, |change| {
+            let mut reported = Vec::new();
+            let outcome = self.shard.apply_notifying(command, |change| {
                 let now = (change.value.to_vec(), change.version, change.expires_at_ms);
-                told.push((change.key.to_vec(), change.kind, now));
+                reported.push((change.key.to_vec(), change.kind, now));
             });
-            assert_eq!(told, self.changes(&before, command), "{command:?}");
+            assert_eq!(reported, self.changes(&before, command), "{command:?}");
             outcome
         };
         assert_eq!(shard, model, "{command:?}");

@@ -86,7 +86,7 @@ pub struct NodeLimits {
     /// The retry delay in a `Busy` reply.
     pub retry_after: Duration,
     /// Timeout for a client to send `Hello`, to begin a request on a stream that it opened, and to continue a partial one.
-    pub patience: Duration,
+    pub input_timeout: Duration,
     /// How long a shutdown waits for pending requests, and then again for their replies to be acknowledged.
     pub drain: Duration,
     /// How long a shutdown first waits for the node's shards to move away, in a cache with one copy.
@@ -164,7 +164,7 @@ impl Default for NodeLimits {
             page_bytes: 256 << 10,
             page_work: 16 << 10,
             retry_after: Duration::from_millis(10),
-            patience: Duration::from_secs(10),
+            input_timeout: Duration::from_secs(10),
             drain: Duration::from_millis(750),
             evacuation: Duration::from_mins(1),
             sweep_interval: Duration::from_millis(100),

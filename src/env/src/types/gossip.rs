@@ -9,7 +9,7 @@
 //! - Facts about a node belong to one **generation** (one start) of it. A higher generation voids all hints of lower ones, and lower ones
 //!   are no longer reported.
 //!
-//! Production uses UDP (`generation-runtime`). [`Board`] is an in-process implementation for tests.
+//! Production uses UDP (`generation-runtime`). [`GossipHub`] is an in-process implementation for tests.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -75,7 +75,7 @@ pub enum Fact {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Update {
     /// A fact to announce. It replaces the previous one of its kind.
-    Tell(Fact),
+    Announce(Fact),
     /// The gossip addresses of all expected nodes. Missing nodes are contacted there.
     Seeds(Vec<SocketAddr>),
 }
@@ -86,7 +86,7 @@ pub enum Change {
     /// Whether it is considered alive. A generation is not alive until this says so, whatever it has announced.
     Liveness(bool),
     /// A fact that it announces.
-    Told(Fact),
+    Announced(Fact),
 }
 
 /// A gossip event about another node.
@@ -144,11 +144,11 @@ impl Changes {
         }
         match event.change {
             Change::Liveness(alive) => pending.alive = Some(alive),
-            Change::Told(Fact::Leaders { core, leads }) => drop(pending.leaders.insert(core, leads)),
-            Change::Told(Fact::RecordsVersion(version)) => pending.records_version = Some(version),
-            Change::Told(Fact::Load(load)) => pending.load = Some(load),
-            Change::Told(Fact::Place(place)) => pending.place = Some(place),
-            Change::Told(Fact::Release(release)) => pending.release = Some(release),
+            Change::Announced(Fact::Leaders { core, leads }) => drop(pending.leaders.insert(core, leads)),
+            Change::Announced(Fact::RecordsVersion(version)) => pending.records_version = Some(version),
+            Change::Announced(Fact::Load(load)) => pending.load = Some(load),
+            Change::Announced(Fact::Place(place)) => pending.place = Some(place),
+            Change::Announced(Fact::Release(release)) => pending.release = Some(release),
         }
     }
 
@@ -175,7 +175,10 @@ impl Changes {
                 .chain(load.map(Fact::Load))
                 .chain(place.map(Fact::Place))
                 .chain(release.map(Fact::Release));
-            let changes = alive.map(Change::Liveness).into_iter().chain(facts.map(Change::Told));
+            let changes = alive
+                .map(Change::Liveness)
+                .into_iter()
+                .chain(facts.map(Change::Announced));
             events.extend(changes.map(|change| Event {
                 node,
                 generation,
@@ -187,7 +190,7 @@ impl Changes {
 
 /// In-process gossip for tests: updates reach all other nodes at once, in one order.
 #[derive(Debug, Clone, Default)]
-pub struct Board {
+pub struct GossipHub {
     members: Arc<Mutex<BTreeMap<u64, Member>>>,
 }
 
@@ -195,21 +198,21 @@ pub struct Board {
 struct Member {
     generation: u64,
     alive: bool,
-    told: Vec<Fact>,
-    heard: Changes,
+    announced: Vec<Fact>,
+    pending_changes: Changes,
 }
 
-/// One node's gossip over a [`Board`].
+/// One node's gossip over a [`GossipHub`].
 #[derive(Debug)]
-pub struct BoardMember {
-    board: Board,
+pub struct HubMember {
+    hub: GossipHub,
     node: u64,
     generation: u64,
 }
 
-impl Board {
+impl GossipHub {
     /// Adds a node, under a generation higher than any it had. It receives what the others have announced so far.
-    pub fn join(&self, node: u64, generation: u64) -> BoardMember {
+    pub fn join(&self, node: u64, generation: u64) -> HubMember {
         let mut members = self.members();
         let mut own = Member {
             generation,
@@ -217,16 +220,16 @@ impl Board {
             ..Member::default()
         };
         for (&other, member) in members.iter_mut().filter(|(other, _)| **other != node) {
-            let told = |change| Event {
+            let announced = |change| Event {
                 node: other,
                 generation: member.generation,
                 change,
             };
-            own.heard.record(told(Change::Liveness(member.alive)));
-            for fact in &member.told {
-                own.heard.record(told(Change::Told(fact.clone())));
+            own.pending_changes.record(announced(Change::Liveness(member.alive)));
+            for fact in &member.announced {
+                own.pending_changes.record(announced(Change::Announced(fact.clone())));
             }
-            member.heard.record(Event {
+            member.pending_changes.record(Event {
                 node,
                 generation,
                 change: Change::Liveness(true),
@@ -234,8 +237,8 @@ impl Board {
         }
         members.insert(node, own);
         drop(members);
-        BoardMember {
-            board: self.clone(),
+        HubMember {
+            hub: self.clone(),
             node,
             generation,
         }
@@ -247,12 +250,12 @@ impl Board {
         let Some(member) = members.get_mut(&node) else { return };
         member.alive = alive;
         let generation = member.generation;
-        Self::tell(&mut members, node, generation, &Change::Liveness(alive));
+        Self::notify(&mut members, node, generation, &Change::Liveness(alive));
     }
 
-    fn tell(members: &mut BTreeMap<u64, Member>, node: u64, generation: u64, change: &Change) {
+    fn notify(members: &mut BTreeMap<u64, Member>, node: u64, generation: u64, change: &Change) {
         for (_, other) in members.iter_mut().filter(|(other, _)| **other != node) {
-            other.heard.record(Event {
+            other.pending_changes.record(Event {
                 node,
                 generation,
                 change: change.clone(),
@@ -273,26 +276,26 @@ pub fn same_kind(a: &Fact, b: &Fact) -> bool {
     }
 }
 
-impl Gossip for BoardMember {
+impl Gossip for HubMember {
     fn publish(&self, update: Update) {
         // Seeds are not needed, because every node reaches every other.
-        let Update::Tell(fact) = update else { return };
-        let mut members = self.board.members();
+        let Update::Announce(fact) = update else { return };
+        let mut members = self.hub.members();
         let Some(own) = members.get_mut(&self.node) else { return };
         // Ignore a superseded generation.
         if own.generation != self.generation {
             return;
         }
-        own.told.retain(|told| !same_kind(told, &fact));
-        own.told.push(fact.clone());
-        Board::tell(&mut members, self.node, self.generation, &Change::Told(fact));
+        own.announced.retain(|announced| !same_kind(announced, &fact));
+        own.announced.push(fact.clone());
+        GossipHub::notify(&mut members, self.node, self.generation, &Change::Announced(fact));
     }
 
     fn poll(&self, events: &mut Vec<Event>) {
-        if let Some(own) = self.board.members().get_mut(&self.node)
+        if let Some(own) = self.hub.members().get_mut(&self.node)
             && own.generation == self.generation
         {
-            own.heard.drain(events);
+            own.pending_changes.drain(events);
         }
     }
 }
@@ -313,11 +316,11 @@ mod tests {
         }
     }
 
-    fn told(node: u64, generation: u64, fact: Fact) -> Event {
+    fn announced(node: u64, generation: u64, fact: Fact) -> Event {
         Event {
             node,
             generation,
-            change: Change::Told(fact),
+            change: Change::Announced(fact),
         }
     }
 
@@ -336,7 +339,7 @@ mod tests {
         events
     }
 
-    fn polled(member: &BoardMember) -> Vec<Event> {
+    fn polled(member: &HubMember) -> Vec<Event> {
         let mut events = Vec::new();
         member.poll(&mut events);
         events
@@ -345,21 +348,21 @@ mod tests {
     #[test]
     fn of_each_kind_the_last_change_is_kept() {
         let mut changes = Changes::default();
-        changes.record(told(2, 5, leads(0, 1)));
-        changes.record(told(2, 5, leads(1, 1)));
-        changes.record(told(2, 5, Fact::RecordsVersion(7)));
+        changes.record(announced(2, 5, leads(0, 1)));
+        changes.record(announced(2, 5, leads(1, 1)));
+        changes.record(announced(2, 5, Fact::RecordsVersion(7)));
         changes.record(alive(2, 5, true));
-        changes.record(told(2, 5, leads(0, 3)));
-        changes.record(told(1, 9, Fact::RecordsVersion(8)));
+        changes.record(announced(2, 5, leads(0, 3)));
+        changes.record(announced(1, 9, Fact::RecordsVersion(8)));
         changes.record(alive(2, 5, false));
         assert_eq!(
             drained(&mut changes),
             [
-                told(1, 9, Fact::RecordsVersion(8)),
+                announced(1, 9, Fact::RecordsVersion(8)),
                 alive(2, 5, false),
-                told(2, 5, leads(0, 3)),
-                told(2, 5, leads(1, 1)),
-                told(2, 5, Fact::RecordsVersion(7)),
+                announced(2, 5, leads(0, 3)),
+                announced(2, 5, leads(1, 1)),
+                announced(2, 5, Fact::RecordsVersion(7)),
             ]
         );
     }
@@ -367,38 +370,38 @@ mod tests {
     #[test]
     fn a_higher_generation_voids_what_waits_of_a_lower_one() {
         let mut changes = Changes::default();
-        changes.record(told(2, 5, leads(0, 1)));
-        changes.record(told(2, 6, Fact::Load(Load::default())));
-        changes.record(told(2, 5, leads(0, 2)));
+        changes.record(announced(2, 5, leads(0, 1)));
+        changes.record(announced(2, 6, Fact::Load(Load::default())));
+        changes.record(announced(2, 5, leads(0, 2)));
         changes.record(alive(2, 5, true));
-        assert_eq!(drained(&mut changes), [told(2, 6, Fact::Load(Load::default()))]);
+        assert_eq!(drained(&mut changes), [announced(2, 6, Fact::Load(Load::default()))]);
     }
 
     #[test]
     fn on_a_board_everybody_hears_everybody_and_late_comers_the_last_word() {
-        let board = Board::default();
-        let one = board.join(1, 1);
-        let two = board.join(2, 1);
+        let hub = GossipHub::default();
+        let one = hub.join(1, 1);
+        let two = hub.join(2, 1);
         assert_eq!(polled(&one), [alive(2, 1, true)]);
-        one.publish(Update::Tell(leads(0, 1)));
-        one.publish(Update::Tell(leads(0, 2)));
+        one.publish(Update::Announce(leads(0, 1)));
+        one.publish(Update::Announce(leads(0, 2)));
         one.publish(Update::Seeds(Vec::new()));
-        assert_eq!(polled(&two), [alive(1, 1, true), told(1, 1, leads(0, 2))]);
+        assert_eq!(polled(&two), [alive(1, 1, true), announced(1, 1, leads(0, 2))]);
         assert_eq!(polled(&two), []);
-        let three = board.join(3, 4);
+        let three = hub.join(3, 4);
         assert_eq!(
             polled(&three),
-            [alive(1, 1, true), told(1, 1, leads(0, 2)), alive(2, 1, true)]
+            [alive(1, 1, true), announced(1, 1, leads(0, 2)), alive(2, 1, true)]
         );
-        board.set_alive(1, false);
+        hub.set_alive(1, false);
         assert_eq!(polled(&three), [alive(1, 1, false)]);
         // The node restarts, and its former generation is ignored.
-        let again = board.join(1, 2);
-        one.publish(Update::Tell(Fact::RecordsVersion(9)));
-        again.publish(Update::Tell(Fact::RecordsVersion(10)));
+        let again = hub.join(1, 2);
+        one.publish(Update::Announce(Fact::RecordsVersion(9)));
+        again.publish(Update::Announce(Fact::RecordsVersion(10)));
         assert_eq!(
             polled(&three),
-            [alive(1, 2, true), told(1, 2, Fact::RecordsVersion(10))]
+            [alive(1, 2, true), announced(1, 2, Fact::RecordsVersion(10))]
         );
         assert_eq!(polled(&one), []);
     }

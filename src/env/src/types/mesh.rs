@@ -93,7 +93,7 @@ pub enum MeshMessage {
     Connection(ConnectionMail),
 }
 
-/// A Redis connection on its way to another core, or news of one that has moved. Only the Redis front end knows its content.
+/// A Redis connection on its way to another core, or a notice about one that has moved. Only the Redis front end knows its content.
 #[derive(Debug)]
 pub struct ConnectionMail(pub Box<dyn Any + Send>);
 

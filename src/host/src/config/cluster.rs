@@ -258,18 +258,20 @@ impl Config {
     /// What the cluster's list says of node `id`; `None` where there is no list, and the node is alone.
     pub fn member(&self, id: u64) -> Result<Option<&Member>, ConfigError> {
         let nodes = &self.cluster.nodes;
-        let told = self.advertised(id);
+        let advertised_address = self.advertised(id);
         let key = if self.advertise.is_some() {
             "advertise"
         } else {
             "listen"
         };
         if nodes.is_empty() {
-            if self.cluster.is_managed() && (told.is_wildcard() || (told.port() == 0 && key == "advertise")) {
+            if self.cluster.is_managed()
+                && (advertised_address.is_wildcard() || (advertised_address.port() == 0 && key == "advertise"))
+            {
                 return wrong(
                     key,
                     format!(
-                        "{told} is not a reachable address; set `advertise` to the address and port that other nodes should use"
+                        "{advertised_address} is not a reachable address; set `advertise` to the address and port that other nodes should use"
                     ),
                 );
             }
@@ -286,11 +288,11 @@ impl Config {
                 ),
             );
         };
-        if told != member.addr {
+        if advertised_address != member.addr {
             return wrong(
                 "cluster.nodes",
                 format!(
-                    "node {id} has the address {} in the list, and `{key}` is {told}; make them the same, or set `advertise`",
+                    "node {id} has the address {} in the list, and `{key}` is {advertised_address}; make them the same, or set `advertise`",
                     member.addr
                 ),
             );

@@ -115,10 +115,14 @@ impl Config {
                 ),
             );
         }
-        if let Some(told) = advertise.filter(|told| told.ip().is_unspecified()) {
+        if let Some(advertised_address) =
+            advertise.filter(|advertised_address| advertised_address.ip().is_unspecified())
+        {
             return wrong(
                 "gossip.advertise",
-                format!("other nodes cannot reach {told}; set an address of this machine that they can reach"),
+                format!(
+                    "other nodes cannot reach {advertised_address}; set an address of this machine that they can reach"
+                ),
             );
         }
         if advertise.is_some_and(|advertise| advertise.port() == 0) {
@@ -156,11 +160,11 @@ impl Config {
         } = &self.gossip;
         let key_file = key_file.clone()?;
         let listen = listen.unwrap_or_else(|| beside(address));
-        let told = |ip: IpAddr| SocketAddr::new(ip, listen.port());
+        let advertised_address = |ip: IpAddr| SocketAddr::new(ip, listen.port());
         let advertise = advertise.or_else(|| {
             // Where it listens at every address, the one that the node itself is told at.
             let ip = self.advertised(node).socket_addr().unwrap_or(self.listen).ip();
-            (listen.ip().is_unspecified() || self.gossip.listen.is_none()).then(|| told(ip))
+            (listen.ip().is_unspecified() || self.gossip.listen.is_none()).then(|| advertised_address(ip))
         });
         let others = self.cluster.nodes.iter().filter(|member| member.id != node);
         let others = others.map(|member| member.addr.with_port(gossip_port(member.addr.port())).to_string());

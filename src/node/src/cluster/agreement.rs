@@ -295,7 +295,7 @@ impl Agreement {
     /// Takes in a node's announcement, and returns this node's.
     pub(crate) fn answer(&self, from: u64, payload: &[u8]) -> Bytes {
         if let Some(announcement) = Announcement::decode(payload) {
-            self.hear(from, &announcement);
+            self.handle_announcement(from, &announcement);
         }
         self.own().encode()
     }
@@ -327,11 +327,13 @@ impl Agreement {
             let this = Rc::clone(self);
             drop(Runtime::spawn(async move {
                 match call.await {
-                    Ok(reply) => this.hear(
+                    Ok(reply) => this.handle_announcement(
                         node,
                         &Announcement::decode(&reply).unwrap_or_else(Announcement::of_first_release),
                     ),
-                    Err(PeerError::Refused(Refusal::Unanswered)) => this.hear(node, &Announcement::of_first_release()),
+                    Err(PeerError::Refused(Refusal::Unanswered)) => {
+                        this.handle_announcement(node, &Announcement::of_first_release());
+                    }
                     Err(_) => {}
                 }
                 if is_static && this.own().encode() != sent {
@@ -518,7 +520,7 @@ impl Agreement {
         }
     }
 
-    fn hear(&self, node: u64, announcement: &Announcement) {
+    fn handle_announcement(&self, node: u64, announcement: &Announcement) {
         if announcement.supported < self.get().format {
             tracing::error!(
                 node,

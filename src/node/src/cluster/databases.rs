@@ -122,7 +122,7 @@ impl KnownDatabases {
                 let mut database = config.file[usize::from(number)];
                 database.slot = database
                     .is_unsharded
-                    .then(|| databases::choose_slot(&all, number, &Slots::founded(shards)));
+                    .then(|| databases::choose_slot(&all, number, &Slots::at_bootstrap(shards)));
                 database.revision = 1;
                 all[usize::from(number)] = database;
             }
@@ -236,7 +236,7 @@ impl KnownDatabases {
         let expected = if agreed.is_informed { &files } else { &self.file };
         let differing = mask(expected, |file| file.is_unsharded) ^ mask(&current, |database| database.is_unsharded);
         self.replace(&current, differing & !occupied);
-        let ranges = Slots::founded(self.shards);
+        let ranges = Slots::at_bootstrap(self.shards);
         self.next.set(
             (0..DATABASES)
                 .filter(|_| agreed.supports(Feature::DatabaseSettings))
@@ -291,7 +291,7 @@ impl KnownDatabases {
         }
         let setting = Setting::parse(name, value).map_err(invalid)?;
         record.databases[place].with(setting).check_quota(self.shards)?;
-        if let Some(next) = databases::set(&record.databases, number, setting, &Slots::founded(self.shards), 0) {
+        if let Some(next) = databases::set(&record.databases, number, setting, &Slots::at_bootstrap(self.shards), 0) {
             record.databases[place] = next;
         }
         Ok(())

@@ -268,11 +268,11 @@ impl Leadership {
         Rc::clone(&self.may_lead)
     }
 
-    /// Re-evaluates the nodes if `news`, the count of liveness changes, or the view has changed. Call it periodically, before
+    /// Re-evaluates the nodes if `liveness_changes`, the count of liveness changes, or the view has changed. Call it periodically, before
     /// [`Leadership::transfer_target`].
-    pub(crate) fn look(&self, now: Instant, news: u64, is_alive: impl Fn(u64) -> bool) {
+    pub(crate) fn look(&self, now: Instant, liveness_changes: u64, is_alive: impl Fn(u64) -> bool) {
         let view = self.views.get();
-        let looked = Some((news, view.version));
+        let looked = Some((liveness_changes, view.version));
         if self.looked.replace(looked) != looked {
             self.find_fit(&view, now, is_alive);
         }
@@ -378,7 +378,7 @@ impl Leadership {
         let accepts = |node| fitness.is_trusted(node) || (must_go && fitness.is_able(node));
         let choose = |responds: &dyn Fn(u64) -> bool| {
             let among = |is: &dyn Fn(u64) -> bool| {
-                replica.heir(|place| is(place.node) && accepts(place.node) && responds(place.node))
+                replica.transfer_target(|place| is(place.node) && accepts(place.node) && responds(place.node))
             };
             let mut transfer_target = among(&|node| home.map_or_else(|| targets.contains(&node), |home| node == home));
             // The fallback when this node should not lead and the preferred leader cannot, for example because its journal has failed.
@@ -414,7 +414,7 @@ impl Leadership {
         }
         let is_trusted = |node| self.is_fit(node) && self.fitness.borrow().is_trusted(node);
         let ranks: [&dyn Fn(u64) -> bool; 3] = [&is_trusted, &|node| self.is_fit(node), &|node| self.may_succeed(node)];
-        let best = |is: &dyn Fn(u64) -> bool| replica.heir(|place| is(place.node));
+        let best = |is: &dyn Fn(u64) -> bool| replica.transfer_target(|place| is(place.node));
         let is_eligible = ranks.into_iter().find(|rank| best(rank).is_some())?;
         let after = self.probe(shard, replica, now);
         let is_ready = |node| is_eligible(node) && replica.has_appended(node, after);

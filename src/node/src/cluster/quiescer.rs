@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use generation_engine::mutants::{Mutant, active};
 use generation_env::types::by_shard::ByShard;
-use generation_peers::quiesce::{Action, Follower, Local, Quiescence, first_in_line};
+use generation_peers::quiesce::{Action, Follower, Local, Quiescence, first_candidate};
 use generation_peers::{Kind, Liveness, PeerId, Peers};
 use generation_proto::peer::{Quiesce, QuiesceVerb};
 use generation_raft::replica::Replica;
@@ -38,7 +38,7 @@ use openraft_rt::{AsyncRuntime as _, Instant as _};
 const IDLE: Duration = Duration::from_secs(1);
 
 /// Timeout of that proposal.
-const PATIENCE: Duration = Duration::from_millis(500);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum election timeouts for which a node that may not lead defers to the others.
 const RELUCTANCE: u32 = 3;
@@ -70,7 +70,7 @@ pub(crate) struct Quiescer {
     /// Whether this node may campaign.
     may_lead: Rc<Cell<bool>>,
     /// The value of that flag that the replicas last received.
-    told: Cell<bool>,
+    last_sent_may_lead: Cell<bool>,
     /// When this core was last seen to run, and until when it recovers from a stall.
     ran: Cell<Option<Instant>>,
     recovers_until: Cell<Option<Instant>>,
@@ -94,7 +94,7 @@ impl Quiescer {
             peers,
             election_max,
             may_lead,
-            told: Cell::new(true),
+            last_sent_may_lead: Cell::new(true),
             ran: Cell::new(None),
             recovers_until: Cell::new(None),
             stills: RefCell::default(),
@@ -156,7 +156,7 @@ impl Quiescer {
                 if !was_still
                     && leader == Some(node)
                     && change != Liveness::Up
-                    && first_in_line(shard, node, &order) == Some(self.node)
+                    && first_candidate(shard, node, &order) == Some(self.node)
                 {
                     act(Action::Campaign);
                 }
@@ -170,7 +170,7 @@ impl Quiescer {
                     let ending = replica.clone();
                     self.shards.spawn(async move { ending.end_lease().await });
                 }
-                if first_in_line(shard, node, &order) != Some(self.node) {
+                if first_candidate(shard, node, &order) != Some(self.node) {
                     self.campaign(&replica, false);
                 }
             }
@@ -182,7 +182,7 @@ impl Quiescer {
     pub(crate) fn tick(&self, now: Instant) {
         self.note_running(now);
         let may_lead = self.may_lead.get();
-        let changed = self.told.replace(may_lead) != may_lead;
+        let changed = self.last_sent_may_lead.replace(may_lead) != may_lead;
         for (shard, replica) in self.shards.replicas() {
             if changed || !may_lead {
                 // It may be the only replica with all acknowledged entries.
@@ -257,12 +257,12 @@ impl Quiescer {
 
     /// Wakes the other replicas on behalf of one that has ended.
     fn speak_for(&self, shard: u16, replica: &Replica, now: Instant) {
-        let mut told = 0;
+        let mut notified = 0;
         self.with(shard, now, |still| {
-            told = still.last_words;
-            still.last_words = told.saturating_add(1);
+            notified = still.last_words;
+            still.last_words = notified.saturating_add(1);
         });
-        if told >= LAST_WORDS {
+        if notified >= LAST_WORDS {
             return;
         }
         let members = replica.members();
@@ -310,7 +310,7 @@ impl Quiescer {
             return work(still);
         }
         let still = Still {
-            quiescence: Quiescence::new(shard, self.node, PATIENCE),
+            quiescence: Quiescence::new(shard, self.node, PROPOSAL_TIMEOUT),
             last_words: 0,
             last_asked: now,
             stood: now,
@@ -396,12 +396,12 @@ impl Quiescer {
         replica.raft().runtime_config().tick(true);
     }
 
-    fn campaign(&self, replica: &Replica, is_first_in_line: bool) {
+    fn campaign(&self, replica: &Replica, is_first_candidate: bool) {
         if !self.may_lead.get() || replica.is_deferred() {
             return;
         }
         let replica = replica.clone();
         self.shards
-            .spawn(async move { replica.campaign(is_first_in_line).await });
+            .spawn(async move { replica.campaign(is_first_candidate).await });
     }
 }

@@ -137,7 +137,7 @@ impl Splitter {
         self.place(view.targets.len() as u16);
         self.await_seeds(&view);
         for (shard, replica) in self.parts.shards.replicas() {
-            self.tend(shard, &replica);
+            self.tick_shard(shard, &replica);
             if replica.leads() {
                 if self.has_pool(&view, shard, &replica) {
                     let own = replica.clone();
@@ -169,7 +169,7 @@ impl Splitter {
     }
 
     /// Starts what any replica has to do.
-    fn tend(self: &Rc<Self>, shard: u16, replica: &Replica) {
+    fn tick_shard(self: &Rc<Self>, shard: u16, replica: &Replica) {
         let (machine, own) = (replica.machine(), replica.clone());
         let is_prepared = machine.with(|machine| machine.shard().prepared_bytes().is_some());
         if machine.has_offspring() {

@@ -307,7 +307,7 @@ impl Connections {
         let unacknowledged = room.admits(self.unacknowledged.bytes(), 1 << 20, caps.unacknowledged_bytes);
         self.unacknowledged.set_limit(unacknowledged);
         let connections = cx.driver.connections();
-        self.capacity = room.seats(
+        self.capacity = room.count_limit(
             connections,
             CONNECTION_BYTES,
             LEAST_CONNECTIONS,
@@ -591,7 +591,7 @@ impl Connections {
     }
 
     fn start_timer(&mut self, now: Instant, timer: Timer) {
-        self.timers.push_back((now + self.limits.patience, timer));
+        self.timers.push_back((now + self.limits.input_timeout, timer));
     }
 
     fn expired(&mut self, cx: &mut Context<'_>, timer: Timer) {

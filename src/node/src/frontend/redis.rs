@@ -37,8 +37,8 @@ use generation_env::types::view::View;
 use generation_env::{CoreId, Env};
 use generation_proto::shares::Holder;
 use generation_redis::{
-    Authority, CROWDED, Carrier, Config, ConnectionId, Feed, FeedOrigin, Gateway, Host, Memory, Node, Port, Sender,
-    Sharing, State,
+    Authority, Carrier, Config, ConnectionId, Feed, FeedOrigin, Gateway, Host, MAX_CLIENTS_REACHED, Memory, Node, Port,
+    Sender, Sharing, State,
 };
 use rustls::{ServerConfig, ServerConnection};
 
@@ -184,9 +184,9 @@ impl RedisFrontend {
         };
         let connections = listener.config.max_connections.div_ceil(env.cores().into());
         let ports = listener.config.endpoints.ports();
-        let (board, cores) = (listener.config.board.clone(), (env.core(), env.cores()));
-        let mover = Mover::new(env.clone(), board.clone());
-        let broadcasts = Broadcasts::new(nodes.clone(), arrivals, board, cores, node.seed as u64);
+        let (shared_state, cores) = (listener.config.shared_state.clone(), (env.core(), env.cores()));
+        let mover = Mover::new(env.clone(), shared_state.clone());
+        let broadcasts = Broadcasts::new(nodes.clone(), arrivals, shared_state, cores, node.seed as u64);
         let env = env.clone();
         Self {
             broadcasts,
@@ -294,7 +294,7 @@ impl RedisFrontend {
         if gateway.take_shortage() {
             pool.note_shortage();
         }
-        permits.set_limit(room.seats(
+        permits.set_limit(room.count_limit(
             permits.used(),
             CONNECTION_BYTES,
             LEAST_CONNECTIONS,
@@ -309,7 +309,7 @@ impl RedisFrontend {
             .receive(from, mail, &mut self.gateway.borrow_mut(), service, self.cluster.now);
     }
 
-    /// Takes a connection of another core, or news of one that has moved there.
+    /// Takes a connection of another core, or a notice about one that has moved there.
     pub(crate) fn receive_connection(&mut self, mail: ConnectionMail) {
         self.mover.receive(mail, &mut self.peers);
     }
@@ -481,7 +481,7 @@ impl RedisFrontend {
         });
         self.dismiss_over_limit(gateway);
         for socket in refused {
-            let reply = self.tls.is_none().then(|| format!("-{CROWDED}\r\n"));
+            let reply = self.tls.is_none().then(|| format!("-{MAX_CLIENTS_REACHED}\r\n"));
             self.tcp.close(socket, reply.unwrap_or_default().as_bytes());
         }
     }
@@ -660,7 +660,7 @@ impl Host for NodeHost<'_> {
         let client = self.service.connect(Frontend::Redis, &credentials, socket.remote)?;
         if !self.peers.assign_permit(self.service, connection, client) {
             self.service.disconnect(client);
-            return Err(CROWDED.to_owned());
+            return Err(MAX_CLIENTS_REACHED.to_owned());
         }
         self.peers.connect(self.service, connection, client);
         Ok(self.service.identity(client).unwrap_or_default().to_owned())

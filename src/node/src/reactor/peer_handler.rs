@@ -361,7 +361,7 @@ impl Handler for PeerHandler {
 
     fn liveness(&self, node: u64, change: Liveness) {
         if change != Liveness::Down {
-            self.relocator.tell(node);
+            self.relocator.notify(node);
             self.agreement.forget(node);
         }
         if let Some(assessor) = &self.assessor {

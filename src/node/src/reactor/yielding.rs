@@ -187,8 +187,10 @@ impl Yielding {
             return;
         };
         let target = replica
-            .heir(|place| leadership.is_fit(place.node))
-            .or_else(|| replica.heir(|place| transport.is_alive(place.node) && leadership.may_succeed(place.node)));
+            .transfer_target(|place| leadership.is_fit(place.node))
+            .or_else(|| {
+                replica.transfer_target(|place| transport.is_alive(place.node) && leadership.may_succeed(place.node))
+            });
         if let Some(target) = target {
             controller.group.quiescer.asked(CONTROLLER, now);
             controller.group.shards.spawn(async move {

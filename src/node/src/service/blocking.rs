@@ -117,7 +117,7 @@ impl Outbox {
         let (verb, home) = (WAKES, waiter.home);
         let message = self.open(Head { verb, shard, home });
         message.put_u64_le(waiter.number);
-        message.put_u8((wake == Wake::Crowded).into());
+        message.put_u8((wake == Wake::OverLimit).into());
     }
 }
 
@@ -246,7 +246,7 @@ impl Blocking {
             self.leaders.clear();
             self.wake_stranded(cx);
             for (number, client) in self.clients.iter().filter(|(_, client)| !client.is_attempting) {
-                tell(&mut self.outbox, (self.home, *number), client, false, cx);
+                notify(&mut self.outbox, (self.home, *number), client, false, cx);
             }
         }
     }
@@ -294,7 +294,7 @@ impl Blocking {
         let waiter = (self.home, wait.waiter);
         if wait.keys.is_empty() {
             if let Some(client) = self.clients.remove(&wait.waiter) {
-                tell(&mut self.outbox, waiter, &client, true, cx);
+                notify(&mut self.outbox, waiter, &client, true, cx);
             }
             return;
         }
@@ -314,10 +314,10 @@ impl Blocking {
             is_attempting: false,
         });
         if client.queues != queues {
-            tell(&mut self.outbox, waiter, client, true, cx);
+            notify(&mut self.outbox, waiter, client, true, cx);
         }
         (client.queues, client.is_attempting) = (queues, false);
-        tell(&mut self.outbox, waiter, client, false, cx);
+        notify(&mut self.outbox, waiter, client, false, cx);
     }
 
     fn leader(&self, shard: u16, cx: &Context<'_>) -> u64 {
@@ -386,7 +386,7 @@ impl Blocking {
             self.woken.push((
                 number,
                 if is_over_limit {
-                    Wake::Crowded
+                    Wake::OverLimit
                 } else {
                     Wake::Ready { shard }
                 },
@@ -413,7 +413,7 @@ impl Blocking {
             self.tables.entry(head.shard).or_default(),
         );
         if !table.set(waiter, (since, now), &queues, room_bytes) {
-            self.outbox.wake(head.shard, waiter, Wake::Crowded);
+            self.outbox.wake(head.shard, waiter, Wake::OverLimit);
         }
         Some(())
     }
@@ -431,7 +431,7 @@ fn is_reachable(shard: u16, cx: &Context<'_>) -> bool {
 }
 
 /// Queues a client's wait for each of its shards, or that it `has_left`.
-fn tell(outbox: &mut Outbox, (home, number): ((u64, u16), u64), client: &Client, has_left: bool, cx: &Context<'_>) {
+fn notify(outbox: &mut Outbox, (home, number): ((u64, u16), u64), client: &Client, has_left: bool, cx: &Context<'_>) {
     let mut shards: BTreeMap<u16, Vec<&Bytes>> = BTreeMap::new();
     for (slot, queue) in &client.queues {
         shards

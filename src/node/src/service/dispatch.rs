@@ -622,7 +622,7 @@ impl<'t> Dispatcher<'_, 't> {
         let ShardSession { id: session, shard } = request;
         let lacks_room = |table: &session::SessionTable| table.is_nearly_full() && !table.contains(session);
         if request.is_low_priority() && self.shards.member_mut(shard).with_sessions(lacks_room) == Some(true) {
-            return self.replies.sessions_crowded(shard, origin);
+            return self.replies.sessions_over_limit(shard, origin);
         }
         self.batcher
             .add_operation(shard, Waiter::new(origin), batch::Operation::OpenSession { session });

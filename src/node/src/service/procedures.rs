@@ -24,7 +24,7 @@
 //!
 //! | module | mechanism |
 //! |---|---|
-//! | `lines`, `fairness` | the procedures that wait, and how they share the core |
+//! | `wait_queues`, `fairness` | the procedures that wait, and how they share the core |
 //! | `round` | the procedures of one entry |
 //! | `running`, `draft` | one running procedure, and its view of the shard |
 //! | `catalog` | a request about the libraries of functions |
@@ -35,11 +35,11 @@
 mod catalog;
 mod draft;
 mod fairness;
-mod lines;
 mod long_running;
 mod memory_guard;
 mod round;
 mod running;
+mod wait_queues;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -59,11 +59,11 @@ use generation_redis::procedure::{Finished, Runner};
 
 use self::draft::{Terms, Work};
 use self::fairness::{Pace, Permit};
-use self::lines::{Lines, Total};
 use self::long_running::{Basis, Long};
 pub(super) use self::long_running::{WAIT_FACTOR, time_for};
 use self::round::{Round, Turn};
 use self::running::{Running, Tools};
+use self::wait_queues::{Total, WaitQueues};
 use super::access::{Access, Caller};
 use super::accounts::Account;
 use super::budgets::Budgets;
@@ -110,7 +110,7 @@ impl Queued {
 
 /// The procedures of one shard, or those without keys.
 struct Queue {
-    lines: Lines,
+    wait_queues: WaitQueues,
     /// Procedures that have come since the proposer last heard of any.
     arrived: usize,
     /// A round whose entry is open for a suspended procedure.
@@ -125,9 +125,9 @@ struct Queue {
 }
 
 impl Queue {
-    fn new(lines: Lines) -> Self {
+    fn new(wait_queues: WaitQueues) -> Self {
         Self {
-            lines,
+            wait_queues,
             arrived: 0,
             round: None,
             long: None,
@@ -192,9 +192,9 @@ impl Procedures {
         let queue = self
             .queues
             .entry(shard)
-            .or_insert_with(|| Queue::new(Lines::new(Rc::clone(&self.queued))));
+            .or_insert_with(|| Queue::new(WaitQueues::new(Rc::clone(&self.queued))));
         let requests = 1 + usize::from(procedure.batched);
-        match queue.lines.push(procedure, self.queue_limit_bytes) {
+        match queue.wait_queues.push(procedure, self.queue_limit_bytes) {
             Some(refused) => replies.busy(refused.origin),
             None => queue.arrived += requests,
         }
@@ -232,7 +232,7 @@ impl Procedures {
     #[inline]
     pub(super) fn follow_evictions(&mut self, shard: u16, member: &Member) {
         if matches!(member, Member::Standalone(standalone) if standalone.is_evicting()) {
-            let new = || Queue::new(Lines::new(Rc::clone(&self.queued)));
+            let new = || Queue::new(WaitQueues::new(Rc::clone(&self.queued)));
             self.queues.entry(Some(shard)).or_insert_with(new);
             self.has_work = true;
         }
@@ -267,12 +267,13 @@ impl Procedures {
         self.has_work = false;
         for shard in order {
             let mut queue = self.queues.remove(&shard).expect("invariant: it was listed just now");
-            let is_next = queue.is_paused() || least_work.is_none_or(|least| queue.lines.least_work() <= Some(least));
+            let is_next =
+                queue.is_paused() || least_work.is_none_or(|least| queue.wait_queues.least_work() <= Some(least));
             let has_time = is_next && self.work_done() < self.turn_work.1;
             if has_time {
                 self.last = shard;
             }
-            while let Some(procedure) = queue.lines.pop_overdue(Some(now)) {
+            while let Some(procedure) = queue.wait_queues.pop_overdue(Some(now)) {
                 cx.executor.replies.busy(procedure.origin);
             }
             let (can_go_on, is_awaited) = match shard {
@@ -280,7 +281,7 @@ impl Procedures {
                 None => (self.advance_keyless(&mut queue, has_time, cx), false),
             };
             self.has_work |= can_go_on;
-            if is_awaited || !queue.lines.is_empty() || queue.is_paused() {
+            if is_awaited || !queue.wait_queues.is_empty() || queue.is_paused() {
                 self.queues.insert(shard, queue);
             }
         }
@@ -301,7 +302,7 @@ impl Procedures {
         let is_paused = self.queues.values().any(Queue::is_paused);
         let is_scarce = std::mem::replace(&mut self.was_paused, is_paused) || is_paused;
         let waiting = self.queues.values().filter(|queue| !queue.is_paused());
-        is_scarce.then(|| waiting.filter_map(|queue| queue.lines.least_work()).min())?
+        is_scarce.then(|| waiting.filter_map(|queue| queue.wait_queues.least_work()).min())?
     }
 
     /// Runs procedures that have no keys, and so no entry to wait for. One that pauses while the core has a long procedure starts again
@@ -310,7 +311,7 @@ impl Procedures {
         let now = cx.executor.moment.now;
         cx.executor.time = ShardTime::of_wall_clock(cx.executor.moment.clock.wall_ms);
         if self.permit.is_free() {
-            queue.lines.unpark();
+            queue.wait_queues.unpark();
         }
         let tools = &mut Tools {
             runner: &mut self.runner,
@@ -331,7 +332,7 @@ impl Procedures {
             && tools.runner.has_room()
             && tools.runner.work().wrapping_sub(before) < most
             && let Some(procedure) = queue
-                .lines
+                .wait_queues
                 .pop(now, |procedure| procedure.is_long && !self.permit.is_free())
         {
             let mut running = Running::start(procedure, self.spare.take().unwrap_or_default(), None, tools);
@@ -345,7 +346,7 @@ impl Procedures {
                     self.permit.take(now);
                     queue.long = Some(Box::new(Long::new(running, Basis::new(None, 0), None)));
                 }
-                None => queue.lines.push_front(
+                None => queue.wait_queues.push_front(
                     Queued {
                         is_long: true,
                         ..running.procedure
@@ -361,7 +362,7 @@ impl Procedures {
             queue.long = None;
             self.permit.release(now);
         }
-        queue.long.is_some() || (queue.lines.has_ready() && self.runner.has_room())
+        queue.long.is_some() || (queue.wait_queues.has_ready() && self.runner.has_room())
     }
 
     /// Returns whether it can go on at once, and whether other requests wait for its procedures.
@@ -383,12 +384,13 @@ impl Procedures {
             self.permit.is_free(),
         );
         if std::mem::replace(&mut queue.parked_under, obstacles) != obstacles {
-            queue.lines.unpark();
+            queue.wait_queues.unpark();
         }
         let is_admitted = admit(shard, queue, member, cx.executor);
         let wants_entry = |queue: &Queue, runner: &Runner, budgets: &Budgets| {
             let long_goes_on = queue.long.is_some() && !budgets.is_borrowing(shard);
-            is_admitted && (queue.round.is_some() || long_goes_on || (queue.lines.has_ready() && runner.has_room()))
+            is_admitted
+                && (queue.round.is_some() || long_goes_on || (queue.wait_queues.has_ready() && runner.has_room()))
         };
         let wish = |queue: &Queue, is_wanted: bool| match (is_wanted, queue.is_behind) {
             (false, _) => proposer::Procedures::None,
@@ -410,7 +412,8 @@ impl Procedures {
             Member::Elsewhere => (false, false),
             Member::Standalone(standalone) => {
                 cx.executor.resume_standalone(shard, standalone);
-                let has_changed = standalone.shard().has_slot_lock() != queue.parked_under.0 && !queue.lines.is_empty();
+                let has_changed =
+                    standalone.shard().has_slot_lock() != queue.parked_under.0 && !queue.wait_queues.is_empty();
                 (is_wanted || has_changed || standalone.has_work(), !standalone.is_idle())
             }
             Member::Group(group) => {
@@ -419,7 +422,7 @@ impl Procedures {
                     group.proposing(times, proposer::Proposer::send_backlog);
                 }
                 // Otherwise its proposer wakes the core.
-                let has_changed = is_open && !queue.lines.is_empty();
+                let has_changed = is_open && !queue.wait_queues.is_empty();
                 (has_changed || (is_wanted && (is_open || !has_time)), false)
             }
         };
@@ -463,7 +466,7 @@ impl Procedures {
                 access: cx.access,
                 terms,
             },
-            lines: &mut queue.lines,
+            wait_queues: &mut queue.wait_queues,
             long: &mut queue.long,
             permit: &mut self.permit,
             spare: &mut self.spare,
@@ -490,7 +493,7 @@ impl Procedures {
                 .defers_procedure((shard, member), asker, need.bytes, replies, now)
             {
                 procedure.need = Some(need);
-                queue.lines.push_front(procedure, now);
+                queue.wait_queues.push_front(procedure, now);
             }
         }
     }
@@ -523,7 +526,7 @@ fn admit(shard: u16, queue: &mut Queue, member: &mut Member, executor: &mut Exec
             }
         },
     };
-    while let Some(procedure) = queue.lines.pop_overdue(None) {
+    while let Some(procedure) = queue.wait_queues.pop_overdue(None) {
         executor.replies.not_executed(shard, procedure.origin, refused);
     }
     // It is outdated in the next turn.

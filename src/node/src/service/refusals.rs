@@ -26,7 +26,7 @@ const OVERLOAD_RETRY: Duration = Duration::from_millis(20);
 const LOAN_RETRY: Duration = Duration::from_millis(20);
 
 /// How long a client waits for sessions or idempotency keys to expire.
-const CROWDED_RETRY: Duration = Duration::from_secs(10);
+const OVER_LIMIT_RETRY: Duration = Duration::from_secs(10);
 
 const SPLITTING: &str = "the shard is being split";
 
@@ -164,16 +164,16 @@ impl Replies {
     }
 
     /// Refuses a new low-priority session.
-    pub(super) fn sessions_crowded(&mut self, shard: u16, origin: Origin) {
+    pub(super) fn sessions_over_limit(&mut self, shard: u16, origin: Origin) {
         let message = "the shard remembers too many idempotency keys: retry later, or lower `sessions.idle_timeout`";
-        self.retry_after(shard, origin, CROWDED_RETRY, message);
+        self.retry_after(shard, origin, OVER_LIMIT_RETRY, message);
     }
 
     /// Refuses a new idempotency key, or a write under one.
     pub(super) fn keys_full(&mut self, shard: u16, origin: Origin) {
         let message = "this identity has used up its room for idempotency keys in the shard: retry later, raise \
                        `sessions.idempotency_memory`, or lower `sessions.idle_timeout`";
-        self.retry_after(shard, origin, CROWDED_RETRY, message);
+        self.retry_after(shard, origin, OVER_LIMIT_RETRY, message);
     }
 
     /// `age` bounds how old this replica's state is.

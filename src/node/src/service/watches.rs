@@ -206,7 +206,7 @@ impl Watches {
     pub(super) fn has_work(&self, channels: &Channels) -> bool {
         !self.ready.is_empty()
             || self.shared.has_turn()
-            || self.histories.has_news()
+            || self.histories.has_ready_shards()
             || self.polls.has_work()
             || channels.has_watcher_events()
             || self.pacer.has_turn(channels)
@@ -214,7 +214,7 @@ impl Watches {
 
     /// Follows a reading of the memory pool, within `caps`.
     pub(super) fn follow_pool(&mut self, room: &Room, caps: &NodeLimits) {
-        self.most = room.seats(self.cost, COST_BYTES, LEAST_COST, caps.watched_shards);
+        self.most = room.count_limit(self.cost, COST_BYTES, LEAST_COST, caps.watched_shards);
     }
 
     /// Whether this watch fits an account's share of the watched shards.
@@ -431,12 +431,12 @@ impl Watches {
                 self.remember(shard, now, shards);
             }
         }
-        for shard in self.histories.take_news() {
+        for shard in self.histories.take_ready_shards() {
             self.polls.note_news(shard);
             let (followers, mut woken) = (&mut self.shards[usize::from(shard)].followers, None);
             shards.with_history(shard, &mut |history, reached| {
                 if let Some(history) = history {
-                    history.told();
+                    history.mark_notified();
                     let mut numbers = followers.wake_if_split(reached.end_slot);
                     numbers.extend(followers.wake_concerned(history, reached.epoch));
                     woken = Some(numbers);

@@ -112,7 +112,7 @@ impl Assignment {
     }
 
     /// The shards of a core whose location other nodes may not know.
-    pub(crate) fn worth_telling(&self, core: CoreId) -> Vec<u16> {
+    pub(crate) fn shards_to_announce(&self, core: CoreId) -> Vec<u16> {
         let moved = self.0.moved.borrow();
         moved
             .iter()
@@ -146,21 +146,23 @@ pub(crate) async fn exchange(env: &Env, own: Held, early: &mut Vec<(CoreId, Mesh
             Runtime::sleep(LOOK).await;
         }
     }
-    let mut told: Vec<Option<Held>> = vec![None; usize::from(cores)];
-    told[usize::from(core)] = Some(own);
+    let mut reported: Vec<Option<Held>> = vec![None; usize::from(cores)];
+    reported[usize::from(core)] = Some(own);
     loop {
         env.mesh_receive(MESSAGES, early);
         let mut rest = Vec::new();
         for (from, message) in early.drain(..) {
             match message {
                 // A second one from the same core belongs to the next exchange.
-                MeshMessage::Held(held) if told[usize::from(from)].is_none() => told[usize::from(from)] = Some(held),
+                MeshMessage::Held(held) if reported[usize::from(from)].is_none() => {
+                    reported[usize::from(from)] = Some(held);
+                }
                 message => rest.push((from, message)),
             }
         }
         *early = rest;
-        if told.iter().all(Option::is_some) {
-            return told.into_iter().collect();
+        if reported.iter().all(Option::is_some) {
+            return reported.into_iter().collect();
         }
         if env.stopping() {
             return None;
@@ -216,8 +218,11 @@ mod tests {
         assert_eq!(same.changes(), 0);
         assignment.set(1, 0);
         assert_eq!((same.core(1), same.changes()), (0, 1));
-        assert_eq!((same.worth_telling(0), same.worth_telling(1)), (vec![1], vec![]));
+        assert_eq!(
+            (same.shards_to_announce(0), same.shards_to_announce(1)),
+            (vec![1], vec![])
+        );
         let read_back = Assignment::of(4, &[held(&[], &[]), held(&[2], &[])]).unwrap();
-        assert_eq!(read_back.worth_telling(1), [2]);
+        assert_eq!(read_back.shards_to_announce(1), [2]);
     }
 }

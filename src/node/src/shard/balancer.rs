@@ -136,11 +136,11 @@ mod tests {
 
     #[test]
     fn in_a_grown_cluster_a_core_that_leads_nothing_gets_an_idle_shard() {
-        let crowded = [(0, 0, None), (3, 0, None), (1, 1, None)];
-        assert_eq!(moves_in(&crowded, true)[0], (3, 3, 2));
-        assert_eq!(moves_in(&crowded, false), []);
-        assert_eq!(moves_in(&crowded[1..], true), []);
-        assert_eq!(moves_in(&[&crowded[..], &[(2, 2, None)]].concat(), true), []);
+        let uneven = [(0, 0, None), (3, 0, None), (1, 1, None)];
+        assert_eq!(moves_in(&uneven, true)[0], (3, 3, 2));
+        assert_eq!(moves_in(&uneven, false), []);
+        assert_eq!(moves_in(&uneven[1..], true), []);
+        assert_eq!(moves_in(&[&uneven[..], &[(2, 2, None)]].concat(), true), []);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use generation_engine::batch::{BatchWriter, MAX_OPERATIONS, Operation, PushError
 use generation_engine::machine::{Machine, Reply};
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::session::SessionWrite;
-use generation_engine::{Change, Command, Need, Shard, SweepBudget, Tell, Version, Victim};
+use generation_engine::{Change, Command, Need, Notifier, Shard, SweepBudget, Version, Victim};
 use generation_raft::history::History;
 
 use super::evictions::{Evictions, may_defer};
@@ -82,7 +82,7 @@ impl Entry<'_> {
 
     /// Calls `work` with the state, and with who is to be told of its changes.
     #[inline]
-    pub(crate) fn telling<T>(&mut self, work: impl FnOnce(&mut Machine, Tell<'_>) -> T) -> T {
+    pub(crate) fn with_notifier<T>(&mut self, work: impl FnOnce(&mut Machine, Notifier<'_>) -> T) -> T {
         let Some(history) = &mut self.history else {
             return work(self.machine, None);
         };
@@ -91,7 +91,7 @@ impl Entry<'_> {
             self.machine,
             Some(&mut |change: Change<'_>| history.hold(index, &change)),
         );
-        if self.machine.shard_mut().take_untold() {
+        if self.machine.shard_mut().take_unreported() {
             history.lose(index);
         }
         result
@@ -109,9 +109,9 @@ impl Entry<'_> {
             return Err(PushError::Full);
         }
         let ordinal = self.log(operation)?;
-        let reply = self.telling(|machine, tell| match tell {
+        let reply = self.with_notifier(|machine, notify| match notify {
             None => machine.apply_operation(operation),
-            Some(tell) => machine.apply_operation_telling(operation, tell),
+            Some(notify) => machine.apply_operation_notifying(operation, notify),
         });
         Ok((ordinal, reply))
     }

@@ -398,7 +398,7 @@ impl Group {
         for place in members.all.values().filter(|place| place.node != self.context.node) {
             self.context
                 .transport
-                .tell(place.node, self.shard, kind.code(), message.clone());
+                .notify(place.node, self.shard, kind.code(), message.clone());
         }
     }
 

@@ -20,7 +20,7 @@ const AGREED: u64 = 5;
 const FEW: u64 = 32;
 
 /// The reported load is updated when it is off by this fraction.
-const TOLD: u64 = 32;
+const REPORT_THRESHOLD_DIVISOR: u64 = 32;
 
 /// Fixed-point scale of the averages, so that low rates are not rounded away.
 const UNIT: u64 = 256;
@@ -97,7 +97,7 @@ impl Meter {
             self.last_reported = None;
         } else if self
             .last_reported
-            .is_none_or(|reported| (reported * UNIT).abs_diff(self.slow) > self.slow / TOLD)
+            .is_none_or(|reported| (reported * UNIT).abs_diff(self.slow) > self.slow / REPORT_THRESHOLD_DIVISOR)
         {
             self.last_reported = Some(self.slow / UNIT);
         }
@@ -110,13 +110,13 @@ mod tests {
     use super::*;
 
     /// The load reported after each second of these rates.
-    fn told(meter: &mut Meter, start: Instant, rates: impl IntoIterator<Item = u64>) -> Vec<Option<u64>> {
+    fn reported(meter: &mut Meter, start: Instant, rates: impl IntoIterator<Item = u64>) -> Vec<Option<u64>> {
         let seconds = 1_u32..;
-        let tell = |(second, rate)| {
+        let notify = |(second, rate)| {
             meter.count(rate);
             meter.load(start + SAMPLE * second, true)
         };
-        seconds.zip(rates).map(tell).collect()
+        seconds.zip(rates).map(notify).collect()
     }
 
     #[test]
@@ -125,7 +125,7 @@ mod tests {
         let start = Instant::now();
         let mut meter = Meter::default();
         assert_eq!(meter.load(start, true), None);
-        let all = told(&mut meter, start, [vec![0; 20], vec![1000; 60]].concat());
+        let all = reported(&mut meter, start, [vec![0; 20], vec![1000; 60]].concat());
         let first = LEAST as usize - 1;
         assert_eq!(all[..first], vec![None; first], "not before enough was measured");
         assert_eq!(all[first..20], vec![Some(0); 20 - first]);
@@ -149,7 +149,7 @@ mod tests {
         let mut meter = Meter::default();
         meter.load(start, true);
         let rates = (0..300_u64).map(|second| 800 + second.wrapping_mul(0x9e37_79b9_7f4a_7c15) % 401);
-        let all = told(&mut meter, start, rates);
+        let all = reported(&mut meter, start, rates);
         assert!(all.iter().flatten().all(|load| (850..=1150).contains(load)), "{all:?}");
         assert!(all[299].is_some());
     }

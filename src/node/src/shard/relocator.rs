@@ -52,7 +52,7 @@ use crate::cluster::splitter::is_splitting;
 use crate::shard::assignment::Assignment;
 
 /// Timeout of one step on the other core, whose disk may be busy with a long log.
-const PATIENCE: Duration = Duration::from_secs(10);
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for transferring leadership and completing pending proposals.
 const LEAVING: Duration = Duration::from_secs(5);
@@ -204,15 +204,15 @@ impl Relocator {
     }
 
     /// Announces to another node the shards of this core that it may look for on other cores.
-    pub(crate) fn tell(&self, node: u64) {
-        for shard in self.parts.assignment.worth_telling(self.parts.core) {
-            self.tell_of(node, shard);
+    pub(crate) fn notify(&self, node: u64) {
+        for shard in self.parts.assignment.shards_to_announce(self.parts.core) {
+            self.notify_of(node, shard);
         }
     }
 
-    fn tell_of(&self, node: u64, shard: u16) {
+    fn notify_of(&self, node: u64, shard: u16) {
         let core = Bytes::copy_from_slice(&self.parts.core.to_le_bytes());
-        self.parts.transport.tell(node, shard, Kind::Assignment.code(), core);
+        self.parts.transport.notify(node, shard, Kind::Assignment.code(), core);
     }
 
     /// Whether this core owns a shard.
@@ -422,11 +422,11 @@ impl Relocator {
         );
         async move {
             self.queue(to, queued).await;
-            let done = Runtime::timeout(PATIENCE, receiver).await;
+            let done = Runtime::timeout(STEP_TIMEOUT, receiver).await;
             self.asked.borrow_mut().remove(&(shard, number));
             let done = match done {
                 Ok(Ok(done)) => done,
-                Ok(Err(_)) | Err(_) => Err(format!("no response for {} s", PATIENCE.as_secs())),
+                Ok(Err(_)) | Err(_) => Err(format!("no response for {} s", STEP_TIMEOUT.as_secs())),
             };
             done.map_err(|reason| RelocationError::NotTaken { core: to, reason })
         }
@@ -539,7 +539,7 @@ impl Relocator {
         let Placement { node, views, .. } = &*self.parts.placement;
         let others = views.with(|view| view.members.keys().copied().collect::<Vec<u64>>());
         for other in others.into_iter().filter(|other| other != node) {
-            self.tell_of(other, shard);
+            self.notify_of(other, shard);
         }
         (self.parts.wake)();
     }

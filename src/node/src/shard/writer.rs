@@ -540,7 +540,7 @@ impl<K> Writer<K> {
                 let ordinal = Some((first + place) as u32);
                 landings.extend(token_of(place).map(|Waiter { token, .. }| Landing { token, ordinal, reply }));
             };
-            entry.telling(|machine, tell| machine.apply_operations(parsed.as_slice(), each, tell));
+            entry.with_notifier(|machine, notify| machine.apply_operations(parsed.as_slice(), each, notify));
             self.spare = parsed.into_spare();
             open.batch.append(gathered.batch);
             return None;

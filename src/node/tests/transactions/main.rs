@@ -56,7 +56,7 @@ impl Replica {
         let (index, mut replies, mut last) = (self.machine.log_index() + 1, Vec::new(), 0);
         self.changes.clear();
         let batch = Batch::parse(&entry).unwrap();
-        self.machine.apply_telling(
+        self.machine.apply_notifying(
             index,
             &batch,
             |_, reply| replies.push(reply),

@@ -49,10 +49,10 @@ impl Replica {
             for step in *steps {
                 unit.execute(shard, self.database, &tolerant(&[*step])).unwrap();
             }
-            let mut tell = |change: generation_engine::Change<'_>| {
+            let mut notify = |change: generation_engine::Change<'_>| {
                 self.changes.push((change.kind, change.key.to_vec(), change.continues));
             };
-            let kept = unit.keep(shard, &mut effects, admission(stage), Some(&mut tell));
+            let kept = unit.keep(shard, &mut effects, admission(stage), Some(&mut notify));
             kept.inspect_err(|_| unit.discard(shard))?;
         }
         Ok(Procedure(effects, shard.current_index() - 1, stage))
@@ -67,7 +67,7 @@ impl Replica {
     }
 
     /// The changes of each unit of the last entry, by key.
-    fn told(&self) -> Vec<BTreeMap<&[u8], ChangeKind>> {
+    fn reported(&self) -> Vec<BTreeMap<&[u8], ChangeKind>> {
         let units = self.changes.split_inclusive(|(.., continues)| !continues);
         // A unit removes an expired entry that it writes and deletes again, and a transaction leaves it to the sweep.
         let writes = units.map(|unit| unit.iter().filter(|(kind, ..)| *kind != ChangeKind::Expire));
@@ -166,7 +166,7 @@ fn effects_leave_the_entries_and_events_that_their_transactions_would() {
         let replies = led.apply(&operations);
         assert_eq!(applied(&replies[1]), (second.len() as u16, None));
         assert_eq!(led.entries(), direct.entries(), "{units:?}");
-        assert_eq!(led.told(), direct.told(), "{units:?}");
+        assert_eq!(led.reported(), direct.reported(), "{units:?}");
         assert_eq!(led.changes, leader.changes, "{units:?}");
         assert_eq!(led.machine.state_hash(), leader.machine.state_hash(), "{units:?}");
         let announced: u64 = operations.iter().map(Operation::max_cost).sum();

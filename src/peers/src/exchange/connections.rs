@@ -38,7 +38,7 @@ pub(super) struct Connection {
     /// The measurement up to which lost packets were counted, and frames of stream data as signs of life.
     pub(super) counted: Path,
     /// When more frames were last counted, and when it was pinged since, if the failure detector does not cover it.
-    pub(super) heard_at: Instant,
+    pub(super) last_received_at: Instant,
     pub(super) pinged_at: Option<Instant>,
     pub(super) lanes: [Option<Lane>; LANES],
     pub(super) backlog: Backlog,
@@ -110,7 +110,7 @@ impl ConnectionTable {
             began: now,
             path: Path::default(),
             counted: Path::default(),
-            heard_at: now,
+            last_received_at: now,
             pinged_at: None,
             lanes: [None, None],
             backlog: Backlog::default(),

@@ -41,7 +41,7 @@ pub(super) struct Node {
     /// It is down, and that is confirmed: see [`PeerLiveness::has_exited`].
     pub(super) has_exited: bool,
     /// When its last message arrived.
-    pub(super) heard_at: Option<Instant>,
+    pub(super) last_received_at: Option<Instant>,
     /// It was sent more than control messages since the failure detector was last told so.
     pub(super) was_sent_traffic: bool,
     /// Core 0 monitors it through a third node.
@@ -157,7 +157,7 @@ impl NodeTable {
             alive: false,
             removed: false,
             has_exited: false,
-            heard_at: None,
+            last_received_at: None,
             was_sent_traffic: false,
             is_relayed: false,
             incarnation: 0,

@@ -132,7 +132,8 @@ impl Exchange {
                 self.greeted(driver, index, link);
                 self.monitor.ask_time(&mut self.pool, now_ms, key, link);
             }
-            self.monitor.heard(&mut self.pool, driver, (node, is_relayed), false);
+            self.monitor
+                .note_message(&mut self.pool, driver, (node, is_relayed), false);
             return Ok(());
         }
         connection.last_used = self.pool.now;
@@ -206,7 +207,7 @@ impl Exchange {
                 .control(&mut self.pool, now_ms, key, node, message.kind, &message.payload),
         }
         self.monitor
-            .heard(&mut self.pool, driver, (node, is_relayed), !is_control);
+            .note_message(&mut self.pool, driver, (node, is_relayed), !is_control);
         Ok(())
     }
 }

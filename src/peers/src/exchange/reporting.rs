@@ -23,7 +23,7 @@ impl Pool {
         let contacts = monitored.filter_map(|(index, node)| {
             Some(Contact {
                 node: node.id,
-                heard_at: node.heard_at?,
+                last_received_at: node.last_received_at?,
                 rtt: self.rtt(index),
                 packets: node.packets,
             })

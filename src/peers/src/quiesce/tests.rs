@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use super::*;
 use clock::origin;
 
-const PATIENCE: Duration = Duration::from_millis(100);
+const WAIT_TIMEOUT: Duration = Duration::from_millis(100);
 
 fn local(leader: u64) -> Local {
     Local {
@@ -51,24 +51,24 @@ fn idle(leader: &mut Quiescence, now: Instant, followers: &[Follower]) -> Vec<Ac
     acts(|mut act| leader.on_idle(now, &local(1), followers, &mut act))
 }
 
-fn tell(to: &mut Quiescence, now: Instant, from: u64, message: Quiesce, local: &Local) -> Vec<Action> {
+fn notify(to: &mut Quiescence, now: Instant, from: u64, message: Quiesce, local: &Local) -> Vec<Action> {
     acts(|mut act| to.on_message(now, from, message, local, &mut act))
 }
 
 /// A leader on node 1 whose two followers have accepted.
 fn still_leader(now: Instant) -> Quiescence {
-    let mut leader = Quiescence::new(5, 1, PATIENCE);
+    let mut leader = Quiescence::new(5, 1, WAIT_TIMEOUT);
     idle(&mut leader, now, &[follower(2), follower(3)]);
     for node in [2, 3] {
-        tell(&mut leader, now, node, message(QuiesceVerb::Accept), &local(1));
+        notify(&mut leader, now, node, message(QuiesceVerb::Accept), &local(1));
     }
     assert!(leader.is_still());
     leader
 }
 
 fn still_follower(node: u64, now: Instant) -> Quiescence {
-    let mut replica = Quiescence::new(5, node, PATIENCE);
-    let acts = tell(&mut replica, now, 1, message(QuiesceVerb::Propose), &local(1));
+    let mut replica = Quiescence::new(5, node, WAIT_TIMEOUT);
+    let acts = notify(&mut replica, now, 1, message(QuiesceVerb::Propose), &local(1));
     assert_eq!(acts, [Action::StopClock, Action::Send(1, message(QuiesceVerb::Accept))]);
     replica
 }
@@ -76,7 +76,7 @@ fn still_follower(node: u64, now: Instant) -> Quiescence {
 #[test]
 fn the_leader_stops_when_all_have_accepted_and_not_before() {
     let now = origin();
-    let mut leader = Quiescence::new(5, 1, PATIENCE);
+    let mut leader = Quiescence::new(5, 1, WAIT_TIMEOUT);
     let propose = message(QuiesceVerb::Propose);
     assert_eq!(
         idle(&mut leader, now, &[follower(2), follower(3)]),
@@ -84,9 +84,9 @@ fn the_leader_stops_when_all_have_accepted_and_not_before() {
     );
     assert_eq!(idle(&mut leader, now, &[follower(2), follower(3)]), [], "asked already");
     let accept = message(QuiesceVerb::Accept);
-    assert_eq!(tell(&mut leader, now, 2, accept, &local(1)), []);
-    assert_eq!(tell(&mut leader, now, 2, accept, &local(1)), [], "twice is once");
-    assert_eq!(tell(&mut leader, now, 3, accept, &local(1)), [Action::StopClock]);
+    assert_eq!(notify(&mut leader, now, 2, accept, &local(1)), []);
+    assert_eq!(notify(&mut leader, now, 2, accept, &local(1)), [], "twice is once");
+    assert_eq!(notify(&mut leader, now, 3, accept, &local(1)), [Action::StopClock]);
     assert!(leader.is_still());
     assert_eq!(idle(&mut leader, now, &[follower(2), follower(3)]), []);
 }
@@ -104,7 +104,7 @@ fn nothing_is_proposed_that_could_not_hold() {
         ..follower(node)
     };
     for followers in [[follower(2), lagging], [dead(2), dead(3)]] {
-        let mut leader = Quiescence::new(5, 1, PATIENCE);
+        let mut leader = Quiescence::new(5, 1, WAIT_TIMEOUT);
         assert_eq!(idle(&mut leader, now, &followers), []);
     }
     for local in [
@@ -118,22 +118,22 @@ fn nothing_is_proposed_that_could_not_hold() {
         },
         local(2),
     ] {
-        let mut leader = Quiescence::new(5, 1, PATIENCE);
+        let mut leader = Quiescence::new(5, 1, WAIT_TIMEOUT);
         let followers = [follower(2), follower(3)];
         assert_eq!(acts(|mut act| leader.on_idle(now, &local, &followers, &mut act)), []);
     }
     // A dead minority is not waited for.
-    let mut leader = Quiescence::new(5, 1, PATIENCE);
+    let mut leader = Quiescence::new(5, 1, WAIT_TIMEOUT);
     let propose = message(QuiesceVerb::Propose);
     assert_eq!(
         idle(&mut leader, now, &[follower(2), dead(3)]),
         [Action::Send(2, propose)]
     );
     let accept = message(QuiesceVerb::Accept);
-    assert_eq!(tell(&mut leader, now, 2, accept, &local(1)), [Action::StopClock]);
+    assert_eq!(notify(&mut leader, now, 2, accept, &local(1)), [Action::StopClock]);
     // A replica alone has nobody to ask.
     assert_eq!(
-        idle(&mut Quiescence::new(5, 1, PATIENCE), now, &[]),
+        idle(&mut Quiescence::new(5, 1, WAIT_TIMEOUT), now, &[]),
         [Action::StopClock]
     );
 }
@@ -154,16 +154,16 @@ fn a_follower_that_knows_otherwise_declines() {
             ..local(1)
         },
     ] {
-        let mut replica = Quiescence::new(5, 2, PATIENCE);
+        let mut replica = Quiescence::new(5, 2, WAIT_TIMEOUT);
         let decline = Action::Send(1, message(QuiesceVerb::Decline));
         assert_eq!(
-            tell(&mut replica, now, 1, message(QuiesceVerb::Propose), &other),
+            notify(&mut replica, now, 1, message(QuiesceVerb::Propose), &other),
             [decline]
         );
         // One that stood still runs again.
         let mut replica = still_follower(2, now);
         assert_eq!(
-            tell(&mut replica, now, 1, message(QuiesceVerb::Propose), &other),
+            notify(&mut replica, now, 1, message(QuiesceVerb::Propose), &other),
             [Action::StartClock, decline]
         );
     }
@@ -173,21 +173,24 @@ fn a_follower_that_knows_otherwise_declines() {
 fn a_proposal_that_failed_is_not_repeated_at_once() {
     let now = origin();
     let followers = [follower(2), follower(3)];
-    let mut leader = Quiescence::new(5, 1, PATIENCE);
+    let mut leader = Quiescence::new(5, 1, WAIT_TIMEOUT);
     idle(&mut leader, now, &followers);
-    assert_eq!(tell(&mut leader, now, 2, message(QuiesceVerb::Decline), &local(1)), []);
-    assert_eq!(idle(&mut leader, now + PATIENCE, &followers), []);
-    assert_eq!(leader.next_deadline(), Some(now + PATIENCE * 4));
-    let again = now + PATIENCE * 4;
+    assert_eq!(
+        notify(&mut leader, now, 2, message(QuiesceVerb::Decline), &local(1)),
+        []
+    );
+    assert_eq!(idle(&mut leader, now + WAIT_TIMEOUT, &followers), []);
+    assert_eq!(leader.next_deadline(), Some(now + WAIT_TIMEOUT * 4));
+    let again = now + WAIT_TIMEOUT * 4;
     assert_eq!(idle(&mut leader, again, &followers).len(), 2);
     // Nor is one that was not answered.
-    assert_eq!(leader.next_deadline(), Some(again + PATIENCE));
-    assert_eq!(idle(&mut leader, again + PATIENCE, &followers), []);
-    assert_eq!(idle(&mut leader, again + PATIENCE * 5, &followers).len(), 2);
+    assert_eq!(leader.next_deadline(), Some(again + WAIT_TIMEOUT));
+    assert_eq!(idle(&mut leader, again + WAIT_TIMEOUT, &followers), []);
+    assert_eq!(idle(&mut leader, again + WAIT_TIMEOUT * 5, &followers).len(), 2);
     // Who accepts what is asked for no more is woken.
-    let mut leader = Quiescence::new(5, 1, PATIENCE);
+    let mut leader = Quiescence::new(5, 1, WAIT_TIMEOUT);
     assert_eq!(
-        tell(&mut leader, now, 2, message(QuiesceVerb::Accept), &local(1)),
+        notify(&mut leader, now, 2, message(QuiesceVerb::Accept), &local(1)),
         [Action::Send(2, wake())]
     );
 }
@@ -204,14 +207,14 @@ fn activity_starts_the_clock_and_a_follower_tells_the_leader() {
         [Action::StartClock, Action::Send(1, wake())]
     );
     let mut leader = still_leader(now);
-    assert_eq!(tell(&mut leader, now, 2, wake(), &local(1)), [Action::StartClock]);
-    assert_eq!(tell(&mut leader, now, 2, wake(), &local(1)), []);
+    assert_eq!(notify(&mut leader, now, 2, wake(), &local(1)), [Action::StartClock]);
+    assert_eq!(notify(&mut leader, now, 2, wake(), &local(1)), []);
     // Activity takes a proposal back: what comes of it is too late.
-    let mut leader = Quiescence::new(5, 1, PATIENCE);
+    let mut leader = Quiescence::new(5, 1, WAIT_TIMEOUT);
     idle(&mut leader, now, &[follower(2)]);
     assert_eq!(acts(|mut act| leader.on_activity(&mut act)), []);
     assert_eq!(
-        tell(&mut leader, now, 2, message(QuiesceVerb::Accept), &local(1)),
+        notify(&mut leader, now, 2, message(QuiesceVerb::Accept), &local(1)),
         [Action::Send(2, wake())]
     );
 }
@@ -219,14 +222,14 @@ fn activity_starts_the_clock_and_a_follower_tells_the_leader() {
 #[test]
 fn an_acceptance_of_what_has_changed_meanwhile_stops_nobody() {
     let now = origin();
-    let mut leader = Quiescence::new(5, 1, PATIENCE);
+    let mut leader = Quiescence::new(5, 1, WAIT_TIMEOUT);
     idle(&mut leader, now, &[follower(2)]);
     let more = Local {
         last_index: 41,
         ..local(1)
     };
     assert_eq!(
-        tell(&mut leader, now, 2, message(QuiesceVerb::Accept), &more),
+        notify(&mut leader, now, 2, message(QuiesceVerb::Accept), &more),
         [Action::Send(2, wake())]
     );
     assert!(!leader.is_still());
@@ -298,7 +301,7 @@ struct World {
 impl World {
     fn new(now: Instant, seed: u64) -> Self {
         let replica = |node| Replica {
-            quiescence: Quiescence::new(5, node, PATIENCE),
+            quiescence: Quiescence::new(5, node, WAIT_TIMEOUT),
             local: local(1),
             clock: true,
         };

@@ -76,8 +76,8 @@ pub(super) fn loss(cluster: &Cluster, seen: &Observed, shard: &Shard) -> Option<
     let lease_ms = u64::from(config.cache_lease_ms?);
     if let Some((leader, report)) = seen.report(seen.shards.get(&shard.number)) {
         // The node repeats the last report of a core that is stuck, and that core cannot send its only copy anywhere.
-        let patience_ms = config.replace_after_ms.saturating_add(5 * lease_ms);
-        let is_stuck = matches!(seen.storage(leader), Storage::Broken { for_ms } if for_ms >= patience_ms);
+        let timeout_ms = config.replace_after_ms.saturating_add(5 * lease_ms);
+        let is_stuck = matches!(seen.storage(leader), Storage::Broken { for_ms } if for_ms >= timeout_ms);
         return (is_stuck && report.voters.len() == 1).then_some("its only node does not work");
     }
     let has_majority = |counts: &dyn Fn(u64) -> bool| {

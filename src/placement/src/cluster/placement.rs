@@ -5,7 +5,7 @@
 //! 2. **Zones**: at most half of a shard's replicas, rounded down, in one zone, so that no zone takes a majority with it; where
 //!    zones are too few or too small for that, as few in one as they allow. Nodes without a zone count as one zone.
 //! 3. **Fair shares**: replicas in proportion to the nodes' memory budgets (to cores until those are recorded), as even as the rules above allow (see [`shares`](super::shares)).
-//! 4. **Cores**: a replica that moves anyway is one that leaves a crowded core for an empty one. A shard starts on the core of its number
+//! 4. **Cores**: a replica that moves anyway is one that leaves an overloaded core for an empty one. A shard starts on the core of its number
 //!    modulo the node's cores.
 //! 5. Where all that leaves a choice, rendezvous hashing makes it.
 //!

@@ -120,7 +120,7 @@ impl fmt::Display for Stuck {
 pub enum Reason {
     /// The cluster has no configuration record.
     #[error("the cluster is not bootstrapped")]
-    NotFounded,
+    NotBootstrapped,
     /// Too few nodes respond for the observations to be trusted.
     #[error("only {alive} of {nodes} nodes are reachable, and changes require a majority: start more of them")]
     NoMajority {

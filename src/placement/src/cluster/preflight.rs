@@ -33,7 +33,7 @@ use super::{cache, memory};
 pub enum Refusal {
     /// There is no configuration.
     #[error("the cluster is not bootstrapped yet: run `generation cluster init` first")]
-    NotFounded,
+    NotBootstrapped,
     /// No node has this id.
     #[error("there is no node {node}: known nodes are {known:?}")]
     UnknownNode {
@@ -318,7 +318,7 @@ fn suggestion(nearest: Option<&'static str>) -> String {
 }
 
 fn config(cluster: &Cluster) -> Result<&Config, Refusal> {
-    cluster.config().ok_or(Refusal::NotFounded)
+    cluster.config().ok_or(Refusal::NotBootstrapped)
 }
 
 /// A node that is not gone.

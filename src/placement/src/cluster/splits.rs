@@ -145,7 +145,7 @@ pub struct Pending {
 /// The slots of each shard, after these cuts were made in turn. `None` if one could not have been.
 #[must_use]
 pub fn ranges(founding: u16, cuts: &[Cut]) -> Option<Vec<Slots>> {
-    let mut ranges = Slots::founded(founding);
+    let mut ranges = Slots::at_bootstrap(founding);
     for cut in cuts {
         cut.apply(&mut ranges)?;
     }

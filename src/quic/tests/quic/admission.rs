@@ -20,11 +20,11 @@ fn verdict(authority: &Authority, crypto: ClientCrypto) -> Result<(), CloseReaso
         _ => None,
     });
     if verdict.is_err() {
-        let told = net.event(1, |_, event| match event {
+        let reported = net.event(1, |_, event| match event {
             Event::Closed(reason) => Some(reason.clone()),
             _ => None,
         });
-        assert!(matches!(told, CloseReason::PeerTransport(_)), "{told:?}");
+        assert!(matches!(reported, CloseReason::PeerTransport(_)), "{reported:?}");
         assert_eq!(net.nodes[0].driver.stats().connected, 0);
     }
     verdict

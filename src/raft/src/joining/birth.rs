@@ -41,7 +41,7 @@ pub struct Seed {
     /// The attempt at the split.
     pub attempt: Attempt,
     /// The parent's replica on this node led its group, so this one should campaign at once.
-    pub is_first_in_line: bool,
+    pub is_first_candidate: bool,
     id: ReplicaId,
     members: BTreeMap<ReplicaId, Place>,
     state: Box<Machine>,
@@ -60,7 +60,7 @@ impl Shards {
             let seed = Seed {
                 shard: offspring.shard,
                 attempt: offspring.attempt,
-                is_first_in_line: leads,
+                is_first_candidate: leads,
                 id: own.map_or(0, |(id, _)| *id),
                 members: voters
                     .iter()
@@ -260,7 +260,7 @@ impl Shards {
         let seed = Seed {
             shard,
             attempt,
-            is_first_in_line: true,
+            is_first_candidate: true,
             id: own.map_or(0, |(id, _)| *id),
             members,
             state,

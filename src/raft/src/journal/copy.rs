@@ -173,9 +173,9 @@ impl Journal {
     }
 
     /// Waits until the record whose caller this is is durable.
-    pub(super) async fn durable(&self, mut told: OneshotReceiver<io::Result<()>>) -> io::Result<()> {
+    pub(super) async fn durable(&self, mut receiver: OneshotReceiver<io::Result<()>>) -> io::Result<()> {
         loop {
-            if let Ok(done) = Runtime::timeout(FAILURE_LOOK, &mut told).await {
+            if let Ok(done) = Runtime::timeout(FAILURE_LOOK, &mut receiver).await {
                 return done.map_err(io::Error::other)?;
             }
             // After a failure nobody is told anything.

@@ -41,7 +41,7 @@ pub(super) fn take(shared: &Rc<Shared>) -> SnapshotFile {
     let snapshot = advance(shared, meta);
     let state = &mut *shared.state.borrow_mut();
     state.meter.reset(state.machine.shard().stats().used_bytes);
-    state.tell_of_snapshot(&Ok(snapshot.index().unwrap_or(0)));
+    state.notify_of_snapshot(&Ok(snapshot.index().unwrap_or(0)));
     snapshot
 }
 

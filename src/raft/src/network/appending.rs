@@ -255,7 +255,7 @@ impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
             return wait;
         }
         let Poll::Ready(Some(rpc)) = self.input.poll_next(context) else {
-            self.tell_commit(may_hold);
+            self.notify_commit(may_hold);
             return Step::Wait(None);
         };
         if (rpc.entries.is_empty() || active(Mutant::AppendDropped))
@@ -319,14 +319,14 @@ impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
     }
 
     /// Sends the pending commit notification if the follower has accepted the entries that it covers, or if no append is in flight.
-    fn tell_commit(&mut self, is_due: bool) {
+    fn notify_commit(&mut self, is_due: bool) {
         self.commit_unsent_since = None;
         let (matched, is_idle) = (self.matched, self.flights.is_empty());
         if let Some(mut commit) = self.commit.take_if(|commit| is_idle || commit.leader_commit <= matched) {
             commit.prev_log_id = matched;
             commit.entries.clear();
-            self.route.tell_commit(&commit, is_due);
-            self.route.follower.note_told(committed_by(&commit));
+            self.route.notify_commit(&commit, is_due);
+            self.route.follower.note_commit_sent(committed_by(&commit));
         }
     }
 
@@ -341,7 +341,7 @@ impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
         if is_last {
             route.follower.note_all_sent();
         }
-        route.follower.note_told(committed_by(&rpc));
+        route.follower.note_commit_sent(committed_by(&rpc));
         (self.sent, self.commit, self.commit_unsent_since) = (span.last, None, None);
         let bytes_ahead = self.bytes_in_flight();
         // Behind much other data, a datagram would time out while the follower waits for the appends before it.

@@ -29,8 +29,8 @@ const HEAD_START: Duration = Duration::from_millis(20);
 
 impl Replica {
     /// Campaigns until a live node leads, for at most two of the longest election timeouts and the round trips of two elections.
-    pub async fn campaign(&self, is_first_in_line: bool) {
-        if !is_first_in_line {
+    pub async fn campaign(&self, is_first_candidate: bool) {
+        if !is_first_candidate {
             Runtime::sleep(HEAD_START + self.longest_round_trip() * 2).await;
         }
         self.campaign_every(PRE_VOTE_INTERVAL).await;

@@ -16,7 +16,7 @@ use crate::types::Vote;
 #[derive(Debug)]
 pub(super) struct LeaderContact {
     /// When the last message from any leader arrived.
-    heard_at: Cell<CoreInstant>,
+    last_received_at: Cell<CoreInstant>,
     /// The newest leader that has sent an append.
     newest: Cell<Option<Vote>>,
     /// The leader whose lease was ended, and whether any was heard since.
@@ -28,20 +28,20 @@ pub(super) struct LeaderContact {
 impl LeaderContact {
     pub(super) const fn new(now: CoreInstant) -> Self {
         Self {
-            heard_at: Cell::new(now),
+            last_received_at: Cell::new(now),
             newest: Cell::new(None),
             ended: Cell::new(None),
             transfer_at: Cell::new(None),
         }
     }
 
-    pub(super) fn heard_at(&self) -> CoreInstant {
-        self.heard_at.get()
+    pub(super) fn last_received_at(&self) -> CoreInstant {
+        self.last_received_at.get()
     }
 
     /// A message from a leader has arrived.
-    pub(super) fn heard(&self, now: CoreInstant) {
-        self.heard_at.set(now);
+    pub(super) fn note_message(&self, now: CoreInstant) {
+        self.last_received_at.set(now);
         self.ended.update(|ended| ended.map(|(vote, _)| (vote, true)));
     }
 
@@ -62,7 +62,7 @@ impl LeaderContact {
 
     /// Whether the lease of the leader of `vote` holds although it was ended, because that leader was heard afterwards.
     pub(super) fn is_lease_restored(&self, vote: Vote, now: CoreInstant, lease: Duration) -> bool {
-        self.ended.get() == Some((vote, true)) && now <= self.heard_at.get() + lease
+        self.ended.get() == Some((vote, true)) && now <= self.last_received_at.get() + lease
     }
 
     /// Whether the target of a transfer, campaigning in `term`, may override the lease of a replica whose vote is `own`.

@@ -34,7 +34,7 @@ impl Replica {
             return wire::reply(None::<&()>);
         }
         if let Kind::Append | Kind::Commit | Kind::Snapshot = kind {
-            self.0.contact.heard(CoreInstant::now());
+            self.0.contact.note_message(CoreInstant::now());
         }
         let raft = &self.0.raft;
         if active(Mutant::AppendUnseen) && kind == Kind::Append {
@@ -120,7 +120,7 @@ impl Replica {
         let sent = request.entries.last().map(|entry| entry.log_id.index);
         self.0
             .stall
-            .heard(request.leader_commit.map(|committed| committed.index), sent);
+            .note_message(request.leader_commit.map(|committed| committed.index), sent);
         let pending = &self.0.pending_appends;
         if pending.get() >= MAX_PENDING_APPENDS {
             return None;

@@ -20,7 +20,7 @@ pub(super) struct Stall {
 
 impl Stall {
     /// Notes an append with its commit index and its last entry, if it has them.
-    pub(super) fn heard(&self, committed: Option<u64>, sent: Option<u64>) {
+    pub(super) fn note_message(&self, committed: Option<u64>, sent: Option<u64>) {
         self.committed.update(|known| known.max(committed.unwrap_or(0)));
         self.sent.update(|known| sent.unwrap_or(known));
     }

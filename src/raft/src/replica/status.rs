@@ -142,7 +142,7 @@ impl Replica {
     pub fn silence(&self) -> Duration {
         CoreInstant::now()
             .get()
-            .saturating_duration_since(self.0.contact.heard_at().get())
+            .saturating_duration_since(self.0.contact.last_received_at().get())
     }
 
     /// Index of the last entry of its log.

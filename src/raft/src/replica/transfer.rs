@@ -22,7 +22,7 @@ const RECEIVING_FOR: Duration = Duration::from_millis(500);
 impl Replica {
     /// The best transfer target: the most advanced of the voters that are nearly up to date and whose node `is_fit`. `None` if there is
     /// none, if this replica does not lead, or in a joint configuration.
-    pub fn heir(&self, is_fit: impl Fn(Place) -> bool) -> Option<ReplicaId> {
+    pub fn transfer_target(&self, is_fit: impl Fn(Place) -> bool) -> Option<ReplicaId> {
         let metrics = self.0.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = &metrics.membership_config;
@@ -41,7 +41,7 @@ impl Replica {
         fit.max().map(|(_, id)| id)
     }
 
-    /// Starts a transfer to `target`, which should come from [`heir`](Self::heir). Success does not mean that it leads yet.
+    /// Starts a transfer to `target`, which should come from [`transfer_target`](Self::transfer_target). Success does not mean that it leads yet.
     pub async fn hand_over(&self, target: ReplicaId) -> Result<(), Ended> {
         let term = self.term();
         self.hurry_followers(HURRY_FOR);
@@ -90,7 +90,7 @@ impl Replica {
             if !self.leads() || self.term() != term {
                 return;
             }
-            if let Some(target) = self.heir(|place| self.0.transport.is_alive(place.node)) {
+            if let Some(target) = self.transfer_target(|place| self.0.transport.is_alive(place.node)) {
                 // It fails only if the replica has stopped, which ends the loop.
                 let _ = self.0.raft.trigger().transfer_leader(target).await;
             }

@@ -131,7 +131,7 @@ mod tests {
         assert_eq!(aligned(3, 20_000), 20_000);
         assert_eq!(aligned(3, 20_001), 30_000);
         assert_eq!(aligned(1_000_007, 1_020_300), 1_030_000);
-        // What is due is not put off.
+        // What is due is not deferred.
         assert_eq!(aligned(50_003, 50_001), 50_001);
     }
 }

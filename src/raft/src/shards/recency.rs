@@ -40,7 +40,7 @@ impl Shards {
     /// Counts entries as used that another replica has served.
     pub fn used(&self, shard: u16, payload: Bytes) {
         if let (Some(replica), Ok(Uses(hashes))) = (self.replica(shard), wire::read(payload)) {
-            note_uses(&replica, &hashes[..hashes.len().min(samples::MOST)]);
+            apply_access_samples(&replica, &hashes[..hashes.len().min(samples::MOST)]);
         }
     }
 
@@ -131,7 +131,7 @@ impl Shards {
     async fn fetch_hot_end(&self, shard: u16, replica: &Replica, node: u64) -> Option<()> {
         let Uses(hashes) = self.ask_for_order(shard, node, &[]).await?;
         for slice in hashes[..hashes.len().min(HOT_END)].chunks(samples::MOST) {
-            note_uses(replica, slice);
+            apply_access_samples(replica, slice);
             Runtime::sleep(PAUSE).await;
         }
         Some(())
@@ -147,8 +147,10 @@ impl Shards {
     }
 }
 
-fn note_uses(replica: &Replica, hashes: &[u64]) {
-    replica.machine().with(|machine| machine.shard_mut().note_uses(hashes));
+fn apply_access_samples(replica: &Replica, hashes: &[u64]) {
+    replica
+        .machine()
+        .with(|machine| machine.shard_mut().apply_access_samples(hashes));
 }
 
 /// Whether it has applied all that it knows to be committed, including an entry of the current term.

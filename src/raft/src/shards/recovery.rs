@@ -185,7 +185,10 @@ impl Recovery {
             }
             replica.for_each_holder(now, |node, catch_up| {
                 if !catch_up.is_paced() && shards.may_hurry() {
-                    shards.0.transport.tell(node, *shard, Kind::Hurry.code(), Bytes::new());
+                    shards
+                        .0
+                        .transport
+                        .notify(node, *shard, Kind::Hurry.code(), Bytes::new());
                 }
             });
         }

@@ -4,7 +4,7 @@ use std::io;
 
 use futures_util::{Stream, StreamExt as _, stream};
 use generation_engine::machine::{Head, Machine};
-use generation_engine::mutants::{Mutant, active, spoils_snapshots};
+use generation_engine::mutants::{Mutant, active, corrupts_snapshots};
 use generation_engine::session::SessionTable;
 use generation_engine::snapshot_file::{Contents, Reader, chunk_len};
 use generation_engine::{LongLoader, Restore, Shard, ShardConfig};
@@ -110,7 +110,7 @@ fn assemble(config: &MachineConfig, parts: Option<Parts>, state_hash: u128) -> i
         .with_clock_offset(head.clock_offset_ms)
         .with_index_offset(head.index_offset)
         .with_log_index(head.index);
-    if machine.state_hash() != state_hash && !spoils_snapshots() {
+    if machine.state_hash() != state_hash && !corrupts_snapshots() {
         return Err(damaged("its state does not match its footer"));
     }
     Ok(machine)

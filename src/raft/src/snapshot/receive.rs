@@ -224,7 +224,7 @@ mod tests {
             assert_eq!(incoming.expected(), Expected::Offset(received));
             drop(incoming);
 
-            // What the disk has spoilt is sent again, and what is behind it.
+            // What the disk has corrupted is sent again, and what is behind it.
             assert!(find(&disk.handle(), 1, 0).await.unwrap().is_none());
             let path = disk.paths().pop().unwrap();
             disk.file(&path).borrow_mut()[chunks[0].len() + chunks[1].len() + 100] ^= 1;

@@ -1,4 +1,4 @@
-//! Reading a snapshot in order to send it. Every chunk is checked first: what the disk has spoilt never leaves.
+//! Reading a snapshot in order to send it. Every chunk is checked first: what the disk has corrupted never leaves.
 
 use std::io;
 use std::rc::Rc;
@@ -47,8 +47,11 @@ impl Outgoing {
             };
             (reader, source.len_bytes(), Some(stream))
         } else {
-            let file = snapshot.open().await.inspect_err(|error| snapshot.spoilt(error))?;
-            let len_bytes = file.len().await.inspect_err(|error| snapshot.spoilt(error))?;
+            let file = snapshot
+                .open()
+                .await
+                .inspect_err(|error| snapshot.mark_damaged(error))?;
+            let len_bytes = file.len().await.inspect_err(|error| snapshot.mark_damaged(error))?;
             (file, len_bytes, None)
         };
         Ok(Self {
@@ -104,7 +107,7 @@ impl Outgoing {
             let chunk = self.next().await;
             let chunk = chunk.inspect_err(|error| {
                 if self.stream.is_none() {
-                    self.snapshot.spoilt(error);
+                    self.snapshot.mark_damaged(error);
                 }
             })?;
             if begin >= offset {

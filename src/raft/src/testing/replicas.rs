@@ -42,7 +42,7 @@ impl Carrier for Others {
         Ok(reply)
     }
 
-    fn tell(self: Rc<Self>, _: u64, _: u16, _: u8, _: Bytes) {}
+    fn notify(self: Rc<Self>, _: u64, _: u16, _: u8, _: Bytes) {}
 
     fn is_alive(&self, _: u64) -> bool {
         self.0.is_some()

@@ -83,7 +83,7 @@ pub enum Wake {
     /// No leader would wake it.
     Stranded,
     /// A leader has no room for it.
-    Crowded,
+    OverLimit,
 }
 
 #[derive(Debug)]
@@ -266,7 +266,7 @@ impl Blocked {
             match self.phase {
                 Phase::Waiting if is_gone => return false,
                 Phase::Waiting => match self.wake.take_if(|_| self.consent != Consent::Lacking) {
-                    Some(Wake::Crowded) => {
+                    Some(Wake::OverLimit) => {
                         break Error::new("ERR too many clients are blocked on keys of this shard").into();
                     }
                     Some(wake) => {

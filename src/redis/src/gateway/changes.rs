@@ -45,7 +45,7 @@ impl Gateway {
     /// each [tick](Self::tick).
     pub fn follow_changes(&mut self, of_cluster: Option<KeyspaceEvents>, host: &mut dyn Host) {
         let shared = &mut self.shared;
-        let flags = of_cluster.or(shared.config.board.keyspace_events());
+        let flags = of_cluster.or(shared.config.shared_state.keyspace_events());
         shared
             .messages
             .set_events(flags.unwrap_or(shared.config.keyspace_events), shared.now);

@@ -188,7 +188,7 @@ impl Gateway {
         if suspended != 0 {
             self.shared
                 .config
-                .board
+                .shared_state
                 .suspend_session_reads(suspended, self.shared.now);
         }
         self.bound_backlogs();

@@ -4,7 +4,7 @@ use crate::scheduler::{Carrier, ConnectionId, Sender};
 use crate::script::Sharing;
 
 /// The error for a connection that finds no room. [`Host::authenticate`] may give it as its reason.
-pub const CROWDED: &str = "ERR max number of clients reached";
+pub const MAX_CLIENTS_REACHED: &str = "ERR max number of clients reached";
 
 /// The reason of [`Host::authenticate`] for a token that the node cannot judge yet. Clients are told to try again.
 pub const NO_POLICY_YET: &str = "this node does not have the cluster's access policy yet";

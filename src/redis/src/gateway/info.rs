@@ -91,7 +91,7 @@ pub(super) fn info(
             text.push_str(&figures.role.lines());
         }
         if *section == "Commandstats" {
-            for (name, value) in shared.config.board.usage().fields() {
+            for (name, value) in shared.config.shared_state.usage().fields() {
                 let _ = write!(text, "{name}:{value}\r\n");
             }
         }
@@ -113,7 +113,7 @@ pub(super) fn info(
 fn fields(section: &str, figures: &Figures, shared: &Shared) -> Vec<(&'static str, String)> {
     let figure = |name| figures.get(name).to_string();
     let uptime_s = shared.introspection.uptime_s(shared.now);
-    let sample = shared.config.board.gauges().sum();
+    let sample = shared.config.shared_state.gauges().sum();
     let [commands, received, sent] = sample.rates;
     match section {
         "Server" => vec![
@@ -187,7 +187,7 @@ fn memory(figures: &Figures, shared: &Shared) -> Vec<(&'static str, String)> {
         max_bytes,
         database,
     } = figures.fill(shared);
-    let peak = shared.config.board.gauges().peak(database, used_bytes);
+    let peak = shared.config.shared_state.gauges().peak(database, used_bytes);
     let (resident, limit) = (figures.get("memory.resident_bytes"), figures.get("memory.limit_bytes"));
     let (entries, held) = (
         figures.get("shard.used_bytes"),
@@ -233,7 +233,7 @@ fn memory(figures: &Figures, shared: &Shared) -> Vec<(&'static str, String)> {
             figures.get("memory_budget_bytes").to_string(),
         ),
     ];
-    let libraries = shared.config.board.gauges().sum().libraries;
+    let libraries = shared.config.shared_state.gauges().sum().libraries;
     let counts = libraries.into_iter().flatten().map(|count| count.to_string());
     let counts = ["number_of_libraries", "number_of_functions"].into_iter().zip(counts);
     sizes.chain(others).chain(counts).collect()

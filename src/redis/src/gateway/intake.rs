@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::pressure::{ARGUMENT_BYTES, MAX_ARGUMENTS};
 use super::shared::Shared;
-use crate::procedure::parcels::{check_memory, crowded};
+use crate::procedure::parcels::{check_memory, no_room_error};
 use crate::scheduler::ConnectionId;
 use crate::value::{Error, out_of_memory};
 
@@ -64,7 +64,7 @@ impl Intake {
             *self = Self::HasTurn;
         } else if len_bytes > shared.config.max_request_bytes {
             if since + shared.config.io_timeout <= shared.now {
-                return Err(crowded(len_bytes));
+                return Err(no_room_error(len_bytes));
             }
             *self = Self::Waiting(since);
             return Ok(());

@@ -10,15 +10,15 @@ use std::time::Instant;
 
 use self::monitor::{Monitors, Recorder};
 use super::messages::outbox::Outbox;
-use crate::board::Board;
 use crate::command::Command;
 use crate::parser::Args;
 use crate::script::Clock;
+use crate::shared_state::SharedState;
 use crate::usage::Usage;
 
 /// Counts, times and records the commands of one core, for `INFO` and `MONITOR`.
 pub(super) struct Introspection {
-    /// The commands since the last report to the board.
+    /// The commands since the last report to the shared state.
     usage: Usage,
     clock: Clock,
     recorder: Recorder,
@@ -52,9 +52,9 @@ impl Introspection {
             .time(command, (self.clock)().saturating_duration_since(since));
     }
 
-    pub(super) fn report_usage(&mut self, board: &Board) {
+    pub(super) fn report_usage(&mut self, shared_state: &SharedState) {
         if !self.usage.is_empty() {
-            self.usage.report(&mut board.usage());
+            self.usage.report(&mut shared_state.usage());
         }
     }
 

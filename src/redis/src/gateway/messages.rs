@@ -47,16 +47,16 @@ use self::registry::Registry;
 use self::sequencer::{Announcement, Sequencer};
 use self::silence::Promises;
 use self::tracking::Tracking;
-use crate::board::Board;
 use crate::config::{Config, Node};
 use crate::notifications::Switches;
 use crate::procedure::program::put_string;
 use crate::scheduler::ConnectionId;
+use crate::shared_state::SharedState;
 
 /// Decides which connections of a core receive which messages, and which commands must wait. It knows connections only by their ids.
 pub(super) struct Messages {
     node: Node,
-    board: Board,
+    shared_state: SharedState,
     /// The format version that the cluster uses, which determines the features that all nodes support.
     format: u8,
     registry: Registry,
@@ -77,7 +77,7 @@ impl Messages {
     pub(super) fn new(config: &Config, node: &Node) -> Self {
         Self {
             node: node.clone(),
-            board: config.board.clone(),
+            shared_state: config.shared_state.clone(),
             format: format::FIRST,
             registry: Registry::default(),
             outbox: Outbox::default(),
@@ -128,7 +128,7 @@ impl Messages {
     /// Tells the other cores whether this one has subscribers.
     pub(crate) fn show_subscribers(&self) {
         let has_subscribers = !self.registry.subscribers().is_empty() || !self.remote_targets.is_empty();
-        self.board.set_subscribed(self.node.core, has_subscribers);
+        self.shared_state.set_subscribed(self.node.core, has_subscribers);
     }
 
     /// Returns the recipients and the prefix of a broadcast to the client `target` of `CLIENT TRACKING REDIRECT`.

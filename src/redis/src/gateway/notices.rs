@@ -55,8 +55,8 @@ impl Gateway {
         match verb {
             LISTENERS => {
                 let mut subscribers = shared.messages.registry().subscribers().keys();
-                let is_heard = subscribers.any(|id| connections[*id].client.subscriptions.follows_masters());
-                answer.extend(is_heard.then_some(1));
+                let has_subscribers = subscribers.any(|id| connections[*id].client.subscriptions.follows_masters());
+                answer.extend(has_subscribers.then_some(1));
             }
             HOLD => {
                 let (shard, owes_write) = (request.try_get_u16_le().ok()?, |id| has(id, Connection::owes_write));

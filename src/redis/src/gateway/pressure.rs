@@ -29,7 +29,7 @@ const LEAST_CONNECTION_BYTES: usize = 16 << 10;
 const REQUEST_BYTES: usize = 4 << 20;
 
 /// Bytes of unread replies at which a connection waits while all together hold half of what they may.
-const CROWDED_OUTPUT_BYTES: usize = 1 << 20;
+const CONGESTED_OUTPUT_BYTES: usize = 1 << 20;
 
 /// The arguments of one command: those that it may always have, and those that it may have if the memory allows.
 pub(super) const LEAST_ARGUMENTS: usize = 1 << 18;
@@ -94,7 +94,7 @@ pub(super) struct Pressure {
     /// Bytes of all connections above which they are examined, and the largest may be closed.
     pub(super) closing_bytes: usize,
     /// The connections hold more than half of what they may.
-    pub(super) is_crowded: bool,
+    pub(super) is_congested: bool,
     /// Long commands may have to wait, or some have a grant.
     pub(super) paces_uploads: bool,
     pub(super) uploads: Uploads,
@@ -132,7 +132,7 @@ impl Pressure {
             tolerated_bytes: buffer_bytes,
             pool_bytes: buffer_bytes,
             closing_bytes: buffer_bytes,
-            is_crowded: false,
+            is_congested: false,
             paces_uploads: false,
             uploads: Uploads::default(),
             node_free_bytes: usize::MAX,
@@ -151,9 +151,9 @@ impl Pressure {
     #[inline]
     pub(super) fn follow_buffers(&mut self, buffered_bytes: usize) {
         self.output_bytes = self.pooled_output_bytes;
-        self.is_crowded = buffered_bytes > self.tolerated_bytes / 2;
-        if self.is_crowded {
-            (self.output_bytes, self.paces_uploads) = (self.output_bytes.min(CROWDED_OUTPUT_BYTES), true);
+        self.is_congested = buffered_bytes > self.tolerated_bytes / 2;
+        if self.is_congested {
+            (self.output_bytes, self.paces_uploads) = (self.output_bytes.min(CONGESTED_OUTPUT_BYTES), true);
         }
     }
 
@@ -290,7 +290,7 @@ impl Gateway {
         // A connection whose grant has expired unseen still has to notice that.
         let is_waking = self.shared.timers.first().is_some_and(|(at, _)| *at <= now);
         pressure.paces_uploads &=
-            pressure.is_crowded || pressure.is_short() || !pressure.uploads.is_empty() || is_waking;
+            pressure.is_congested || pressure.is_short() || !pressure.uploads.is_empty() || is_waking;
     }
 
     /// Closes a connection of the identity that holds the most, if all together hold too much. A stalled one goes first.

@@ -32,11 +32,11 @@ impl Slowlog {
 
     /// The reply, from the body of that to `Diagnostics`. A reset hides the entries from this command alone.
     pub(super) fn reply(self, body: &[u8], shared: &Shared) -> Option<Value<'static>> {
-        let (board, mut slow) = (
-            &shared.config.board,
+        let (shared_state, mut slow) = (
+            &shared.config.shared_state,
             Report::decode(body).ok()?.detailed_slow().collect::<Vec<_>>(),
         );
-        slow.retain(|(request, _)| request.time_ms > board.slowlog_reset_ms());
+        slow.retain(|(request, _)| request.time_ms > shared_state.slowlog_reset_ms());
         slow.sort_by_key(|(request, _)| request.time_ms);
         Some(match self {
             Self::Get(count) => {
@@ -48,7 +48,7 @@ impl Slowlog {
             Self::Len => Value::count(slow.len()),
             Self::Reset => {
                 let newest = slow.last().map_or(0, |(request, _)| request.time_ms);
-                board.reset_slowlog(newest.max(board.slowlog_reset_ms()));
+                shared_state.reset_slowlog(newest.max(shared_state.slowlog_reset_ms()));
                 Value::OK
             }
         })

@@ -265,7 +265,7 @@ impl Task {
             }
             _ => {
                 self.figures.read(reply.body);
-                shared.introspection.report_usage(&shared.config.board);
+                shared.introspection.report_usage(&shared.config.shared_state);
                 Ok(Vec::new())
             }
         }

@@ -20,7 +20,7 @@ pub(crate) struct Paced {
 }
 
 #[derive(Debug, Default)]
-struct Line {
+struct WaitQueue {
     window: Window<Instant>,
     /// By deadline, so a refused write keeps its place.
     waiting: VecDeque<Paced>,
@@ -29,16 +29,16 @@ struct Line {
     released_bytes: usize,
 }
 
-impl Line {
+impl WaitQueue {
     fn release(&mut self, write: Paced, now: Instant) {
         self.released.insert(write.key, (now, write.len_bytes + REQUEST_BYTES));
         self.released_bytes += write.len_bytes + REQUEST_BYTES;
     }
 }
 
-/// A line for each shard that has lately refused a write for overload.
+/// A wait queue for each shard that has lately refused a write for overload.
 #[derive(Debug, Default)]
-pub(crate) struct Pacing(BTreeMap<u16, Line>);
+pub(crate) struct Pacing(BTreeMap<u16, WaitQueue>);
 
 impl Pacing {
     #[inline]
@@ -49,19 +49,21 @@ impl Pacing {
     /// Whether a write may be sent. If not, [`Pacing::next`] returns it later.
     #[cold]
     pub(crate) fn admits(&mut self, shard: u16, write: Paced, now: Instant) -> bool {
-        let Some(line) = self
+        let Some(wait_queue) = self
             .0
             .get_mut(&shard)
-            .filter(|line| !line.released.contains_key(&write.key))
+            .filter(|wait_queue| !wait_queue.released.contains_key(&write.key))
         else {
             return true;
         };
-        if line.waiting.is_empty() && line.window.admits(now, line.released_bytes) {
-            line.release(write, now);
+        if wait_queue.waiting.is_empty() && wait_queue.window.admits(now, wait_queue.released_bytes) {
+            wait_queue.release(write, now);
             return true;
         }
-        let place = line.waiting.partition_point(|other| other.deadline <= write.deadline);
-        line.waiting.insert(place, write);
+        let place = wait_queue
+            .waiting
+            .partition_point(|other| other.deadline <= write.deadline);
+        wait_queue.waiting.insert(place, write);
         false
     }
 
@@ -71,13 +73,15 @@ impl Pacing {
         if is_refused {
             self.0.entry(shard).or_default();
         }
-        let Some(line) = self.0.get_mut(&shard) else { return };
-        let Some((since, bytes)) = line.released.remove(&key).or(is_refused.then_some((now, 0))) else {
+        let Some(wait_queue) = self.0.get_mut(&shard) else {
             return;
         };
-        line.released_bytes -= bytes;
+        let Some((since, bytes)) = wait_queue.released.remove(&key).or(is_refused.then_some((now, 0))) else {
+            return;
+        };
+        wait_queue.released_bytes -= bytes;
         let (delay, target) = (now - since, TARGET);
-        line.window.observe(
+        wait_queue.window.observe(
             now,
             Sample {
                 bytes,
@@ -91,23 +95,23 @@ impl Pacing {
     /// Frees the room of a write that was admitted and could not be sent.
     #[cold]
     pub(crate) fn unsent(&mut self, shard: u16, key: usize) {
-        if let Some(line) = self.0.get_mut(&shard) {
-            line.released_bytes -= line.released.remove(&key).map_or(0, |(_, bytes)| bytes);
+        if let Some(wait_queue) = self.0.get_mut(&shard) {
+            wait_queue.released_bytes -= wait_queue.released.remove(&key).map_or(0, |(_, bytes)| bytes);
         }
     }
 
     /// The next write to send. One whose deadline has come gets a last attempt, whose answer ends it.
     #[cold]
     pub(crate) fn next(&mut self, now: Instant) -> Option<usize> {
-        self.0.retain(|_, line| {
-            let is_empty = line.waiting.is_empty() && line.released.is_empty();
-            !(is_empty && line.window.admits(now, 0) && line.window.limit_bytes().is_none())
+        self.0.retain(|_, wait_queue| {
+            let is_empty = wait_queue.waiting.is_empty() && wait_queue.released.is_empty();
+            !(is_empty && wait_queue.window.admits(now, 0) && wait_queue.window.limit_bytes().is_none())
         });
-        self.0.values_mut().find_map(|line| {
-            let first = *line.waiting.front()?;
-            (line.window.admits(now, line.released_bytes) || first.deadline <= now).then(|| {
-                line.waiting.pop_front();
-                line.release(first, now);
+        self.0.values_mut().find_map(|wait_queue| {
+            let first = *wait_queue.waiting.front()?;
+            (wait_queue.window.admits(now, wait_queue.released_bytes) || first.deadline <= now).then(|| {
+                wait_queue.waiting.pop_front();
+                wait_queue.release(first, now);
                 first.key
             })
         })

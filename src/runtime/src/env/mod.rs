@@ -4,7 +4,7 @@
 //! Everything that a core can wait for is looked at by the core itself, between its turns: its socket, its mesh rings, its files'
 //! completions ([`files`]) and the few timers that are not the loop's own ([`timers`]). The [`executor`] only polls tasks: glommio's reactor, and
 //! the three rings that has, are never visited. When there is nothing to do and no task can run ([`tasks`]), a park first
-//! spins if that pays ([`spin`]), then blocks the thread in one `ppoll` on the socket, the core's bell, and one descriptor each for files and TCP.
+//! spins if that pays ([`spin`]), then blocks the thread in one `ppoll` on the socket, the core's waker, and one descriptor each for files and TCP.
 //! Nothing can become runnable that this would hold up.
 //!
 //! A park that ends for another reason than a datagram, just after the socket was seen empty, spares the next turn its receive call. One
@@ -44,7 +44,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 pub use disk::{CoreDisk, CoreFile, FileBytes};
 pub use executor::Executor;
 pub use mesh::{MeshEnd, mesh};
-pub use wake::Bell;
+pub use wake::CoreWaker;
 
 use crate::backend::Backend;
 use crate::net::port::CoreSocket;
@@ -62,11 +62,11 @@ const OFFER_AGAIN: Duration = Duration::from_millis(1);
 /// When the answer to a port probe is looked for, counted from the probe.
 const PROBE_CHECKS_MS: [u64; 4] = [1, 5, 25, 90];
 
-/// What the cores of a node share: the request to stop, and everybody's bell.
+/// What the cores of a node share: the request to stop, and everybody's waker.
 #[derive(Debug)]
 pub struct Shared {
     stopping: AtomicBool,
-    bells: Vec<Bell>,
+    wakers: Vec<CoreWaker>,
     /// By core: something that is no datagram and no message waits for it.
     notified: Vec<AtomicBool>,
 }
@@ -74,10 +74,10 @@ pub struct Shared {
 impl Shared {
     /// For a node of `cores` cores.
     pub fn new(cores: CoreId) -> io::Result<Arc<Self>> {
-        let bells = (0..cores).map(|_| Bell::new()).collect::<io::Result<_>>()?;
+        let wakers = (0..cores).map(|_| CoreWaker::new()).collect::<io::Result<_>>()?;
         Ok(Arc::new(Self {
             stopping: AtomicBool::new(false),
-            bells,
+            wakers,
             notified: (0..cores).map(|_| AtomicBool::new(false)).collect(),
         }))
     }
@@ -87,7 +87,7 @@ impl Shared {
     pub fn notify(&self, core: CoreId) {
         let core = usize::from(core);
         if !self.notified[core].swap(true, Ordering::AcqRel) {
-            self.bells[core].ring();
+            self.wakers[core].wake();
         }
     }
 
@@ -99,8 +99,8 @@ impl Shared {
     /// Asks all cores to stop gracefully. May be called from any thread, more than once.
     pub fn stop(&self) {
         self.stopping.store(true, Ordering::Release);
-        for bell in &self.bells {
-            bell.ring();
+        for waker in &self.wakers {
+            waker.wake();
         }
     }
 }
@@ -288,7 +288,7 @@ impl Environment for CoreEnv {
     }
 
     fn cores(&self) -> CoreId {
-        self.core.shared.bells.len() as CoreId
+        self.core.shared.wakers.len() as CoreId
     }
 
     fn now(&self) -> Instant {
@@ -389,7 +389,7 @@ impl Environment for CoreEnv {
 
     fn mesh_send(&self, to: CoreId, message: MeshMessage) -> Result<(), MeshMessage> {
         self.core.mesh.send(to, message)?;
-        self.core.shared.bells[usize::from(to)].ring();
+        self.core.shared.wakers[usize::from(to)].wake();
         Ok(())
     }
 
@@ -507,21 +507,21 @@ impl Core {
             true
         } else {
             self.collector.idle(now);
-            let bell = &self.shared.bells[usize::from(self.id)];
-            bell.before_sleep();
+            let waker = &self.shared.wakers[usize::from(self.id)];
+            waker.before_sleep();
             if self.has_work() {
-                bell.after_sleep(false);
+                waker.after_sleep(false);
                 return true;
             }
             let offer = behind.then(|| now + OFFER_AGAIN);
             let until = [self.timers.first(), offer].into_iter().flatten().chain(deadline).min();
             let ready = self.sleep(until.map(|until| until.saturating_duration_since(now)));
-            bell.after_sleep(ready.bell);
+            waker.after_sleep(ready.waker);
             self.note_socket(!ready.socket);
-            self.woke_for_datagrams.set(ready.socket && !ready.bell && !ready.tcp);
-            ready.socket || ready.bell || ready.tcp
+            self.woke_for_datagrams.set(ready.socket && !ready.waker && !ready.tcp);
+            ready.socket || ready.waker || ready.tcp
         };
-        if self.shared.bells.len() > 1 {
+        if self.shared.wakers.len() > 1 {
             self.idle_time.update(|idle| idle + now.elapsed());
         }
         if let Some(spin) = spin.filter(|_| has_arrived) {
@@ -562,10 +562,10 @@ impl Core {
         let _ = poll(&mut [self.files.poll_fd()], timeout.as_ref());
     }
 
-    /// Blocks the thread until the socket is readable (or writable, if that is waited for), the bell rings, an operation on a file
+    /// Blocks the thread until the socket is readable (or writable, if that is waited for), the core is woken, an operation on a file
     /// completes, a TCP event arrives or the timeout elapses.
     fn sleep(&self, timeout: Option<Duration>) -> Ready {
-        let bell = &self.shared.bells[usize::from(self.id)];
+        let waker = &self.shared.wakers[usize::from(self.id)];
         let mut interest = PollFlags::IN;
         if self.socket.send_blocked() {
             interest |= PollFlags::OUT;
@@ -574,17 +574,17 @@ impl Core {
         let tcp = self.tcp.as_ref().map(Sockets::descriptor);
         let mut descriptors = [
             PollFd::from_borrowed_fd(self.socket.descriptor(), interest),
-            PollFd::from_borrowed_fd(bell.descriptor(), PollFlags::IN),
+            PollFd::from_borrowed_fd(waker.descriptor(), PollFlags::IN),
             self.files.poll_fd(),
             // Without a listener this one is left out below.
-            PollFd::from_borrowed_fd(tcp.unwrap_or_else(|| bell.descriptor()), PollFlags::IN),
+            PollFd::from_borrowed_fd(tcp.unwrap_or_else(|| waker.descriptor()), PollFlags::IN),
         ];
         // An error (a signal came) is an early return. The kernel has found no descriptor ready then.
         let _ = poll(&mut descriptors[..3 + usize::from(tcp.is_some())], timeout.as_ref());
         let ready = |index: usize| !descriptors[index].revents().is_empty();
         Ready {
             socket: ready(0),
-            bell: ready(1),
+            waker: ready(1),
             tcp: ready(3),
         }
     }
@@ -593,7 +593,7 @@ impl Core {
 /// The descriptors that ended a sleep.
 struct Ready {
     socket: bool,
-    bell: bool,
+    waker: bool,
     tcp: bool,
 }
 

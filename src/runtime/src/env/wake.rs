@@ -10,15 +10,15 @@ use std::sync::atomic::{AtomicBool, Ordering, fence};
 
 use rustix::event::{EventfdFlags, eventfd};
 
-/// The bell of one core. Any thread may ring it; only the core itself sleeps on it.
+/// The waker of one core. Any thread may use it; only the core itself sleeps on it.
 #[derive(Debug)]
-pub struct Bell {
+pub struct CoreWaker {
     asleep: AtomicBool,
     event: OwnedFd,
 }
 
-impl Bell {
-    /// A bell nobody has rung.
+impl CoreWaker {
+    /// Creates a waker with no wake-up pending.
     pub fn new() -> io::Result<Self> {
         let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         Ok(Self {
@@ -28,10 +28,10 @@ impl Bell {
     }
 
     /// Wakes the core if it sleeps or is about to. Whatever the caller published before is seen by the core when it wakes.
-    pub fn ring(&self) {
+    pub fn wake(&self) {
         fence(Ordering::SeqCst);
         if self.asleep.load(Ordering::Relaxed) && self.asleep.swap(false, Ordering::AcqRel) {
-            // The counter cannot overflow: it is cleared by the sleeper and rung once a sleep.
+            // The counter cannot overflow: it is cleared by the sleeper and written once a sleep.
             let written = rustix::io::write(&self.event, &1_u64.to_ne_bytes());
             debug_assert!(written.is_ok(), "an eventfd takes a write until its counter overflows");
         }
@@ -43,16 +43,16 @@ impl Bell {
         fence(Ordering::SeqCst);
     }
 
-    /// The core is awake; ringing is cheap again. `readable` says whether the descriptor was seen ready.
+    /// The core is awake; waking it is cheap again. `readable` says whether the descriptor was seen ready.
     pub fn after_sleep(&self, readable: bool) {
         self.asleep.store(false, Ordering::Relaxed);
         if readable {
-            // Nothing to read means that the ring came in between and will be seen as an early wake-up later.
+            // Nothing to read means that the write came in between and will be seen as an early wake-up later.
             let _ = rustix::io::read(&self.event, &mut [0_u8; 8]);
         }
     }
 
-    /// The descriptor that becomes readable when the bell is rung during a sleep.
+    /// The descriptor that becomes readable when the core is woken during a sleep.
     pub fn descriptor(&self) -> BorrowedFd<'_> {
         self.event.as_fd()
     }
@@ -65,7 +65,7 @@ mod tests {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
     /// Takes the next message as a core does: looks, announces its sleep, looks again, sleeps.
-    fn take(from: &mut Consumer<u64>, own: &Bell) -> u64 {
+    fn take(from: &mut Consumer<u64>, own: &CoreWaker) -> u64 {
         // Far longer than any wake-up takes, and all that ends a sleep whose wake-up was lost.
         let forever = Timespec { tv_sec: 30, tv_nsec: 0 };
         loop {
@@ -88,7 +88,7 @@ mod tests {
     #[test]
     fn no_wake_up_is_lost_between_two_cores() {
         const COUNT: u64 = 100_000;
-        let (a, b) = (Bell::new().unwrap(), Bell::new().unwrap());
+        let (a, b) = (CoreWaker::new().unwrap(), CoreWaker::new().unwrap());
         let (mut to_b, mut from_a) = RingBuffer::new(1);
         let (mut to_a, mut from_b) = RingBuffer::new(1);
         std::thread::scope(|scope| {
@@ -96,12 +96,12 @@ mod tests {
                 for expected in 0..COUNT {
                     assert_eq!(take(&mut from_a, &b), expected);
                     to_a.push(expected).unwrap();
-                    a.ring();
+                    a.wake();
                 }
             });
             for message in 0..COUNT {
                 to_b.push(message).unwrap();
-                b.ring();
+                b.wake();
                 assert_eq!(take(&mut from_b, &a), message);
             }
         });

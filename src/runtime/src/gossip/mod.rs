@@ -80,7 +80,7 @@ struct Shared {
 /// What this node has given to its gossip.
 #[derive(Default)]
 struct Own {
-    told: BTreeMap<String, String>,
+    announced: BTreeMap<String, String>,
     seeds: Vec<SocketAddr>,
 }
 
@@ -89,9 +89,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Shared {
-    fn told(&self) -> Vec<(String, String)> {
+    fn announced(&self) -> Vec<(String, String)> {
         let own = lock(&self.own);
-        own.told
+        own.announced
             .iter()
             .map(|(key, value)| (key.clone(), value.clone()))
             .collect()
@@ -120,7 +120,7 @@ impl Shared {
 
     fn record(&self, event: Option<Event>) {
         let Some(event) = event else { return };
-        if let Change::Told(Fact::Place(place)) = &event.change {
+        if let Change::Announced(Fact::Place(place)) = &event.change {
             lock(&self.places).insert(event.node, place.addr);
         }
         lock(&self.changes).record(event);
@@ -209,12 +209,12 @@ impl Gossip for UdpGossip {
     fn publish(&self, update: Update) {
         let mut own = lock(&self.shared.own);
         match update {
-            Update::Tell(fact) => {
+            Update::Announce(fact) => {
                 let (key, value) = facts::encode(&fact);
-                if own.told.get(&key) == Some(&value) {
+                if own.announced.get(&key) == Some(&value) {
                     return;
                 }
-                own.told.insert(key, value);
+                own.announced.insert(key, value);
             }
             Update::Seeds(seeds) => own.seeds = seeds,
         }
@@ -228,8 +228,8 @@ impl Gossip for UdpGossip {
         }
     }
 
-    fn count(&self, tell: &mut dyn FnMut(&str, u64)) {
-        self.shared.stats.tell(tell);
+    fn count(&self, notify: &mut dyn FnMut(&str, u64)) {
+        self.shared.stats.notify(notify);
     }
 }
 

@@ -113,7 +113,7 @@ pub enum Refusal {
     Malformed,
     /// There are too many senders.
     #[error("there are too many senders")]
-    Crowded,
+    OverLimit,
 }
 
 impl Refusal {
@@ -127,7 +127,7 @@ impl Refusal {
         Self::UnknownKey,
         Self::Forged,
         Self::Malformed,
-        Self::Crowded,
+        Self::OverLimit,
     ];
 
     /// Its name, as statistics have it.
@@ -141,7 +141,7 @@ impl Refusal {
             Self::UnknownKey => "unknown_key",
             Self::Forged => "forged",
             Self::Malformed => "malformed",
-            Self::Crowded => "crowded",
+            Self::OverLimit => "crowded",
         }
     }
 }
@@ -268,7 +268,7 @@ struct Sender {
     /// Derived from keys of the ring, by their ids.
     keys: Vec<(u16, LessSafeKey)>,
     /// When it was heard last, by this node's clock.
-    heard_unix_ms: u64,
+    last_received_unix_ms: u64,
     unfinished: Option<Assembly>,
 }
 
@@ -342,7 +342,7 @@ impl Opener {
             Some(sender) if (sender.generation, sender.salt) == (start.generation, start.salt) => Some(sender),
             Some(sender)
                 if start.generation <= sender.generation
-                    && unix_ms.saturating_sub(sender.heard_unix_ms) <= FORGET_MS =>
+                    && unix_ms.saturating_sub(sender.last_received_unix_ms) <= FORGET_MS =>
             {
                 return Err(Refusal::Stale);
             }
@@ -369,7 +369,7 @@ impl Opener {
         // It is authentic from here on.
         let sender = self.sender(start, unix_ms)?;
         sender.window.see(sequence);
-        sender.heard_unix_ms = unix_ms;
+        sender.last_received_unix_ms = unix_ms;
         if let Some(key) = derived {
             sender.keys.push((id, key));
         }
@@ -395,9 +395,9 @@ impl Opener {
         if !self.senders.get(&start.node).is_some_and(is_known) {
             if self.senders.len() >= MAX_SENDERS && !self.senders.contains_key(&start.node) {
                 self.senders
-                    .retain(|_, sender| unix_ms.saturating_sub(sender.heard_unix_ms) <= FORGET_MS);
+                    .retain(|_, sender| unix_ms.saturating_sub(sender.last_received_unix_ms) <= FORGET_MS);
                 if self.senders.len() >= MAX_SENDERS {
-                    return Err(Refusal::Crowded);
+                    return Err(Refusal::OverLimit);
                 }
             }
             self.senders.insert(
@@ -407,7 +407,7 @@ impl Opener {
                     salt: start.salt,
                     window: ReplayWindow::new(),
                     keys: Vec::new(),
-                    heard_unix_ms: unix_ms,
+                    last_received_unix_ms: unix_ms,
                     unfinished: None,
                 },
             );

@@ -14,7 +14,7 @@ const RETRY: Duration = Duration::from_secs(2);
 
 /// Resolves names (with ports) for as long as anybody wants to know.
 pub(super) async fn resolve(names: Vec<String>, found: watch::Sender<Vec<SocketAddr>>) {
-    let mut said = BTreeSet::new();
+    let mut logged = BTreeSet::new();
     loop {
         let mut addresses = Vec::new();
         let mut wait = REFRESH;
@@ -22,12 +22,12 @@ pub(super) async fn resolve(names: Vec<String>, found: watch::Sender<Vec<SocketA
             match tokio::net::lookup_host(name).await {
                 Ok(of_name) => {
                     addresses.extend(of_name);
-                    said.remove(name);
+                    logged.remove(name);
                 }
                 Err(error) => {
                     wait = RETRY;
                     // Once until it is found again.
-                    if said.insert(name.clone()) {
+                    if logged.insert(name.clone()) {
                         tracing::warn!(name, %error, "cannot resolve a gossip seed");
                     }
                 }
@@ -47,9 +47,9 @@ pub(super) struct Rota {
 }
 
 impl Rota {
-    /// The next of `seeds` that is not among `heard`.
-    pub(super) fn next(&mut self, seeds: &[SocketAddr], heard: &BTreeSet<SocketAddr>) -> Option<SocketAddr> {
-        let missing: BTreeSet<&SocketAddr> = seeds.iter().filter(|seed| !heard.contains(seed)).collect();
+    /// The next of `seeds` that is not among `reachable`.
+    pub(super) fn next(&mut self, seeds: &[SocketAddr], reachable: &BTreeSet<SocketAddr>) -> Option<SocketAddr> {
+        let missing: BTreeSet<&SocketAddr> = seeds.iter().filter(|seed| !reachable.contains(seed)).collect();
         let chosen = missing.iter().nth(self.next % missing.len().max(1)).map(|seed| **seed);
         self.next = self.next.wrapping_add(1);
         chosen
@@ -63,9 +63,9 @@ mod tests {
     #[test]
     fn each_seed_that_is_missing_has_its_turn() {
         let seeds: Vec<SocketAddr> = (1..=4).map(|port| ([127, 0, 0, 1], port).into()).collect();
-        let heard = BTreeSet::from([seeds[1]]);
+        let reachable = BTreeSet::from([seeds[1]]);
         let mut rota = Rota::default();
-        let ports: Vec<u16> = (0..6).map(|_| rota.next(&seeds, &heard).unwrap().port()).collect();
+        let ports: Vec<u16> = (0..6).map(|_| rota.next(&seeds, &reachable).unwrap().port()).collect();
         assert_eq!(ports, [1, 3, 4, 1, 3, 4]);
         assert_eq!(rota.next(&seeds, &seeds.iter().copied().collect()), None);
         assert_eq!(rota.next(&[], &BTreeSet::new()), None);

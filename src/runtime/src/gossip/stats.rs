@@ -1,5 +1,5 @@
 //! What gossip has done, in counters that any thread reads. `generation stats` shows them as `node.gossip_…`, by the names in
-//! [`GossipStats::tell`].
+//! [`GossipStats::notify`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -87,22 +87,22 @@ impl GossipStats {
     }
 
     /// Tells all of them by name, the datagrams refused by reason too.
-    pub(super) fn tell(&self, tell: &mut dyn FnMut(&str, u64)) {
-        tell("sent_datagrams", self.sent_datagrams());
-        tell("sent_bytes", self.sent_bytes());
-        tell("received_datagrams", self.received_datagrams());
-        tell("received_bytes", self.received_bytes());
-        tell(
+    pub(super) fn notify(&self, notify: &mut dyn FnMut(&str, u64)) {
+        notify("sent_datagrams", self.sent_datagrams());
+        notify("sent_bytes", self.sent_bytes());
+        notify("received_datagrams", self.received_datagrams());
+        notify("received_bytes", self.received_bytes());
+        notify(
             "refused",
             Refusal::ALL.map(|refusal| self.refused(refusal)).iter().sum(),
         );
         for refusal in Refusal::ALL {
-            tell(&format!("refused_{}", refusal.name()), self.refused(refusal));
+            notify(&format!("refused_{}", refusal.name()), self.refused(refusal));
         }
-        tell("unsent", self.unsent());
-        tell("restarts", self.restarts());
-        tell("key_changes", self.key_changes());
-        tell("key_errors", self.key_errors());
-        tell("passed_over", self.passed_over());
+        notify("unsent", self.unsent());
+        notify("restarts", self.restarts());
+        notify("key_changes", self.key_changes());
+        notify("key_errors", self.key_errors());
+        notify("passed_over", self.passed_over());
     }
 }

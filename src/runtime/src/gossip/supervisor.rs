@@ -195,24 +195,24 @@ async fn session(
         Arc::clone(&shared.stats),
         socket,
     );
-    let handle = match spawn_chitchat(chitchat_config(shared, settings, start), shared.told(), &transport).await {
+    let handle = match spawn_chitchat(chitchat_config(shared, settings, start), shared.announced(), &transport).await {
         Ok(handle) => handle,
         Err(error) => return Ended::Failed(format!("{error:#}")),
     };
     // Called under chitchat's lock, so it does nothing but this. What one message brings is taken before the next is read.
-    let (tell, mut told) = mpsc::unbounded_channel();
+    let (sender, mut receiver) = mpsc::unbounded_channel();
     let chitchat = handle.chitchat();
     let mut live = {
         let chitchat = chitchat.lock().await;
         let on_change = move |event: chitchat::KeyChangeEvent<'_>| {
-            let _ = tell.send((named(event.node), event.key.to_owned(), event.value.to_owned()));
+            let _ = sender.send((named(event.node), event.key.to_owned(), event.value.to_owned()));
         };
         chitchat.subscribe_event("", on_change).forever();
         chitchat.live_nodes_watcher()
     };
-    let (found_tell, mut found) = watch::channel(Vec::new());
+    let (found_sender, mut found) = watch::channel(Vec::new());
     if !settings.seeds.is_empty() {
-        tokio::spawn(seeds::resolve(settings.seeds.clone(), found_tell));
+        tokio::spawn(seeds::resolve(settings.seeds.clone(), found_sender));
     }
     let mut terminated = pin!(handle.termination_watcher());
     let mut rounds = tokio::time::interval(settings.interval);
@@ -224,9 +224,9 @@ async fn session(
     let mut is_beginning = true;
     let mut news_rounds = NEWS_ROUNDS;
     let (mut rota, mut seed_due) = (Rota::default(), Instant::now());
-    let mut heard = BTreeSet::new();
+    let mut reachable = BTreeSet::new();
     loop {
-        let is_alone = heard.is_empty() && !all_seeds(shared, &found).is_empty();
+        let is_alone = reachable.is_empty() && !all_seeds(shared, &found).is_empty();
         tokio::select! {
             result = &mut terminated => {
                 let why = result.err().map_or_else(|| "chitchat has stopped".to_owned(), |error| format!("{error:#}"));
@@ -239,21 +239,21 @@ async fn session(
                     return Ended::Stopped;
                 }
                 let mut chitchat = chitchat.lock().await;
-                for (key, value) in shared.told() {
+                for (key, value) in shared.announced() {
                     chitchat.self_node_state().set(key, value);
                 }
             }
-            Some((node, key, value)) = told.recv() => match node {
+            Some((node, key, value)) = receiver.recv() => match node {
                 Some(node) => {
                     news_rounds = NEWS_ROUNDS;
-                    let event = view.told(node, &key, &value);
+                    let event = view.announced(node, &key, &value);
                     shared.record(event);
                 }
                 None => shared.stats.passed_over.add(1),
             },
             changed = live.changed() => {
                 if changed.is_ok() {
-                    heard = look(&handle, view, shared, is_beginning).await;
+                    reachable = look(&handle, view, shared, is_beginning).await;
                 }
             }
             // The addresses that were found are looked at in the next round.
@@ -261,11 +261,11 @@ async fn session(
             () = &mut beginning, if is_beginning => {
                 // From here on who is not alive is dead, whether anything changes or not.
                 is_beginning = false;
-                heard = look(&handle, view, shared, false).await;
+                reachable = look(&handle, view, shared, false).await;
             }
             _ = rounds.tick(), if news_rounds > 0 || is_alone => {
                 if is_alone {
-                    ask_seed(&handle, &mut rota, &all_seeds(shared, &found), &heard);
+                    ask_seed(&handle, &mut rota, &all_seeds(shared, &found), &reachable);
                 }
                 if news_rounds > 0 {
                     news_rounds -= 1;
@@ -276,7 +276,7 @@ async fn session(
                 read_keys(keys, shared);
                 if seed_due <= Instant::now() {
                     seed_due = Instant::now() + settings.interval * SEED_ROUNDS;
-                    ask_seed(&handle, &mut rota, &all_seeds(shared, &found), &heard);
+                    ask_seed(&handle, &mut rota, &all_seeds(shared, &found), &reachable);
                 }
             }
         }
@@ -292,8 +292,8 @@ fn all_seeds(shared: &Shared, found: &watch::Receiver<Vec<SocketAddr>>) -> Vec<S
 }
 
 /// Gossips with the next seed that is not heard of.
-fn ask_seed(handle: &ChitchatHandle, rota: &mut Rota, seeds: &[SocketAddr], heard: &BTreeSet<SocketAddr>) {
-    if let Some(seed) = rota.next(seeds, heard) {
+fn ask_seed(handle: &ChitchatHandle, rota: &mut Rota, seeds: &[SocketAddr], reachable: &BTreeSet<SocketAddr>) {
+    if let Some(seed) = rota.next(seeds, reachable) {
         // If this fails chitchat has ended, which the session sees.
         let _ = handle.gossip(seed);
     }
@@ -319,13 +319,13 @@ async fn look(handle: &ChitchatHandle, view: &mut View, shared: &Shared, beginni
     let chitchat = chitchat.lock().await;
     let own = chitchat.self_chitchat_id();
     let others = || chitchat.live_nodes().filter(|id| *id != own);
-    let heard = others().map(|id| id.gossip_advertise_addr).collect();
+    let reachable = others().map(|id| id.gossip_advertise_addr).collect();
     let live = others().filter_map(named).collect();
     let known = chitchat.node_states().keys().filter_map(named).collect();
     for event in view.live(&live, &known, beginning) {
         shared.record(Some(event));
     }
-    heard
+    reachable
 }
 
 /// Takes the keys of the file if it has changed.

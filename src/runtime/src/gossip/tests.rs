@@ -19,7 +19,7 @@ use super::{GossipError, Settings, UdpGossip};
 use crate::net::port::PortError;
 
 /// How long anything may take. What is waited for is a condition; this only ends a test that has failed.
-const PATIENCE: Duration = Duration::from_mins(1);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 
 const CLUSTER: &str = "test";
 
@@ -28,7 +28,7 @@ const CLUSTER: &str = "test";
 fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let start = Instant::now();
     while !holds() {
-        assert!(start.elapsed() < PATIENCE, "it never came to this: {what}");
+        assert!(start.elapsed() < WAIT_TIMEOUT, "it never came to this: {what}");
         thread::sleep(Duration::from_millis(5));
     }
 }
@@ -118,8 +118,8 @@ impl Node {
         self.gossip.publish(Update::Seeds(seeds.to_vec()));
     }
 
-    fn tell(&self, fact: Fact) {
-        self.gossip.publish(Update::Tell(fact));
+    fn notify(&self, fact: Fact) {
+        self.gossip.publish(Update::Announce(fact));
     }
 
     fn poll(&mut self) {
@@ -142,7 +142,7 @@ impl Node {
             }
             match change {
                 Change::Liveness(alive) => heard.alive = alive,
-                Change::Told(fact) => {
+                Change::Announced(fact) => {
                     heard.facts.retain(|old| match (old, &fact) {
                         (Fact::Leaders { core: old, .. }, Fact::Leaders { core: new, .. }) => old != new,
                         _ => std::mem::discriminant(old) != std::mem::discriminant(&fact),
@@ -188,7 +188,7 @@ fn cluster(count: u64, keys: &Keys, interval: Duration) -> Vec<Node> {
     let seed = nodes[0].address();
     for node in &nodes {
         node.look_for(&[seed]);
-        node.tell(leads(node.id, 1));
+        node.notify(leads(node.id, 1));
     }
     nodes
 }
@@ -212,7 +212,7 @@ fn everybody_hears_everybody(count: u64, interval: Duration) {
     let mut nodes = cluster(count, &keys, interval);
     converge(&mut nodes, 1);
     for node in &nodes {
-        node.tell(leads(node.id, 2));
+        node.notify(leads(node.id, 2));
     }
     converge(&mut nodes, 2);
     for node in &nodes {
@@ -254,7 +254,7 @@ fn gossip_slows_down_without_news_and_nobody_is_taken_for_dead() {
         sent(&nodes) - before <= 3 * per_round
     });
     for node in &nodes {
-        node.tell(leads(node.id, 2));
+        node.notify(leads(node.id, 2));
     }
     converge(&mut nodes, 2);
 }
@@ -275,7 +275,7 @@ fn a_node_that_ends_is_seen_dead_and_comes_back_under_a_higher_generation() {
         ..settings(3, 2_000, &keys.path())
     });
     // Nobody has to be told where: the others go on trying where it was.
-    back.tell(leads(3, 7));
+    back.notify(leads(3, 7));
     nodes.push(back);
     for node in &mut nodes[..2] {
         wait_until("node 3 is back", || node.hears(3, &leads(3, 7)) && node.living() == 2);
@@ -308,7 +308,7 @@ fn every_fact_arrives_and_a_waiting_core_is_woken() {
         Fact::Release("generation 9.9.9".into()),
     ];
     for fact in &facts {
-        one.tell(fact.clone());
+        one.notify(fact.clone());
     }
     one.look_for(&[two.address()]);
     wait_until("the core was woken", || woken.load(Ordering::Acquire) > 0);
@@ -417,8 +417,8 @@ fn syn(id: u64, address: SocketAddr, heartbeat: u64) -> Vec<u8> {
     message(0, &[&digest, &text(CLUSTER)])
 }
 
-/// News that node `id` has set a key.
-fn news(id: u64, address: SocketAddr, key: &str, value: &str) -> Vec<u8> {
+/// A delta in which node `id` has set a key.
+fn delta(id: u64, address: SocketAddr, key: &str, value: &str) -> Vec<u8> {
     let mut operations = vec![0];
     operations.extend(entry(id, address, &[0, 0]));
     operations.push(1);
@@ -499,7 +499,7 @@ fn what_is_not_the_clusters_is_dropped_and_counted_and_changes_nothing() {
     assert_eq!(target.heard, before);
     assert_eq!(target.gossip.stats().restarts(), 0);
     // It goes on: the other node is heard as before.
-    nodes[1].tell(leads(2, 5));
+    nodes[1].notify(leads(2, 5));
     wait_until("node 2 is heard", || nodes[0].hears(2, &leads(2, 5)));
 }
 
@@ -514,7 +514,7 @@ fn a_replay_is_dropped_and_nobody_is_answered_where_it_comes_from() {
     thief.send(&target, &datagram);
     let mut buffer = [0; DATAGRAM_BYTES];
     // The answer goes to whom it was from.
-    sender.socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    sender.socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let (_, from) = sender.socket.recv_from(&mut buffer).unwrap();
     assert_eq!(from, target.address());
     for repeater in [&thief, &sender] {
@@ -535,7 +535,7 @@ fn keys_are_exchanged_step_by_step_without_a_moment_apart() {
     let seed = nodes[0].address();
     for node in &nodes {
         node.look_for(&[seed]);
-        node.tell(leads(node.id, 1));
+        node.notify(leads(node.id, 1));
     }
     converge(&mut nodes, 1);
     let mut changes = 0;
@@ -549,7 +549,7 @@ fn keys_are_exchanged_step_by_step_without_a_moment_apart() {
             // Between two nodes' changes everybody hears everybody.
             let term = changes * 10 + place as u64;
             for node in &nodes {
-                node.tell(leads(node.id, term));
+                node.notify(leads(node.id, term));
             }
             converge(&mut nodes, term);
         }
@@ -557,7 +557,7 @@ fn keys_are_exchanged_step_by_step_without_a_moment_apart() {
     // A file that cannot be used changes nothing.
     keys[0].write_text("2: not a key\n");
     wait_until("the error is counted", || nodes[0].gossip.stats().key_errors() == 1);
-    nodes[0].tell(leads(1, 99));
+    nodes[0].notify(leads(1, 99));
     wait_until("node 1 is heard", || nodes[1].hears(1, &leads(1, 99)));
     for node in &nodes {
         assert_eq!(node.refused(Refusal::UnknownKey), 0);
@@ -573,7 +573,7 @@ fn gossip_that_panics_starts_again_under_a_higher_generation_and_tells_everythin
     // Who has the key can make chitchat panic: it takes the first byte of a key for a character.
     let mut hostile = Stranger::new(CLUSTER, 9, &[1]);
     let address = hostile.socket.local_addr().unwrap();
-    for message in [syn(9, address, 5), news(9, address, "é", "1")] {
+    for message in [syn(9, address, 5), delta(9, address, "é", "1")] {
         let datagram = hostile.seal(&message);
         hostile.send(&nodes[0], &datagram);
     }
@@ -581,9 +581,9 @@ fn gossip_that_panics_starts_again_under_a_higher_generation_and_tells_everythin
     wait_until("the other node hears the new start", || {
         nodes[1].hears(1, &leads(1, 1)) && nodes[1].heard[&1].generation == 1_001 && nodes[1].heard[&1].alive
     });
-    nodes[1].tell(leads(2, 4));
+    nodes[1].notify(leads(2, 4));
     wait_until("the new start hears the other node", || nodes[0].hears(2, &leads(2, 4)));
-    nodes[0].tell(leads(1, 4));
+    nodes[0].notify(leads(1, 4));
     wait_until("the new start is heard", || nodes[1].hears(1, &leads(1, 4)));
 }
 

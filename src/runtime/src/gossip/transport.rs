@@ -79,7 +79,7 @@ impl SealedTransport {
             message: Vec::new(),
             datagrams: Vec::new(),
             received: vec![0; DATAGRAM_BYTES + 1].into(),
-            said: [None; Refusal::ALL.len()],
+            last_logged_at: [None; Refusal::ALL.len()],
         })
     }
 }
@@ -106,11 +106,11 @@ pub(super) struct SealedSocket {
     /// One byte more than a datagram may have: what is longer is seen to be.
     received: Box<[u8]>,
     /// When each refusal was said last.
-    said: [Option<Instant>; Refusal::ALL.len()],
+    last_logged_at: [Option<Instant>; Refusal::ALL.len()],
 }
 
 /// How often a refusal is said: whoever sends what is refused must not fill the log.
-const SAY_EVERY: Duration = Duration::from_mins(1);
+const LOG_INTERVAL: Duration = Duration::from_mins(1);
 
 fn unix_ms() -> u64 {
     SystemTime::now()
@@ -149,8 +149,8 @@ impl SealedSocket {
     /// Counts a datagram that is not taken. A wrong key or clock shows nowhere else, so it is said too.
     fn refuse(&mut self, refusal: Refusal, from: SocketAddr) {
         self.stats.refused[refusal as usize].add(1);
-        let (now, last) = (Instant::now(), &mut self.said[refusal as usize]);
-        if last.is_none_or(|last| now.duration_since(last) >= SAY_EVERY) {
+        let (now, last) = (Instant::now(), &mut self.last_logged_at[refusal as usize]);
+        if last.is_none_or(|last| now.duration_since(last) >= LOG_INTERVAL) {
             *last = Some(now);
             let so_far = self.stats.refused(refusal);
             tracing::warn!(%from, so_far, "a gossip datagram was dropped: {refusal}");

@@ -21,7 +21,7 @@ pub(super) const MAX_NODES: usize = 1_000;
 /// Longest id of a node: a number.
 const MAX_ID_BYTES: usize = 20;
 
-/// Most blocks of a delta, each of at most 64 KiB decompressed. chitchat fills one with 16 KiB, so a megabyte of news fits.
+/// Most blocks of a delta, each of at most 64 KiB decompressed. chitchat fills one with 16 KiB, so a megabyte of changes fits.
 const MAX_BLOCKS: usize = 64;
 
 /// Bytes of a message before its digest or delta.
@@ -120,8 +120,8 @@ mod tests {
         [&[kind][..], &(bytes.len() as u16).to_le_bytes(), bytes].concat()
     }
 
-    /// News of one node that says its highest version.
-    fn news() -> Vec<u8> {
+    /// A delta of one node that says its highest version.
+    fn delta() -> Vec<u8> {
         let mut operations = vec![0];
         operations.extend(node("7", false));
         // A digest has one number more than a delta.
@@ -138,7 +138,7 @@ mod tests {
             message(0, &[&digest_of(0, false), &cluster]),
             message(0, &[&digest_of(3, true), &cluster]),
             message(0, &[&digest_of(MAX_NODES, true), &cluster]),
-            message(1, &[&digest_of(2, false), &block(2, &news()), &[0]]),
+            message(1, &[&digest_of(2, false), &block(2, &delta()), &[0]]),
             message(2, &[&[0]]),
             message(3, &[]),
         ] {
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn a_message_cut_off_anywhere_is_malformed() {
-        let bytes = message(1, &[&digest_of(2, true), &block(2, &news()), &[0]]);
+        let bytes = message(1, &[&digest_of(2, true), &block(2, &delta()), &[0]]);
         for len in 0..bytes.len() {
             assert!(read(&bytes[..len]).is_err(), "{len} bytes");
         }

@@ -1,4 +1,4 @@
-//! What is known of the other nodes, and what of it is news.
+//! What is known of the other nodes, and what of it is new.
 //!
 //! chitchat knows a node once for each of its starts. Here a node is its highest generation that anything was heard of.
 
@@ -35,7 +35,7 @@ impl View {
     }
 
     /// A start has told something. `None`: it is nothing that can be read, or nothing of another node's current start.
-    pub(super) fn told(&mut self, (node, generation): Named, key: &str, value: &str) -> Option<Event> {
+    pub(super) fn announced(&mut self, (node, generation): Named, key: &str, value: &str) -> Option<Event> {
         if node == self.own || !self.is_current((node, generation)) {
             return None;
         }
@@ -51,7 +51,7 @@ impl View {
         Some(Event {
             node,
             generation,
-            change: Change::Told(fact),
+            change: Change::Announced(fact),
         })
     }
 
@@ -129,7 +129,7 @@ mod tests {
         let mut view = View::new(1);
         let (old, both) = (set(&[(2, 5)]), set(&[(2, 5), (2, 6)]));
         assert_eq!(view.live(&old, &old, false), [liveness(2, 5, true)]);
-        assert!(view.told((2, 6), "v", "3").is_some());
+        assert!(view.announced((2, 6), "v", "3").is_some());
         assert_eq!(view.live(&old, &both, false), []);
         assert_eq!(view.live(&both, &both, false), [liveness(2, 6, true)]);
     }
@@ -137,18 +137,18 @@ mod tests {
     #[test]
     fn of_a_node_only_the_highest_generation_is_heard() {
         let mut view = View::new(1);
-        let told = |generation| {
+        let announced = |generation| {
             Some(Event {
                 node: 2,
                 generation,
-                change: Change::Told(Fact::RecordsVersion(3)),
+                change: Change::Announced(Fact::RecordsVersion(3)),
             })
         };
-        assert_eq!(view.told((2, 5), "v", "3"), told(5));
-        assert_eq!(view.told((2, 6), "v", "3"), told(6));
-        assert_eq!(view.told((2, 5), "v", "3"), None);
-        assert_eq!(view.told((1, 5), "v", "3"), None);
-        assert_eq!(view.told((2, 6), "v", "three"), None);
+        assert_eq!(view.announced((2, 5), "v", "3"), announced(5));
+        assert_eq!(view.announced((2, 6), "v", "3"), announced(6));
+        assert_eq!(view.announced((2, 5), "v", "3"), None);
+        assert_eq!(view.announced((1, 5), "v", "3"), None);
+        assert_eq!(view.announced((2, 6), "v", "three"), None);
         // Both starts seem alive for a while: the older one's detector has not noticed.
         let both = set(&[(2, 5), (2, 6)]);
         assert_eq!(view.live(&set(&[(2, 5)]), &both, false), []);

@@ -43,7 +43,7 @@ pub(super) fn failure(error: &NodeError) -> Failure {
 /// The signal handlers of a node's process.
 pub(super) struct Handlers {
     is_serving: Arc<AtomicBool>,
-    tell: mpsc::Sender<Happened>,
+    sender: mpsc::Sender<Happened>,
     happened: mpsc::Receiver<Happened>,
 }
 
@@ -52,12 +52,12 @@ impl Handlers {
     ///
     /// A start can take minutes and has nothing to finish: whatever it writes is written so that a crash at any point is safe.
     pub(super) fn install() -> Result<Self, Failure> {
-        let (tell, happened) = mpsc::channel();
+        let (sender, happened) = mpsc::channel();
         let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])
             .map_err(|error| Failure::new(Exit::Rejected, format!("cannot install signal handlers: {error}")))?;
         let handlers = Self {
             is_serving: Arc::default(),
-            tell: tell.clone(),
+            sender: sender.clone(),
             happened,
         };
         let is_serving = Arc::clone(&handlers.is_serving);
@@ -71,7 +71,7 @@ impl Handlers {
                         // Without exit handlers: the other threads are still running.
                         signal_hook::low_level::exit(0);
                     }
-                    if tell.send(Happened::Signal(signal)).is_err() {
+                    if sender.send(Happened::Signal(signal)).is_err() {
                         break;
                     }
                 }
@@ -94,7 +94,7 @@ pub(super) fn run(
 ) -> Result<Exit, Failure> {
     let Handlers {
         is_serving,
-        tell,
+        sender,
         happened,
     } = handlers;
     // Before they are loaded, so that no change is missed.
@@ -102,7 +102,7 @@ pub(super) fn run(
     let started = starting::reported(|progress| {
         Node::start(config, directory, progress, move |_| {
             // Nobody listens any more once the end was given up on.
-            let _ = tell.send(Happened::CoreEnded);
+            let _ = sender.send(Happened::CoreEnded);
         })
     });
     let started = started.map_err(|error| Failure::new(Exit::Rejected, format!("cannot start a thread: {error}")))?;
@@ -138,23 +138,23 @@ pub(super) fn run(
     });
     ending.map_err(|error| Failure::new(Exit::Rejected, format!("cannot start a thread: {error}")))?;
     let evacuation = config.is_cache().then_some(config.limits.evacuation);
-    let patience = evacuation.unwrap_or_default() + config.limits.drain * 3 + GRACE;
-    match wait(&joined, &happened, patience) {
+    let timeout = evacuation.unwrap_or_default() + config.limits.drain * 3 + GRACE;
+    match wait(&joined, &happened, timeout) {
         Some(result) => result.map(|()| Exit::Ok).map_err(|error| failure(&error)),
         None => Err(Failure::new(
             Exit::Rejected,
-            format!("exiting before graceful shutdown finished; shutdown can take up to {patience:?}"),
+            format!("exiting before graceful shutdown finished; shutdown can take up to {timeout:?}"),
         )),
     }
 }
 
-/// Waits for the node's end, at most `patience` and at most until another signal to stop.
+/// Waits for the node's end, at most `timeout` and at most until another signal to stop.
 fn wait(
     joined: &mpsc::Receiver<Result<(), NodeError>>,
     happened: &mpsc::Receiver<Happened>,
-    patience: Duration,
+    timeout: Duration,
 ) -> Option<Result<(), NodeError>> {
-    let until = Instant::now() + patience;
+    let until = Instant::now() + timeout;
     loop {
         match joined.recv_timeout(STEP) {
             Ok(result) => return Some(result),

@@ -18,7 +18,7 @@ use serde_json::json;
 use crate::backups::{assert_fails, json, run};
 use crate::http::wire::Api;
 use crate::load::{block_on, connect};
-use crate::processes::{Cluster, PATIENCE, Serving, wait_until};
+use crate::processes::{Cluster, Serving, WAIT_TIMEOUT, wait_until};
 
 const DAY: Duration = Duration::from_hours(24);
 
@@ -53,7 +53,7 @@ async fn watch(client: &Client, prefix: &str) -> WatchStream {
 
 /// The error that ends a watch. No event may come first.
 async fn end_of(mut watch: WatchStream) -> String {
-    let next = tokio::time::timeout(PATIENCE, watch.next()).await;
+    let next = tokio::time::timeout(WAIT_TIMEOUT, watch.next()).await;
     next.expect("the watch goes on").unwrap().unwrap_err().to_string()
 }
 
@@ -301,7 +301,7 @@ fn a_lone_node_follows_its_policy_file_and_its_authorities() {
                 break watch;
             }
             lifetime *= 2;
-            assert!(lifetime < PATIENCE);
+            assert!(lifetime < WAIT_TIMEOUT);
         };
 
         let (ca, other) = (

@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 
 use crate::commands::{eventually, hosts, serve};
 use crate::load::{block_on, connect};
-use crate::processes::{Cluster, PATIENCE, wait_until};
+use crate::processes::{Cluster, WAIT_TIMEOUT, wait_until};
 use crate::site::Site;
 
 const KEYS: usize = 200;
@@ -107,7 +107,9 @@ async fn until<T>(mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
             }
         }
     };
-    tokio::time::timeout(PATIENCE, trying).await.expect("waited in vain")
+    tokio::time::timeout(WAIT_TIMEOUT, trying)
+        .await
+        .expect("waited in vain")
 }
 
 fn holds(directory: &Path, text: &[u8]) -> bool {
@@ -227,7 +229,7 @@ fn near_caches_watches_tracking_clients_and_loads_learn_of_a_loss() {
     block_on(async {
         let builder = Client::builder().config(ClientConfig::load(cluster.config()).unwrap());
         let client = builder
-            .timeout(PATIENCE)
+            .timeout(WAIT_TIMEOUT)
             .near_cache("near", 1 << 20)
             .connect()
             .await
@@ -257,7 +259,7 @@ fn near_caches_watches_tracking_clients_and_loads_learn_of_a_loss() {
         has_started.await.unwrap();
 
         cluster.kill(&[owner]);
-        let event = tokio::time::timeout(PATIENCE, watch.try_next()).await.unwrap();
+        let event = tokio::time::timeout(WAIT_TIMEOUT, watch.try_next()).await.unwrap();
         assert_eq!(event.unwrap(), Some(WatchEvent::Compacted { shard: 0 }));
         until(async || (!client.get("near").stale(HOUR).await.ok()?.is_found()).then_some(())).await;
         // An invalidation of its key may have been lost with the shard.
@@ -293,14 +295,14 @@ fn an_exactly_once_write_that_may_have_reached_a_lost_shard_is_in_doubt_and_not_
     let (cluster, owner) = one_shard(&[]);
     block_on(async {
         let client = connect(&cluster.config()).await.exactly_once();
-        client.put("key", "first").timeout(PATIENCE).await.unwrap();
+        client.put("key", "first").timeout(WAIT_TIMEOUT).await.unwrap();
         kill_process(cluster.pid(owner), Signal::STOP).unwrap();
         wait_until("every thread to stop", || {
             let threads = fs::read_dir(format!("/proc/{}/task", cluster.pid(owner).as_raw_nonzero())).unwrap();
             let mut states = threads.filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("status")).ok());
             states.all(|status| status.contains("(stopped)"))
         });
-        let result = client.put("key", "second").timeout(PATIENCE).await;
+        let result = client.put("key", "second").timeout(WAIT_TIMEOUT).await;
         assert!(matches!(result, Err(Error::InDoubt(_))), "{result:?}");
         assert_eq!(until(async || client.get("key").await.ok()).await.into_value(), None);
     });
@@ -339,7 +341,7 @@ fn requests_for_a_lost_shard_fail_without_waiting_for_their_timeout() {
                 client.multi_get(["key"]).await.remove(0).unwrap_err(),
             ]
         };
-        for error in tokio::time::timeout(PATIENCE, failures).await.unwrap() {
+        for error in tokio::time::timeout(WAIT_TIMEOUT, failures).await.unwrap() {
             assert_eq!(error.code(), "no_quorum", "{error}");
         }
     });

@@ -8,7 +8,7 @@ use futures_util::StreamExt as _;
 use generation_client::{BreakerState, Client, Cursor};
 
 use crate::load::{Load, assert_all_there, block_on, connect};
-use crate::processes::{Cluster, PATIENCE, wait_until};
+use crate::processes::{Cluster, WAIT_TIMEOUT, wait_until};
 
 const KEYS: usize = 1_000;
 const AGE: Duration = Duration::from_secs(30);
@@ -24,7 +24,11 @@ async fn read_until(client: &Client, what: &str, done: impl Fn(&Client) -> bool)
         if done(client) {
             return;
         }
-        assert!(start.elapsed() < PATIENCE, "in vain: {what}: {:?}", client.metrics());
+        assert!(
+            start.elapsed() < WAIT_TIMEOUT,
+            "in vain: {what}: {:?}",
+            client.metrics()
+        );
         let read = if n % 2 == 0 {
             client.get(key(n)).stale(AGE).await
         } else {
@@ -118,7 +122,7 @@ fn the_first_request_after_a_leader_died_goes_to_its_successor() {
             .iter()
             .any(|shard| shard.leader == victim as u64)
         {
-            assert!(start.elapsed() < PATIENCE, "in vain: {:?}", client.known_map());
+            assert!(start.elapsed() < WAIT_TIMEOUT, "in vain: {:?}", client.known_map());
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         for n in keys.into_iter().flatten() {

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use crate::load::{Load, assert_all_there, block_on, connect};
-use crate::processes::{Cluster, PATIENCE, wait_until};
+use crate::processes::{Cluster, WAIT_TIMEOUT, wait_until};
 
 /// Writes between one move and the next.
 const SOME: usize = 100;
@@ -112,7 +112,7 @@ fn one_of_two_busy_shards_leaves_their_core() {
         client.put(&keys[0], "kept").await.unwrap();
         let mut reads = 0;
         while core(0) == core(2) {
-            assert!(start.elapsed() < PATIENCE, "no shard has moved");
+            assert!(start.elapsed() < WAIT_TIMEOUT, "no shard has moved");
             // A steady rate, which a busy machine can keep up.
             for _ in 0..20 {
                 assert!(client.multi_get(&keys).await.iter().all(Result::is_ok));

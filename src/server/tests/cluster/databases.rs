@@ -13,7 +13,7 @@ use generation_proto::{Limits, Operation, RequestOptions, Scan, SlotTable};
 
 use crate::backups::{assert_fails, json};
 use crate::load::block_on;
-use crate::processes::{Cluster, PATIENCE};
+use crate::processes::{Cluster, WAIT_TIMEOUT};
 
 const KEYS: usize = 300;
 
@@ -24,7 +24,7 @@ pub(crate) async fn connect(config: &Path) -> Client {
     let config = ClientConfig::load(config).unwrap();
     Client::builder()
         .config(config)
-        .timeout(PATIENCE)
+        .timeout(WAIT_TIMEOUT)
         .connect()
         .await
         .unwrap()

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::directories::with_small_journal;
 use crate::load::{Load, assert_all_there, block_on, connect};
-use crate::processes::{Cluster, PATIENCE, Serving, wait_until};
+use crate::processes::{Cluster, Serving, WAIT_TIMEOUT, wait_until};
 
 /// A mounted file system; unmounted with this value.
 pub(crate) struct Mounted {
@@ -313,7 +313,7 @@ fn fails(mount: impl FnOnce(&Path, &Path) -> Option<Vec<Mounted>>) {
         for key in 0..32 {
             client
                 .put(format!("sent-on-{key}"), "value")
-                .timeout(PATIENCE)
+                .timeout(WAIT_TIMEOUT)
                 .await
                 .unwrap();
         }

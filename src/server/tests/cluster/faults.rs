@@ -11,7 +11,7 @@ use generation_client::WatchEvent;
 use serde_json::{Value, json};
 
 use crate::load::{Load, assert_all_there, block_on, connect};
-use crate::processes::{Cluster, PATIENCE, wait_until};
+use crate::processes::{Cluster, WAIT_TIMEOUT, wait_until};
 
 /// Writes between one fault and the next.
 const SOME: usize = 300;
@@ -24,11 +24,11 @@ fn what_was_acknowledged_survives_the_death_of_a_leader_and_of_a_follower() {
     let leader = cluster.leader(0);
     cluster.kill(&[leader]);
     load.wait_for_more(SOME);
-    let heir = cluster.leader(0);
+    let new_leader = cluster.leader(0);
     cluster.restart_well(leader);
     load.wait_for_more(SOME);
     let follower = (1..=3)
-        .find(|node| *node != cluster.leader(0) && *node != heir)
+        .find(|node| *node != cluster.leader(0) && *node != new_leader)
         .unwrap_or(leader);
     // A majority has to have what the first one missed.
     wait_until("the first one to catch up", || {
@@ -212,7 +212,7 @@ fn in_memory_a_shard_that_lost_its_majority_is_created_anew_when_an_operator_say
         let mut watch = client
             .watch("")
             .with_entries()
-            .patience(PATIENCE)
+            .patience(WAIT_TIMEOUT)
             .start()
             .await
             .unwrap();
@@ -246,13 +246,13 @@ fn in_memory_a_shard_that_lost_its_majority_is_created_anew_when_an_operator_say
             client.put(key.as_str(), "value").await.unwrap();
             assert!(client.get(key.as_str()).await.unwrap().value().is_some(), "{key}");
         }
-        let mut told: BTreeSet<Bytes> = BTreeSet::new();
-        while told.len() < KEYS {
-            let event = tokio::time::timeout(PATIENCE, watch.try_next()).await;
+        let mut reported: BTreeSet<Bytes> = BTreeSet::new();
+        while reported.len() < KEYS {
+            let event = tokio::time::timeout(WAIT_TIMEOUT, watch.try_next()).await;
             if let WatchEvent::Change(change) = event.expect("a watch goes on").unwrap().unwrap()
                 && change.key.starts_with(b"new")
             {
-                told.insert(change.key);
+                reported.insert(change.key);
             }
         }
         client.close().await;

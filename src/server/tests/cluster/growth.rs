@@ -6,7 +6,7 @@ use futures_util::{FutureExt as _, TryStreamExt as _};
 use generation_client::WatchEvent;
 
 use crate::load::{Load, assert_all_there, block_on, connect};
-use crate::processes::PATIENCE;
+use crate::processes::WAIT_TIMEOUT;
 use crate::site::{MANAGED, Site, free_ports};
 
 #[test]
@@ -21,11 +21,11 @@ fn init_chooses_the_shard_count_and_joining_nodes_adopt_it() {
     block_on(async {
         let early = connect(&config).await;
         assert_eq!(early.known_map().shards.len(), 3);
-        let mut watch = Box::pin(early.watch("").patience(PATIENCE).start());
+        let mut watch = Box::pin(early.watch("").patience(WAIT_TIMEOUT).start());
         assert!(watch.as_mut().now_or_never().is_none());
         let said = site.run("cluster init --nodes 5 --timeout 30s");
         assert!(said.contains("with 5 shards"), "{said}");
-        let deadline = std::time::Instant::now() + PATIENCE;
+        let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
         while early.map().await.is_err() {
             assert!(std::time::Instant::now() < deadline);
         }

@@ -10,7 +10,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use generation_client::{Client, ClientConfig};
 
-use crate::processes::{PATIENCE, wait_until};
+use crate::processes::{WAIT_TIMEOUT, wait_until};
 
 /// Writers at once.
 const WRITERS: usize = 16;
@@ -116,7 +116,7 @@ pub(crate) fn assert_all_there(config: &Path, keys: &[String]) {
         let reads = futures_util::stream::iter(keys).map(|key| {
             let client = &client;
             async move {
-                let read = client.get(key.as_str()).timeout(PATIENCE).await.unwrap();
+                let read = client.get(key.as_str()).timeout(WAIT_TIMEOUT).await.unwrap();
                 let value = read.value().map(|value| value.to_vec());
                 assert_eq!(value, Some(value_of(key).into_bytes()), "{key} was acknowledged");
             }

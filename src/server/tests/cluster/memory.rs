@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::load::{block_on, connect};
-use crate::processes::{Cluster, PATIENCE, Serving, wait_until};
+use crate::processes::{Cluster, Serving, WAIT_TIMEOUT, wait_until};
 
 const MIB: u64 = 1 << 20;
 
@@ -41,7 +41,7 @@ fn overwrite(config: &Path, (writers, keys): (usize, usize), values: usize, len:
                 // With a short timeout, the client would slow down before a node reaches any limit.
                 let (key, timeout) = (format!("key-{}", number % keys), Duration::from_secs(30));
                 while let Err(error) = client.put(key.clone(), &value).timeout(timeout).await {
-                    assert!(start.elapsed() < PATIENCE, "{error}");
+                    assert!(start.elapsed() < WAIT_TIMEOUT, "{error}");
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
             }

@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use self::collector::{Collector, Received};
 use crate::load::{block_on, connect};
-use crate::processes::{Cluster, PATIENCE, wait_until};
+use crate::processes::{Cluster, WAIT_TIMEOUT, wait_until};
 
 /// A key that would move a terminal's cursor.
 const HOSTILE: &str = "big\u{1b}[2J\nkey";
@@ -53,7 +53,7 @@ impl Monitored {
     /// The status and the body of a response. `headers` are whole lines.
     fn http(&self, node: usize, request: &str, headers: &str) -> (u16, String) {
         let mut stream = TcpStream::connect(&self.addresses[node - 1]).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let head =
             format!("{request} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: 0\r\n{headers}\r\n");
         stream.write_all(head.as_bytes()).unwrap();
@@ -347,7 +347,7 @@ fn readiness_follows_the_replicas(nodes: &mut Monitored) {
         for number in 0..100 {
             client
                 .put(format!("missed-{number}"), vec![0; 20_000])
-                .timeout(PATIENCE)
+                .timeout(WAIT_TIMEOUT)
                 .await
                 .unwrap();
         }

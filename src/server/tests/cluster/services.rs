@@ -9,13 +9,13 @@ use generation_client::{Change, Client, ClientConfig, CollectionItem, Collection
 use tokio::time::timeout;
 
 use crate::load::{block_on, connect};
-use crate::processes::{Cluster, PATIENCE};
+use crate::processes::{Cluster, WAIT_TIMEOUT};
 use crate::site::{MANAGED, Site, free_ports};
 
 const HOUR: Duration = Duration::from_hours(1);
 
 async fn event(watch: &mut WatchStream) -> WatchEvent {
-    timeout(PATIENCE, watch.try_next()).await.unwrap().unwrap().unwrap()
+    timeout(WAIT_TIMEOUT, watch.try_next()).await.unwrap().unwrap().unwrap()
 }
 
 async fn change(watch: &mut WatchStream) -> Change {
@@ -35,7 +35,9 @@ async fn counter(client: &Client, name: &str) -> u64 {
 }
 
 async fn until(condition: impl AsyncFn() -> bool) {
-    timeout(PATIENCE, async { while !condition().await {} }).await.unwrap();
+    timeout(WAIT_TIMEOUT, async { while !condition().await {} })
+        .await
+        .unwrap();
 }
 
 #[test]
@@ -166,7 +168,7 @@ fn close_releases_dropped_locks_and_ends_everything_else() {
                 closing
             )
         };
-        let (waited, holder, next_event, ..) = timeout(PATIENCE, Box::pin(all)).await.unwrap();
+        let (waited, holder, next_event, ..) = timeout(WAIT_TIMEOUT, Box::pin(all)).await.unwrap();
         for error in [waited.unwrap_err(), holder.unwrap_err(), next_event.unwrap_err()] {
             assert_eq!(error.code(), "client_closed");
         }
@@ -188,7 +190,7 @@ fn nothing_that_a_client_remembers_outlives_a_cluster_that_is_initialised_again(
     block_on(async {
         let builder = Client::builder()
             .config(ClientConfig::load(&config).unwrap())
-            .timeout(PATIENCE);
+            .timeout(WAIT_TIMEOUT);
         let client = builder
             .near_cache("config", 1 << 20)
             .connect()

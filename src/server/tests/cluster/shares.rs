@@ -16,7 +16,7 @@ use crate::access::client_config;
 use crate::backups::json;
 use crate::http::wire::Api;
 use crate::load::block_on;
-use crate::processes::{Cluster, PATIENCE, wait_until};
+use crate::processes::{Cluster, WAIT_TIMEOUT, wait_until};
 
 /// A node whose sections of the configuration have these further lines.
 fn start(cores: &str, sections: &[(&str, &str)]) -> Cluster {
@@ -53,8 +53,8 @@ fn with_role(cluster: &Cluster, name: &str, role: &str) -> Api {
 
 fn redis(cluster: &Cluster, api: &Api) -> RedisResult<Connection> {
     let client = redis::Client::open(format!("redis://{}", cluster.redis(1)))?;
-    let mut connection = client.get_connection_with_timeout(PATIENCE)?;
-    connection.set_read_timeout(Some(PATIENCE))?;
+    let mut connection = client.get_connection_with_timeout(WAIT_TIMEOUT)?;
+    connection.set_read_timeout(Some(WAIT_TIMEOUT))?;
     redis::cmd("AUTH").arg(&api.token).exec(&mut connection)?;
     Ok(connection)
 }

@@ -22,7 +22,7 @@ use crate::backups::{Entries, assert_fails, entries, fill, json, run};
 use crate::databases::connect;
 use crate::http::wire::Api;
 use crate::load::{Load, assert_all_there, block_on};
-use crate::processes::{Cluster, PATIENCE, wait_until};
+use crate::processes::{Cluster, WAIT_TIMEOUT, wait_until};
 
 /// A cluster whose nodes have agreed on its format.
 fn start(options: &str) -> Cluster {
@@ -46,7 +46,10 @@ fn keys() -> impl Iterator<Item = String> {
 async fn hear_counts(watch: &mut WatchStream, last: &BTreeMap<String, i64>) {
     let mut heard = BTreeMap::new();
     while heard != *last {
-        let event = tokio::time::timeout(PATIENCE, watch.try_next()).await.unwrap().unwrap();
+        let event = tokio::time::timeout(WAIT_TIMEOUT, watch.try_next())
+            .await
+            .unwrap()
+            .unwrap();
         let Some(WatchEvent::Change(change)) = event else {
             panic!("{event:?}")
         };
@@ -67,9 +70,9 @@ fn counters_watches_and_a_near_cache_see_every_write_once_and_in_order() {
             let client = connect(&config).await.exactly_once();
             let cached = Client::builder()
                 .config(ClientConfig::load(&config).unwrap())
-                .timeout(PATIENCE);
+                .timeout(WAIT_TIMEOUT);
             let cached = cached.near_cache("key:", 1 << 20).connect().await.unwrap();
-            let mut watch = client.watch("key:").patience(PATIENCE).start().await.unwrap();
+            let mut watch = client.watch("key:").patience(WAIT_TIMEOUT).start().await.unwrap();
             let splitter = scope.spawn(|| split(&cluster, 4));
             let count = async |key: String| {
                 let (mut count, mut version, mut rounds_after) = (0, 0, 0);
@@ -94,7 +97,7 @@ fn counters_watches_and_a_near_cache_see_every_write_once_and_in_order() {
                         tokio::time::sleep(Duration::from_millis(10)).await;
                     }
                 };
-                tokio::time::timeout(PATIENCE, fresh).await.unwrap();
+                tokio::time::timeout(WAIT_TIMEOUT, fresh).await.unwrap();
             }
             assert_eq!(client.known_map().shards.len(), 4);
         });
@@ -175,7 +178,7 @@ fn what_clients_hold_from_before_a_split_is_good_afterwards() {
         let locks = join_all(keys().take(8).map(async |key| {
             client
                 .lock(format!("lock-{key}"))
-                .ttl(PATIENCE)
+                .ttl(WAIT_TIMEOUT)
                 .acquire()
                 .await
                 .unwrap()
@@ -305,7 +308,7 @@ fn a_backup_has_the_shards_that_were_split_off_after_it_began() {
     };
     let options = CreateOptions {
         rate: NonZeroU64::new(1 << 30),
-        patience: 10 * PATIENCE,
+        timeout: 10 * WAIT_TIMEOUT,
         recipients_file: None,
     };
     let to = destination::open(cluster.data().join("backups").to_str().unwrap()).unwrap();
@@ -323,7 +326,7 @@ fn a_restore_is_whole_although_shards_are_split_in_each_of_its_stages() {
     let highest = block_on(async {
         let (client, mut highest) = (connect(&origin.config()).await, 0);
         for key in keys().map(|key| format!("pinned-{key}")) {
-            let pin = Transaction::new().then(Op::put(&key, "kept").ttl(100 * PATIENCE).pinned());
+            let pin = Transaction::new().then(Op::put(&key, "kept").ttl(100 * WAIT_TIMEOUT).pinned());
             highest = client.transaction(&pin).await.unwrap().results[0].version;
             stored.insert(key, "kept".to_owned());
         }
@@ -346,7 +349,7 @@ fn a_restore_is_whole_although_shards_are_split_in_each_of_its_stages() {
         checkpoint: cluster.data().join("checkpoint"),
         resume: false,
         rate: None,
-        patience: PATIENCE,
+        timeout: WAIT_TIMEOUT,
     };
     // The restore and its client stand still meanwhile, so they go on with the old map.
     let (stages, config) = (Mutex::new(Vec::new()), cluster.config());
@@ -417,7 +420,7 @@ fn a_subscriber_to_keyspace_events_is_closed_rather_than_miss_the_new_shard() {
     let cluster = start("--nodes 3 --shards 1 --notify-keyspace-events EA");
     let client = redis::Client::open(format!("redis://:{}@{}", cluster.token(), cluster.redis(1))).unwrap();
     let mut connection = client.get_connection().unwrap();
-    connection.set_read_timeout(Some(PATIENCE)).unwrap();
+    connection.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let mut events = connection.as_pubsub();
     events.subscribe("__keyevent@0__:set").unwrap();
     split(&cluster, 2);
@@ -430,7 +433,7 @@ fn collections_and_blocked_clients_cross_a_split() {
     let connect = |node| {
         let client = redis::Client::open(format!("redis://:{}@{}", cluster.token(), cluster.redis(node))).unwrap();
         let connection = client.get_connection().unwrap();
-        connection.set_read_timeout(Some(4 * PATIENCE)).unwrap();
+        connection.set_read_timeout(Some(4 * WAIT_TIMEOUT)).unwrap();
         connection
     };
     let (mut writer, elements) = (connect(1), (0..2_000_u32).collect::<Vec<_>>());
@@ -460,7 +463,7 @@ fn functions_cross_a_split_and_a_backup_has_their_newest_code() {
     let cluster = start("--nodes 3 --shards 1");
     let client = redis::Client::open(format!("redis://:{}@{}", cluster.token(), cluster.redis(1))).unwrap();
     let mut connection = client.get_connection().unwrap();
-    connection.set_read_timeout(Some(4 * PATIENCE)).unwrap();
+    connection.set_read_timeout(Some(4 * WAIT_TIMEOUT)).unwrap();
     let load = |connection: &mut redis::Connection, step: u8| {
         let body = format!("return redis.call('INCRBY', keys[1], {step})");
         let source = format!("#!lua name=counters\nredis.register_function('add', function(keys) {body} end)");

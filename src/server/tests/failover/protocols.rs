@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
 use generation_client::{ClientConfig, blocking};
-use generation_testkit::PATIENCE;
+use generation_testkit::WAIT_TIMEOUT;
 use generation_testkit::processes::Cluster;
 
 /// After an error, a write may or may not have happened.
@@ -39,8 +39,8 @@ impl Connection for blocking::Client {
 
 pub(crate) fn redis(cluster: &Cluster, node: usize) -> Outcome<Box<dyn Connection>> {
     let client = redis::Client::open(format!("redis://:{}@{}", cluster.token(), cluster.redis(node)))?;
-    let connection = client.get_connection_with_timeout(PATIENCE)?;
-    connection.set_read_timeout(Some(PATIENCE))?;
+    let connection = client.get_connection_with_timeout(WAIT_TIMEOUT)?;
+    connection.set_read_timeout(Some(WAIT_TIMEOUT))?;
     Ok(Box::new(connection))
 }
 
@@ -80,7 +80,7 @@ impl Http {
             body.len()
         );
         let mut stream = TcpStream::connect(address)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         stream.write_all(request.as_bytes())?;
         let mut response = String::new();
         stream.read_to_string(&mut response)?;

@@ -467,7 +467,7 @@ fn tasks_and_timers_go_on_while_a_core_is_parked(backend: Backend) {
 }
 
 fn a_panic_on_one_core_stops_the_node_and_is_reported(backend: Backend) {
-    let (tell, ended) = mpsc::channel();
+    let (sender, ended) = mpsc::channel();
     let executors = Executors::start(
         backend,
         open(2),
@@ -478,7 +478,7 @@ fn a_panic_on_one_core_stops_the_node_and_is_reported(backend: Backend) {
             echo(env).await;
         },
         move |core| {
-            let _ = tell.send(core);
+            let _ = sender.send(core);
         },
     )
     .unwrap();

@@ -521,7 +521,7 @@ fn a_node_with_gossip_keys_tells_others_where_it_is() {
     let start = Instant::now();
     while !heard
         .iter()
-        .any(|event: &Event| event.node == 1 && event.change == Change::Told(place.clone()))
+        .any(|event: &Event| event.node == 1 && event.change == Change::Announced(place.clone()))
     {
         assert!(start.elapsed() < HANG, "{heard:?}");
         other.poll(&mut heard);

@@ -75,8 +75,8 @@ fuzz_target!(|data: &[u8]| {
                         assert!(condition == Condition::None || current.is_absent());
                         map.insert(key, (value, version, expires_at_ms));
                     }
-                    Outcome::ConditionFailed { current: told } => {
-                        assert!(told == current && !current.is_absent() && condition == Condition::IfAbsent);
+                    Outcome::ConditionFailed { current: reported } => {
+                        assert!(reported == current && !current.is_absent() && condition == Condition::IfAbsent);
                     }
                     // What has expired is removed before the write is refused.
                     Outcome::OutOfMemory if current.is_absent() => drop(map.remove(&key)),

@@ -73,7 +73,7 @@ fn execute(program: Program<'_>) {
         machine.shard_mut().begin(2 * round, 1_000 * round);
         let before = machine.shard().state_hash();
         let (mut replies, mut changes) = (Vec::new(), 0);
-        machine.apply_telling(2 * round + 1, &batch, |_, reply| replies.push(reply), |_| changes += 1);
+        machine.apply_notifying(2 * round + 1, &batch, |_, reply| replies.push(reply), |_| changes += 1);
         machine.check();
         let [Reply::Atomic(answer)] = &replies[..] else {
             panic!("{replies:?}")

@@ -45,7 +45,7 @@ const GOSSIP_PORT: u16 = 7001;
 /// Shards, each with a replica on every node.
 const SHARDS: u16 = 4;
 /// How long a cluster may take to be whole, even on a busy machine.
-const PATIENCE: Duration = Duration::from_mins(2);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(2);
 /// How long the checks let a cluster recover (`recovery`), and a little.
 const RECOVERY: Duration = Duration::from_millis(5500);
 
@@ -286,7 +286,7 @@ fn found(
 fn wait_until_whole(ground: &Ground, client: &Path) -> Result<(), String> {
     let client = client.to_owned();
     let count = NODES as u64;
-    let wait = move || observe::wait_until_whole(&client, count, count, PATIENCE);
+    let wait = move || observe::wait_until_whole(&client, count, count, WAIT_TIMEOUT);
     ground.clients().run(wait).map(drop).map_err(|error| error.to_string())
 }
 

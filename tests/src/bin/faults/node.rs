@@ -20,7 +20,7 @@ use generation_tests::network::machine::Machine;
 use rustix::process::{Pid, Signal, kill_process};
 
 /// How long a node may take to serve, and to end.
-const PATIENCE: Duration = Duration::from_mins(1);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long the kernel may take to find that there is no memory left.
 const HUNGER: Duration = Duration::from_secs(20);
 /// Between two looks.
@@ -86,7 +86,7 @@ impl Node {
 
     /// Waits until it serves.
     pub(crate) fn wait(&self, output: &Output) -> Result<(), String> {
-        let ready = output.ready(PATIENCE).map(drop);
+        let ready = output.ready(WAIT_TIMEOUT).map(drop);
         ready.map_err(|error| format!("node {} does not serve: {error}", self.plan.id))
     }
 

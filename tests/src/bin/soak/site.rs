@@ -50,7 +50,7 @@ pub(crate) const LEASED: u8 = 6;
 pub(crate) const MARKERS: u8 = 7;
 
 /// How long a node may take to serve or to stop, and the cluster to be whole.
-const PATIENCE: Duration = Duration::from_mins(3);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(3);
 
 /// The directory that `setup` writes.
 const CLUSTER: &str = "soak";
@@ -209,7 +209,7 @@ impl Site {
             &self.admin_config(),
             self.members() as u64,
             self.mode.replicas(),
-            PATIENCE,
+            WAIT_TIMEOUT,
         )
         .map(drop)
     }
@@ -230,7 +230,7 @@ impl Site {
         *node.process() = Some(child);
         held.map_err(LoadError::system("cannot limit a node's memory"))?;
         let failed = |error| LoadError::Program(format!("node {} does not serve: {error}", node.plan.id));
-        output.ready(PATIENCE).map(drop).map_err(failed)
+        output.ready(WAIT_TIMEOUT).map(drop).map_err(failed)
     }
 
     /// Ends a node with a signal, and waits for that.
@@ -241,7 +241,7 @@ impl Site {
         };
         let (began, _) = (Instant::now(), kill_process(Pid::from_child(&child), signal));
         while matches!(child.try_wait(), Ok(None)) {
-            if began.elapsed() > PATIENCE {
+            if began.elapsed() > WAIT_TIMEOUT {
                 let _ = child.kill().and_then(|()| child.wait());
                 return Err(LoadError::Program(format!("node {} does not stop", node + 1)));
             }

@@ -260,9 +260,9 @@ impl Server {
         let Control::Generation { program, config, .. } = &self.control else {
             return Err(self.unable("does not report which files it reads on restart"));
         };
-        let told = self.counters(program, config)?;
+        let reported = self.counters(program, config)?;
         let used = |core: &str| {
-            let value = told.stats.get(&format!("core.{core}.journal_bytes"));
+            let value = reported.stats.get(&format!("core.{core}.journal_bytes"));
             value.and_then(|value| value.parse::<u64>().ok()).unwrap_or(0)
         };
         let mut files = Vec::new();

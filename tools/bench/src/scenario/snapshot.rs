@@ -17,7 +17,7 @@ const SAMPLE: Duration = Duration::from_millis(20);
 
 /// Loads a running server, lets it take a snapshot, and compares.
 pub fn snapshot(server: &Server, settings: &ScenarioSettings, watch: &mut Watch<'_>) -> Result<RunResult, BenchError> {
-    let told: Mutex<Option<Result<Vec<Finding>, String>>> = Mutex::new(None);
+    let reported: Mutex<Option<Result<Vec<Finding>, String>>> = Mutex::new(None);
     let growth = Mutex::new(None);
     let script = |notes: &Notes<'_>| {
         if !notes.wait_until(settings.event_s()) {
@@ -34,7 +34,7 @@ pub fn snapshot(server: &Server, settings: &ScenarioSettings, watch: &mut Watch<
                 }
                 peak
             });
-            *told.lock().unwrap_or_else(PoisonError::into_inner) = Some(server.snapshot(notes));
+            *reported.lock().unwrap_or_else(PoisonError::into_inner) = Some(server.snapshot(notes));
             done.store(true, Ordering::Relaxed);
             if let (Some(before), Ok(peak)) = (before, peak.join()) {
                 *growth.lock().unwrap_or_else(PoisonError::into_inner) = Some(peak.saturating_sub(before));
@@ -59,7 +59,7 @@ pub fn snapshot(server: &Server, settings: &ScenarioSettings, watch: &mut Watch<
     let mut findings = Vec::new();
     let growth = growth.into_inner().unwrap_or_else(PoisonError::into_inner);
     findings.extend(growth.map(|bytes: u64| Finding::new("growth of resident memory", bytes as f64, Unit::Bytes)));
-    match told.into_inner().unwrap_or_else(PoisonError::into_inner) {
+    match reported.into_inner().unwrap_or_else(PoisonError::into_inner) {
         Some(Ok(own)) => {
             findings.splice(0..0, tails(&result));
             findings.extend(own);

@@ -135,7 +135,7 @@ struct Under {
 }
 
 /// What scouts have found.
-enum News {
+enum Discovery {
     Layout(Layout),
     Opened(Place, Box<dyn Target>),
 }
@@ -149,13 +149,13 @@ struct Scouts {
     wanted: Arc<AtomicBool>,
     over: Arc<AtomicBool>,
     missing: Arc<Mutex<Vec<Place>>>,
-    out: Sender<News>,
-    news: Receiver<News>,
+    out: Sender<Discovery>,
+    discoveries: Receiver<Discovery>,
 }
 
 impl Scouts {
     fn new(cluster: &Arc<dyn Cluster>, connections: usize) -> Self {
-        let (out, news) = channel();
+        let (out, discoveries) = channel();
         Self {
             cluster: Arc::clone(cluster),
             connections,
@@ -164,7 +164,7 @@ impl Scouts {
             over: Arc::default(),
             missing: Arc::default(),
             out,
-            news,
+            discoveries,
         }
     }
 
@@ -200,7 +200,7 @@ struct Scout {
     wanted: Arc<AtomicBool>,
     over: Arc<AtomicBool>,
     missing: Arc<Mutex<Vec<Place>>>,
-    out: Sender<News>,
+    out: Sender<Discovery>,
 }
 
 impl Scout {
@@ -215,7 +215,7 @@ impl Scout {
             }
             // The node may be the dead one; its own scout tells.
             if let Ok(layout) = self.cluster.layout(self.node)
-                && self.out.send(News::Layout(layout)).is_err()
+                && self.out.send(Discovery::Layout(layout)).is_err()
             {
                 return;
             }
@@ -224,7 +224,7 @@ impl Scout {
                 let Ok(target) = self.cluster.connect_to(place, self.connections) else {
                     break;
                 };
-                if self.out.send(News::Opened(place, target)).is_err() {
+                if self.out.send(Discovery::Opened(place, target)).is_err() {
                     return;
                 }
             }
@@ -370,9 +370,9 @@ impl ClusterTarget {
 
     /// Takes what the scouts have found.
     fn learn(&mut self) {
-        while let Ok(news) = self.scouts.news.try_recv() {
-            match news {
-                News::Opened(place, target) => {
+        while let Ok(discovery) = self.scouts.discoveries.try_recv() {
+            match discovery {
+                Discovery::Opened(place, target) => {
                     if let Some(member) = self.members.iter_mut().find(|member| member.place == place)
                         && member.target.is_none()
                     {
@@ -381,7 +381,7 @@ impl ClusterTarget {
                         self.publish_missing();
                     }
                 }
-                News::Layout(layout) => {
+                Discovery::Layout(layout) => {
                     for place in &layout.places {
                         // A node that has joined since.
                         self.scouts.send_to(place.addr);
@@ -559,8 +559,8 @@ mod tests {
     #[derive(Default)]
     struct Fake {
         dead: AtomicBool,
-        /// Place of the heir in the layout; 0: the first node has its slots.
-        heir: AtomicU16,
+        /// Place of the successor in the layout; 0: the first node has its slots.
+        successor: AtomicU16,
         mute: Arc<AtomicBool>,
     }
 
@@ -616,7 +616,7 @@ mod tests {
             if node == place(1).addr && self.0.dead.load(Ordering::Relaxed) {
                 return Err(TargetError::Settings("dead".to_owned()));
             }
-            let first = self.0.heir.load(Ordering::Relaxed);
+            let first = self.0.successor.load(Ordering::Relaxed);
             let owner = (0..SLOTS).map(|slot| Some(if slot < SLOTS / 2 { first } else { 1 }));
             Ok(Layout {
                 version: 0,
@@ -662,7 +662,7 @@ mod tests {
         [1, 2].into_iter().for_each(go_on_with);
     }
 
-    fn go_on_with(heir: u16) {
+    fn go_on_with(successor: u16) {
         let fake = Arc::new(Fake::default());
         let connector = ClusterConnector {
             cluster: Arc::new(FakeCluster(Arc::clone(&fake))),
@@ -673,7 +673,7 @@ mod tests {
         fake.dead.store(true, Ordering::Relaxed);
         assert_eq!(ask(&mut *target, 8, &key), Outcome::Failed(Failure::ConnectionLost));
         assert_eq!(ask(&mut *target, 9, &key), Outcome::Failed(Failure::Unavailable));
-        fake.heir.store(heir, Ordering::Relaxed);
+        fake.successor.store(successor, Ordering::Relaxed);
         // The scouts bring the news; until then operations fail without being sent.
         let mut token = 10;
         while ask(&mut *target, token, &key) != Outcome::Stored {

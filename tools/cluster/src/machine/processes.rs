@@ -62,9 +62,9 @@ impl Processes {
         let starter = thread::Builder::new()
             .name("starter".into())
             .spawn(move || {
-                for (plan, tell) in ordered {
+                for (plan, sender) in ordered {
                     // Whoever ordered it may have given up.
-                    let _ = tell.send(
+                    let _ = sender.send(
                         spawn(&program, &plan, &children, limits.get(&plan.id)).map_err(|error| error.to_string()),
                     );
                 }
@@ -82,13 +82,13 @@ impl Processes {
     pub(super) fn start(&self, ids: &[u64]) -> Result<(), LoadError> {
         let mut starting = Vec::new();
         for plan in self.plans.iter().filter(|plan| ids.contains(&plan.id)) {
-            let (tell, told) = mpsc::channel();
+            let (sender, receiver) = mpsc::channel();
             let orders = self
                 .orders
                 .as_ref()
                 .expect("invariant: it takes orders until it is dropped");
-            let ordered = orders.send((plan.clone(), tell)).is_ok();
-            let ready = told.recv().ok().filter(|_| ordered);
+            let ordered = orders.send((plan.clone(), sender)).is_ok();
+            let ready = receiver.recv().ok().filter(|_| ordered);
             let ready = ready.unwrap_or_else(|| Err("the thread that starts nodes has ended".into()));
             let ready = ready.map_err(|error| LoadError::Program(format!("node {}: {error}", plan.id)))?;
             starting.push((plan, ready));
@@ -120,8 +120,8 @@ impl Processes {
     }
 
     /// Waits for the end of these nodes; those that have not ended in time are killed. Those that were.
-    fn wait(&self, ids: &[u64], patience: Duration) -> Vec<u64> {
-        let until = Instant::now() + patience;
+    fn wait(&self, ids: &[u64], timeout: Duration) -> Vec<u64> {
+        let until = Instant::now() + timeout;
         let runs = |id: &u64| self.running().iter().any(|(running, _)| running == id);
         while ids.iter().any(runs) {
             if Instant::now() >= until {

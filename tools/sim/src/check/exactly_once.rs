@@ -85,9 +85,9 @@ fn check_differences<'s>(
 ) {
     let mut steps: BTreeMap<i64, BTreeSet<(u32, u64)>> = BTreeMap::new();
     for span in spans {
-        let changes = span.changes.iter().filter(|(_, told)| told.key() == Some(key));
+        let changes = span.changes.iter().filter(|(_, reported)| reported.key() == Some(key));
         let values: Vec<(u64, i64)> = changes
-            .filter_map(|(version, told)| Some((*version, told_value(told)?.parse().ok()?)))
+            .filter_map(|(version, reported)| Some((*version, told_value(reported)?.parse().ok()?)))
             .collect();
         for pair in values.windows(2) {
             steps

@@ -293,7 +293,7 @@ fn execute(op: &Op, register: &mut Option<(u64, String)>, version: u64, reply: &
 }
 
 /// Changes something, so that the history may be one that cannot have happened.
-fn spoil(dice: &mut Dice, operations: &mut [Operation]) {
+fn corrupt(dice: &mut Dice, operations: &mut [Operation]) {
     let count = operations.len() as u64;
     let place = dice.below(count) as usize;
     let other = operations[dice.below(count) as usize].clone();
@@ -370,7 +370,7 @@ fn what_cannot_have_happened_is_rejected_as_by_the_search() {
         };
         let mut operations = generate(&mut dice, mix);
         for _ in 0..=dice.below(2) {
-            spoil(&mut dice, &mut operations);
+            corrupt(&mut dice, &mut operations);
         }
         let found = fast(&operations);
         let possible = search(&operations);
@@ -395,7 +395,7 @@ fn with_writes_in_doubt_nothing_possible_is_rejected_and_most_of_the_impossible_
             indexes: false,
         };
         let mut operations = generate(&mut dice, mix);
-        spoil(&mut dice, &mut operations);
+        corrupt(&mut dice, &mut operations);
         let found = fast(&operations);
         if search(&operations) {
             assert_eq!(found, [], "round {round}: {operations:#?}");

@@ -71,10 +71,10 @@ pub(super) fn candidates(
     let before = later.map(|(_, version)| *version).min()?;
     let mut spans = spans.get(&reply.shard)?.iter();
     let span = spans.find(|span| span.era == era && span.from <= after && before <= span.to)?;
-    let fitting = span.changes.iter().filter(|(version, told)| {
+    let fitting = span.changes.iter().filter(|(version, reported)| {
         (after + 1..before).contains(version)
-            && told.key() == Some(key)
-            && told_value(told) == value_of(&write.op, reply)
+            && reported.key() == Some(key)
+            && told_value(reported) == value_of(&write.op, reply)
             && !versioned.iter().any(|(_, taken)| taken == version)
     });
     Some((span.watcher, fitting.map(|(version, _)| *version).collect()))
@@ -180,8 +180,8 @@ fn value_of<'h>(op: &'h Op, reply: &'h Reply) -> Option<&'h str> {
     }
 }
 
-pub(super) fn told_value(told: &Told) -> Option<&str> {
-    match told {
+pub(super) fn told_value(reported: &Told) -> Option<&str> {
+    match reported {
         Told::Put { value, .. } => Some(value),
         _ => None,
     }

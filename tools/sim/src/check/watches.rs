@@ -67,8 +67,8 @@ fn write(span: &Span<'_>, operation: &Operation, key: &str, reply: &Reply) -> Op
     let Ok(place) = place else {
         return Some(format!("nothing was told of version {} of `{key}`", reply.version));
     };
-    let told = span.changes[place].1;
-    let is_right = match (&operation.op, told) {
+    let reported = span.changes[place].1;
+    let is_right = match (&operation.op, reported) {
         (
             Op::Put { value, .. },
             Told::Put {
@@ -84,7 +84,7 @@ fn write(span: &Span<'_>, operation: &Operation, key: &str, reply: &Reply) -> Op
         (Op::Touch { .. }, Told::Put { key: of, .. }) | (Op::Delete { .. }, Told::Removed { key: of }) => of == key,
         _ => false,
     };
-    (!is_right).then(|| format!("version {} was told as {told:?}", reply.version))
+    (!is_right).then(|| format!("version {} was told as {reported:?}", reply.version))
 }
 
 /// What is wrong with a read, by what was told before the state that it shows.
@@ -97,7 +97,7 @@ fn read(span: &Span<'_>, key: &str, reply: &Reply) -> Option<String> {
     let last = span.changes[..before]
         .iter()
         .rev()
-        .find(|(_, told)| told.key() == Some(key))?;
+        .find(|(_, reported)| reported.key() == Some(key))?;
     let is_right = match last {
         (version, Told::Put { perishable, .. }) => {
             reply.status == "ok" && reply.version == *version || reply.status == "not_found" && *perishable

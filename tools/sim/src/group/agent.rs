@@ -23,7 +23,7 @@ use crate::history::{Op, Outcome, Reply};
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a node is waited for before another one is asked, where asking twice does no harm.
-const PATIENCE: Duration = Duration::from_millis(500);
+const WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long to wait before somebody is asked again.
 const BACKOFF: Duration = Duration::from_millis(20);
@@ -141,7 +141,7 @@ impl Agent {
         repeatable: bool,
     ) -> Option<Said> {
         let until = if repeatable {
-            deadline.min(self.env.now() + PATIENCE)
+            deadline.min(self.env.now() + WAIT_TIMEOUT)
         } else {
             deadline
         };

@@ -178,7 +178,7 @@ impl Carrier for Bus {
         ask(&self.env, to, deadline, serve).await.ok_or(CallError::Timeout)
     }
 
-    fn tell(self: Rc<Self>, node: u64, shard: u16, kind: u8, payload: Bytes) {
+    fn notify(self: Rc<Self>, node: u64, shard: u16, kind: u8, payload: Bytes) {
         let (bus, deadline) = (self.clone(), self.env.now() + TOLD);
         self.env.spawn(async move {
             // It may be lost.

@@ -224,7 +224,7 @@ fn a_follower_that_lags_is_no_transfer_target() {
     let target = |cluster: &Cluster, fit: &[usize]| {
         let replica = cluster.replica(leader, 0);
         assert!(replica.leads());
-        let target = replica.heir(|place| fit.contains(&(place.node as usize - 1)));
+        let target = replica.transfer_target(|place| fit.contains(&(place.node as usize - 1)));
         target.map(|id| id as usize - 1)
     };
     assert_eq!(target(&cluster, &[far]), Some(far), "as far as the leader");

@@ -13,7 +13,7 @@ use crate::workload::{Endpoint, Way};
 const LOOK: Duration = Duration::from_millis(2);
 
 /// How long a node may take to answer.
-const PATIENCE: Duration = Duration::from_secs(1);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The first pause after a failure; it doubles up to the last.
 const PAUSES: [Duration; 2] = [Duration::from_millis(20), Duration::from_secs(1)];
@@ -146,7 +146,7 @@ impl Caller {
             }
             return;
         }
-        self.endpoint.tend_map(sim);
+        self.endpoint.tick_map(sim);
         self.endpoint.listen(sim);
         let Some(routes) = &self.endpoint.routes else { return };
         let shard = routes.shard_of(&self.key);
@@ -162,7 +162,7 @@ impl Caller {
                 let operation = Operation::Get { key: &self.key };
                 let options = RequestOptions::default();
                 let request = sim.clients[self.endpoint.client].send(key, stream, operation, options);
-                let until = now + PATIENCE;
+                let until = now + WAIT_TIMEOUT;
                 self.asked = Some(Asked {
                     node,
                     core,

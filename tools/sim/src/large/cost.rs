@@ -129,7 +129,7 @@ struct Client {
 impl Client {
     /// Returns whether it has the map and all connections.
     fn connect(&mut self, sim: &mut Sim) -> bool {
-        self.endpoint.tend_map(sim);
+        self.endpoint.tick_map(sim);
         let open = (0..sim.nodes())
             .filter(|node| matches!(self.endpoint.way(sim, *node, 0), Way::Open(..)))
             .count();

@@ -24,9 +24,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::administrator::{Administrator, Order};
 use crate::executor::processor_time;
+use crate::failpoints::Kill;
 use crate::gossip::GossipSetup;
 use crate::network::Weather;
-use crate::points::Kill;
 use crate::sim::{NodeSetup, Replicas, Sim};
 use callers::Callers;
 use meter::Meter;
@@ -47,7 +47,7 @@ const REPLACE_AFTER: Duration = Duration::from_secs(15);
 const IDLE: Duration = Duration::from_secs(10);
 
 /// Most simulated time that anything may take.
-const PATIENCE: Duration = Duration::from_mins(8);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(8);
 
 /// Replicas that may be on their way to or from a node at a time, and altogether. Shards are empty, and the node that founds the cluster has
 /// all of them to give away: with the defaults that takes minutes.
@@ -168,7 +168,7 @@ pub enum LargeError {
     #[error("{0} requests failed")]
     Failed(u32),
     /// A phase took longer than anything may.
-    #[error("{phase}: not within {} simulated minutes: {what}", PATIENCE.as_secs() / 60)]
+    #[error("{phase}: not within {} simulated minutes: {what}", WAIT_TIMEOUT.as_secs() / 60)]
     Late {
         /// The phase.
         phase: &'static str,
@@ -275,9 +275,12 @@ impl<'a> Cluster<'a> {
             "map change" => {
                 let began = self.sim.now();
                 self.order(phase, vec![vec![Order::Drain(half)]])?;
-                let told = self.sim.now();
-                let known = self.wait_for_records(phase, told)?;
-                Ok(vec![("acknowledged", told - began), ("known to all", known - began)])
+                let reported = self.sim.now();
+                let known = self.wait_for_records(phase, reported)?;
+                Ok(vec![
+                    ("acknowledged", reported - began),
+                    ("known to all", known - began),
+                ])
             }
             "idle" => {
                 self.sim.run_for(IDLE);
@@ -412,7 +415,7 @@ impl<'a> Cluster<'a> {
         what: &str,
         mut is_so: impl FnMut(&mut Self) -> bool,
     ) -> Result<(), LargeError> {
-        let limit = self.sim.now() + PATIENCE;
+        let limit = self.sim.now() + WAIT_TIMEOUT;
         while !is_so(self) {
             if self.sim.now() >= limit {
                 let what = format!("{what}; {:?} of {} shards", self.groups(), self.setup.shards);
@@ -513,9 +516,9 @@ impl<'a> Cluster<'a> {
 
     fn reconnect(&mut self, phase: &'static str) -> Result<Took, LargeError> {
         let mut callers = Callers::new(&mut self.sim, self.setup.clients, self.setup.nodes);
-        let first = callers.call(&mut self.sim, PATIENCE);
+        let first = callers.call(&mut self.sim, WAIT_TIMEOUT);
         callers::cut_off(&mut self.sim);
-        let again = callers.call(&mut self.sim, PATIENCE);
+        let again = callers.call(&mut self.sim, WAIT_TIMEOUT);
         let waiting = callers.waiting();
         callers.leave(&mut self.sim);
         if waiting > 0 {

@@ -50,26 +50,26 @@ pub(super) struct Caller {
     client: usize,
     /// Nodes, and cores of each.
     shape: (usize, u16),
-    patience: Duration,
+    timeout: Duration,
     connection: Option<RespConnection>,
     state: State,
     deadline: Option<Instant>,
 }
 
 impl Caller {
-    pub(super) const fn new(client: usize, shape: (usize, u16), patience: Duration) -> Self {
+    pub(super) const fn new(client: usize, shape: (usize, u16), timeout: Duration) -> Self {
         Self {
             client,
             shape,
-            patience,
+            timeout,
             connection: None,
             state: State::Idle,
             deadline: None,
         }
     }
 
-    pub(super) const fn with_patience(mut self, patience: Duration) -> Self {
-        self.patience = patience;
+    pub(super) const fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
         self
     }
 
@@ -141,7 +141,7 @@ impl Caller {
     fn send(&mut self, sim: &mut Sim, connection: RespConnection, pipeline: &Pipeline) {
         connection.write(sim, pipeline.iter().flat_map(|command| encode(command)).collect());
         self.state = State::Sent(pipeline.len());
-        self.wait(sim, self.patience);
+        self.wait(sim, self.timeout);
     }
 
     fn wait(&mut self, sim: &mut Sim, time: Duration) {

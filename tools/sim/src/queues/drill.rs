@@ -41,7 +41,7 @@ impl Drill {
     pub(super) fn new(number: usize, caller: impl Fn() -> Caller) -> Self {
         Self {
             key: format!("bell-{number}"),
-            callers: std::array::from_fn(|_| caller().with_patience(Duration::from_secs(30))),
+            callers: std::array::from_fn(|_| caller().with_timeout(Duration::from_secs(30))),
             acted: 0,
             next_at: None,
             pushed_at: None,

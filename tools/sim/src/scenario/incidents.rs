@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::{Incident, IncidentKind};
 use crate::dice::Dice;
+use crate::failpoints::Kill;
 use crate::network::Host;
-use crate::points::Kill;
 
 /// Draws `count` incidents, all over by `calm`.
 pub(super) fn draw(

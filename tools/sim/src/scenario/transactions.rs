@@ -17,7 +17,7 @@ pub(super) const LOCKS: Scenario = Scenario {
     about: "any single, cluster or managed scenario, with locks and fenced writes",
     plan: |dice| {
         let plan = if dice.chance(250) {
-            crowded(dice)
+            nearly_full(dice)
         } else {
             any_plan(dice, &[Removals::None, Removals::Untold])
         };
@@ -26,7 +26,7 @@ pub(super) const LOCKS: Scenario = Scenario {
 };
 
 /// So few entries fit that a lock would soon be evicted. Clocks are right, so that the checker can tell.
-fn crowded(dice: &mut Dice) -> Plan {
+fn nearly_full(dice: &mut Dice) -> Plan {
     let mut plan = (cluster::PRESSURE.plan)(dice);
     plan.setup.shard.max_records = Some(2 + dice.below(2));
     let is_of_clocks = |kind: &IncidentKind| matches!(kind, IncidentKind::Clock { .. } | IncidentKind::Drift { .. });

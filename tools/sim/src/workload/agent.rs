@@ -114,7 +114,7 @@ pub(super) struct Agent {
 /// What came of an attempt.
 enum Attempt {
     Done(Reply),
-    /// It failed; where the node named another leader, whether that was news.
+    /// It failed; where the node named another leader, whether that was new.
     Failed(Error, bool),
     /// There is more to ask: another page of a scan, or the write itself once its session is open.
     More,
@@ -413,7 +413,7 @@ impl Agent {
         };
         let now = sim.now();
         let left = current.attempts.deadline().saturating_sub(sim.elapsed());
-        let patience = if current.op.is_write() && !current.in_session {
+        let timeout = if current.op.is_write() && !current.in_session {
             left
         } else {
             left.min(setup.attempt_timeout)
@@ -451,13 +451,13 @@ impl Agent {
             ),
         };
         let request = sim.clients[endpoint.client].send_forwarded_if(detour.is_some(), key, stream, operation, options);
-        sim.wake_at(now + patience);
+        sim.wake_at(now + timeout);
         current.stage = Stage::Sent {
             node: number,
             core,
             key,
             request,
-            until: now + patience,
+            until: now + timeout,
             clock: sim.wall_clock(number),
             shard,
             silence: Silence::default(),

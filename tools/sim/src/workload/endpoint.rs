@@ -14,7 +14,7 @@ use crate::client::Response;
 use crate::sim::Sim;
 
 /// How long a connection may take to be made, and how long a node may owe an answer before its connection is given up.
-const PATIENCE: Duration = Duration::from_secs(1);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a node that was given up is spared what others can do.
 const REST: Duration = Duration::from_secs(5);
@@ -117,7 +117,7 @@ impl Endpoint {
                 lane.stream = Some(stream);
                 return Way::Open(lane.key, stream);
             }
-            if now >= lane.since + PATIENCE && !active(Mutant::UnreachableAwaited) {
+            if now >= lane.since + WAIT_TIMEOUT && !active(Mutant::UnreachableAwaited) {
                 self.give_up(sim, node, core);
                 self.suspect(node);
                 return Way::Failed;
@@ -126,7 +126,7 @@ impl Endpoint {
         }
         let addr = sim.addr(node);
         let key = sim.clients[self.client].connect(now, addr, core as u8);
-        sim.wake_at(now + PATIENCE);
+        sim.wake_at(now + WAIT_TIMEOUT);
         let lane = Lane {
             key,
             since: now,
@@ -256,7 +256,7 @@ impl Endpoint {
 
     fn ask(&mut self, sim: &mut Sim, key: ConnectionKey, stream: StreamId) {
         let id = sim.clients[self.client].send(key, stream, Operation::Map, RequestOptions::default());
-        let until = sim.now() + PATIENCE;
+        let until = sim.now() + WAIT_TIMEOUT;
         sim.wake_at(until);
         self.asking = Some((key, id, until));
     }
@@ -275,14 +275,14 @@ impl Endpoint {
     }
 
     /// Asks one node after another for a map while there is none, and takes what comes.
-    pub(crate) fn tend_map(&mut self, sim: &mut Sim) {
+    pub(crate) fn tick_map(&mut self, sim: &mut Sim) {
         let now = sim.now();
         if let Some((key, id, until)) = self.asking {
             let response = sim.clients[self.client].response(key, id);
             if let Some(response) = &response {
                 self.install(response);
                 if self.awaits_unsharded && self.routes.is_none() {
-                    sim.wake_at(*self.retry_map_at.insert(now + PATIENCE / 20));
+                    sim.wake_at(*self.retry_map_at.insert(now + WAIT_TIMEOUT / 20));
                 }
             }
             if response.is_some() || now >= until || !self.is_alive(sim, key) {

@@ -350,7 +350,7 @@ impl Clients for Workload {
 
     fn turn(&mut self, sim: &mut Sim) {
         for endpoint in &mut self.endpoints {
-            endpoint.tend_map(sim);
+            endpoint.tick_map(sim);
             endpoint.listen(sim);
         }
         for watcher in &mut self.watchers {

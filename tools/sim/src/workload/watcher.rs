@@ -129,7 +129,7 @@ impl Watcher {
         };
         let (at, client) = (sim.elapsed().as_nanos() as u64, &mut sim.clients[endpoint.client]);
         let mut is_over = client.closed(source.key).is_some() || client.has_ended(source.key, source.stream);
-        for response in client.told(source.key, number) {
+        for response in client.reported(source.key, number) {
             is_over |= response.meta.status() != Some(Status::Ok);
             for notice in Notice::decode_all(&response.body) {
                 let notice = notice.expect("a node's notices can be read");
@@ -142,7 +142,7 @@ impl Watcher {
                     shard: notice.shard,
                     epoch: notice.epoch,
                     version: notice.version,
-                    what: told(&notice),
+                    what: reported(&notice),
                 });
                 log.history.events.extend(gone(&mut self.versions, at, &notice));
             }
@@ -238,7 +238,7 @@ fn gone(versions: &mut BTreeMap<String, (u16, u64)>, at: u64, notice: &Notice<'_
     })
 }
 
-fn told(notice: &Notice<'_>) -> Told {
+fn reported(notice: &Notice<'_>) -> Told {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let key = text(notice.key);
     match notice.kind {

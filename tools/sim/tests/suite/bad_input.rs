@@ -166,7 +166,7 @@ fn a_frame_begun_and_not_finished() {
     scene.closed_with(close_code::TIMEOUT);
     let waited = scene.sim.now() - before;
     assert!(
-        waited >= NodeLimits::default().patience && waited < 2 * NodeLimits::default().patience,
+        waited >= NodeLimits::default().input_timeout && waited < 2 * NodeLimits::default().input_timeout,
         "{waited:?}"
     );
 }
@@ -299,7 +299,7 @@ fn a_connection_without_hello() {
     for lane in [silent, chatty] {
         assert_eq!(close_code_of(&mut scene.sim, lane), u64::from(close_code::TIMEOUT));
     }
-    assert!(scene.sim.now() - before < 2 * NodeLimits::default().patience);
+    assert!(scene.sim.now() - before < 2 * NodeLimits::default().input_timeout);
     scene.good_goes_on();
 }
 

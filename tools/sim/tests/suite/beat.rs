@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use generation_node::points;
+use generation_node::failpoints;
 use generation_proto::{Operation, RequestOptions, Status};
 use generation_sim::{Host, NodeSetup, Response, Sim, Weather};
 
@@ -126,8 +126,8 @@ fn cores_that_overrun_their_disk_keep_one_frame_in_flight_each() {
             begin_put(sim, *lane, key, b"v");
             sim.run_for(MS / 8);
             let passed = sim.points_passed();
-            let written = passed[points::FRAME_WRITTEN] + passed[points::SEGMENT_OPENED];
-            longest = longest.max(written - passed[points::FRAME_SYNCED]);
+            let written = passed[failpoints::FRAME_WRITTEN] + passed[failpoints::SEGMENT_OPENED];
+            longest = longest.max(written - passed[failpoints::FRAME_SYNCED]);
         }
         longest
     };
@@ -144,7 +144,7 @@ fn the_shards_of_a_core_share_two_syncs_for_each_beat() {
     assert_eq!(keys.len(), 4);
     let sim = &mut cluster.sim;
     let mut write_for = |millis: usize| {
-        let before = sim.points_passed()[points::FRAME_SYNCED];
+        let before = sim.points_passed()[failpoints::FRAME_SYNCED];
         let write = |key: &Vec<u8>| {
             sim.run_for(MS / 5);
             begin_put(sim, lane, key, b"v")
@@ -152,7 +152,7 @@ fn the_shards_of_a_core_share_two_syncs_for_each_beat() {
         for id in keys.iter().cycle().take(5 * millis).map(write).collect::<Vec<_>>() {
             succeeds(sim, lane, id);
         }
-        sim.points_passed()[points::FRAME_SYNCED] - before
+        sim.points_passed()[failpoints::FRAME_SYNCED] - before
     };
     write_for(100);
     // A beat each millisecond, and a release for the spare follower every sixth.
@@ -254,7 +254,7 @@ fn a_deposed_leader_takes_back_several_entries_and_leaves_later_writes_out_of_do
         let (mut cluster, [leader, one, other], lane) = cluster(1);
         let (key, sim) = (&cluster.key(0, 0)[..], &mut cluster.sim);
         sim.partition(&[Host::Node(leader)], &[Host::Node(one), Host::Node(other)]);
-        let before = sim.points_passed()[points::ENTRY_PROPOSED];
+        let before = sim.points_passed()[failpoints::ENTRY_PROPOSED];
         let (value, new) = (b"new", b"new");
         let delete = Operation::Delete { key };
         let count = Operation::Incr { key, delta: 7 };
@@ -270,7 +270,7 @@ fn a_deposed_leader_takes_back_several_entries_and_leaves_later_writes_out_of_do
         sim.run_for(10 * MS);
         let queued = begin_put(sim, lane, b"late", b"v");
         sim.run_for(10 * MS);
-        assert_eq!(sim.points_passed()[points::ENTRY_PROPOSED] - before, 4);
+        assert_eq!(sim.points_passed()[failpoints::ENTRY_PROPOSED] - before, 4);
         assert!(stored(sim, leader, new).is_some());
         sim.run_for(Duration::from_secs(2));
         sim.heal();

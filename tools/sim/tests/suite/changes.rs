@@ -107,10 +107,10 @@ fn a_write_that_a_read_has_seen_neither_invalidates_it_nor_ends_its_tracking() {
         for key in &keys {
             run(sim, writer, &format!("SET {key} new"));
         }
-        let mut told = messages(sim, target, 500);
-        told.sort();
+        let mut reported = messages(sim, target, 500);
+        reported.sort();
         keys.sort();
-        assert_eq!(told, keys);
+        assert_eq!(reported, keys);
     });
 }
 
@@ -171,10 +171,10 @@ fn an_expiry_is_announced_once_whichever_write_meets_it() {
             assert_eq!(messages(sim, subscriber, 3), ["set k", "expire k"]);
             sim.run_for(Duration::from_millis(4));
             call(sim, writer, words);
-            let mut told = messages(sim, subscriber, 1_000);
-            let first = told.iter().position(|event| event.ends_with(" k"));
-            assert_eq!(told.remove(first.unwrap()), "expired k", "{words:?}");
-            assert_eq!(told, events);
+            let mut reported = messages(sim, subscriber, 1_000);
+            let first = reported.iter().position(|event| event.ends_with(" k"));
+            assert_eq!(reported.remove(first.unwrap()), "expired k", "{words:?}");
+            assert_eq!(reported, events);
         }
     });
 }
@@ -219,9 +219,9 @@ fn a_long_script_announces_each_change_once() {
         sim.run_for(Duration::from_millis(2));
         run(sim, other, "INCR beside");
         sim.until(|sim| writer.reply(sim));
-        let mut told = messages(sim, subscriber, 3_000);
-        told.sort();
-        assert_eq!(told, ["del {k}old", "incrby beside", "incrby {k}count"]);
+        let mut reported = messages(sim, subscriber, 3_000);
+        reported.sort();
+        assert_eq!(reported, ["del {k}old", "incrby beside", "incrby {k}count"]);
     });
 }
 

@@ -36,7 +36,7 @@ trait Cluster {
     /// Whether all of these know each other to be alive, or all but the last that the last is dead.
     async fn agree(&mut self, alive: bool) -> bool;
     /// Each node tells something new.
-    async fn tell(&mut self);
+    async fn notify(&mut self);
     /// The nodes whose news everybody has heard.
     async fn heard(&mut self) -> BTreeSet<usize>;
     /// The last node dies.
@@ -62,7 +62,7 @@ async fn figures(cluster: &mut impl Cluster, nodes: usize) -> Figures {
     let before = cluster.bytes();
     cluster.pass(COUNTED * INTERVAL).await;
     let bytes = (cluster.bytes() - before) as f64 / f64::from(COUNTED) / nodes as f64;
-    cluster.tell().await;
+    cluster.notify().await;
     let (mut time, mut sum, mut known) = (Duration::ZERO, 0.0, 0);
     while known < nodes {
         assert!(time < 100 * INTERVAL, "the news of {known} of {nodes} nodes spreads");
@@ -114,11 +114,11 @@ impl Library {
                 catchup_callback: None,
                 extra_liveness_predicate: None,
             };
-            let told = vec![
+            let reported = vec![
                 ("p".to_owned(), format!("{},zone-1", address(node))),
                 ("v".to_owned(), "65536".to_owned()),
             ];
-            handles.push(spawn_chitchat(config, told, &transport).await.unwrap());
+            handles.push(spawn_chitchat(config, reported, &transport).await.unwrap());
             tokio::time::sleep(INTERVAL / nodes as u32).await;
         }
         Self { transport, handles }
@@ -142,7 +142,7 @@ impl Cluster for Library {
         true
     }
 
-    async fn tell(&mut self) {
+    async fn notify(&mut self) {
         for handle in &self.handles {
             handle
                 .with_chitchat(|chitchat| chitchat.self_node_state().set("v", "131072"))
@@ -194,8 +194,8 @@ impl Model {
             model.start(node);
             let addr = address(node);
             let zone = "zone-1".to_owned();
-            model.tell(node, Fact::Place(Place { addr, zone }));
-            model.tell(node, Fact::RecordsVersion(1 << 16));
+            model.notify(node, Fact::Place(Place { addr, zone }));
+            model.notify(node, Fact::RecordsVersion(1 << 16));
         }
         let rounds = (0..nodes).map(|node| (INTERVAL * node as u32 / nodes as u32, node));
         Self {
@@ -228,9 +228,9 @@ impl Cluster for Model {
         (0..self.nodes).all(|node| !self.gossips.is_alive(node, self.nodes))
     }
 
-    async fn tell(&mut self) {
+    async fn notify(&mut self) {
         for node in 0..self.nodes {
-            self.gossips.tell(node, Fact::RecordsVersion(2 << 16));
+            self.gossips.notify(node, Fact::RecordsVersion(2 << 16));
         }
     }
 

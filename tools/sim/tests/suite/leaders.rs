@@ -52,9 +52,9 @@ fn three(seed: u64) -> (Sim, Lane) {
     (sim, lane)
 }
 
-fn take_in(told: &mut Told, sim: &mut Sim, client: usize) {
+fn take_in(reported: &mut Told, sim: &mut Sim, client: usize) {
     for ShardLeader { shard, leader } in sim.clients[client].leaders() {
-        let before = told.insert(shard, leader);
+        let before = reported.insert(shard, leader);
         let is_newer = before.is_none_or(|before| (before.epoch, before.term) < (leader.epoch, leader.term));
         assert!(is_newer, "shard {shard}: {leader:?} after {before:?}");
     }
@@ -73,10 +73,10 @@ fn whoever_listens_to_a_survivor_knows_where_to_go_when_a_leader_dies() {
     let listening = lane_of(&mut sim, listener, 0);
     let asked = send(&mut sim, listening, Operation::Leaders, RequestOptions::default());
     assert_eq!(status(&wait(&mut sim, listening, asked)), Status::Ok);
-    let mut told = Told::new();
-    take_in(&mut told, &mut sim, listener);
-    assert_eq!(told.len(), usize::from(SHARDS), "all of them at first");
-    let before = told.clone();
+    let mut reported = Told::new();
+    take_in(&mut reported, &mut sim, listener);
+    assert_eq!(reported.len(), usize::from(SHARDS), "all of them at first");
+    let before = reported.clone();
     let victim = before.values().find(|led| led.leader != 1).unwrap().leader;
     let orphans: Vec<u16> = before
         .iter()
@@ -93,9 +93,9 @@ fn whoever_listens_to_a_survivor_knows_where_to_go_when_a_leader_dies() {
     sim.run_for(Duration::from_millis(20));
     sim.kill(victim as usize - 1, Kill::Process);
     let killed = sim.elapsed();
-    while orphans.iter().any(|shard| told[shard].leader == victim) {
+    while orphans.iter().any(|shard| reported[shard].leader == victim) {
         sim.run_for(Duration::from_millis(1));
-        take_in(&mut told, &mut sim, listener);
+        take_in(&mut reported, &mut sim, listener);
         let waited = sim.elapsed().saturating_sub(killed);
         assert!(
             waited < Duration::from_secs(3),
@@ -104,7 +104,7 @@ fn whoever_listens_to_a_survivor_knows_where_to_go_when_a_leader_dies() {
     }
     // The first request to each goes to the right node.
     for shard in orphans {
-        let leader = told[&shard].leader as usize - 1;
+        let leader = reported[&shard].leader as usize - 1;
         let there = lane_of(&mut sim, lane.client, leader);
         let key = key_of(shard);
         let answer = call(&mut sim, there, Operation::Put { key: &key, value: b"v" });
@@ -144,11 +144,11 @@ fn a_client_that_does_not_read_is_told_the_latest_when_it_does() {
     assert!(said <= 256 / 72 + 1, "{said} replies for a client that reads none");
     sim.clients[client].set_reading(deaf.key, deaf.stream, true);
     sim.run_for(Duration::from_secs(1));
-    let mut told = Told::new();
-    take_in(&mut told, &mut sim, client);
+    let mut reported = Told::new();
+    take_in(&mut reported, &mut sim, client);
     for (number, shard) in (0..).zip(&map.shards) {
         assert_eq!(
-            (told[&number].term, told[&number].leader),
+            (reported[&number].term, reported[&number].leader),
             (shard.term, shard.leader),
             "shard {number}"
         );

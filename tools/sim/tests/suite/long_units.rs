@@ -232,10 +232,10 @@ fn watchers_of_another_database_get_each_change_at_once_and_once() {
             places: PlaceList::build([place], &mut places),
         };
         let id = send(sim, lane, Operation::Watch(watch), RequestOptions::default());
-        let told = |sim: &mut Sim| {
+        let reported = |sim: &mut Sim| {
             sim.run_for(Duration::from_millis(200));
             let mut values = Vec::new();
-            for reply in sim.clients[lane.client].told(lane.key, id) {
+            for reply in sim.clients[lane.client].reported(lane.key, id) {
                 let notices = Notice::decode_all(&reply.body).map(Result::unwrap);
                 values.extend(
                     notices
@@ -246,17 +246,17 @@ fn watchers_of_another_database_get_each_change_at_once_and_once() {
             values
         };
         // The watch may begin before this replica has applied the first write.
-        told(sim);
+        reported(sim);
         let script = connect(sim, leader);
         assert_eq!(call(sim, script, &["SELECT", "1"]), ok());
         script.send(sim, &["EVAL", &format!("redis.call('INCR', KEYS[1]) {SPIN}"), "1", "n"]);
         sim.run_for(Duration::from_millis(50));
         assert_eq!(ask(sim, leader, &["SET", "price", "1"]), ok());
-        assert_eq!(told(sim), [b"1"]);
+        assert_eq!(reported(sim), [b"1"]);
         assert_eq!(script.reply(sim), None);
         sim.until(|sim| script.reply(sim));
         assert_eq!(ask(sim, leader, &["SET", "price", "2"]), ok());
-        assert_eq!(told(sim), [b"2"]);
+        assert_eq!(reported(sim), [b"2"]);
     });
 }
 

@@ -268,7 +268,7 @@ fn what_is_in_no_hurry_goes_along_with_the_next_or_goes_soon() {
     // Alone it leaves with a turn that comes anyhow: of the sweep at the latest.
     peers.send_along(id(1, 0), 9, 1, Bytes::from_static(b"slow")).unwrap();
     assert!(arrived(&mut cluster) < Duration::from_millis(300));
-    // In company it leaves with that, in the same datagram.
+    // With other traffic it leaves with that, in the same datagram.
     let sent = cluster.stats(0, 1).messages_sent;
     peers.send_along(id(1, 0), 9, 2, Bytes::from_static(b"slow")).unwrap();
     assert!(cluster.call(0, 1, ECHO, "now").is_ok());
@@ -526,7 +526,7 @@ fn a_peer_that_reads_nothing_is_busy_by_bytes_and_slows_no_other() {
 }
 
 /// What the handler of a core was told of a node.
-fn told(cluster: &Mesh, node: usize, core: usize, of: usize) -> Vec<Liveness> {
+fn reported(cluster: &Mesh, node: usize, core: usize, of: usize) -> Vec<Liveness> {
     let log = cluster.echoes[node][core].log.borrow();
     let of = log.liveness.iter().filter(|(id, _)| *id == 1 + of as u64);
     of.map(|&(_, change)| change).collect()
@@ -563,8 +563,11 @@ fn a_killed_peer_is_noticed_by_every_core_and_its_calls_end_at_once() {
     for core in 0..2 {
         assert!(!cluster.peers(0, core).is_alive(2), "core {core}");
         assert!(cluster.peers(0, core).is_alive(3), "core {core}");
-        assert_eq!(told(&cluster, 0, usize::from(core), 1), [Liveness::Up, Liveness::Down]);
-        assert_eq!(told(&cluster, 0, usize::from(core), 2), [Liveness::Up]);
+        assert_eq!(
+            reported(&cluster, 0, usize::from(core), 1),
+            [Liveness::Up, Liveness::Down]
+        );
+        assert_eq!(reported(&cluster, 0, usize::from(core), 2), [Liveness::Up]);
     }
     // A call to it does not wait for its deadline: one dial may be under way.
     let before = cluster.sim.now();
@@ -589,7 +592,7 @@ fn a_restarted_peer_is_connected_at_once_whoever_has_the_smaller_id() {
             assert!(cluster.call(dead, left, ECHO, "x").is_ok(), "{down_ms} ms");
             cluster.sim.run_for(Duration::from_millis(10));
             for core in 0..2 {
-                let changes = told(&cluster, left, core, dead);
+                let changes = reported(&cluster, left, core, dead);
                 let restarts = changes.iter().filter(|&&change| change == Liveness::Restarted).count();
                 assert_eq!(restarts, 1, "core {core} after {down_ms} ms: {changes:?}");
                 assert_ne!(changes.last(), Some(&Liveness::Down));
@@ -629,7 +632,7 @@ fn a_peer_stays_down_while_its_last_core_stops() {
     let down_at = cluster.sim.now();
     cluster.sim.until(|sim| sim.has_stopped(1).then_some(()));
     assert!(cluster.sim.now() - down_at > Duration::from_millis(300));
-    assert_eq!(told(&cluster, 0, 0, 1), [Liveness::Up, Liveness::Down]);
+    assert_eq!(reported(&cluster, 0, 0, 1), [Liveness::Up, Liveness::Down]);
     cluster.sim.kill(1, Kill::Process);
     cluster.restart(1);
     cluster.settle();
@@ -648,9 +651,13 @@ fn a_core_that_did_not_run_suspects_nobody() {
     cluster.sim.thaw(0);
     cluster.sim.run_for(Duration::from_secs(1));
     for other in [1, 2] {
-        assert_eq!(told(&cluster, 0, 0, other), [Liveness::Up], "it suspected node {other}");
         assert_eq!(
-            told(&cluster, other, 0, 0),
+            reported(&cluster, 0, 0, other),
+            [Liveness::Up],
+            "it suspected node {other}"
+        );
+        assert_eq!(
+            reported(&cluster, other, 0, 0),
             [Liveness::Up, Liveness::Down, Liveness::Up]
         );
     }

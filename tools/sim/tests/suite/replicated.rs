@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use generation_node::{Durability, Replication, Timing, points};
+use generation_node::{Durability, Replication, Timing, failpoints};
 use generation_proto::reply::Page;
 use generation_proto::request::Scan;
 use generation_proto::{Consistency, Operation, RequestOptions, Session, ShardSession, SlotTable, Status};
@@ -842,7 +842,8 @@ fn entries_of_a_busy_core_share_the_frames_of_all_journals() {
         under_way[client] = write(&mut sim, key);
     }
     let after = sim.points_passed();
-    let [entries, frames] = [points::ENTRY_PROPOSED, points::FRAME_SYNCED].map(|point| after[point] - before[point]);
+    let [entries, frames] =
+        [failpoints::ENTRY_PROPOSED, failpoints::FRAME_SYNCED].map(|point| after[point] - before[point]);
     // An entry that travels alone takes a frame on each of the three nodes.
     assert!(frames * 2 < entries * 3, "{frames} frames for {entries} entries");
 }
@@ -1098,7 +1099,7 @@ fn a_deposed_leader_that_loses_power_while_it_truncates_its_log_converges() {
     });
     sim.ambush(generation_sim::Ambush {
         node: Some(0),
-        point: Some(points::LOG_TRUNCATED.to_owned()),
+        point: Some(failpoints::LOG_TRUNCATED.to_owned()),
         skip: 0,
         strike: generation_sim::Strike::Kill(Kill::Power),
     });
@@ -1118,7 +1119,7 @@ fn a_node_that_loses_power_while_it_recycles_a_segment_keeps_what_was_acknowledg
     let (mut sim, lane) = complete(41);
     sim.ambush(generation_sim::Ambush {
         node: Some(2),
-        point: Some(points::SEGMENT_RECYCLED.to_owned()),
+        point: Some(failpoints::SEGMENT_RECYCLED.to_owned()),
         skip: 0,
         strike: generation_sim::Strike::Kill(Kill::Power),
     });

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use generation_node::points;
+use generation_node::failpoints;
 use generation_sim::check::{PROPERTIES, check};
 use generation_sim::history::{Cause, Event, Outcome};
 use generation_sim::runner::{Omission, replay_line, run};
@@ -97,10 +97,14 @@ fn nodes_are_struck_at_every_point_of_their_code_and_hold() {
     let scenario = Scenario::of_name("cluster-points").unwrap();
     // Nobody leaves a cluster of listed nodes: `managed-ambushes` strikes there. Nor does a shard change cores: `relocation` has them do it.
     // Truncations and recycled segments are rare, so `replicated` arranges them.
-    let arranged = [points::REPLICA_RETIRED, points::LOG_TRUNCATED, points::SEGMENT_RECYCLED];
+    let arranged = [
+        failpoints::REPLICA_RETIRED,
+        failpoints::LOG_TRUNCATED,
+        failpoints::SEGMENT_RECYCLED,
+    ];
     let elsewhere =
         |point: &&str| arranged.contains(point) || point.starts_with("move.") || point.starts_with("split.");
-    let mut struck: BTreeSet<&str> = points::ALL.iter().copied().filter(elsewhere).collect();
+    let mut struck: BTreeSet<&str> = failpoints::ALL.iter().copied().filter(elsewhere).collect();
     // Which seed reaches which point shifts with every change to the node, so there are more than it takes.
     for seed in 1..100 {
         let run = run(scenario, seed, &Omission::default());
@@ -112,11 +116,14 @@ fn nodes_are_struck_at_every_point_of_their_code_and_hold() {
                 .filter(|(_, (_, struck))| *struck > 0)
                 .map(|(point, _)| *point),
         );
-        if struck.len() == points::ALL.len() {
+        if struck.len() == failpoints::ALL.len() {
             return;
         }
     }
-    let never: Vec<_> = points::ALL.iter().filter(|point| !struck.contains(*point)).collect();
+    let never: Vec<_> = failpoints::ALL
+        .iter()
+        .filter(|point| !struck.contains(*point))
+        .collect();
     panic!("nobody was struck at {never:?}");
 }
 
@@ -214,10 +221,10 @@ fn a_lie_in_a_real_history_is_found() {
     for pair in hits.windows(20).step_by(5) {
         let mut lie = history.clone();
         let old = lie.events[pair[0]].clone();
-        if let (Event::Return { outcome: told, .. }, Event::Return { outcome: old, .. }) =
+        if let (Event::Return { outcome: reported, .. }, Event::Return { outcome: old, .. }) =
             (&mut lie.events[pair[19]], old)
         {
-            *told = old;
+            *reported = old;
         }
         found += usize::from(!check(&lie).is_empty());
     }

@@ -127,7 +127,7 @@ fn keys_of_a_request_have_consecutive_numbers_on_whatever_core() {
     assert_eq!(delete(1), first);
     // The last key had number 40; 41 and on are others, and find nothing.
     assert!(delete(41).iter().all(|result| *result == (Status::NotFound, 0)));
-    // Of keys whose numbers reach beyond the window, those beyond are put off.
+    // Of keys whose numbers reach beyond the window, those beyond are deferred.
     assert!(delete(1024 - 38).iter().any(|(status, _)| *status == Status::Busy));
 }
 

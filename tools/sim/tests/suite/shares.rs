@@ -161,7 +161,7 @@ fn watches() {
     let mut is_admitted = |lane| {
         let (lane, id) = watch(&mut sim, lane, 2);
         sim.run_for(Duration::from_millis(50));
-        status(&sim.clients[lane.client].told(lane.key, id)[0]) == Status::Ok
+        status(&sim.clients[lane.client].reported(lane.key, id)[0]) == Status::Ok
     };
     assert_eq!((0..20).filter(|_| is_admitted(greedy)).count(), 14);
     assert!(is_admitted(other));
@@ -189,7 +189,7 @@ fn watchers_take_turns_at_a_long_value() {
     let gets_all = |sim: &mut Sim, (lane, id): (Lane, u64)| {
         let mut count = 0;
         sim.until(|sim| {
-            for reply in sim.clients[lane.client].told(lane.key, id) {
+            for reply in sim.clients[lane.client].reported(lane.key, id) {
                 count += Notice::decode_all(&reply.body)
                     .flatten()
                     .filter(|notice| !notice.value.is_empty())

@@ -46,12 +46,12 @@ impl Watching {
 
     /// What has arrived, and the status of the last reply.
     pub(crate) fn take(&self, sim: &mut Sim) -> (Vec<Told>, Option<Status>) {
-        let (mut told, mut last) = (Vec::new(), None);
-        for reply in sim.clients[self.lane.client].told(self.lane.key, self.id) {
+        let (mut reported, mut last) = (Vec::new(), None);
+        for reply in sim.clients[self.lane.client].reported(self.lane.key, self.id) {
             last = Some(status(&reply));
             for notice in Notice::decode_all(&reply.body) {
                 let notice = notice.unwrap();
-                told.push(Told {
+                reported.push(Told {
                     kind: notice.kind,
                     place: Place {
                         shard: notice.shard,
@@ -64,15 +64,15 @@ impl Watching {
                 });
             }
         }
-        (told, last)
+        (reported, last)
     }
 
     /// Waits until what was told, all of it, is enough.
     pub(crate) fn until(&self, sim: &mut Sim, is_enough: impl Fn(&[Told]) -> bool) -> Vec<Told> {
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         sim.until(|sim| {
-            told.extend(self.take(sim).0);
-            is_enough(&told).then(|| std::mem::take(&mut told))
+            reported.extend(self.take(sim).0);
+            is_enough(&reported).then(|| std::mem::take(&mut reported))
         })
     }
 }
@@ -85,10 +85,10 @@ pub(crate) fn place(shard: u16) -> Place {
     }
 }
 
-fn changes(told: &[Told]) -> Vec<(NoticeKind, &[u8], &[u8])> {
-    let changes = told.iter().filter(|told| told.kind.is_change());
+fn changes(reported: &[Told]) -> Vec<(NoticeKind, &[u8], &[u8])> {
+    let changes = reported.iter().filter(|reported| reported.kind.is_change());
     changes
-        .map(|told| (told.kind, &told.key[..], &told.value[..]))
+        .map(|reported| (reported.kind, &reported.key[..], &reported.value[..]))
         .collect()
 }
 
@@ -101,17 +101,17 @@ fn one_request_watches_as_many_shards_as_there_can_be_on_every_core() {
     };
     let (mut sim, lane) = one_node(1, &setup);
     let watching = Watching::begin(&mut sim, lane, b"key-", (0..4096).map(place));
-    let told = watching.until(&mut sim, |told| told.len() >= 4096);
-    let shards: std::collections::BTreeSet<u16> = told.iter().map(|told| told.place.shard).collect();
-    assert_eq!((told.len(), shards.len()), (4096, 4096), "each is told of once");
-    assert!(told.iter().all(|told| told.kind == NoticeKind::Mark));
+    let reported = watching.until(&mut sim, |reported| reported.len() >= 4096);
+    let shards: std::collections::BTreeSet<u16> = reported.iter().map(|reported| reported.place.shard).collect();
+    assert_eq!((reported.len(), shards.len()), (4096, 4096), "each is told of once");
+    assert!(reported.iter().all(|reported| reported.kind == NoticeKind::Mark));
     let keys: Vec<String> = (0..100).map(|number| format!("key-{number}")).collect();
     for key in &keys {
         put(&mut sim, lane, key.as_bytes(), b"value");
         put(&mut sim, lane, format!("other-{key}").as_bytes(), b"value");
     }
-    let told = watching.until(&mut sim, |told| changes(told).len() >= keys.len());
-    let mut found: Vec<&[u8]> = changes(&told).iter().map(|(_, key, _)| *key).collect();
+    let reported = watching.until(&mut sim, |reported| changes(reported).len() >= keys.len());
+    let mut found: Vec<&[u8]> = changes(&reported).iter().map(|(_, key, _)| *key).collect();
     found.sort_unstable();
     let mut wanted: Vec<&[u8]> = keys.iter().map(String::as_bytes).collect();
     wanted.sort_unstable();
@@ -137,7 +137,7 @@ fn every_kind_of_change_is_told_in_the_order_of_versions() {
     let (mut sim, lane) = one_node(2, &setup);
     put(&mut sim, lane, b"a", b"before");
     let watching = Watching::begin(&mut sim, lane, b"", [place(0)]);
-    watching.until(&mut sim, |told| !told.is_empty());
+    watching.until(&mut sim, |reported| !reported.is_empty());
     put(&mut sim, lane, b"b", b"1");
     call(&mut sim, lane, Operation::Incr { key: b"b", delta: 6 });
     // The oldest makes room.
@@ -150,7 +150,7 @@ fn every_kind_of_change_is_told_in_the_order_of_versions() {
         ..RequestOptions::default()
     };
     call_with(&mut sim, lane, Operation::Touch { key: b"b" }, options);
-    let told = watching.until(&mut sim, |told| changes(told).len() >= 7);
+    let reported = watching.until(&mut sim, |reported| changes(reported).len() >= 7);
     let expected: [(NoticeKind, &[u8], &[u8]); 7] = [
         (NoticeKind::Put, b"b", b"1"),
         (NoticeKind::Put, b"b", b"7"),
@@ -160,20 +160,25 @@ fn every_kind_of_change_is_told_in_the_order_of_versions() {
         (NoticeKind::Put, b"b", b"7"),
         (NoticeKind::Expire, b"b", b""),
     ];
-    assert_eq!(changes(&told), expected);
-    assert!(told.is_sorted_by_key(|told| told.place.after));
+    assert_eq!(changes(&reported), expected);
+    assert!(reported.is_sorted_by_key(|reported| reported.place.after));
     // Whoever goes on in the middle is told the rest, and whoever was in another life of the shard, that it is missing.
-    let third = told.iter().filter(|told| told.kind.is_change()).nth(2).unwrap().place;
+    let third = reported
+        .iter()
+        .filter(|reported| reported.kind.is_change())
+        .nth(2)
+        .unwrap()
+        .place;
     let again = Watching::begin(&mut sim, lane, b"", [third]);
-    let rest = again.until(&mut sim, |told| changes(told).len() >= 4);
+    let rest = again.until(&mut sim, |reported| changes(reported).len() >= 4);
     assert_eq!(changes(&rest), expected[3..]);
     let other = Place {
         epoch: third.epoch + 1,
         ..third
     };
     let lost = Watching::begin(&mut sim, lane, b"", [other]);
-    let told = lost.until(&mut sim, |told| !told.is_empty());
-    assert_eq!(told[0].kind, NoticeKind::Compacted);
+    let reported = lost.until(&mut sim, |reported| !reported.is_empty());
+    assert_eq!(reported[0].kind, NoticeKind::Compacted);
 }
 
 #[test]
@@ -198,7 +203,7 @@ fn who_does_not_read_is_told_what_is_missing_and_slows_nobody() {
     let client = sim.client(limits);
     let deaf = crate::common::lane(&mut sim, client, 0);
     let watching = Watching::begin(&mut sim, deaf, b"", (0..2).map(place));
-    watching.until(&mut sim, |told| told.len() == 2);
+    watching.until(&mut sim, |reported| reported.len() == 2);
     sim.clients[client].set_reading(watching.lane.key, watching.lane.stream, false);
     for number in 0..300 {
         put(&mut sim, lane, format!("key-{}", number % 10).as_bytes(), &[b'x'; 1000]);
@@ -206,16 +211,20 @@ fn who_does_not_read_is_told_what_is_missing_and_slows_nobody() {
     let kept = stat(&mut sim, lane, "node.watch_history_bytes");
     assert!(kept > 0 && kept <= limit as u64, "{kept} bytes");
     sim.clients[client].set_reading(watching.lane.key, watching.lane.stream, true);
-    let told = watching.until(&mut sim, |told| {
-        told.iter().filter(|told| told.kind == NoticeKind::Compacted).count() == 2
+    let reported = watching.until(&mut sim, |reported| {
+        reported
+            .iter()
+            .filter(|reported| reported.kind == NoticeKind::Compacted)
+            .count()
+            == 2
     });
     for shard in 0..2 {
-        let of_shard = told.iter().filter(|told| told.place.shard == shard);
-        assert!(of_shard.is_sorted_by_key(|told| told.place.after));
+        let of_shard = reported.iter().filter(|reported| reported.place.shard == shard);
+        assert!(of_shard.is_sorted_by_key(|reported| reported.place.after));
     }
     put(&mut sim, lane, b"key-1", b"last");
-    watching.until(&mut sim, |told| {
-        changes(told).iter().any(|(_, _, value)| *value == b"last")
+    watching.until(&mut sim, |reported| {
+        changes(reported).iter().any(|(_, _, value)| *value == b"last")
     });
     // As many as one identity may watch, and no more.
     let more: Vec<Watching> = (0..4)
@@ -279,24 +288,27 @@ fn another_replica_goes_on_where_the_first_has_died() {
     write(&mut sim, 0, 3);
     // The third dies, whether it leads or not.
     let first = Watching::begin(&mut sim, lanes[2], b"", (0..4).map(place));
-    let mut told = first.until(&mut sim, |told| told.len() == 4);
+    let mut reported = first.until(&mut sim, |reported| reported.len() == 4);
     // The others have heard of it by then.
     sim.run_for(Duration::from_secs(5));
     for number in 1..20 {
         write(&mut sim, number, 3);
     }
-    told.extend(first.until(&mut sim, |told| changes(told).len() >= 10));
+    reported.extend(first.until(&mut sim, |reported| changes(reported).len() >= 10));
     sim.kill(2, Kill::Process);
     for number in 20..40 {
         write(&mut sim, number, 2);
     }
     let mut places: BTreeMap<u16, Place> = (0..4).map(|shard| (shard, place(shard))).collect();
-    places.extend(told.iter().map(|told| (told.place.shard, told.place)));
+    places.extend(reported.iter().map(|reported| (reported.place.shard, reported.place)));
     let second = Watching::begin(&mut sim, lanes[0], b"", places.into_values());
-    let left = 39 - changes(&told).len();
-    let rest = second.until(&mut sim, |told| changes(told).len() >= left);
-    assert!(rest.iter().all(|told| told.kind != NoticeKind::Compacted), "{rest:?}");
-    let mut keys: Vec<&[u8]> = changes(&told)
+    let left = 39 - changes(&reported).len();
+    let rest = second.until(&mut sim, |reported| changes(reported).len() >= left);
+    assert!(
+        rest.iter().all(|reported| reported.kind != NoticeKind::Compacted),
+        "{rest:?}"
+    );
+    let mut keys: Vec<&[u8]> = changes(&reported)
         .iter()
         .chain(&changes(&rest))
         .map(|(_, key, _)| *key)
@@ -320,7 +332,7 @@ fn watched_cluster() -> (Cluster, Watching, Place) {
     cluster.sim.run_for(Duration::from_millis(200));
     let lane = cluster.lane(2);
     let watching = Watching::begin(&mut cluster.sim, lane, b"", [place(0)]);
-    let start = watching.until(&mut cluster.sim, |told| !told.is_empty())[0].place;
+    let start = watching.until(&mut cluster.sim, |reported| !reported.is_empty())[0].place;
     cluster.sim.run_for(Duration::from_millis(500));
     (cluster, watching, start)
 }
@@ -330,7 +342,11 @@ fn resume(cluster: &mut Cluster, node: usize, from: Place) -> Vec<NoticeKind> {
     let lane = cluster.lane(node);
     let watching = Watching::begin(&mut cluster.sim, lane, b"", [from]);
     cluster.sim.run_for(Duration::from_secs(3));
-    let kinds = watching.take(&mut cluster.sim).0.into_iter().map(|told| told.kind);
+    let kinds = watching
+        .take(&mut cluster.sim)
+        .0
+        .into_iter()
+        .map(|reported| reported.kind);
     kinds.filter(|kind| *kind != NoticeKind::Mark).collect()
 }
 
@@ -386,8 +402,12 @@ fn a_flush_is_told_key_by_key_or_as_a_whole_and_only_in_its_database() {
         });
         assert_eq!(status(&call_with(&mut cluster.sim, lane, all, options)), Status::Ok);
         cluster.sim.run_for(Duration::from_millis(50));
-        let told = watching.take(&mut cluster.sim).0.into_iter().map(|told| told.kind);
-        kinds.push(told.filter(|kind| *kind != NoticeKind::Mark).collect::<Vec<_>>());
+        let reported = watching
+            .take(&mut cluster.sim)
+            .0
+            .into_iter()
+            .map(|reported| reported.kind);
+        kinds.push(reported.filter(|kind| *kind != NoticeKind::Mark).collect::<Vec<_>>());
     }
     assert_eq!(
         kinds,
@@ -402,7 +422,7 @@ fn an_isolated_replica_sends_its_watchers_away() {
         cluster.sim.partition(&[Host::Node(2)], &[Host::Node(0), Host::Node(1)]);
         cluster.sim.run_for(Duration::from_secs(2));
         let last = watching.take(&mut cluster.sim).0.pop();
-        assert_eq!(last.map(|told| told.kind), Some(NoticeKind::Gone));
+        assert_eq!(last.map(|reported| reported.kind), Some(NoticeKind::Gone));
         assert_eq!(resume(&mut cluster, 2, place(0)), [NoticeKind::Gone]);
         cluster.fill("missed-", 1);
         cluster.sim.heal();
@@ -442,13 +462,13 @@ fn a_watch_shows_no_write_that_the_next_read_at_the_leader_lacks() {
         let (mut cluster, nodes) = crate::in_place::cluster_with(|_| ());
         let (lane, sim) = (cluster.lane(nodes[0]), &mut cluster.sim);
         let watching = Watching::begin(sim, lane, b"", [place(0)]);
-        watching.until(sim, |told| !told.is_empty());
+        watching.until(sim, |reported| !reported.is_empty());
         for node in nodes {
             sim.set_disk_weather(node, |disk| disk.sync = Duration::from_millis(80));
         }
         let (key, value) = (b"{a}", b"new");
         send(sim, lane, Operation::Put { key, value }, RequestOptions::default());
-        watching.until(sim, |told| told.iter().any(|change| change.value == value));
+        watching.until(sim, |reported| reported.iter().any(|change| change.value == value));
         assert_eq!(get(sim, lane, key).unwrap(), value);
     });
 }

@@ -25,7 +25,7 @@ fn reply(index: u64, value: &'static str, age_ms: u32) -> GetReply {
     }
 }
 
-fn told(cache: &mut NearCache, index: u64) {
+fn reported(cache: &mut NearCache, index: u64) {
     cache.told(0, 1, index << 16 | 0xffff);
 }
 
@@ -34,7 +34,7 @@ fn cache(limit: usize) -> NearCache {
     let mut cache = NearCache::new(1, limit);
     assert_eq!(cache.read(0, b"k", BOUND, ms(0)), Err(None), "nobody tells of it yet");
     cache.set_live(0, true);
-    told(&mut cache, 5);
+    reported(&mut cache, 5);
     cache
 }
 
@@ -63,7 +63,7 @@ fn what_is_kept_is_as_old_as_the_last_proof_of_its_shard() {
     let other = load(&mut cache, b"other", 1100);
     cache.loaded(other, b"other", Some(&reply(7, "two", 0)), ms(1110));
     assert_eq!(value(&mut cache, BOUND, 1120), None);
-    told(&mut cache, 7);
+    reported(&mut cache, 7);
     assert_eq!(value(&mut cache, BOUND, 1200), Some("one".into()));
     assert_eq!(value(&mut cache, BOUND, 1201), None);
 }
@@ -80,7 +80,7 @@ fn a_change_is_seen_whether_the_reply_or_the_watch_is_first() {
     assert_eq!(value(&mut cache, BOUND, 5), None, "of a replica that is behind");
     let read = load(&mut cache, b"k", 6);
     cache.loaded(read, b"k", Some(&reply(6, "new", 0)), ms(7));
-    told(&mut cache, 6);
+    reported(&mut cache, 6);
     assert_eq!(value(&mut cache, BOUND, 8), Some("new".into()));
     cache.changed(b"k");
     assert_eq!(value(&mut cache, BOUND, 9), None);
@@ -95,7 +95,7 @@ fn what_a_log_entry_changes_that_was_told_in_part_is_not_taken_from_before_it() 
     let read = load(&mut cache, b"k", 0);
     cache.loaded(read, b"k", Some(&reply(5, "old", 0)), ms(1));
     // The rest of the entry says nothing of the key any more.
-    told(&mut cache, 6);
+    reported(&mut cache, 6);
     let other = load(&mut cache, b"other", 2);
     cache.loaded(other, b"other", Some(&reply(6, "two", 0)), ms(3));
     assert_eq!(value(&mut cache, BOUND, 4), None);
@@ -162,7 +162,7 @@ fn a_session_is_answered_what_it_has_seen_and_nobody_the_newest() {
     // A log entry of which a part was told is not known.
     cache.told(0, 1, 6 << 16);
     assert_eq!(value(&mut cache, session(1, 6), 2), None);
-    told(&mut cache, 6);
+    reported(&mut cache, 6);
     assert_eq!(value(&mut cache, session(1, 6), 2), Some("one".into()));
 }
 

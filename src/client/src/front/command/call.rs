@@ -24,7 +24,7 @@ use crate::front::answer::{Answer, Failure, lost};
 use crate::front::attempt::{To, deadline_ms, encode, request_len};
 use crate::front::connection::{Connection, LARGE_REQUEST_BYTES};
 use crate::front::handle::Client;
-use crate::front::once::{PATIENCE, Write};
+use crate::front::once::{RESEND_TIMEOUT, Write};
 use crate::front::placement::is_misrouted;
 use crate::front::pool::Key;
 use crate::front::sessions::Number;
@@ -274,8 +274,12 @@ impl<'c> Call<'c> {
             .after(&error, redirected, elapsed, policy, &inner.budget, random)
             .filter(|_| self.number.is_some() || !inner.is_lost(&error))
         else {
-            if may_pass(&error) && self.waits_until.is_some_and(|until| Instant::now() + PATIENCE < until) {
-                sleep(jittered(PATIENCE, random)).await;
+            if may_pass(&error)
+                && self
+                    .waits_until
+                    .is_some_and(|until| Instant::now() + RESEND_TIMEOUT < until)
+            {
+                sleep(jittered(RESEND_TIMEOUT, random)).await;
                 *retries = Retries {
                     doubt: retries.doubt.take(),
                     ..self.retries()
@@ -319,8 +323,8 @@ impl<'c> Call<'c> {
             options.session = self.number.as_ref().map(Number::again);
         }
         // Giving up early helps only if a repetition can find out the result.
-        let patience = self.number.as_ref().map_or(allowed, |_| RUNNING_HOLD + PATIENCE);
-        let times = (deadline, deadline.min(Instant::now() + patience));
+        let attempt_timeout = self.number.as_ref().map_or(allowed, |_| RUNNING_HOLD + RESEND_TIMEOUT);
+        let times = (deadline, deadline.min(Instant::now() + attempt_timeout));
         if let Some((connection, target)) = self.link.clone() {
             return Box::pin(self.send_on(connection, target, options, times)).await;
         }
@@ -355,7 +359,9 @@ impl<'c> Call<'c> {
         let len = request_len(&operation);
         let write = |id, out: &mut _| encode(&Request { id, options, operation }, out);
         let frame = if is_waiting {
-            connection.wait(now + WAITING_HOLD + allowed.max(PATIENCE), write).await
+            connection
+                .wait(now + WAITING_HOLD + allowed.max(RESEND_TIMEOUT), write)
+                .await
         } else if len >= LARGE_REQUEST_BYTES {
             match connection.room(len, deadline).await {
                 Ok(room) => {
@@ -390,7 +396,7 @@ impl<'c> Call<'c> {
     /// Tells the node that its exchange is not needed. One that is not told ends it after a while.
     fn cancel(&mut self) {
         if let Some((connection, _)) = self.link.take() {
-            connection.tell(self.exchange.cancellation(&mut self.buffer));
+            connection.notify(self.exchange.cancellation(&mut self.buffer));
         }
     }
 }

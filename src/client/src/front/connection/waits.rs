@@ -27,7 +27,7 @@ impl Connection {
     }
 
     /// Sends a short request, and ignores its reply.
-    pub(crate) fn tell(&self, operation: Operation<'_>) {
+    pub(crate) fn notify(&self, operation: Operation<'_>) {
         let mut state = self.lock();
         if state.closed.is_none() {
             let options = RequestOptions::default();

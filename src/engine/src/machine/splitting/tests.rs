@@ -21,7 +21,7 @@ struct Log {
     machine: Machine,
     entries: Vec<Vec<u8>>,
     /// The changes that it has reported.
-    told: usize,
+    reported: usize,
 }
 
 impl Log {
@@ -31,7 +31,7 @@ impl Log {
         let mut log = Self {
             machine,
             entries: Vec::new(),
-            told: 0,
+            reported: 0,
         };
         for number in 0..KEYS {
             log.apply(put(format!("key-{number}").as_bytes()));
@@ -57,11 +57,11 @@ impl Log {
         writer.push(&operation).unwrap();
         self.entries.push(writer.finish(1));
         let (batch, mut reply) = (Batch::parse(self.entries.last().unwrap()).unwrap(), None);
-        self.machine.apply_telling(
+        self.machine.apply_notifying(
             self.entries.len() as u64,
             &batch,
             |_, last| reply = Some(last),
-            |_| self.told += 1,
+            |_| self.reported += 1,
         );
         reply.unwrap()
     }
@@ -156,12 +156,12 @@ fn pruning_leaves_each_entry_in_one_shard_and_reports_nothing() {
     let (mut parent, mut child) = (Log::filled(), Log::child());
     hand_over(&mut parent, &mut child);
     for log in [&mut parent, &mut child] {
-        let (told, mut steps) = (log.told, 0);
+        let (reported, mut steps) = (log.reported, 0);
         while !log.ownership().is_settled() {
             log.split(Split::Prune);
             steps += 1;
         }
-        assert_eq!((log.told, steps), (told, 5));
+        assert_eq!((log.reported, steps), (reported, 5));
         log.machine.check();
     }
     for key in (0..KEYS).map(|number| format!("key-{number}")) {

@@ -39,12 +39,12 @@ fn sweep(shard: &mut Shard, now_ms: u64) -> Vec<Command<'static>> {
 }
 
 fn apply(shard: &mut Shard, now_ms: u64, command: &Command<'_>) -> Option<(ChangeKind, Prior)> {
-    let mut told = None;
+    let mut reported = None;
     shard.begin(shard.current_index() + 1, now_ms);
-    let outcome = shard.apply_telling(command, |change| told = Some((change.kind, change.prior)));
-    assert_eq!(told.is_some(), matches!(outcome, Outcome::Applied { .. }));
+    let outcome = shard.apply_notifying(command, |change| reported = Some((change.kind, change.prior)));
+    assert_eq!(reported.is_some(), matches!(outcome, Outcome::Applied { .. }));
     shard.check();
-    told
+    reported
 }
 
 fn fields(shard: &Shard) -> Option<(u64, bool)> {
@@ -63,9 +63,9 @@ fn fields_go_in_bounded_steps_whatever_the_version_and_the_mark_goes_with_the_la
     assert_eq!(apply(&mut shard, 4_999, &expiry), None, "only shard time counts");
     for (now_ms, left) in [(5_000, (12, true)), (5_000, (2, true)), (9_000, (1, false))] {
         assert_eq!(sweep(&mut shard, now_ms).len(), 1);
-        let told = apply(&mut shard, now_ms, &expiry);
+        let reported = apply(&mut shard, now_ms, &expiry);
         assert_eq!(
-            (told, fields(&shard)),
+            (reported, fields(&shard)),
             (Some((ChangeKind::Edit, Prior::ExpiredFields)), Some(left))
         );
     }

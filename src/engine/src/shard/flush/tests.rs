@@ -9,7 +9,7 @@ use crate::session::SessionLimits;
 use crate::snapshot_file::payload::{decode_entry, encode_entry};
 use crate::{Command, Condition, Cursor, Obstacle, Policy, Progress, ShardConfig, SnapshotHead, Victim};
 
-const MANY: u32 = 3 * MAX_TOLD as u32;
+const MANY: u32 = 3 * MAX_NOTIFIED_KEYS as u32;
 
 fn machine(policy: Policy, mask: u64) -> Machine {
     let config = ShardConfig {
@@ -67,14 +67,14 @@ fn log(
     for operation in operations {
         writer.push(operation).unwrap();
     }
-    let (bytes, mut last, mut told) = (writer.finish(time_ms), None, Vec::new());
-    machine.apply_telling(
+    let (bytes, mut last, mut reported) = (writer.finish(time_ms), None, Vec::new());
+    machine.apply_notifying(
         machine.log_index() + 1,
         &Batch::parse(&bytes).unwrap(),
         |_, reply| last = Some(reply),
-        |change| told.push((change.kind, change.version)),
+        |change| reported.push((change.kind, change.version)),
     );
-    (last, told)
+    (last, reported)
 }
 
 fn fill(machine: &mut Machine, database: u8, numbers: std::ops::Range<u32>) {
@@ -127,9 +127,9 @@ fn a_flush_takes_effect_at_once_and_its_memory_returns_in_steps() {
     fill(&mut machine, 2, 0..10);
     let before = machine.shard().stats();
     let later = keys(0..5);
-    let (reply, told) = log(&mut machine, 1, &[puts(1, &later, b"old", 0), vec![flush(1)]].concat());
+    let (reply, reported) = log(&mut machine, 1, &[puts(1, &later, b"old", 0), vec![flush(1)]].concat());
     assert_eq!((deleted(reply), counts(&machine)), ((40_000, true), [0, 0, 10]));
-    assert_eq!(told[5..], [(ChangeKind::Flush, Version::new(3, 5))]);
+    assert_eq!(reported[5..], [(ChangeKind::Flush, Version::new(3, 5))]);
     assert_eq!(machine.shard().used_bytes(), 10 * machine.shard().cost(4, 100));
     assert!(machine.shard().stats().resident_bytes > before.resident_bytes * 9 / 10);
     log(&mut machine, 1, &puts(1, &later, b"new", 0));
@@ -148,11 +148,11 @@ fn watchers_are_told_of_each_key_of_a_small_database() {
     fill(&mut machine, 0, 0..MANY);
     fill(&mut machine, 1, 0..9);
     log(&mut machine, 1, &puts(1, &keys(9..10), b"brief", 5));
-    let (reply, told) = log(&mut machine, 5, &[flush(1)]);
+    let (reply, reported) = log(&mut machine, 5, &[flush(1)]);
     assert_eq!(deleted(reply), (9, true));
-    let count = |kind| told.iter().filter(|(told, _)| *told == kind).count();
+    let count = |kind| reported.iter().filter(|(reported, _)| *reported == kind).count();
     assert_eq!((count(ChangeKind::Delete), count(ChangeKind::Expire)), (9, 1));
-    let versions = told.iter().map(|(_, version)| *version);
+    let versions = reported.iter().map(|(_, version)| *version);
     assert!(versions.eq((0..10).map(|position| Version::new(4, position))));
 }
 

@@ -231,18 +231,18 @@ fn the_log_carries_the_database_and_so_do_changes() {
     }
 
     let machine = || Machine::new(ShardConfig::default(), SessionLimits::default(), 2);
-    let (mut watched, mut plain, mut told) = (machine(), machine(), Vec::new());
-    watched.apply_telling(1, &batch, |_, _| (), |change| told.push(change.database));
+    let (mut watched, mut plain, mut reported) = (machine(), machine(), Vec::new());
+    watched.apply_notifying(1, &batch, |_, _| (), |change| reported.push(change.database));
     plain.apply(1, &batch, |_, _| ());
     assert_eq!(
         (watched.state_hash(), plain.shard().stats().records),
         (plain.state_hash(), 3)
     );
     let (hash, version) = (watched.shard().hash_in(3, b"k"), Version::new(1, 0));
-    watched.apply_operation_telling(&Command::Evict { hash, version }.into(), |change| {
-        told.push(change.database);
+    watched.apply_operation_notifying(&Command::Evict { hash, version }.into(), |change| {
+        reported.push(change.database);
     });
-    assert_eq!((told, watched.shard().stats().records), (vec![3, 0, 15, 3], 2));
+    assert_eq!((reported, watched.shard().stats().records), (vec![3, 0, 15, 3], 2));
 
     // A release without databases reads the marker as the version of the state.
     let (head, mut state) = (plain.shard_mut().snapshot_begin().unwrap(), Vec::new());

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Long, MAX_TOLD};
+use super::{Long, MAX_NOTIFIED_KEYS};
 use crate::census::KeyCount;
 use crate::config::DATABASES;
 use crate::mutants::{Mutant, active};
@@ -78,7 +78,9 @@ impl Shard {
     /// Returns whether the open long unit has written few enough keys for [`Self::before_long`] to revert all of them
     /// in one step.
     pub fn may_list_before_long(&self) -> bool {
-        self.long.as_ref().is_none_or(|long| long.saved_keys() <= MAX_TOLD)
+        self.long
+            .as_ref()
+            .is_none_or(|long| long.saved_keys() <= MAX_NOTIFIED_KEYS)
     }
 
     /// Temporarily reverts keys to their state before the open long unit, runs `read`, and then restores them. `wanted`

@@ -15,7 +15,7 @@ use crate::config::DATABASES;
 use crate::entries::{Pin, View};
 use crate::mutants::{Mutant, active};
 use crate::shard::Shard;
-use crate::shard::changes::{Tell, Was, Written};
+use crate::shard::changes::{Notifier, Was, Written};
 use crate::shard::long_units::Saved;
 use crate::shard::need::Need;
 use crate::shard::rules::{Delta, Shares, numbers};
@@ -109,7 +109,7 @@ impl Unit {
         shard: &mut Shard,
         out: &mut EffectsWriter,
         admission: Admission,
-        tell: Tell<'_>,
+        notify: Notifier<'_>,
     ) -> Result<(), Misfit> {
         self.growth.clear();
         let before = out.mark();
@@ -127,7 +127,7 @@ impl Unit {
         if self.has_removed {
             self.note_removals(shard);
         }
-        if let Some(tell) = tell {
+        if let Some(notify) = notify {
             let written = self.touched.iter().enumerate().map(|(place, touched)| Written {
                 database: touched.name.0,
                 key: &self.names[touched.name.1.clone()],
@@ -135,7 +135,7 @@ impl Unit {
                 was: touched.was,
                 had_expired: touched.before.is_some() && touched.was == Was::Absent,
             });
-            shard.tell_unit(&written.collect::<Vec<_>>(), tell);
+            shard.notify_unit(&written.collect::<Vec<_>>(), notify);
         }
         self.restart(shard);
         Ok(())

@@ -117,7 +117,7 @@ impl Room {
     }
 
     /// The limit of a number of lasting things of `each` bytes, of which there are `count`. One holder may have seven eighths of it.
-    pub fn seats(&self, count: usize, each: usize, least: usize, cap: usize) -> usize {
+    pub fn count_limit(&self, count: usize, each: usize, least: usize, cap: usize) -> usize {
         let fitting = count.saturating_add(self.lasting_bytes / 2 / each);
         fitting.saturating_add(fitting / 7).max(least).min(cap)
     }

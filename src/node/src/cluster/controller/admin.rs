@@ -18,7 +18,7 @@ use generation_proto::cluster::{Sizing, Survivor, Verb};
 use generation_raft::runtime::{CoreInstant, Runtime};
 use openraft_rt::{AsyncRuntime as _, Instant as _, Mutex as _};
 
-use super::founding::Founder;
+use super::founding::Bootstrapper;
 use super::group::{RecordGroup, WriteError};
 use super::planning::Planner;
 use super::refusal::{Answer, refused, write_failure};
@@ -75,7 +75,7 @@ pub(crate) struct Admin {
     pub(super) group: Rc<RecordGroup>,
     pub(super) planner: Rc<Planner>,
     pub(super) splitting: Rc<Splitting>,
-    pub(super) founder: Founder,
+    pub(super) founder: Bootstrapper,
     pub(super) resizer: Resizer,
 }
 

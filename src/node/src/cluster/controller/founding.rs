@@ -39,7 +39,7 @@ const FORMERLY_STATIC: Founding = Founding {
 };
 
 /// See the module.
-pub(super) struct Founder {
+pub(super) struct Bootstrapper {
     pub(super) group: Rc<RecordGroup>,
     pub(super) survey: Rc<Survey>,
     pub(super) splitting: Rc<Splitting>,
@@ -47,7 +47,7 @@ pub(super) struct Founder {
     pub(super) derives_shards: bool,
 }
 
-impl Founder {
+impl Bootstrapper {
     /// Bootstraps a cluster on this node.
     pub(super) async fn bootstrap(&self, body: &[u8]) -> Answer {
         let founding = Founding::decode(body).ok_or_else(|| malformed(Verb::Found))?;

@@ -69,11 +69,11 @@ impl Gossiping {
                     core: *core,
                     leads: leads.clone(),
                 };
-                gossip.publish(Update::Tell(fact));
+                gossip.publish(Update::Announce(fact));
             }
         }
         if published.1 != records {
-            gossip.publish(Update::Tell(Fact::RecordsVersion(records)));
+            gossip.publish(Update::Announce(Fact::RecordsVersion(records)));
         }
         *published = (leads, records);
     }
@@ -84,7 +84,7 @@ impl Gossiping {
         let is_new = self.view_version.replace(view_version) != view_version;
         let hints_version = self.hints_version.get();
         for (node, alive) in self.poll(is_new) {
-            peers.hear_say(node, alive);
+            peers.report_liveness(node, alive);
         }
         self.hints_version.get() != hints_version
     }
@@ -111,16 +111,16 @@ impl Gossiping {
                 };
             }
             match change {
-                Change::Told(Fact::Leaders { core, leads }) => {
+                Change::Announced(Fact::Leaders { core, leads }) => {
                     announced.leads.insert(core, leads);
                     self.hints_version.set(self.hints_version.get() + 1);
                 }
-                Change::Told(Fact::RecordsVersion(version)) => announced.records = version,
+                Change::Announced(Fact::RecordsVersion(version)) => announced.records = version,
                 Change::Liveness(alive) => {
                     announced.alive = alive;
                     changed.push((node, alive));
                 }
-                Change::Told(_) => {}
+                Change::Announced(_) => {}
             }
         }
         if all {
@@ -157,7 +157,7 @@ impl Gossiping {
 mod tests {
     use std::collections::BTreeSet;
 
-    use generation_env::types::gossip::Board;
+    use generation_env::types::gossip::GossipHub;
 
     use super::*;
 
@@ -179,10 +179,10 @@ mod tests {
 
     #[test]
     fn leaderships_reach_other_nodes_and_are_withdrawn() {
-        let board = Board::default();
-        let member = |node| Gossiping::new(Some(Arc::new(board.join(node, 1))));
+        let hub = GossipHub::default();
+        let member = |node| Gossiping::new(Some(Arc::new(hub.join(node, 1))));
         let (first, second) = (member(1), member(2));
-        board.set_alive(1, true);
+        hub.set_alive(1, true);
         first.publish(&[led(0, 3), led(5, 4), led(CONTROLLER, 1)], 2, 7 << 16);
         assert_eq!(second.poll(false), [(1, true)]);
         assert_eq!(second.poll(false), []);
@@ -200,8 +200,8 @@ mod tests {
         second.poll(false);
         assert_eq!(hints(&second), [(5, 4, on(1))]);
         // A restart discards what the node published before.
-        let again = Gossiping::new(Some(Arc::new(board.join(1, 2))));
-        board.set_alive(1, true);
+        let again = Gossiping::new(Some(Arc::new(hub.join(1, 2))));
+        hub.set_alive(1, true);
         again.publish(&[led(2, 9)], 2, 8 << 16);
         second.poll(false);
         assert_eq!(hints(&second), [(2, 9, on(0))]);

@@ -256,14 +256,14 @@ impl RecordGroup {
             return;
         }
         let stays = |place: Place| members.contains(&place.node) && self.peers.is_alive(place.node);
-        if replica.heir(stays).is_none() {
+        if replica.transfer_target(stays).is_none() {
             return;
         }
         self.quiescer.asked(CONTROLLER, CoreInstant::now().get());
         let after = replica.last_index();
         replica.probe().await;
-        if let Some(target) = replica.heir(|place| stays(place) && replica.has_appended(place.node, after)) {
-            tracing::info!(heir = target, "transferring controller leadership");
+        if let Some(target) = replica.transfer_target(|place| stays(place) && replica.has_appended(place.node, after)) {
+            tracing::info!(transfer_target = target, "transferring controller leadership");
             // It is retried for as long as this node leads.
             let _ = Runtime::timeout(PEER_TIMEOUT, replica.hand_over(target)).await;
         }

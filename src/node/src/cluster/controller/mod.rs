@@ -22,7 +22,7 @@
 //! | [`Survey`] | what nodes know of each other | `report`, `reporting`, `gossiping`, `silence`, `stalls`, `storage`, `memory` |
 //! | [`Splitting`] | begins and ends splits | `quotas` |
 //! | [`Planner`] | the changes that the leader decides on, or is asked for | `settings`, `databases` |
-//! | [`Founder`] | bootstrap, join and recovery | |
+//! | [`Bootstrapper`] | bootstrap, join and recovery | |
 //! | [`Admin`] | requests of administrators and nodes | `access`, `sizing`, `addresses`, `refusal` |
 //! | [`Leasing`] | the leases under which the nodes of a cache serve | `rejoining` |
 //!
@@ -73,7 +73,7 @@ use self::addresses::Names;
 use self::admin::Admin;
 pub(crate) use self::admin::Question;
 use self::enforcement::Enforcement;
-use self::founding::Founder;
+use self::founding::Bootstrapper;
 use self::group::{LocalNode, RecordGroup, shards_config};
 pub(crate) use self::leasing::Leasing;
 use self::planning::Planner;
@@ -260,7 +260,7 @@ impl Controller {
                 group: group.clone(),
                 planner: planner.clone(),
                 splitting: splitting.clone(),
-                founder: Founder {
+                founder: Bootstrapper {
                     group: group.clone(),
                     survey: survey.clone(),
                     splitting: splitting.clone(),

@@ -53,7 +53,7 @@ impl Worst {
 
 #[derive(Debug)]
 struct Peer {
-    heard_at: Instant,
+    last_received_at: Instant,
     /// When it was last seen alive, and since when it has been.
     seen_at: Instant,
     up_since: Instant,
@@ -109,7 +109,7 @@ impl Silences {
         self.next_deadline = None;
         for contact in contacts {
             let peer = self.peers.entry(contact.node).or_insert_with(|| Peer {
-                heard_at: contact.heard_at,
+                last_received_at: contact.last_received_at,
                 seen_at: before,
                 up_since: now,
                 is_silent: false,
@@ -119,8 +119,8 @@ impl Silences {
             if was_down {
                 peer.up_since = now;
             }
-            let last = std::mem::replace(&mut peer.heard_at, contact.heard_at);
-            let gap = contact.heard_at.saturating_duration_since(last);
+            let last = std::mem::replace(&mut peer.last_received_at, contact.last_received_at);
+            let gap = contact.last_received_at.saturating_duration_since(last);
             // Messages between two calls are not seen, so a gap is known only if the last call fell well into it.
             let is_delay = (was_down || before > last + usual + self.ping_interval / 4) && gap < outage;
             let delay = if is_delay {
@@ -129,8 +129,8 @@ impl Silences {
                 Duration::ZERO
             };
             let worst = peer.delay.with(now, delay).max(lateness).max(contact.rtt);
-            let deadline = contact.heard_at + self.least.max(usual + worst * MARGIN);
-            let is_known = contact.heard_at >= peer.up_since + WARM_UP;
+            let deadline = contact.last_received_at + self.least.max(usual + worst * MARGIN);
+            let is_known = contact.last_received_at >= peer.up_since + WARM_UP;
             peer.is_silent = is_known && now >= deadline;
             if is_known && now < deadline && self.next_deadline.is_none_or(|next| deadline < next) {
                 self.next_deadline = Some(deadline);
@@ -138,7 +138,7 @@ impl Silences {
         }
         self.peers.retain(|_, peer| now < peer.seen_at + MEMORY);
         let silent = self.peers.iter();
-        let silent = silent.filter(|(_, peer)| peer.is_silent && now < peer.heard_at + outage);
+        let silent = silent.filter(|(_, peer)| peer.is_silent && now < peer.last_received_at + outage);
         silent.map(|(node, _)| *node).collect()
     }
 }
@@ -163,23 +163,23 @@ mod tests {
     impl Bench {
         fn new(rtt: Duration) -> Self {
             let (now, node) = (test_origin(), 2);
-            let heard_at = now;
+            let last_received_at = now;
             Self {
                 silences: Silences::new(now, ms(100), ms(300), ms(100)),
                 now,
                 contact: Contact {
                     node,
-                    heard_at,
+                    last_received_at,
                     rtt,
                     packets: generation_peers::PacketCounts::default(),
                 },
             }
         }
 
-        fn step(&mut self, is_heard: bool) -> bool {
+        fn step(&mut self, has_received: bool) -> bool {
             self.now += ms(10);
-            if is_heard {
-                self.contact.heard_at = self.now;
+            if has_received {
+                self.contact.last_received_at = self.now;
             }
             self.silences.find(self.now, &[self.contact]) == [2]
         }

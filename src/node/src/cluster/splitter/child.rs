@@ -132,7 +132,7 @@ impl Splitter {
     }
 
     async fn start_child(&self, seed: Seed) {
-        let (shard, is_first_in_line) = (seed.shard, seed.is_first_in_line);
+        let (shard, is_first_candidate) = (seed.shard, seed.is_first_candidate);
         let Some((replica, has_run)) = self.parts.shards.start_child(seed).await else {
             return;
         };
@@ -147,7 +147,7 @@ impl Splitter {
         });
         histories.watched_elsewhere(shard);
         tracing::info!(shard, "the new shard serves");
-        if is_first_in_line {
+        if is_first_candidate {
             replica.campaign_at_birth().await;
         }
     }

@@ -23,7 +23,7 @@ use generation_env::types::mesh::{BroadcastMail, MeshMessage};
 use generation_env::types::view::CONTROLLER;
 use generation_peers::{Answer, Kind, Liveness, PeerId, Peers};
 use generation_raft::runtime::Runtime;
-use generation_redis::{Board, Broadcast, Gateway, Preparation, Scope};
+use generation_redis::{Broadcast, Gateway, Preparation, Scope, SharedState};
 use openraft_rt::AsyncRuntime as _;
 
 use super::envelope::Envelope;
@@ -92,7 +92,7 @@ struct Round {
 pub(super) struct Broadcasts {
     peers: Peers,
     arrivals: Rc<Arrivals>,
-    board: Board,
+    shared_state: SharedState,
     core: CoreId,
     cores: CoreId,
     run: u64,
@@ -117,14 +117,14 @@ impl Broadcasts {
     pub(super) fn new(
         peers: Peers,
         arrivals: Rc<Arrivals>,
-        board: Board,
+        shared_state: SharedState,
         (core, cores): (CoreId, CoreId),
         run: u64,
     ) -> Self {
         Self {
             peers,
             arrivals,
-            board,
+            shared_state,
             core,
             cores,
             run,
@@ -292,7 +292,7 @@ impl Broadcasts {
         }
         if Broadcast::is_visit(request)
             && !active(Mutant::VisitMissesMove)
-            && (!self.deferred.is_empty() || self.board.traffic().is_expecting(self.core))
+            && (!self.deferred.is_empty() || self.shared_state.traffic().is_expecting(self.core))
         {
             self.deferred.push((asker, request.clone()));
             return None;
@@ -351,12 +351,12 @@ impl Broadcasts {
             is_visit: Broadcast::is_visit(request),
         };
         if round.is_visit {
-            self.board.traffic().begin_visit();
+            self.shared_state.traffic().begin_visit();
         }
         let is_asked = |core: &CoreId| match scope {
             Scope::Client(_) => false,
             Scope::Node | Scope::Cluster => *core != self.core,
-            _ => *core != self.core && self.board.has_subscribers(*core),
+            _ => *core != self.core && self.shared_state.has_subscribers(*core),
         };
         for core in (0..self.cores).filter(is_asked) {
             let mail = BroadcastMail::Request {
@@ -488,7 +488,7 @@ impl Broadcasts {
             && let Some(round) = self.rounds.remove(&number)
         {
             if round.is_visit {
-                self.board.traffic().end_visit();
+                self.shared_state.traffic().end_visit();
             }
             match round.asker {
                 Asker::Gateway { id, .. } => self.ended.push((id, round.answers)),

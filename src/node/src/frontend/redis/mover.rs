@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use generation_env::tcp::{Detached, Tcp};
 use generation_env::types::mesh::{ConnectionMail, MeshMessage};
 use generation_env::{CoreId, Env};
-use generation_redis::{Board, ConnectionId, Departure, Gateway, MovedClient, Port, State};
+use generation_redis::{ConnectionId, Departure, Gateway, MovedClient, Port, SharedState, State};
 
 use super::load::Load;
 use super::peers::{ConnectionPermit, Peers};
@@ -48,7 +48,7 @@ pub(super) struct Context<'a> {
 /// See the module.
 pub(super) struct Mover {
     env: Env,
-    board: Board,
+    shared_state: SharedState,
     load: Load,
     /// Connections for this turn to adopt, and those that it is offered again after the next tick.
     arrived: Vec<Transit>,
@@ -56,11 +56,11 @@ pub(super) struct Mover {
 }
 
 impl Mover {
-    pub(super) fn new(env: Env, board: Board) -> Self {
-        board.traffic().set_open(env.core(), true);
+    pub(super) fn new(env: Env, shared_state: SharedState) -> Self {
+        shared_state.traffic().set_open(env.core(), true);
         Self {
             env,
-            board,
+            shared_state,
             load: Load::new(),
             arrived: Vec::new(),
             refused: Vec::new(),
@@ -86,7 +86,7 @@ impl Mover {
         let (load, is_short) = (&mut self.load, cx.gateway.is_short_of_memory());
         load.measure(cx.now, self.env.idle_time(), is_short, cx.peers.guests);
         let is_open = load.is_open() && !cx.is_stopping;
-        self.board.traffic().set_open(cx.peers.core, is_open);
+        self.shared_state.traffic().set_open(cx.peers.core, is_open);
         self.arrived.append(&mut self.refused);
     }
 
@@ -98,7 +98,7 @@ impl Mover {
                 self.refused.push(transit);
                 continue;
             }
-            self.board.traffic().arrive(cx.peers.core);
+            self.shared_state.traffic().arrive(cx.peers.core);
             let socket = cx.tcp.attach(transit.detached).map(|id| transit.socket.renumbered(id));
             match (socket, client) {
                 (Some(socket), Ok(client)) if !cx.is_stopping => {
@@ -159,7 +159,7 @@ impl Mover {
         let Some((passport, id)) = passport.zip(peer.socket.as_ref().map(|socket| socket.id)) else {
             return Departure::Refused;
         };
-        let detached = match self.board.traffic().depart(to, || cx.tcp.detach(id)) {
+        let detached = match self.shared_state.traffic().depart(to, || cx.tcp.detach(id)) {
             Departure::Done(detached) => detached,
             Departure::Delayed => return Departure::Delayed,
             Departure::Refused => return Departure::Refused,

@@ -93,7 +93,7 @@ impl NativeClients {
 
     pub(super) fn follow_pool(&mut self, room: &Room) {
         self.permits
-            .set_limit(room.seats(self.permits.used(), PERMIT_BYTES, LEAST_PERMITS, MAX_PERMITS));
+            .set_limit(room.count_limit(self.permits.used(), PERMIT_BYTES, LEAST_PERMITS, MAX_PERMITS));
     }
 
     /// Takes the requests that the other front ends have submitted.

@@ -120,7 +120,7 @@ impl Executor<'_> {
         is_answered
     }
 
-    /// A write cannot be put off once it is applied, so its values are omitted if too much output is unread. Not so those of a procedure
+    /// A write cannot be deferred once it is applied, so its values are omitted if too much output is unread. Not so those of a procedure
     /// that has written: what it has popped is nowhere else, and only a listener or a forwarder takes its reply, which both do at once.
     pub(super) fn reply_atomic(&mut self, shard: u16, index: u64, origin: Origin, answer: &Answer) {
         if answer.has_met_collection() {

@@ -92,7 +92,7 @@ pub(super) enum Fate {
     #[default]
     Usual,
     /// It was discarded, and may run again when this much room has been made.
-    PutOff(Box<Need>),
+    Deferred(Box<Need>),
     /// It is long, and only its end has yet to be logged.
     Complete,
     /// It is long, and has failed.
@@ -474,8 +474,10 @@ impl Draft for ProcedureDraft<'_, '_> {
         }
         let kept = loop {
             let admission = self.terms.admission(self.procedure, work, max_bytes);
-            let kept =
-                entry.telling(|machine, tell| work.unit.keep(machine.shard_mut(), &mut work.effects, admission, tell));
+            let kept = entry.with_notifier(|machine, notify| {
+                work.unit
+                    .keep(machine.shard_mut(), &mut work.effects, admission, notify)
+            });
             if work.claim != Claim::None || !matches!(kept, Err(Misfit::Room(_))) {
                 break kept;
             }
@@ -496,8 +498,8 @@ impl Draft for ProcedureDraft<'_, '_> {
         let may_wait =
             |need: &Need, shard: &Shard| (!is_first || self.procedure.need.is_none()) && may_fit(shard, need);
         work.fate = match misfit {
-            Misfit::Room(need) if may_wait(&need, entry.shard()) => Fate::PutOff(need),
-            Misfit::Length if !is_first || entry.extent().1 > 0 || work.is_stretched => Fate::PutOff(Box::default()),
+            Misfit::Room(need) if may_wait(&need, entry.shard()) => Fate::Deferred(need),
+            Misfit::Length if !is_first || entry.extent().1 > 0 || work.is_stretched => Fate::Deferred(Box::default()),
             misfit => {
                 let admission = self.terms.admission(self.procedure, work, max_bytes);
                 work.unit.refuse(entry.shard(), admission, &misfit);
@@ -524,8 +526,8 @@ impl Draft for ProcedureDraft<'_, '_> {
         }
     }
 
-    fn is_put_off(&self) -> bool {
-        matches!(self.work.fate, Fate::PutOff(_)) || self.work.moving.is_blocked()
+    fn is_deferred(&self) -> bool {
+        matches!(self.work.fate, Fate::Deferred(_)) || self.work.moving.is_blocked()
     }
 
     fn is_full(&self) -> bool {

@@ -23,9 +23,9 @@ use generation_redis::procedure::{Finished, is_retry, spans_slots, statuses, sto
 
 use super::draft::{FULL_KEYS, Fate, Work};
 use super::fairness::Permit;
-use super::lines::Lines;
 use super::long_running::{Basis, Long, Step, overtime};
 use super::running::{Running, Tools, decide};
+use super::wait_queues::WaitQueues;
 use super::{Queued, answer_at_once, catalog};
 use crate::service::execute::BULK_BYTES;
 use crate::service::waiting::Loan;
@@ -47,7 +47,7 @@ const UNLOGGED_ACKNOWLEDGEMENT_BYTES: u64 = 16 << 10;
 /// What a round works with in one turn.
 pub(super) struct Turn<'a, 'b, 's> {
     pub(super) tools: &'a mut Tools<'b, 's>,
-    pub(super) lines: &'a mut Lines,
+    pub(super) wait_queues: &'a mut WaitQueues,
     pub(super) long: &'a mut Option<Box<Long>>,
     /// The core's right to run a long procedure.
     pub(super) permit: &'a mut Permit,
@@ -101,7 +101,7 @@ impl Round {
                 (shard.has_slot_lock() && (shard.is_scope_locked(procedure.scope()) || spans_slots(&procedure.program)))
                     || (procedure.is_long && !may_be_long(&page.entry, turn.permit))
             };
-            let Some(procedure) = turn.lines.pop(turn.tools.executor.moment.now, is_locked) else {
+            let Some(procedure) = turn.wait_queues.pop(turn.tools.executor.moment.now, is_locked) else {
                 break;
             };
             if let Some(running) = self.start(procedure, page, turn) {
@@ -178,7 +178,7 @@ impl Round {
             return None;
         }
         if procedure.need.as_mut().is_some_and(|need| !entry.evict(need)) || entry.extent().1 >= 2 * FULL_KEYS {
-            turn.lines.push_front(procedure, turn.tools.executor.moment.now);
+            turn.wait_queues.push_front(procedure, turn.tools.executor.moment.now);
             self.has_paused = true;
             return None;
         }
@@ -215,7 +215,7 @@ impl Round {
         {
             running.undo(entry);
             running.procedure.is_long = true;
-            turn.lines.push_front(running.procedure, now);
+            turn.wait_queues.push_front(running.procedure, now);
         } else {
             running.work.is_stretched = has_long_units;
             (self.suspended, self.has_paused) = (Some(running), true);
@@ -248,7 +248,7 @@ impl Round {
             _ if finished.units == 0 && running.work.moving.is_blocked() => {
                 executor.replies.behind_move(running.procedure.origin);
             }
-            (Fate::PutOff(need), _) if finished.units == 0 => {
+            (Fate::Deferred(need), _) if finished.units == 0 => {
                 // Only parts are sure to fit the log.
                 running.procedure.is_long |= running.work.is_stretched && *need == Need::default();
                 self.deferred.push((running.procedure, need));

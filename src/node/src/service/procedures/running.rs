@@ -116,7 +116,7 @@ impl Running {
             .account
             .script_work
             .update(|sum| sum.saturating_add(work));
-        if finished.is_some() && !matches!(self.work.fate, Fate::PutOff(_)) {
+        if finished.is_some() && !matches!(self.work.fate, Fate::Deferred(_)) {
             self.report(tools, ended);
         }
         finished

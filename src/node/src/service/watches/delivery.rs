@@ -69,7 +69,7 @@ impl Delivery<'_> {
             return true;
         }
         if history.after(sent).is_none() && history.ask_for(sent) {
-            // The shard has news when the backfill has ended.
+            // The shard is ready when the backfill has ended.
             self.follower.progress = Progress::Waiting;
             return true;
         }
@@ -98,8 +98,8 @@ impl Delivery<'_> {
                 self.mark(NoticeKind::Compacted, end);
                 return true;
             }
-            let is_untold = change.kind == ChangeKind::Flush || (change.is_long && self.watcher.values);
-            if is_untold && self.watcher.wants(change) {
+            let is_unreported = change.kind == ChangeKind::Flush || (change.is_long && self.watcher.values);
+            if is_unreported && self.watcher.wants(change) {
                 // No notice holds its keys or its value, so the watcher has to read again.
                 self.mark(NoticeKind::Compacted, change.version);
                 has_sent = true;

@@ -26,7 +26,7 @@ const MIN_ROUND_MARKS: usize = 32;
 pub(super) enum Progress {
     /// The shard is in its watcher's `behind` list.
     Behind,
-    /// It waits for a backfill or for the replica to catch up, and is woken by any news.
+    /// It waits for a backfill or for the replica to catch up, and is woken whenever the shard is ready.
     Waiting,
     /// It has had every change, and is woken by one that it may want.
     Idle,
@@ -171,7 +171,7 @@ impl Followers {
         self.wake_all()
     }
 
-    /// Wakes the followers that the news of a history may concern.
+    /// Wakes the followers that the new changes of a history may concern.
     pub(super) fn wake_concerned(&mut self, history: &History, epoch: u32) -> Vec<u64> {
         let version = end_of(history.shown());
         let from = self

@@ -3,7 +3,7 @@
 //! An identity's watchers wait while it has half of the core's limit on unread replies in transit. That is too little to have a connection
 //! closed. If none of it is read, one more watcher goes each second, so that those who stall cannot hold up the rest for ever.
 //!
-//! Notices for other cores have lines of their own. Otherwise two cores could each wait for the other to take what it has sent.
+//! Notices for other cores have wait queues of their own. Otherwise two cores could each wait for the other to take what it has sent.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -26,13 +26,13 @@ pub(super) struct Pacer {
     /// Bytes of long notices that other cores have not taken.
     relayed: Gauge,
     /// By identity, and by whether the notices go to another core.
-    lines: BTreeMap<(Arc<str>, bool), Line>,
-    /// The watchers in all lines.
+    wait_queues: BTreeMap<(Arc<str>, bool), WaitQueue>,
+    /// The watchers in all wait queues.
     held: BTreeSet<u64>,
 }
 
 #[derive(Debug)]
-struct Line {
+struct WaitQueue {
     account: Rc<Account>,
     watchers: VecDeque<u64>,
     /// The first tick since a watcher last had its turn.
@@ -45,46 +45,46 @@ impl Pacer {
         Self {
             unread_bytes,
             relayed: Gauge::default(),
-            lines: BTreeMap::new(),
+            wait_queues: BTreeMap::new(),
             held: BTreeSet::new(),
         }
     }
 
-    /// Whether a watcher may be sent a long notice without waiting in line.
+    /// Whether a watcher may be sent a long notice without being queued.
     pub(super) fn has_room(&self, account: &Account, to_core: bool, channels: &Channels) -> bool {
         self.admits(account, to_core, channels, false)
-            && (self.lines.is_empty() || !self.lines.contains_key(&(Arc::clone(&account.name), to_core)))
+            && (self.wait_queues.is_empty() || !self.wait_queues.contains_key(&(Arc::clone(&account.name), to_core)))
     }
 
-    /// Puts a watcher in line.
+    /// Queues a watcher.
     pub(super) fn hold(&mut self, account: &Rc<Account>, to_core: bool, watcher: u64) {
         if self.held.insert(watcher) {
-            let line = self
-                .lines
+            let wait_queue = self
+                .wait_queues
                 .entry((Arc::clone(&account.name), to_core))
-                .or_insert_with(|| Line {
+                .or_insert_with(|| WaitQueue {
                     account: Rc::clone(account),
                     watchers: VecDeque::new(),
                     since: None,
                     is_overdue: false,
                 });
-            line.watchers.push_back(watcher);
+            wait_queue.watchers.push_back(watcher);
         }
     }
 
     #[inline]
     pub(super) fn has_turn(&self, channels: &Channels) -> bool {
-        !self.lines.is_empty() && self.due(channels).is_some()
+        !self.wait_queues.is_empty() && self.due(channels).is_some()
     }
 
-    /// Takes a watcher that may be sent a long notice out of its line.
+    /// Takes a watcher that may be sent a long notice out of its wait queue.
     pub(super) fn next_turn(&mut self, channels: &Channels) -> Option<u64> {
         let key = self.due(channels)?.clone();
-        let line = self.lines.get_mut(&key)?;
-        (line.since, line.is_overdue) = (None, false);
-        let watcher = line.watchers.pop_front()?;
-        if line.watchers.is_empty() {
-            self.lines.remove(&key);
+        let wait_queue = self.wait_queues.get_mut(&key)?;
+        (wait_queue.since, wait_queue.is_overdue) = (None, false);
+        let watcher = wait_queue.watchers.pop_front()?;
+        if wait_queue.watchers.is_empty() {
+            self.wait_queues.remove(&key);
         }
         self.held.take(&watcher)
     }
@@ -95,14 +95,16 @@ impl Pacer {
     }
 
     pub(super) fn tick(&mut self, now: Instant) {
-        for line in self.lines.values_mut() {
-            line.is_overdue = now >= *line.since.get_or_insert(now) + STALL_TIMEOUT;
+        for wait_queue in self.wait_queues.values_mut() {
+            wait_queue.is_overdue = now >= *wait_queue.since.get_or_insert(now) + STALL_TIMEOUT;
         }
     }
 
     fn due(&self, channels: &Channels) -> Option<&(Arc<str>, bool)> {
-        let mut lines = self.lines.iter();
-        let due = lines.find(|((_, to_core), line)| self.admits(&line.account, *to_core, channels, line.is_overdue));
+        let mut wait_queues = self.wait_queues.iter();
+        let due = wait_queues.find(|((_, to_core), wait_queue)| {
+            self.admits(&wait_queue.account, *to_core, channels, wait_queue.is_overdue)
+        });
         due.map(|(key, _)| key)
     }
 

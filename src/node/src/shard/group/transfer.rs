@@ -191,7 +191,7 @@ impl Group {
         self.transfer.is_relocating = true;
         self.proposer.hold(true);
         if replica.leads() && replica.alone().is_none() {
-            if let Some(target) = self.context.shards.heir(replica) {
+            if let Some(target) = self.context.shards.transfer_target(replica) {
                 self.begin_transfer(now, target, None);
             }
         } else {

@@ -211,7 +211,7 @@ impl Carrier for Nobody {
         Err(CallError::Unreachable(node))
     }
 
-    fn tell(self: Rc<Self>, _: u64, _: u16, _: u8, _: Bytes) {}
+    fn notify(self: Rc<Self>, _: u64, _: u16, _: u8, _: Bytes) {}
 
     fn is_alive(&self, _: u64) -> bool {
         false

@@ -17,7 +17,7 @@ use crate::{Contact, Liveness};
 
 impl Monitor {
     /// Queues what gossip reports of a node. It is ignored for a node that is monitored directly.
-    pub(crate) fn hear_say(&mut self, pool: &Pool, node: u64, alive: bool) {
+    pub(crate) fn report_liveness(&mut self, pool: &Pool, node: u64, alive: bool) {
         if let Some(index) = pool.nodes.index_of(node).filter(|index| !pool.nodes[*index].is_near()) {
             self.push_gossip(index, alive);
         }
@@ -111,7 +111,7 @@ impl Monitor {
         let mut contacts = pool.contacts();
         if let Some(from) = self.rest.silence_counts_from(pool.config.limits.ping_interval) {
             for contact in &mut contacts {
-                contact.heard_at = contact.heard_at.max(from);
+                contact.last_received_at = contact.last_received_at.max(from);
             }
         }
         contacts
@@ -188,7 +188,7 @@ impl Monitor {
     ///
     /// The cores of a node stop one after the other. If the last of them made it count as up again, it would be given leaderships and
     /// replicas that it takes with it.
-    pub(in crate::exchange) fn heard(
+    pub(in crate::exchange) fn note_message(
         &mut self,
         pool: &mut Pool,
         driver: &mut Driver,
@@ -198,14 +198,17 @@ impl Monitor {
         if pool.nodes[node].is_removed() || pool.nodes[node].is_ending() {
             return;
         }
-        pool.nodes[node].heard_at = Some(pool.now);
+        pool.nodes[node].last_received_at = Some(pool.now);
         if is_relayed && pool.is_monitored_directly(node) {
             return;
         }
         if pool.nodes[node].is_near() {
-            self.rest.heard(node, pool.now);
+            self.rest.note_message(node, pool.now);
         }
-        if self.detector().is_some_and(|detector| detector.heard(node, is_traffic)) {
+        if self
+            .detector()
+            .is_some_and(|detector| detector.note_message(node, is_traffic))
+        {
             self.set_alive(pool, driver, node, true);
         }
     }

@@ -23,14 +23,14 @@ impl Monitor {
     /// Reads every connection's path. Stream data counts as a sign of life even while a lost packet keeps it from being read.
     pub(in crate::exchange) fn measure(&mut self, pool: &mut Pool, now_ms: u64, driver: &mut Driver) {
         pool.timers.measured(pool.now);
-        let mut heard = Vec::new();
+        let mut active_links = Vec::new();
         for connection in pool.connections.values_mut() {
             let Some(path) = driver.path(connection.key) else {
                 continue;
             };
             if connection.greeted && path.stream_frames > connection.counted.stream_frames {
-                heard.push((connection.node, connection.is_relayed));
-                (connection.heard_at, connection.pinged_at) = (pool.now, None);
+                active_links.push((connection.node, connection.is_relayed));
+                (connection.last_received_at, connection.pinged_at) = (pool.now, None);
             }
             // The node may have been down when the first packets were sent.
             if !connection.is_relayed && connection.counted.sent_packets > 0 {
@@ -42,9 +42,9 @@ impl Monitor {
         let Some(detector) = self.detector() else {
             return;
         };
-        for (node, is_relayed) in heard {
+        for (node, is_relayed) in active_links {
             if !(is_relayed && pool.is_monitored_directly(node)) {
-                detector.still_heard(node);
+                detector.note_partial_message(node);
             }
         }
         for node in 0..pool.nodes.len() {
@@ -96,7 +96,7 @@ impl Monitor {
             .filter(|(_, connection)| {
                 (connection.is_relayed || !pool.nodes[connection.node].is_near())
                     && connection.greeted
-                    && connection.heard_at + pool.config.limits.suspect_after <= pool.now
+                    && connection.last_received_at + pool.config.limits.suspect_after <= pool.now
                     && (connection.pinged_at.is_some() || has_calls(connection))
             })
             .map(|(index, _)| index)

@@ -48,7 +48,7 @@ impl Rest {
     pub(super) fn begin(&mut self, now: Instant, nodes: impl Iterator<Item = usize>) -> Option<Instant> {
         let until = self.offered_until.filter(|until| now < *until)?;
         if self.until.replace(until).is_none() {
-            nodes.for_each(|node| self.heard(node, now));
+            nodes.for_each(|node| self.note_message(node, now));
         }
         Some(until)
     }
@@ -62,7 +62,7 @@ impl Rest {
 
     /// Notes a message from a node. Its next ping or pong is due within an interval.
     #[inline]
-    pub(super) fn heard(&mut self, node: usize, now: Instant) {
+    pub(super) fn note_message(&mut self, node: usize, now: Instant) {
         if self.is_resting() {
             self.deadlines.set(node as u32, Some(now + REST_INTERVAL + GRACE));
         }
@@ -108,7 +108,7 @@ mod tests {
         assert_eq!(rest.begin(start, 0..2), Some(start + REST_INTERVAL));
         rest.called(0, start + ms(10), ms(1));
         assert_eq!(rest.next_deadline(), Some(start + ms(62)));
-        rest.heard(0, start + ms(11));
+        rest.note_message(0, start + ms(11));
         assert_eq!(rest.next_overdue(start + ms(299)), None);
         assert_eq!(rest.next_overdue(start + ms(300)), Some(1));
         assert_eq!(rest.next_overdue(start + ms(300)), None);

@@ -122,7 +122,7 @@ impl Rotations {
         }
     }
 
-    /// Relieves the core of the next shard, if it is crowded and a rotation helps. Returns `false` once nothing is left to try.
+    /// Relieves the core of the next shard, if it is overloaded and a rotation helps. Returns `false` once nothing is left to try.
     pub(super) fn advance(&mut self, assignment: &mut Assignment, allowance: &Allowance) -> bool {
         let Some(shard) = self.shards.next() else {
             self.shards = assignment.shards();
@@ -150,7 +150,7 @@ impl Rotations {
         self.moves_left > 0
     }
 
-    /// Whether a shard's core is crowded, and the components do not rule out a rotation.
+    /// Whether a shard's core is overloaded, and the components do not rule out a rotation.
     fn may_rotate(&self, shard: u16, home: usize) -> bool {
         let (own, _) = self.counts.of(home, shard);
         let is_connected = |core: usize| self.components.as_ref().is_none_or(|of| of[core] == of[own]);
@@ -160,7 +160,7 @@ impl Rotations {
     /// The shortest rotation that takes `first` from `home` and gives that a shard on a much emptier core. No other node gets less even.
     fn search(&mut self, assignment: &Assignment, first: u16, home: usize) -> Option<Vec<Move>> {
         let counts = &self.counts;
-        let (_, crowd) = counts.of(home, first);
+        let (_, home_count) = counts.of(home, first);
         let (mut moves, mut is_reached) = (Vec::<Move>::new(), vec![false; counts.led.len()]);
         // The shards that can leave a node once the move at `before` has arrived there.
         let (mut leaving, mut before) = (vec![first], None::<usize>);
@@ -171,7 +171,7 @@ impl Rotations {
                     let (step, (core, count)) = (Move { shard, to, before }, counts.of(to, shard));
                     let path = || std::iter::successors(before.map(|at| moves[at]), |step| Some(moves[step.before?]));
                     if to == home {
-                        if count + 2 <= crowd {
+                        if count + 2 <= home_count {
                             return Some(path().chain([step]).collect());
                         }
                     } else if !is_reached[core] && !path().any(|step| step.to == to) {

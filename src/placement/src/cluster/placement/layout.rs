@@ -46,7 +46,7 @@ impl Member {
     }
 
     /// How many more replicas a shard's core holds than the cores do on average, rounded up.
-    fn crowding(&self, shard: u16) -> i64 {
+    fn core_excess(&self, shard: u16) -> i64 {
         let average = (self.shards.len() / self.on_cores.len()) as u64;
         self.on_cores[self.core_of(shard)] - average.cast_signed()
     }
@@ -205,7 +205,11 @@ impl Layout {
                 .cmp(&is_excess(b))
                 .then(self.shares[a].cmp_taking(self.shares[b]));
             hard.then_with(|| neighbours(a).cmp(&neighbours(b)))
-                .then_with(|| self.members[a].crowding(shard).cmp(&self.members[b].crowding(shard)))
+                .then_with(|| {
+                    self.members[a]
+                        .core_excess(shard)
+                        .cmp(&self.members[b].core_excess(shard))
+                })
                 .then_with(|| score(shard, *b_id).cmp(&score(shard, *a_id)))
         });
         ranked.map(|(_, id)| *id)
@@ -216,12 +220,12 @@ impl Layout {
         let candidates = targets.iter().copied().filter(|id| allowed(*id));
         candidates.min_by(|a, b| {
             let excess = |id: u64| self.excess(&without(targets, id));
-            let crowded = |id: u64| Reverse(self.neighbours(targets, id));
+            let most_neighbours = |id: u64| Reverse(self.neighbours(targets, id));
             let order = excess(*a)
                 .cmp(&excess(*b))
                 .then(self.share(*b).cmp_giving(self.share(*a)));
             order
-                .then(crowded(*a).cmp(&crowded(*b)))
+                .then(most_neighbours(*a).cmp(&most_neighbours(*b)))
                 .then_with(|| score(shard, *a).cmp(&score(shard, *b)))
         })
     }
@@ -366,8 +370,8 @@ impl<'a, M: Fn(u16, u64) -> bool> MoveSearch<'a, M> {
             let is_free = (self.may_move)(shard, from) && !layout.targets(shard).contains(&to);
             is_free && Self::is_open(layout, shard, hop.from, taker.zone)
         });
-        let best =
-            movable.min_by_key(|&shard| Reverse((giver.crowding(shard) - taker.crowding(shard), score(shard, to))));
+        let best = movable
+            .min_by_key(|&shard| Reverse((giver.core_excess(shard) - taker.core_excess(shard), score(shard, to))));
         let shard = best.expect("invariant: a hop is found by a replica that can take it");
         Move { shard, from, to }
     }

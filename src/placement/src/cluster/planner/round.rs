@@ -191,7 +191,7 @@ impl<'a> Round<'a> {
 /// Returns the configuration if planning may continue, which is when the checks pass and no such change is needed.
 fn check<'c>(cluster: &'c Cluster, seen: &Observed, plan: &mut Plan) -> Option<&'c Config> {
     let Some(config) = cluster.config() else {
-        plan.stuck(RecordKey::Config, Reason::NotFounded);
+        plan.stuck(RecordKey::Config, Reason::NotBootstrapped);
         return None;
     };
     let members: Vec<&Node> = cluster.nodes().filter(|node| node.state != NodeState::Gone).collect();

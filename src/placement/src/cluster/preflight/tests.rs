@@ -32,12 +32,12 @@ fn refused(asked: Result<Vec<Step>, Refusal>) -> String {
 #[test]
 fn nothing_is_done_to_what_is_not_there() {
     let (empty, seen) = (Cluster::new(), Observed::default());
-    assert_eq!(drain(&empty, &seen, 1), Err(Refusal::NotFounded));
-    assert_eq!(set_config(&empty, "replication", "3"), Err(Refusal::NotFounded));
+    assert_eq!(drain(&empty, &seen, 1), Err(Refusal::NotBootstrapped));
+    assert_eq!(set_config(&empty, "replication", "3"), Err(Refusal::NotBootstrapped));
     let membership = Membership { name: "test", id: 1 };
     assert_eq!(
         join(&empty, &seen, membership, &node(1, "", 1)),
-        Err(Refusal::NotFounded)
+        Err(Refusal::NotBootstrapped)
     );
     let mut world = settled(4, &[""], 3);
     let seen = world.observe();

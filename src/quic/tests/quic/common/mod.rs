@@ -116,7 +116,7 @@ pub struct Net {
     pub loss_per_mille: u64,
     pub jitter: Duration,
     pub sent: u64,
-    pub trains: u64,
+    pub gso_batches: u64,
     dice: Dice,
     sequence: u64,
     in_flight: BTreeMap<(Instant, u64), (SocketAddr, usize, BytesMut)>,
@@ -161,7 +161,7 @@ impl Net {
             loss_per_mille: 0,
             jitter: Duration::ZERO,
             sent: 0,
-            trains: 0,
+            gso_batches: 0,
             dice: Dice(seed),
             sequence: 0,
             in_flight: BTreeMap::new(),
@@ -192,7 +192,7 @@ impl Net {
                 let Some(transmit) = node.driver.poll_transmit(self.now, &mut buffer) else {
                     break;
                 };
-                self.trains += 1;
+                self.gso_batches += 1;
                 for datagram in buffer.chunks(transmit.segment_size.unwrap_or(buffer.len())) {
                     self.sent += 1;
                     if self.dice.chance(self.loss_per_mille) {

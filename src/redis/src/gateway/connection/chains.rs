@@ -128,7 +128,7 @@ impl Connection {
                 // The connection has ended.
                 return;
             };
-            let outcome = self.unless_crowded(seq, outcome, shared);
+            let outcome = self.unless_over_limit(seq, outcome, shared);
             let entry = self.pipeline.get_mut(seq).expect("invariant: it was there just now");
             let (this, is_read) = (std::mem::replace(&mut seq, entry.next), entry.class == Class::Read);
             let value = match (ending, outcome) {
@@ -220,7 +220,7 @@ impl Connection {
 
     /// Drops a long reply of a read if there is no room for it. Its chain has ended with it and has written nothing, so it can be repeated.
     #[inline]
-    fn unless_crowded<'r>(&self, seq: u64, outcome: UnitOutcome<'r>, shared: &mut Shared) -> UnitOutcome<'r> {
+    fn unless_over_limit<'r>(&self, seq: u64, outcome: UnitOutcome<'r>, shared: &mut Shared) -> UnitOutcome<'r> {
         let UnitOutcome::Result(UnitResult::Reply(bytes) | UnitResult::Transaction(bytes)) = outcome else {
             return outcome;
         };

@@ -37,7 +37,7 @@ impl Connection {
         if pressure.uploads.get(id).is_some_and(has_ended) {
             pressure.uploads.remove(id);
         }
-        if pressure.is_crowded && self.is_uploading() && pressure.uploads.get(id).is_none() {
+        if pressure.is_congested && self.is_uploading() && pressure.uploads.get(id).is_none() {
             let len_bytes = self.parser.awaited().max(self.input.size());
             pressure
                 .uploads

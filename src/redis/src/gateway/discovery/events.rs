@@ -38,7 +38,7 @@ impl Masters {
                 (node, endpoints.clone())
             }),
             nodes: BTreeMap::new(),
-            names: views.config.board.master_names(),
+            names: views.config.shared_state.master_names(),
         };
         masters.follow_nodes(views, now);
         masters
@@ -66,11 +66,11 @@ impl Masters {
         let mut events = Vec::new();
         for database in 0..DATABASES {
             let (node, endpoints) = views.of(database).master();
-            let (told, new) = (&mut self.by_database[usize::from(database)], &endpoints.standalone);
-            if told.1.standalone == *new {
+            let (last_announced, new) = (&mut self.by_database[usize::from(database)], &endpoints.standalone);
+            if last_announced.1.standalone == *new {
                 continue;
             }
-            let (former, ports) = std::mem::replace(told, (node, endpoints.clone()));
+            let (former, ports) = std::mem::replace(last_announced, (node, endpoints.clone()));
             let (old, is_down) = (&ports.standalone, views.discovery.member(former).is_none());
             let names = self.names(views).into_iter();
             for name in names.filter(|name| database_of(name.as_bytes()) == database) {
@@ -109,7 +109,11 @@ impl Masters {
 
     /// Every name that the subscriber may use.
     fn names(&self, views: Views<'_>) -> BTreeSet<Arc<str>> {
-        let asked = self.names.iter().cloned().chain(views.config.board.master_names());
+        let asked = self
+            .names
+            .iter()
+            .cloned()
+            .chain(views.config.shared_state.master_names());
         asked.chain(views.master_names().map(Arc::from)).collect()
     }
 }

@@ -53,10 +53,10 @@ impl Dispatcher<'_> {
             Authority::Files => return Err(FIXED),
             Authority::Node => {
                 self.host.audit(id, "ConfigSet");
-                let board = &self.shared.config.board;
+                let shared_state = &self.shared.config.shared_state;
                 // Another core may have set some since this one's last tick.
-                let kept = board.keyspace_events().filter(|_| !replaces).unwrap_or_default();
-                board.set_keyspace_events(flags.union(kept));
+                let kept = shared_state.keyspace_events().filter(|_| !replaces).unwrap_or_default();
+                shared_state.set_keyspace_events(flags.union(kept));
                 None
             }
         };

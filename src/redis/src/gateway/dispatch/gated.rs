@@ -8,7 +8,7 @@ use crate::value::Error;
 
 const CHANGING: Error = Error::new("TRYAGAIN The command was not executed: the placement of its database is changing");
 
-const UNHEARD: Error =
+const PEERS_UNREACHABLE: Error =
     Error::new("CLUSTERDOWN The command was not executed: it may publish, and this node cannot reach the others");
 
 impl Dispatcher<'_> {
@@ -22,7 +22,7 @@ impl Dispatcher<'_> {
             // A hold has its own bound.
             None
         } else if self.awaits_withdrawal(command) {
-            Some(UNHEARD)
+            Some(PEERS_UNREACHABLE)
         } else {
             return Ok(false);
         };

@@ -9,7 +9,7 @@ use super::legacy::AskedRole;
 use super::modes::Replies;
 use crate::command::{Command, Word};
 use crate::gateway::info::{REDIS_VERSION, mode};
-use crate::gateway::{CROWDED, NO_POLICY_YET};
+use crate::gateway::{MAX_CLIENTS_REACHED, NO_POLICY_YET};
 use crate::number::parse_i64;
 use crate::parser::Args;
 use crate::topology::Port;
@@ -168,7 +168,7 @@ fn authenticate(cx: &mut Dispatcher<'_>, user: &[u8], token: &[u8]) -> Result<()
         .authenticate(cx.client.id, Some(&String::from_utf8_lossy(token)));
     cx.client.is_throttled = verdict.is_err();
     let identity = verdict.map_err(|reason| match reason.as_str() {
-        CROWDED => reason,
+        MAX_CLIENTS_REACHED => reason,
         NO_POLICY_YET => format!("LOADING {reason}; a new node waits for `generation cluster init` or `join`"),
         _ => format!("WRONGPASS invalid username-password pair or user is disabled: {reason}"),
     })?;

@@ -97,7 +97,7 @@ impl Dispatcher<'_> {
         }
         let (sentinel, shared) = (self.own_sentinel(), &*self.shared);
         let name = || {
-            shared.config.board.note_master_name(args.at(2));
+            shared.config.shared_state.note_master_name(args.at(2));
             args.at(2)
         };
         let value = match (verb.as_str(), args.len()) {

@@ -159,9 +159,9 @@ impl Messages {
         false
     }
 
-    fn end_withdrawal(&mut self, is_heard: bool) -> bool {
-        self.gate.silence.end_withdrawal(is_heard);
+    fn end_withdrawal(&mut self, is_acknowledged: bool) -> bool {
+        self.gate.silence.end_withdrawal(is_acknowledged);
         self.gate.update();
-        is_heard && !self.gate.hold.is_on()
+        is_acknowledged && !self.gate.hold.is_on()
     }
 }

@@ -129,12 +129,12 @@ impl Silence {
         Some(&self.holders)
     }
 
-    /// Ends a withdrawal. One that was not `heard` is repeated.
-    pub(crate) fn end_withdrawal(&mut self, is_heard: bool) {
+    /// Ends a withdrawal. One that was not acknowledged is repeated.
+    pub(crate) fn end_withdrawal(&mut self, is_acknowledged: bool) {
         self.voice = Voice::Promised {
             is_to_be_withdrawn: true,
         };
-        if is_heard {
+        if is_acknowledged {
             (self.voice, self.holders, self.repeats) = (Voice::Free, BTreeSet::new(), None);
         }
     }
@@ -297,13 +297,13 @@ mod tests {
         assert!(!silence.promise(2, now, || false) && silence.may_publish());
         assert!(silence.promise(2, now, || true) && silence.promise(3, now, || false));
         silence.want_to_publish(now);
-        for is_heard in [false, true] {
+        for is_acknowledged in [false, true] {
             assert!(!silence.may_publish() && silence.begin_withdrawal(|| true));
             assert_eq!(
                 silence.confirm(&2_u64.to_le_bytes(), || None),
                 Some(&BTreeSet::from([3]))
             );
-            silence.end_withdrawal(is_heard);
+            silence.end_withdrawal(is_acknowledged);
         }
         assert!(!silence.promise(2, now, || true) && silence.promise(2, now + QUIET, || true));
     }

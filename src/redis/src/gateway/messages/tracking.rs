@@ -397,8 +397,8 @@ impl Tracking {
 
     /// Invalidates a key that a connection is about to write, so that it reads its own write before the change arrives here.
     pub(crate) fn overwrite(&mut self, id: ConnectionId, database: u8, key: &[u8]) {
-        let is_told = self.get(id).is_some_and(|tracker| !tracker.options.skips_own_writes);
-        if is_told && self.forget(id, database, &key.into()) {
+        let is_notified = self.get(id).is_some_and(|tracker| !tracker.options.skips_own_writes);
+        if is_notified && self.forget(id, database, &key.into()) {
             self.refuse(id, database, key);
         }
     }
@@ -571,7 +571,7 @@ mod tests {
 
     #[test]
     fn only_a_change_that_a_read_has_not_seen_invalidates_it_and_ends_its_tracking() {
-        let (mut tracking, told) = (tracking(&["app"]), [Some(Key::from(&b"key"[..]))]);
+        let (mut tracking, reported) = (tracking(&["app"]), [Some(Key::from(&b"key"[..]))]);
         let read = |tracking: &mut Tracking, seq: u64, index, during: Option<u64>| {
             tracking.track(0, (0, 0), b"key");
             assert_eq!(tracking.take_due(0, seq..seq + 1), []);
@@ -585,12 +585,12 @@ mod tests {
         change(&mut tracking, 0, 6);
         assert_eq!(tracking.take_due(0, 1..1), []);
         // The first read has not seen it, and the second one has.
-        assert_eq!(read(&mut tracking, 1, 7, Some(7)), told);
+        assert_eq!(read(&mut tracking, 1, 7, Some(7)), reported);
         change(&mut tracking, 0, 8);
-        assert_eq!(tracking.take_due(0, 2..2), told);
+        assert_eq!(tracking.take_due(0, 2..2), reported);
         change(&mut tracking, 0, 9);
         assert!(tracking.take_due(0, 2..2).is_empty() && tracking.bytes.is_empty());
-        assert_eq!(read(&mut tracking, 2, 9, Some(10)), told);
+        assert_eq!(read(&mut tracking, 2, 9, Some(10)), reported);
     }
 
     #[test]

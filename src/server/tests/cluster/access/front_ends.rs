@@ -24,7 +24,7 @@ use rustls::client::ResolvesClientCert;
 use rustls::sign::CertifiedKey;
 use tempfile::TempDir;
 
-use crate::processes::PATIENCE;
+use crate::processes::WAIT_TIMEOUT;
 
 const LIFETIME: Duration = Duration::from_hours(1);
 
@@ -233,7 +233,7 @@ impl Pipes {
         ]);
         site.node().shared().notify(0);
         loop {
-            match self.outbound.recv_timeout(PATIENCE).unwrap() {
+            match self.outbound.recv_timeout(WAIT_TIMEOUT).unwrap() {
                 Outbound::Closed { pipe: of, code, .. } if of == pipe => return Err(code),
                 Outbound::Output { pipe: of, bytes } if of == pipe => {
                     let mut reply = decoder(Side::Client);
@@ -300,7 +300,7 @@ impl Https {
         )
         .unwrap();
         let socket = TcpStream::connect(&self.address).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         socket.set_nodelay(true).unwrap();
         let tls = rustls::ClientConnection::new(Arc::clone(&self.tls), "generation".try_into().unwrap());
         let mut stream = rustls::StreamOwned::new(tls.unwrap(), socket);

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::{FutureExt as _, LocalBoxFuture, try_join_all};
 use generation_client::{Client, ClientConfig};
 use generation_proto::splitmix;
-use generation_testkit::PATIENCE;
+use generation_testkit::WAIT_TIMEOUT;
 use tokio::task::{LocalSet, spawn_local};
 use tokio::time::{sleep, timeout};
 
@@ -111,7 +111,7 @@ fn cause_outages(site: &mut Site, link: &Link, mut dice: Dice, ended: &mpsc::Rec
 /// Returns when no call has begun for a long time. A slow machine only takes longer.
 async fn stalled() {
     let (mut begun, mut since) = (0, Instant::now());
-    while since.elapsed() < PATIENCE {
+    while since.elapsed() < WAIT_TIMEOUT {
         sleep(Duration::from_secs(2)).await;
         if std::mem::replace(&mut begun, BEGUN.load(Ordering::Relaxed)) != begun {
             since = Instant::now();
@@ -169,7 +169,7 @@ fn no_job_is_lost_nothing_is_stale_and_no_task_waits_for_a_paused_one() {
             ended = try_join_all(tasks) => drop(ended.unwrap()),
             () = stalled() => panic!("tasks wait: {}", service.report()),
         }
-        timeout(PATIENCE, service.check())
+        timeout(WAIT_TIMEOUT, service.check())
             .await
             .expect("the queue is worked off");
         println!("{} futures stayed paused; {}", paused.take().len(), service.report());

@@ -10,14 +10,14 @@ use generation_client::{Client, ClientConfig};
 use super::until;
 use crate::backups::json;
 use crate::load::{block_on, connect};
-use crate::processes::{Cluster, PATIENCE};
+use crate::processes::{Cluster, WAIT_TIMEOUT};
 
 fn words(line: &str) -> Command {
     Command::of_words(line.split(' ')).unwrap()
 }
 
 pub(super) async fn ask<T: FromValue>(client: &Client, line: &str) -> T {
-    let reply = client.call(words(line)).timeout(PATIENCE).fetch().await;
+    let reply = client.call(words(line)).timeout(WAIT_TIMEOUT).fetch().await;
     reply.unwrap_or_else(|error| panic!("{line}: {error}"))
 }
 
@@ -27,7 +27,7 @@ async fn refusal(client: &Client, line: &str) -> String {
 
 /// The next message. `None`: some may have been missed.
 pub(super) async fn payload(subscription: &mut Subscription) -> Option<Vec<u8>> {
-    match tokio::time::timeout(PATIENCE, subscription.recv())
+    match tokio::time::timeout(WAIT_TIMEOUT, subscription.recv())
         .await
         .unwrap()
         .unwrap()
@@ -66,10 +66,10 @@ fn every_kind_of_command_works_without_a_redis_listener() {
         );
     });
     let builder = Client::builder().config(ClientConfig::load(cluster.config()).unwrap());
-    let blocking = builder.timeout(PATIENCE).connect_blocking().unwrap();
+    let blocking = builder.timeout(WAIT_TIMEOUT).connect_blocking().unwrap();
     let mut news = blocking.subscribe("b").unwrap();
     assert_eq!(blocking.command("PUBLISH").key("b").arg(1).fetch(), Ok(1));
-    assert!(matches!(news.recv_timeout(PATIENCE), Ok(Some(Event::Message(_)))));
+    assert!(matches!(news.recv_timeout(WAIT_TIMEOUT), Ok(Some(Event::Message(_)))));
 }
 
 async fn data(client: &Client) {
@@ -118,8 +118,8 @@ async fn errors(client: &Client) {
         let error = refusal(client, line).await;
         assert!(error.contains(cause), "{line}: {error}");
     }
-    let spoiled = client.block(["INCR a", "GET", "INCR a"].map(words)).run().await;
-    assert!(spoiled.unwrap_err().to_string().contains("'get'"));
+    let aborted = client.block(["INCR a", "GET", "INCR a"].map(words)).run().await;
+    assert!(aborted.unwrap_err().to_string().contains("'get'"));
     for first in ["SELECT 1", "multi"] {
         assert!(client.pipeline([first, "INCR a"].map(words)).run().await.is_err());
     }
@@ -204,7 +204,7 @@ fn commands_run_under_the_grants_of_their_client() {
         assert!(web.subscribe("other").await.unwrap_err().to_string().contains("NOPERM"));
         let mut news = web.subscribe("app/news").await.unwrap();
         json(&cluster, "access role set app --grant read:app/");
-        assert!(tokio::time::timeout(PATIENCE, news.recv()).await.unwrap().is_err());
+        assert!(tokio::time::timeout(WAIT_TIMEOUT, news.recv()).await.unwrap().is_err());
         assert!(refusal(&web, "RPUSH app/q a").await.contains("NOPERM"));
     });
 }

@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 use super::commands::{ask, payload};
 use super::until;
 use crate::load::{block_on, connect};
-use crate::processes::{Cluster, PATIENCE, wait_until};
+use crate::processes::{Cluster, WAIT_TIMEOUT, wait_until};
 
 const JOBS: usize = 10_000;
 const WORKERS: usize = 50;
@@ -131,7 +131,7 @@ fn a_reader_of_new_entries_gets_one_that_is_added_before_it_reaches_the_new_lead
     });
     cluster.kill(&[cluster.leader(0)]);
     block_on(async { ask::<()>(&connect(&config).await.exactly_once(), "XADD {s}a 2-0 n 2").await });
-    let replies = reader.block_on(async { tokio::time::timeout(PATIENCE, reads).await });
+    let replies = reader.block_on(async { tokio::time::timeout(WAIT_TIMEOUT, reads).await });
     for streams in replies.unwrap() {
         assert_eq!((&streams[0].0[..], &streams[0].1[0].0[..]), ("{s}a", "2-0"));
     }

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use generation_client::cache::{CacheError, LoadError, Utf8};
-use generation_testkit::{PATIENCE, wait_until};
+use generation_testkit::{WAIT_TIMEOUT, wait_until};
 use tokio::sync::oneshot;
 
 use super::{HOUR, Paused, builder, cache_of, connect, load, start, start_in_memory, until, waiter};
@@ -168,7 +168,7 @@ fn threads_of_a_blocking_client_share_a_load_that_may_use_the_client() {
     let cache = client
         .cache::<Utf8>("c:")
         .lease(HOUR)
-        .load_timeout(PATIENCE)
+        .load_timeout(WAIT_TIMEOUT)
         .near(1 << 20, HOUR);
     let loader = || {
         wait_until("all threads to miss", || cache.metrics().misses > 8);

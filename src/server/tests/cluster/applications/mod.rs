@@ -23,7 +23,7 @@ use std::time::Duration;
 use generation_client::cache::{LoadError, Utf8};
 use generation_client::{Cache, Client, ClientBuilder, ClientConfig};
 use generation_launch::TestCluster;
-use generation_testkit::{PATIENCE, binary};
+use generation_testkit::{WAIT_TIMEOUT, binary};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -51,7 +51,7 @@ fn start_in_memory() -> TestCluster {
 fn builder(cluster: &TestCluster) -> ClientBuilder {
     Client::builder()
         .config(ClientConfig::load(cluster.client_config()).unwrap())
-        .timeout(PATIENCE)
+        .timeout(WAIT_TIMEOUT)
 }
 
 async fn connect(cluster: &TestCluster) -> Client {
@@ -59,7 +59,7 @@ async fn connect(cluster: &TestCluster) -> Client {
 }
 
 fn cache_of(client: &Client) -> Cache<Utf8> {
-    client.cache("c:").lease(HOUR).load_timeout(PATIENCE)
+    client.cache("c:").lease(HOUR).load_timeout(WAIT_TIMEOUT)
 }
 
 async fn until(mut holds: impl AsyncFnMut() -> bool) {
@@ -68,7 +68,9 @@ async fn until(mut holds: impl AsyncFnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, waiting).await.expect("waited in vain");
+    tokio::time::timeout(WAIT_TIMEOUT, waiting)
+        .await
+        .expect("waited in vain");
 }
 
 /// Calls `get_or_load` with a loader that returns `value`.

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use futures_util::{FutureExt as _, TryStreamExt as _};
 use generation_client::cache::{CacheError, LoadError, Utf8, WhenUnavailable};
 use generation_client::{Client, ClientConfig, State};
-use generation_testkit::PATIENCE;
+use generation_testkit::WAIT_TIMEOUT;
 use generation_testkit::processes::Cluster;
 
 use super::{Paused, builder, cache_of, connect, load, start, start_in_memory, until, waiter};
@@ -64,12 +64,12 @@ async fn a_lazy_client_starts_without_its_cluster_and_its_cache_fails_or_loads()
             .is_err()
     );
 
-    let closed = builder.timeout(PATIENCE).connect_lazy().unwrap();
+    let closed = builder.timeout(WAIT_TIMEOUT).connect_lazy().unwrap();
     let (read, ()) = tokio::join!(closed.get("k").send(), closed.close());
     assert_eq!(read.unwrap_err().code(), "client_closed");
 
     cluster.start_again();
-    let cache = cache.timeout(PATIENCE);
+    let cache = cache.timeout(WAIT_TIMEOUT);
     assert_eq!(load(&cache, "k", "stored").await.unwrap(), "stored");
     assert_eq!(cache.get("k").await.unwrap().unwrap(), "stored");
 }
@@ -78,7 +78,7 @@ async fn a_lazy_client_starts_without_its_cluster_and_its_cache_fails_or_loads()
 async fn a_cache_loads_at_once_in_a_known_outage_and_stores_again_after_it() {
     let mut cluster = Cluster::start(&["--shards", "2"]);
     let builder = Client::builder().config(ClientConfig::load(cluster.config()).unwrap());
-    let client = builder.timeout(PATIENCE).connect().await.unwrap();
+    let client = builder.timeout(WAIT_TIMEOUT).connect().await.unwrap();
     let cache = cache_of(&client).when_unavailable(WhenUnavailable::Load);
     let cache = cache.timeout(Duration::from_secs(1));
     cluster.stop();
@@ -139,7 +139,7 @@ async fn any_request_can_be_the_first_of_a_lazy_client() {
 async fn invalidations_of_an_outage_take_effect_after_it() {
     let mut cluster = Cluster::start(&["--shards", "2"]);
     let builder = Client::builder().config(ClientConfig::load(cluster.config()).unwrap());
-    let client = builder.timeout(PATIENCE).connect().await.unwrap();
+    let client = builder.timeout(WAIT_TIMEOUT).connect().await.unwrap();
     let (cache, all) = (cache_of(&client), client.cache::<Utf8>("all:"));
     for key in ["read", "unread", "cancelled", "put", "other"] {
         load(&cache, key, "old").await.unwrap();

@@ -2,7 +2,7 @@
 
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
-use generation_testkit::PATIENCE;
+use generation_testkit::WAIT_TIMEOUT;
 use tokio::time::timeout;
 
 use super::commands::ask;
@@ -48,7 +48,7 @@ async fn a_blocking_pop_takes_nothing_and_lets_the_next_waiter_pass() {
     })
     .await;
     ask::<()>(&client, "RPUSH q 0").await;
-    assert_eq!(timeout(PATIENCE, &mut next).await.unwrap().1, 0);
+    assert_eq!(timeout(WAIT_TIMEOUT, &mut next).await.unwrap().1, 0);
     ask::<()>(&client, "RPUSH q 1 2 3 4 5 6 7 8").await;
     let mut popped: Vec<_> = join_all(paused).await.into_iter().map(|(_, job)| job).collect();
     popped.sort_unstable();
@@ -62,7 +62,7 @@ async fn a_waiter_for_a_lock_keeps_neither_its_turn_nor_the_lock() {
     let first = lock.acquire().await.unwrap();
     let paused = pause(lock.acquire());
     first.release().await.unwrap();
-    let next = timeout(PATIENCE, lock.acquire()).await.unwrap().unwrap();
+    let next = timeout(WAIT_TIMEOUT, lock.acquire()).await.unwrap().unwrap();
     let token = next.token();
     next.release().await.unwrap();
     let last = paused.await.unwrap();

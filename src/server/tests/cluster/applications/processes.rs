@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use generation_client::Client;
 use generation_launch::TestCluster;
-use generation_testkit::{PATIENCE, Process, wait_until};
+use generation_testkit::{Process, WAIT_TIMEOUT, wait_until};
 
 use super::{Paused, builder, cache_of, connect, start_in_memory, until, waiter};
 
@@ -43,8 +43,8 @@ async fn a_thousand_callers_cause_one_load() {
         return;
     }
     let client = Client::from_env().await.unwrap();
-    let cache = cache_of(&client).timeout(PATIENCE);
-    let add = async |key, delta| client.incr(key, delta).timeout(PATIENCE).await.unwrap().counter;
+    let cache = cache_of(&client).timeout(WAIT_TIMEOUT);
+    let add = async |key, delta| client.incr(key, delta).timeout(WAIT_TIMEOUT).await.unwrap().counter;
     let loader = async || {
         until(async || add("processes that have missed", 0).await == 3).await;
         Ok::<_, ()>(add("loads", 1).await.to_string())
@@ -66,7 +66,7 @@ async fn a_waiter_replaces_a_loader_that_dies() {
     if is_child() {
         let cache = cache_of(&Client::from_env().await.unwrap()).lease(Duration::from_secs(2));
         let _paused = Paused::start(&cache, "k").await;
-        return tokio::time::sleep(PATIENCE).await;
+        return tokio::time::sleep(WAIT_TIMEOUT).await;
     }
     let cluster = start_in_memory();
     let client = connect(&cluster).await;
@@ -87,7 +87,7 @@ fn a_fixture_ends_with_its_process() {
             .put("path", cluster.client_config().to_str().unwrap())
             .send()
             .unwrap();
-        return std::thread::sleep(PATIENCE);
+        return std::thread::sleep(WAIT_TIMEOUT);
     }
     let client = builder(&cluster).connect_blocking().unwrap();
     let child = child("a_fixture_ends_with_its_process", &cluster);

@@ -8,7 +8,7 @@ use generation_client::cache::{Json, Utf8};
 use generation_client::command::Value;
 use generation_client::queue::{Job, QueueError, Worker};
 use generation_client::{Client, ClientConfig};
-use generation_testkit::PATIENCE;
+use generation_testkit::WAIT_TIMEOUT;
 use generation_testkit::processes::Cluster;
 use tokio::time::{sleep, timeout};
 
@@ -17,7 +17,7 @@ use super::{HOUR, builder, connect, start, start_in_memory, until};
 use crate::backups::json;
 
 pub(super) async fn next(worker: &mut Worker<Json<u32>>) -> Job<u32> {
-    timeout(PATIENCE, worker.recv()).await.unwrap().unwrap()
+    timeout(WAIT_TIMEOUT, worker.recv()).await.unwrap().unwrap()
 }
 
 #[tokio::test]
@@ -42,7 +42,7 @@ async fn cancelling_recv_loses_no_job() {
         }
         jobs
     };
-    let mut jobs = tokio::join!(sending, timeout(PATIENCE, receiving)).1.unwrap();
+    let mut jobs = tokio::join!(sending, timeout(WAIT_TIMEOUT, receiving)).1.unwrap();
     jobs.sort_unstable();
     assert!(jobs.into_iter().eq(0..200));
     assert_eq!(queue.backlog().await.unwrap(), 0);
@@ -150,7 +150,7 @@ async fn a_worker_learns_that_it_has_lost_its_job_and_cannot_release_it() {
     // A worker of 0.7.0 takes it over, and releases it.
     ask::<()>(&client, &format!("XCLAIM q workers worker 0 {id} TIME 1")).await;
     let second = next(&mut queue.lease(HOUR).worker()).await;
-    timeout(PATIENCE, first.lost()).await.unwrap();
+    timeout(WAIT_TIMEOUT, first.lost()).await.unwrap();
     assert_eq!(
         (first.is_held(), second.is_held(), second.deliveries()),
         (false, true, 3)
@@ -225,7 +225,7 @@ async fn a_job_longer_than_a_frame_is_sent_and_delivered_again() {
     let long = "j".repeat(9 << 20);
     queue.send(&long).await.unwrap();
     for _ in 0..2 {
-        let job = timeout(PATIENCE, queue.worker().recv()).await.unwrap().unwrap();
+        let job = timeout(WAIT_TIMEOUT, queue.worker().recv()).await.unwrap().unwrap();
         assert!(*job.value() == long);
         job.release().await.unwrap();
     }
@@ -254,7 +254,7 @@ async fn an_acknowledgement_outlasts_its_timeout() {
     let builder = Client::builder().config(ClientConfig::load(cluster.config()).unwrap());
     let patient = builder
         .clone()
-        .timeout(PATIENCE)
+        .timeout(WAIT_TIMEOUT)
         .connect()
         .await
         .unwrap()

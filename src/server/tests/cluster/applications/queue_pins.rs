@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use generation_client::cache::{Json, Utf8};
 use generation_client::{Client, Queue};
-use generation_testkit::PATIENCE;
+use generation_testkit::WAIT_TIMEOUT;
 use tokio::time::timeout;
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
@@ -51,7 +51,7 @@ async fn drain(queue: &Queue<Utf8>, count: u64) {
         .worker();
     let mut done = 0;
     while done < count {
-        let job = timeout(PATIENCE, worker.recv()).await.unwrap().unwrap();
+        let job = timeout(WAIT_TIMEOUT, worker.recv()).await.unwrap().unwrap();
         if job.deliveries() == 1 {
             job.release().await.unwrap();
         } else {

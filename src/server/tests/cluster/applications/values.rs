@@ -3,7 +3,7 @@
 use futures_util::TryStreamExt as _;
 use futures_util::future::join_all;
 use generation_client::{Client, ClientConfig, CollectionItem, CollectionKind};
-use generation_testkit::PATIENCE;
+use generation_testkit::WAIT_TIMEOUT;
 use generation_testkit::processes::Cluster;
 
 use super::{HOUR, cache_of, connect, load, start, start_in_memory, until};
@@ -69,7 +69,7 @@ async fn a_full_cache_makes_room_for_a_value_that_exceeds_its_shards_share() {
             assert!(set.status.success(), "{set:?}");
         }
         let builder = Client::builder().config(ClientConfig::load(cluster.config()).unwrap());
-        let client = builder.timeout(PATIENCE).connect().await.unwrap().exactly_once();
+        let client = builder.timeout(WAIT_TIMEOUT).connect().await.unwrap().exactly_once();
         for key in 0..1_200 {
             client.put(key.to_string(), vec![7; 50_000]).await.unwrap();
         }
@@ -90,7 +90,7 @@ async fn a_full_cache_makes_room_for_a_value_that_exceeds_its_shards_share() {
 async fn a_cluster_without_long_values_refuses_them_and_the_cache_still_returns_them() {
     let cluster = Cluster::start_without_long_values(&["--shards", "1", "--durability", "memory"]);
     let builder = Client::builder().config(ClientConfig::load(cluster.config()).unwrap());
-    let client = builder.timeout(PATIENCE).connect().await.unwrap();
+    let client = builder.timeout(WAIT_TIMEOUT).connect().await.unwrap();
     let cache = cache_of(&client);
     for long in [(8 << 20) + 1, 9 << 20].map(|len| "v".repeat(len)) {
         for put in [client.put("k", &long), client.put("k", &long).if_absent()] {

@@ -9,7 +9,7 @@ use generation_client::{Client, Error, LockLost, Op, Transaction, WatchEvent};
 
 use super::requests::{count, fill};
 use super::{HOUR, builder, soon};
-use crate::processes::{Cluster, PATIENCE};
+use crate::processes::{Cluster, WAIT_TIMEOUT};
 
 pub(super) async fn exclusion(client: &Client) {
     let (lock, is_inside, tokens) = (
@@ -166,7 +166,7 @@ pub(super) fn without_async(cluster: &Cluster) {
         .expect("dropping a guard waits for the release");
     assert_eq!(guard.lost_within(Duration::from_millis(1)), Ok(None));
     client.delete("b:lock").send().unwrap();
-    assert_eq!(guard.lost_within(PATIENCE), Ok(Some(LockLost::Removed)));
+    assert_eq!(guard.lost_within(WAIT_TIMEOUT), Ok(Some(LockLost::Removed)));
     let election = client.election("b:leader");
     let _leading = election.campaign("me").unwrap();
     assert_eq!(election.observe().changed().unwrap().unwrap().owner, "me");

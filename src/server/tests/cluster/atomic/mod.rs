@@ -17,7 +17,7 @@ use std::time::Duration;
 use generation_client::{Client, ClientBuilder, ClientConfig};
 
 use crate::load::block_on;
-use crate::processes::{Cluster, PATIENCE};
+use crate::processes::{Cluster, WAIT_TIMEOUT};
 
 /// A time to live that no test outlasts, so that only a watch can explain a prompt reaction.
 const HOUR: Duration = Duration::from_hours(1);
@@ -25,7 +25,7 @@ const HOUR: Duration = Duration::from_hours(1);
 fn builder(cluster: &Cluster) -> ClientBuilder {
     Client::builder()
         .config(ClientConfig::load(cluster.config()).unwrap())
-        .timeout(PATIENCE)
+        .timeout(WAIT_TIMEOUT)
 }
 
 async fn connect(cluster: &Cluster) -> Client {
@@ -33,7 +33,7 @@ async fn connect(cluster: &Cluster) -> Client {
 }
 
 async fn soon<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, work).await.expect("waited in vain")
+    tokio::time::timeout(WAIT_TIMEOUT, work).await.expect("waited in vain")
 }
 
 /// The cluster is small enough for a test to fill, and evicts.

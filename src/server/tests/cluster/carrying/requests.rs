@@ -11,7 +11,7 @@ use serde_json::json;
 use super::{ask, fill_small, redis};
 use crate::http::wire::Api;
 use crate::load::{block_on, connect};
-use crate::processes::{Cluster, PATIENCE, wait_until};
+use crate::processes::{Cluster, WAIT_TIMEOUT, wait_until};
 
 #[test]
 fn the_client_refuses_lists_and_carries_collections_through_a_failover() {
@@ -55,7 +55,7 @@ fn the_client_refuses_lists_and_carries_collections_through_a_failover() {
         let items: Vec<_> = (0..600)
             .map(|n| CollectionItem::element(format!("{n:01000}")))
             .collect();
-        let load = |kind| client.load_collection("text", kind, &items).timeout(PATIENCE);
+        let load = |kind| client.load_collection("text", kind, &items).timeout(WAIT_TIMEOUT);
         assert_eq!(
             load(CollectionKind::List).if_absent().await,
             Err(Rejected::Present.into())
@@ -71,7 +71,7 @@ fn the_client_refuses_lists_and_carries_collections_through_a_failover() {
 
         // The replica that retains the version dies after a change, so the read begins again.
         let (leader, mut offsets) = (cluster.leader(0), Vec::new());
-        let read = client.collection("text").timeout(PATIENCE);
+        let read = client.collection("text").timeout(WAIT_TIMEOUT);
         let last = read.for_each_page(|page| {
             if offsets.is_empty() {
                 ask::<()>(&mut redis(&cluster), "RPUSH text last");
@@ -92,7 +92,7 @@ fn a_near_cache_drops_a_key_that_becomes_a_collection() {
     redis(&cluster);
     let builder = Client::builder()
         .config(ClientConfig::load(cluster.config()).unwrap())
-        .timeout(PATIENCE);
+        .timeout(WAIT_TIMEOUT);
     let other = builder.clone().connect_blocking().unwrap();
     let client = builder.near_cache("", 1 << 20).connect_blocking().unwrap();
     other.put("key", "string").send().unwrap();

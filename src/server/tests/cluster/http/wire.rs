@@ -8,7 +8,7 @@ use std::net::TcpStream;
 use flate2::write::GzDecoder;
 use serde_json::Value;
 
-use crate::processes::{Cluster, PATIENCE, wait_until};
+use crate::processes::{Cluster, WAIT_TIMEOUT, wait_until};
 
 /// A node and a token.
 #[derive(Debug, Clone)]
@@ -62,7 +62,7 @@ impl Api {
     pub(crate) fn connect(&self) -> io::Result<Connection> {
         let stream = TcpStream::connect(&self.address)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         Ok(Connection {
             api: self.clone(),
             stream: BufReader::new(stream),

@@ -6,7 +6,7 @@ use redis::{Commands as _, Connection, RedisResult};
 
 use super::{MIB, number, status_bytes};
 use crate::load::{block_on, connect};
-use crate::processes::{Cluster, PATIENCE, wait_until};
+use crate::processes::{Cluster, WAIT_TIMEOUT, wait_until};
 
 pub(super) const LIMIT: u64 = 512 * MIB;
 const VALUE_BYTES: usize = 4_000;
@@ -42,8 +42,8 @@ pub(super) fn stat(cluster: &Cluster, id: u64, name: &str) -> u64 {
 
 pub(super) fn client(cluster: &Cluster, id: usize) -> RedisResult<Connection> {
     let client = redis::Client::open(format!("redis://:{}@{}", cluster.token(), cluster.redis(id)))?;
-    let connection = client.get_connection_with_timeout(PATIENCE)?;
-    connection.set_read_timeout(Some(PATIENCE))?;
+    let connection = client.get_connection_with_timeout(WAIT_TIMEOUT)?;
+    connection.set_read_timeout(Some(WAIT_TIMEOUT))?;
     Ok(connection)
 }
 

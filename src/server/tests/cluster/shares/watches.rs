@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use super::{command, redis, start};
 use crate::http::wire::Api;
 use crate::load::block_on;
-use crate::processes::{PATIENCE, wait_until};
+use crate::processes::{WAIT_TIMEOUT, wait_until};
 
 const MIB: usize = 1 << 20;
 
@@ -44,7 +44,7 @@ impl<'a> Session<'a> {
         if !body.is_empty() {
             upload.send_data(body, true).unwrap();
         }
-        let response = timeout(PATIENCE, response).await.expect(path).unwrap();
+        let response = timeout(WAIT_TIMEOUT, response).await.expect(path).unwrap();
         assert_eq!(response.status(), 200, "{method} {path}");
         response.into_body()
     }
@@ -64,7 +64,7 @@ impl<'a> Session<'a> {
 async fn read_until(body: &mut RecvStream, wanted: &str) {
     let mut text = String::new();
     while !text.contains(wanted) {
-        let bytes = timeout(PATIENCE, body.data()).await.unwrap().unwrap().unwrap();
+        let bytes = timeout(WAIT_TIMEOUT, body.data()).await.unwrap().unwrap().unwrap();
         body.flow_control().release_capacity(bytes.len()).unwrap();
         text += str::from_utf8(&bytes).unwrap();
     }
@@ -116,7 +116,7 @@ fn an_unread_watch_is_reset_and_its_connection_goes_on() {
         let mut unread = session.watch("long&entries=true").await;
         // The stream's window stays closed, because no capacity is released.
         let reset = loop {
-            if let Err(error) = timeout(PATIENCE, unread.data()).await.unwrap().unwrap() {
+            if let Err(error) = timeout(WAIT_TIMEOUT, unread.data()).await.unwrap().unwrap() {
                 break error;
             }
         };

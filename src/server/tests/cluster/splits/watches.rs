@@ -10,7 +10,7 @@ async fn count(client: &Client, key: String, mut watch: WatchStream, is_over: im
     while rounds_after < 2 {
         rounds_after += usize::from(is_over());
         let written = client.incr(&key, 1).await.unwrap().counter;
-        let event = tokio::time::timeout(PATIENCE, watch.try_next()).await;
+        let event = tokio::time::timeout(WAIT_TIMEOUT, watch.try_next()).await;
         let Ok(Ok(Some(WatchEvent::Change(change)))) = event else {
             panic!("{key}, count {written}: {event:?}")
         };
@@ -27,7 +27,7 @@ fn watches_of_keys_hear_every_change_once_while_a_cluster_grows() {
             let client = connect(&cluster.config()).await.exactly_once();
             let watch = async |number| {
                 let key = format!("key:{number}");
-                let watch = client.watch_key(&key).patience(PATIENCE).start().await.unwrap();
+                let watch = client.watch_key(&key).patience(WAIT_TIMEOUT).start().await.unwrap();
                 (key, watch)
             };
             let watches = join_all((0..WATCHES).map(watch)).await;
@@ -56,11 +56,11 @@ fn a_watch_that_resumes_or_starts_with_a_map_from_before_a_split_neither_repeats
             connect(&config).await.exactly_once(),
             join_all([(); 3].map(|()| connect(&config))).await,
         );
-        let mut through = client.watch(KEY).patience(PATIENCE).start().await.unwrap();
+        let mut through = client.watch(KEY).patience(WAIT_TIMEOUT).start().await.unwrap();
         // The clients do not run meanwhile, so the late ones keep their maps.
         split(&cluster, 2);
         client.incr(KEY, 1).await.unwrap();
-        let of_key = client.watch_key(KEY).with_entries().patience(PATIENCE);
+        let of_key = client.watch_key(KEY).with_entries().patience(WAIT_TIMEOUT);
         let mut after = of_key.start().await.unwrap();
         let counted = BTreeMap::from([(KEY.to_owned(), 1)]);
         hear_counts(&mut through, &counted).await;
@@ -73,10 +73,10 @@ fn a_watch_that_resumes_or_starts_with_a_map_from_before_a_split_neither_repeats
             late[1].watch_key(KEY).with_entries().resume(after.token().clone()),
             late[2].watch(KEY),
         ];
-        let watches = join_all(watches.map(|watch| watch.patience(PATIENCE).start())).await;
+        let watches = join_all(watches.map(|watch| watch.patience(WAIT_TIMEOUT).start())).await;
         client.incr(KEY, 1).await.unwrap();
         for watch in watches {
-            let event = tokio::time::timeout(PATIENCE, watch.unwrap().try_next()).await;
+            let event = tokio::time::timeout(WAIT_TIMEOUT, watch.unwrap().try_next()).await;
             assert!(
                 matches!(&event, Ok(Ok(Some(WatchEvent::Change(change)))) if change.value == "2"),
                 "{event:?}"

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 pub(crate) use generation_testkit::ports::free_port;
 use generation_testkit::processes::Cluster;
-pub(crate) use generation_testkit::{PATIENCE, wait_until};
+pub(crate) use generation_testkit::{WAIT_TIMEOUT, wait_until};
 use serde_json::Value;
 
 /// A cluster, and `generation kv` on it.

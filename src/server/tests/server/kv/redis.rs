@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use generation_client::{Client, ClientConfig, ScanEntry};
 use serde_json::{Value, json};
 
-use super::node::{Node, PATIENCE, Run, generation};
+use super::node::{Node, Run, WAIT_TIMEOUT, generation};
 use super::valkey::{ENCODED, PASSWORD, Valkey, import};
 
 /// The entries of a database in the order of their keys.
@@ -19,7 +19,7 @@ fn entries(node: &Node, database: u8) -> Vec<ScanEntry> {
         let config = ClientConfig::load(node.config()).unwrap();
         let client = Client::builder()
             .config(config)
-            .timeout(PATIENCE)
+            .timeout(WAIT_TIMEOUT)
             .connect()
             .await
             .unwrap();

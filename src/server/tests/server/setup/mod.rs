@@ -10,7 +10,7 @@ use std::ops::Deref;
 use std::process::Output;
 
 use generation_testkit::ports::free_port;
-use generation_testkit::{PATIENCE as HANG, site, wait_until};
+use generation_testkit::{WAIT_TIMEOUT as HANG, site, wait_until};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_generation");
 

@@ -11,7 +11,7 @@ use super::TIMEOUT;
 use crate::load::cache::Traffic;
 use crate::site::Site;
 
-const PATIENCE: Duration = Duration::from_mins(10);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Steps of the applications whose writes are sent together. They are spread over all sizes.
 const STEPS: u32 = 32;
@@ -47,7 +47,7 @@ pub(super) fn fill(site: &Site, seed: u64) -> Result<(), LoadError> {
                 client.close().await;
                 return Ok(());
             }
-            if began.elapsed() > PATIENCE {
+            if began.elapsed() > WAIT_TIMEOUT {
                 return Err(LoadError::Client(format!(
                     "only {evicting} of {} shards evict",
                     after.len()

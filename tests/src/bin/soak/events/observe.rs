@@ -10,7 +10,7 @@ use generation_cluster_load::client::{block_on, connect};
 use crate::site::{CORES, Site};
 
 /// How long a condition may take. A node that has failed often waits for up to four minutes before it leads again.
-const PATIENCE: Duration = Duration::from_mins(5);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// How long the other nodes may take to lead the shards of a faulty one.
 const FAILOVER: Duration = Duration::from_secs(30);
@@ -25,14 +25,14 @@ const fn id(node: usize) -> u64 {
 
 pub(super) fn every_node_leads(site: &Site) -> Result<(), LoadError> {
     let leads = |map: &Map, node| map.shards.iter().any(|shard| shard.leader == id(node));
-    wait(site, "every node to lead a shard", PATIENCE, async |client| {
+    wait(site, "every node to lead a shard", WAIT_TIMEOUT, async |client| {
         let map = client.map().await?;
         Ok((0..site.members()).all(|node| leads(&map, node)))
     })
 }
 
 pub(super) fn every_core_leads(site: &Site) -> Result<(), LoadError> {
-    wait(site, "every core to lead a shard", PATIENCE, async |client| {
+    wait(site, "every core to lead a shard", WAIT_TIMEOUT, async |client| {
         let map = client.map().await?;
         let cores = map.shards.iter().filter_map(|shard| {
             let leader = shard.replicas.iter().find(|replica| replica.node == shard.leader)?;
@@ -54,7 +54,7 @@ pub(super) fn others_lead(site: &Site, node: usize) -> Result<(), LoadError> {
 /// Waits until a counter of a node has a value.
 pub(super) fn counter_is(site: &Site, node: usize, name: &str, value: u64) -> Result<(), LoadError> {
     let what = format!("{name} of node {} to be {value}", id(node));
-    wait(site, &what, PATIENCE, async |client| {
+    wait(site, &what, WAIT_TIMEOUT, async |client| {
         // A new client knows the nodes only from a map.
         client.map().await?;
         Ok(client.stats_of(id(node)).await?.get(name) == Some(value))
@@ -65,7 +65,7 @@ pub(super) fn counter_is(site: &Site, node: usize, name: &str, value: u64) -> Re
 fn wait(
     site: &Site,
     what: &str,
-    patience: Duration,
+    timeout: Duration,
     holds: impl AsyncFn(&Client) -> Result<bool, Error>,
 ) -> Result<(), LoadError> {
     let began = Instant::now();
@@ -82,9 +82,9 @@ fn wait(
             if outcome == Ok(true) {
                 return Ok(());
             }
-            if began.elapsed() > patience {
+            if began.elapsed() > timeout {
                 let reason = outcome.err().map_or_else(String::new, |error| format!(": {error}"));
-                return Err(LoadError::Client(format!("waited {patience:?} for {what}{reason}")));
+                return Err(LoadError::Client(format!("waited {timeout:?} for {what}{reason}")));
             }
             tokio::time::sleep(INTERVAL).await;
         }

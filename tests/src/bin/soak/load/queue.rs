@@ -14,7 +14,7 @@ const WAITING: &str = "jobs";
 const ACTIVE: &str = "jobs:active";
 
 /// How long the worker goes on without an answer once the producer has ended.
-const PATIENCE: Duration = Duration::from_mins(1);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A job is its number, with zeros up to this length.
 const JOB_BYTES: usize = 200;
@@ -55,7 +55,7 @@ fn work(shared: &Shared<'_>, tally: &mut Tally, has_ended: &AtomicBool) -> BTree
         match worker.with(tally, |connection| take(connection, &mut done)) {
             Some(0) if is_draining => return done,
             Some(_) => answered_at = Instant::now(),
-            None if is_draining && answered_at.elapsed() > PATIENCE => return done,
+            None if is_draining && answered_at.elapsed() > WAIT_TIMEOUT => return done,
             None => thread::sleep(Duration::from_millis(100)),
         }
     }

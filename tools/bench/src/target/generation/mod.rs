@@ -3,7 +3,7 @@
 //! Each connection of the benchmark stands for one client: it has a QUIC connection to every core that has a replica, each over a UDP socket of
 //! its own, so that nothing is saved by datagrams of several clients travelling together. A request goes to the core that leads its key's shard,
 //! as the native client does. The core is chosen through the first byte of the initial destination connection id. Requests travel on one
-//! bidirectional stream a connection; all that a turn has submitted on it leaves in one train of datagrams (GSO).
+//! bidirectional stream a connection; all that a turn has submitted on it leaves in one batch of datagrams (GSO).
 
 mod credentials;
 mod leaders;
@@ -31,7 +31,7 @@ use super::options::ClientOptions;
 use super::{CONNECT_TIMEOUT, Completion, Connector, Request, Target, TargetError, Token, resolve};
 use credentials::Credentials;
 use leaders::Routes;
-use port::{Port, TRAIN_BYTES, protocol_error};
+use port::{GSO_BATCH_BYTES, Port, protocol_error};
 use reply::{Greeting, MAP_ID};
 
 /// Where a cluster is: its `client.toml`.
@@ -149,7 +149,7 @@ impl GenerationTarget {
             routes: None,
             database,
             placement: Placement::default(),
-            receive: vec![0; TRAIN_BYTES * BATCH_SIZE],
+            receive: vec![0; GSO_BATCH_BYTES * BATCH_SIZE],
             keys: BytesMut::new(),
         })
     }
@@ -228,7 +228,7 @@ impl GenerationTarget {
         if !wait.is_zero() {
             let now = Instant::now();
             for port in &self.ports {
-                wait = port.patience(now, wait);
+                wait = port.wait_time(now, wait);
             }
         }
         match self.poll.poll(&mut self.events, Some(wait)) {

@@ -23,8 +23,8 @@ use crate::target::{CONNECT_TIMEOUT, Completion, TargetError};
 
 /// Socket buffers asked for, in bytes; the kernel may give less.
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
-/// Bytes of one received GRO train.
-pub(super) const TRAIN_BYTES: usize = 64 * 1024;
+/// Bytes of one received GRO batch.
+pub(super) const GSO_BATCH_BYTES: usize = 64 * 1024;
 /// Batches received before their replies are looked at.
 const RECEIVE_BATCHES: usize = 4;
 /// A node whose system answers for so long that nobody listens is gone. A datagram or two are refused by a port that is about to open.
@@ -52,9 +52,9 @@ pub(super) struct Port {
     readable: bool,
     /// Since when the node's system has answered that connection refused, and nothing else has come.
     refused_since: Option<Instant>,
-    /// A train the socket did not take.
+    /// A batch the socket did not take.
     unsent: Option<generation_quic::Transmit>,
-    train: Vec<u8>,
+    gso_batch: Vec<u8>,
 }
 
 /// What is said first on a connection.
@@ -117,7 +117,7 @@ impl Port {
                 receive_window_bytes: 16 << 20,
                 send_window_bytes: 16 << 20,
                 keep_alive: Some(Duration::from_secs(10)),
-                max_train: state.max_gso_segments(),
+                max_gso_batch: state.max_gso_segments(),
                 handshake_timeout: CONNECT_TIMEOUT,
                 probed_udp_payload: generation_client::probed_udp_payload(),
                 ..QuicLimits::default()
@@ -148,7 +148,7 @@ impl Port {
             readable: true,
             refused_since: None,
             unsent: None,
-            train: Vec::with_capacity(TRAIN_BYTES),
+            gso_batch: Vec::with_capacity(GSO_BATCH_BYTES),
         })
     }
 
@@ -163,7 +163,7 @@ impl Port {
     }
 
     /// How long the socket may be waited for, at most `wait`.
-    pub(super) fn patience(&self, now: Instant, wait: Duration) -> Duration {
+    pub(super) fn wait_time(&self, now: Instant, wait: Duration) -> Duration {
         if self.readable || self.driver.has_transmits() {
             return Duration::ZERO;
         }
@@ -178,7 +178,7 @@ impl Port {
         self.dirty = true;
     }
 
-    /// Receives, runs the timers, and turns what has come into completions. `buffer` is for the socket's trains.
+    /// Receives, runs the timers, and turns what has come into completions. `buffer` is for the socket's batches.
     pub(super) fn turn(
         &mut self,
         now: Instant,
@@ -226,7 +226,7 @@ impl Port {
     fn receive(&mut self, now: Instant, buffer: &mut [u8]) -> Result<(), TargetError> {
         for _ in 0..RECEIVE_BATCHES {
             let mut metas = [RecvMeta::default(); BATCH_SIZE];
-            let mut chunks = buffer.chunks_exact_mut(TRAIN_BYTES);
+            let mut chunks = buffer.chunks_exact_mut(GSO_BATCH_BYTES);
             let mut slices: [IoSliceMut<'_>; BATCH_SIZE] =
                 std::array::from_fn(|_| IoSliceMut::new(chunks.next().unwrap_or_default()));
             let received = match self.state.recv(UdpSockRef::from(&self.socket), &mut slices, &mut metas) {
@@ -246,8 +246,8 @@ impl Port {
             self.refused_since = None;
             for (meta, slice) in metas[..received].iter().zip(&slices) {
                 let ecn = meta.ecn.map_or(0, |ecn| ecn as u8);
-                let train = BytesMut::from(&slice[..meta.len]);
-                self.datagrams(now, meta, ecn, train);
+                let gso_batch = BytesMut::from(&slice[..meta.len]);
+                self.datagrams(now, meta, ecn, gso_batch);
             }
             if received < BATCH_SIZE {
                 // The kernel had no more; the next arrival is a new edge.
@@ -258,9 +258,9 @@ impl Port {
         Ok(())
     }
 
-    fn datagrams(&mut self, now: Instant, meta: &RecvMeta, ecn: u8, mut train: BytesMut) {
-        while !train.is_empty() {
-            let datagram = train.split_to(meta.stride.clamp(1, train.len()));
+    fn datagrams(&mut self, now: Instant, meta: &RecvMeta, ecn: u8, mut gso_batch: BytesMut) {
+        while !gso_batch.is_empty() {
+            let datagram = gso_batch.split_to(meta.stride.clamp(1, gso_batch.len()));
             // With one core nothing can be misrouted.
             let _ = self.driver.handle_datagram(now, meta.addr, meta.dst_ip, ecn, datagram);
         }
@@ -355,7 +355,7 @@ impl Port {
         {
             return Ok(());
         }
-        while let Some(transmit) = self.driver.poll_transmit(Instant::now(), &mut self.train) {
+        while let Some(transmit) = self.driver.poll_transmit(Instant::now(), &mut self.gso_batch) {
             if !self.send(transmit)? {
                 break;
             }
@@ -363,12 +363,12 @@ impl Port {
         Ok(())
     }
 
-    /// Sends the train; `false` when the socket is full, and the train waits for its turn.
+    /// Sends the batch; `false` when the socket is full, and the batch waits for its turn.
     fn send(&mut self, transmit: generation_quic::Transmit) -> Result<bool, TargetError> {
         let datagrams = quinn_udp::Transmit {
             destination: transmit.remote,
             ecn: EcnCodepoint::from_bits(transmit.ecn),
-            contents: &self.train,
+            contents: &self.gso_batch,
             segment_size: transmit.segment_size,
             src_ip: transmit.local_ip,
         };
@@ -393,7 +393,7 @@ impl Port {
     pub(super) fn close(&mut self) {
         let now = Instant::now();
         self.driver.close(now, self.key, 0, "done");
-        while let Some(transmit) = self.driver.poll_transmit(now, &mut self.train) {
+        while let Some(transmit) = self.driver.poll_transmit(now, &mut self.gso_batch) {
             if !self.send(transmit).unwrap_or(false) {
                 break;
             }

@@ -25,9 +25,9 @@ pub(super) fn outcomes(command: &Command, reply: &Resp, routes: &Routes, (port, 
     match reply {
         Resp::Error(error) => {
             let code = error.split(' ').next().unwrap_or_default();
-            // The error of the command that has spoiled a block is judged by itself.
-            let is_spoiled = command.role == Role::Exec && error.ends_with("because of previous errors.");
-            let is_expected = UNAVAILABLE.contains(&code) || is_spoiled || (code == "MOVED" && port == Port::Cluster);
+            // The error of the command that has aborted a block is judged by itself.
+            let is_aborted = command.role == Role::Exec && error.ends_with("because of previous errors.");
+            let is_expected = UNAVAILABLE.contains(&code) || is_aborted || (code == "MOVED" && port == Port::Cluster);
             if command.failure == Failure::Never && !is_expected {
                 unexpected();
             }

@@ -1,6 +1,6 @@
 //! Members that stay alive with a full or failed disk.
 
-use generation_node::points;
+use generation_node::failpoints;
 use generation_sim::{Ambush, DiskWeather, Strike};
 
 use super::*;
@@ -103,7 +103,7 @@ fn a_promotion_takes_no_vote_by_outdated_records() {
     lanes.push(admin(&mut sim, node));
     sim.ambush(Ambush {
         node: Some(node),
-        point: Some(points::REPLICA_BEGUN.to_owned()),
+        point: Some(failpoints::REPLICA_BEGUN.to_owned()),
         skip: 0,
         strike: Strike::Freeze,
     });

@@ -64,29 +64,31 @@ fn a_watcher_learns_of_a_split_at_once() {
         setup.node_limits.watch_marks = Duration::from_mins(1);
         let (mut sim, lanes) = cluster_of(&setup, 82, 1, 1);
         let watching = Watching::begin(&mut sim, lanes[0], b"unwritten", [place(0)]);
-        watching.until(&mut sim, |told| !told.is_empty());
+        watching.until(&mut sim, |reported| !reported.is_empty());
         sim.run_for(Duration::from_secs(1));
         configure(&mut sim, lanes[0], REQUEST_SETTING, "to 2");
         let map = until(&mut sim, lanes[0], |map| map.shards.len() == 2);
-        let (told, _) = watching.take(&mut sim);
-        assert_eq!(told.last().unwrap().end_slot, u64::from(map.ranges[1].first));
+        let (reported, _) = watching.take(&mut sim);
+        assert_eq!(reported.last().unwrap().end_slot, u64::from(map.ranges[1].first));
     });
 }
 
 /// Requires a watch from `start` to get the changes of [`write_all`], and no gap.
 fn assert_resumes(sim: &mut Sim, lane: Lane, start: Place) {
     let resumed = Watching::begin(sim, lane, b"key-", [start]);
-    let told = resumed.until(sim, |told| told.iter().any(|told| !told.kind.is_change()));
-    let written = told.iter().take_while(|told| told.kind == NoticeKind::Put);
+    let reported = resumed.until(sim, |reported| {
+        reported.iter().any(|reported| !reported.kind.is_change())
+    });
+    let written = reported.iter().take_while(|reported| reported.kind == NoticeKind::Put);
     let keys: Vec<Vec<u8>> = (0..24).map(|number| format!("key-{number}").into_bytes()).collect();
-    assert!(written.map(|told| &told.key).eq(&keys), "{told:?}");
+    assert!(written.map(|reported| &reported.key).eq(&keys), "{reported:?}");
 }
 
 #[test]
 fn a_watch_resumes_after_the_only_replica_of_its_shard_has_moved_to_another_core() {
     let (mut sim, lanes) = cluster_of(&NodeSetup { shards: 1, ..setup(2) }, 86, 1, 1);
     let watching = Watching::begin(&mut sim, lanes[0], b"key-", [place(0)]);
-    let start = watching.until(&mut sim, |told| !told.is_empty())[0].place;
+    let start = watching.until(&mut sim, |reported| !reported.is_empty())[0].place;
     write_all(&mut sim, &lanes, 0);
     sim.relocate(0, 0, 1);
     eventually(&mut sim, |sim| sim.replicas(0)[1].replica(0).filter(Replica::leads));
@@ -102,7 +104,7 @@ fn a_watch_resumes_after_every_replica_of_its_shard_has_moved() {
         let old = map_of(&mut sim, lanes[0]).shards[0].leader;
         let (holder, witness) = (lanes[old as usize - 1], lanes[old as usize % 3]);
         let watching = Watching::begin(&mut sim, holder, b"key-", [place(0)]);
-        let start = watching.until(&mut sim, |told| !told.is_empty())[0].place;
+        let start = watching.until(&mut sim, |reported| !reported.is_empty())[0].place;
         write_all(&mut sim, &lanes, 0);
         // The new replica gets a snapshot.
         for _ in 0..60 {
@@ -208,8 +210,8 @@ fn a_cache_of_keys_in_shards_that_its_node_lacks_is_invalidated_by_their_changes
         run(sim, writer, &format!("SET {key} 1"));
     }
     for subscriber in [target, by_prefix] {
-        let told = messages(sim, subscriber, 200).join(" ");
-        let mut keys: Vec<&str> = told.split(' ').collect();
+        let reported = messages(sim, subscriber, 200).join(" ");
+        let mut keys: Vec<&str> = reported.split(' ').collect();
         keys.sort_unstable();
         assert_eq!(keys, session_keys());
     }

@@ -1,6 +1,6 @@
 //! Clusters and shards that have lost their majority for good.
 
-use generation_node::points;
+use generation_node::failpoints;
 use generation_proto::cluster::Survivor;
 use generation_sim::{Ambush, Host, Strike};
 
@@ -149,11 +149,11 @@ fn a_recovery_that_loses_power_at_any_point_keeps_the_data() {
     }
     let survivor = sim.disk_image(0);
     let named = [
-        points::SNAPSHOT_WRITTEN,
-        points::SNAPSHOT_RENAMED,
-        points::SNAPSHOT_DURABLE,
-        points::FRAME_WRITTEN,
-        points::REPLICA_BEGUN,
+        failpoints::SNAPSHOT_WRITTEN,
+        failpoints::SNAPSHOT_RENAMED,
+        failpoints::SNAPSHOT_DURABLE,
+        failpoints::FRAME_WRITTEN,
+        failpoints::REPLICA_BEGUN,
     ];
     for (point, skip) in named.into_iter().flat_map(|point| [(point, 0), (point, 3), (point, 6)]) {
         sim.replace_disk(0, survivor.clone());
@@ -275,7 +275,7 @@ fn a_recreated_shard_whose_founder_dies_is_formed_again_without_an_operator() {
     for returns in [true, false] {
         let (mut sim, _) = cluster_of(&in_memory(), 58, 3, 3);
         let lanes = lose_every_shard(&mut sim);
-        ambush(&mut sim, Some(1), Some(points::SNAPSHOT_DURABLE), 0);
+        ambush(&mut sim, Some(1), Some(failpoints::SNAPSHOT_DURABLE), 0);
         order(&mut sim, lanes[0], Verb::Recover, &[]);
         sim.until(|sim| (!sim.is_up(1)).then_some(()));
         let mut lanes = lanes;
@@ -294,7 +294,7 @@ fn a_recreated_shard_whose_founder_dies_is_formed_again_without_an_operator() {
 #[test]
 fn a_static_cluster_in_memory_forms_although_a_founder_dies_over_it() {
     let mut sim = Sim::new(59, Weather::default());
-    ambush(&mut sim, Some(0), Some(points::GROUP_FORMED), 0);
+    ambush(&mut sim, Some(0), Some(failpoints::GROUP_FORMED), 0);
     for _ in 0..3 {
         sim.node(&with_static_list(in_memory()));
     }

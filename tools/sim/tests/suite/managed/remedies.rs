@@ -1,6 +1,6 @@
 //! Faults that all nodes share or that end by themselves, for which nothing is rebuilt. `replace_after` is 10 s.
 
-use generation_node::points;
+use generation_node::failpoints;
 use generation_node::records::records::Cause;
 use generation_proto::diagnostics::{Reason, Report, Topic};
 use generation_sim::runner::{Omission, run};
@@ -59,7 +59,7 @@ fn assert_nothing_rebuilt(sim: &mut Sim, begun: u64) {
 }
 
 fn replicas_begun(sim: &Sim) -> u64 {
-    sim.points_passed()[points::REPLICA_BEGUN]
+    sim.points_passed()[failpoints::REPLICA_BEGUN]
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn a_replacement_is_cancelled_when_the_node_returns() {
         // The first node that begins a new replica gets no further.
         sim.ambush(Ambush {
             node: None,
-            point: Some(points::REPLICA_BEGUN.to_owned()),
+            point: Some(failpoints::REPLICA_BEGUN.to_owned()),
             skip: 0,
             strike: Strike::Freeze,
         });

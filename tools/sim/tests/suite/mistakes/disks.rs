@@ -1,6 +1,6 @@
 //! Disks that are restored from an older copy.
 
-use generation_node::points;
+use generation_node::failpoints;
 use generation_sim::DiskImage;
 
 use super::*;
@@ -51,7 +51,7 @@ fn a_follower_that_was_rolled_back_rejoins_under_a_new_id() {
 fn forming(learners: u64) -> Cluster {
     let mut cluster = Cluster::start(1, setup(3));
     cluster.sim.until(|sim| {
-        let added = sim.points_passed().get(points::LEARNER_ADDED).copied();
+        let added = sim.points_passed().get(failpoints::LEARNER_ADDED).copied();
         (added >= Some(learners)).then_some(())
     });
     cluster

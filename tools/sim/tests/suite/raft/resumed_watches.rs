@@ -24,7 +24,7 @@ fn watch(sim: &mut Sim, lane: Lane, prefix: &[u8], places: &[Place]) -> u64 {
 fn catch_up(sim: &mut Sim, lane: Lane, id: u64) -> (Vec<Place>, Vec<Vec<u8>>) {
     let (mut marks, mut keys) = (Vec::new(), Vec::new());
     sim.until(|sim| {
-        for reply in sim.clients[lane.client].told(lane.key, id) {
+        for reply in sim.clients[lane.client].reported(lane.key, id) {
             for notice in Notice::decode_all(&reply.body).map(Result::unwrap) {
                 match notice.kind {
                     NoticeKind::Mark => marks.push(Place {

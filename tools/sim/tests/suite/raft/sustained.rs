@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use generation_node::{Policy, points};
+use generation_node::{Policy, failpoints};
 use generation_proto::{Operation, RequestOptions, SlotTable, Status};
 use generation_sim::NodeSetup;
 
@@ -154,7 +154,7 @@ impl Load {
         self.cluster
             .sim
             .points_passed()
-            .get(points::SNAPSHOT_SLICE)
+            .get(failpoints::SNAPSHOT_SLICE)
             .copied()
             .unwrap_or(0)
     }

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use generation_node::points;
+use generation_node::failpoints;
 use generation_node::raft::runtime::{ambient, within};
 use generation_proto::{Consistency, Operation, RequestOptions, Status};
 use generation_sim::{Ambush, Host, Kill, Sim, Strike};
@@ -21,7 +21,11 @@ pub(super) fn roles(cluster: &mut Cluster) -> [usize; 3] {
 /// A founder lost power between creating its replica and bootstrapping the group. Nobody bootstrapped it afterwards.
 #[test]
 fn a_founder_dies_before_it_forms_its_group() {
-    for point in [points::GROUP_FORMED, points::REPLICA_BEGUN, points::FRAME_SYNCED] {
+    for point in [
+        failpoints::GROUP_FORMED,
+        failpoints::REPLICA_BEGUN,
+        failpoints::FRAME_SYNCED,
+    ] {
         let mut cluster = Cluster::start(1, setup(3));
         cluster.sim.ambush(Ambush {
             node: Some(0),

@@ -57,7 +57,7 @@ fn victims(machine: &mut Machine) -> Vec<Victim> {
 #[test]
 fn each_entry_is_in_one_shard_at_once_and_nothing_is_reported() {
     let mut parent = Log::filled();
-    let (told, used_bytes) = (parent.told, parent.machine.shard().used_bytes());
+    let (reported, used_bytes) = (parent.reported, parent.machine.shard().used_bytes());
     let child = divide(&mut parent);
     let shards = [parent.machine.shard(), child.shard()];
     assert_eq!(shards.map(Shard::used_bytes).iter().sum::<u64>(), used_bytes);
@@ -72,7 +72,7 @@ fn each_entry_is_in_one_shard_at_once_and_nothing_is_reported() {
     }
     parent.split(Split::Prune);
     assert!(parent.ownership().is_settled() && child.shard().ownership().is_settled());
-    assert_eq!(parent.told, told);
+    assert_eq!(parent.reported, reported);
     parent.machine.check();
     child.check();
 }

@@ -47,7 +47,7 @@ struct RemoteFeed {
     source: Option<(u64, Instant)>,
     /// The sources that have failed, which chooses the next.
     failures: usize,
-    heard_at: Instant,
+    last_received_at: Instant,
     wanted_at: Instant,
 }
 
@@ -139,7 +139,7 @@ impl RemoteFeeds {
             },
             source: None,
             failures: 0,
-            heard_at: now,
+            last_received_at: now,
             wanted_at: now,
         };
         self.feeds.insert(key, feed);
@@ -188,13 +188,13 @@ impl RemoteFeeds {
             let (database, shard) = key;
             let slots = slots.entry(database).or_insert_with(|| last_slots(database, service));
             let is_silent = |(node, since): (u64, Instant)| {
-                !self.peers.is_alive(node) || since.max(feed.heard_at) + SOURCE_TIMEOUT <= now
+                !self.peers.is_alive(node) || since.max(feed.last_received_at) + SOURCE_TIMEOUT <= now
             };
             if feed.source.is_some_and(is_silent) {
                 feed.fail();
                 silent.push(key);
             }
-            if feed.heard_at + SILENCE <= now {
+            if feed.last_received_at + SILENCE <= now {
                 // A shard that has moved here is watched at this node's replica.
                 if !has_replica(service, own, shard) {
                     self.unserved.insert(key, now + LINGER);
@@ -241,7 +241,7 @@ impl RemoteFeeds {
         keys.extend(self.polls.remove(&peer).into_iter().flat_map(|poll| poll.keys));
         let mut feeds: Vec<_> = keys.iter().filter_map(|key| self.feeds.get_key_value(key)).collect();
         // A full reply leaves out the last ones.
-        feeds.sort_by_key(|(_, feed)| feed.heard_at);
+        feeds.sort_by_key(|(_, feed)| feed.last_received_at);
         let Some(shard) = feeds.first().map(|(_, feed)| feed.place.shard) else {
             return;
         };
@@ -294,7 +294,7 @@ impl RemoteFeeds {
             self.unserved.insert(key, now);
             return self.lose(key, gateway);
         }
-        feed.heard_at = now;
+        feed.last_received_at = now;
         let place = Place {
             shard: notice.shard,
             epoch: notice.epoch,

@@ -90,7 +90,7 @@ impl Exchange {
         self.due = now + if self.is_waiting() { WAITING_HOLD } else { RUNNING_HOLD };
     }
 
-    /// Answers its request from its proxy, if there is news or the time has come. Returns whether it has ended.
+    /// Answers its request from its proxy, if there is new output or the time has come. Returns whether it has ended.
     pub(super) fn advance(
         &mut self,
         connection: ConnectionId,
@@ -141,7 +141,7 @@ impl Exchange {
         }
     }
 
-    /// Answers its request with the news that its direct command is still running.
+    /// Answers its request with a notice that its direct command is still running.
     pub(super) fn report_running(&mut self, service: &mut Service, now: Instant) {
         self.answer(Standing::Open(Outcome::More), ReplyMeta::default(), &[], service);
         (self.last, self.due) = (Outcome::More, now + EXPIRY);

@@ -30,7 +30,7 @@ fn nothing_is_planned_before_there_is_a_cluster() {
         plan.stuck,
         [Stuck {
             about: RecordKey::Config,
-            reason: Reason::NotFounded
+            reason: Reason::NotBootstrapped
         }]
     );
 }

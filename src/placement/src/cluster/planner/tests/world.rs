@@ -345,10 +345,10 @@ impl World {
         let mut moved = 0;
         for (number, leader) in (0..).zip(leaders(&self.cluster, &seen.fit(&self.cluster))) {
             let group = &seen.shards[&number];
-            let heir = leader.filter(|leader| group.voters.contains(leader));
-            if let (Some(heir), Some(leader)) = (heir, group.leader) {
-                moved += usize::from(heir != leader);
-                self.leaders.insert(number, heir);
+            let transfer_target = leader.filter(|leader| group.voters.contains(leader));
+            if let (Some(transfer_target), Some(leader)) = (transfer_target, group.leader) {
+                moved += usize::from(transfer_target != leader);
+                self.leaders.insert(number, transfer_target);
             }
         }
         moved

@@ -112,7 +112,7 @@ fn a_watcher_gets_every_change() {
         let written: Vec<u64> = (0..50).map(|_| cache.put(b"value")).collect();
         cache.sim.run_for(Duration::from_millis(100));
         let mut reported = Vec::new();
-        for reply in cache.sim.clients[watcher.client].told(watcher.key, id) {
+        for reply in cache.sim.clients[watcher.client].reported(watcher.key, id) {
             let notices = Notice::decode_all(&reply.body).map(Result::unwrap);
             reported.extend(
                 notices

@@ -1,7 +1,9 @@
 //! Moments of a split that random faults seldom meet.
 
 use generation_engine::slots::slot_of;
-use generation_node::points::{COPY_WHOLE, REPLICA_GIVEN, SPLIT_COMMITTED, SPLIT_PREPARED, SPLIT_SAVED, SPLIT_STARTED};
+use generation_node::failpoints::{
+    COPY_WHOLE, REPLICA_GIVEN, SPLIT_COMMITTED, SPLIT_PREPARED, SPLIT_SAVED, SPLIT_STARTED,
+};
 use generation_node::raft::replica::Replica;
 use generation_node::records::growth::REQUEST_SETTING;
 use generation_node::records::splits::Splits;

@@ -3,7 +3,7 @@
 //! A connection counts for its address until a request authenticates, and from then on for the identity of its latest request. So the
 //! clients behind a proxy have shares of their own, although they have one address.
 //!
-//! A connection that finds no room gets a *spare* seat. There it is served what needs no credentials, such as a health check, and is closed
+//! A connection that finds no room gets a *spare* permit. There it is served what needs no credentials, such as a health check, and is closed
 //! after that, unless it authenticates as an identity that has room.
 
 use std::net::IpAddr;
@@ -13,50 +13,50 @@ use generation_proto::shares::{Holder, Shares};
 
 use crate::pipe::lock;
 
-/// Spare seats of a listener. A connection that gets none is closed at once.
-const SPARE_SEATS: usize = 64;
+/// Spare permits of a listener. A connection that gets none is closed at once.
+const SPARE_PERMITS: usize = 64;
 
-/// The seats of one listener.
+/// The permits of one listener.
 #[derive(Debug)]
-pub(crate) struct Seats {
+pub(crate) struct ConnectionPermits {
     regular: Mutex<Shares>,
     spare: Mutex<Shares>,
 }
 
-/// A connection's seat. It is free again when this is dropped.
+/// A connection's permit. It is free again when this is dropped.
 #[derive(Debug)]
-pub(crate) struct Seat {
-    seats: Arc<Seats>,
+pub(crate) struct ConnectionPermit {
+    permits: Arc<ConnectionPermits>,
     address: IpAddr,
-    /// `None` on a spare seat.
+    /// `None` on a spare permit.
     holder: Mutex<Option<Holder>>,
 }
 
 /// Whom a request counts for. Every request carries one as an extension.
 #[derive(Debug)]
 pub(crate) struct Tenant {
-    pub(crate) seat: Arc<Seat>,
+    pub(crate) permit: Arc<ConnectionPermit>,
     /// Its identity, once it has authenticated.
     pub(crate) identity: OnceLock<Holder>,
     /// Set if that identity has no room for the connection.
     pub(crate) refusal: OnceLock<()>,
 }
 
-impl Seats {
+impl ConnectionPermits {
     pub(crate) fn new(limit: usize) -> Arc<Self> {
         Arc::new(Self {
             regular: Mutex::new(Shares::new(limit)),
-            spare: Mutex::new(Shares::new(SPARE_SEATS)),
+            spare: Mutex::new(Shares::new(SPARE_PERMITS)),
         })
     }
 
-    /// A seat for a new connection.
-    pub(crate) fn take(self: &Arc<Self>, address: IpAddr) -> Option<Arc<Seat>> {
+    /// A permit for a new connection.
+    pub(crate) fn take(self: &Arc<Self>, address: IpAddr) -> Option<Arc<ConnectionPermit>> {
         let holder = Holder::at(address);
         let is_regular = lock(&self.regular).transfer(None, &holder, false);
         (is_regular || lock(&self.spare).try_take(&holder, 1)).then(|| {
-            Arc::new(Seat {
-                seats: Arc::clone(self),
+            Arc::new(ConnectionPermit {
+                permits: Arc::clone(self),
                 address,
                 holder: Mutex::new(is_regular.then_some(holder)),
             })
@@ -64,7 +64,7 @@ impl Seats {
     }
 }
 
-impl Seat {
+impl ConnectionPermit {
     pub(crate) fn is_spare(&self) -> bool {
         lock(&self.holder).is_none()
     }
@@ -79,27 +79,27 @@ impl Seat {
         if holder.as_ref() == Some(identity) {
             return true;
         }
-        let has_room = lock(&self.seats.regular).transfer(holder.as_ref(), identity, is_administrator);
+        let has_room = lock(&self.permits.regular).transfer(holder.as_ref(), identity, is_administrator);
         if has_room && holder.replace(identity.clone()).is_none() {
-            lock(&self.seats.spare).give_back(&self.address(), 1);
+            lock(&self.permits.spare).give_back(&self.address(), 1);
         }
         has_room
     }
 }
 
-impl Drop for Seat {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         match lock(&self.holder).take() {
-            Some(holder) => lock(&self.seats.regular).give_back(&holder, 1),
-            None => lock(&self.seats.spare).give_back(&self.address(), 1),
+            Some(holder) => lock(&self.permits.regular).give_back(&holder, 1),
+            None => lock(&self.permits.spare).give_back(&self.address(), 1),
         }
     }
 }
 
 impl Tenant {
-    pub(crate) fn new(seat: &Arc<Seat>) -> Arc<Self> {
+    pub(crate) fn new(permit: &Arc<ConnectionPermit>) -> Arc<Self> {
         Arc::new(Self {
-            seat: Arc::clone(seat),
+            permit: Arc::clone(permit),
             identity: OnceLock::new(),
             refusal: OnceLock::new(),
         })
@@ -107,12 +107,12 @@ impl Tenant {
 
     /// Its identity, or else its address.
     pub(crate) fn holder(&self) -> Holder {
-        self.identity.get().cloned().unwrap_or_else(|| self.seat.address())
+        self.identity.get().cloned().unwrap_or_else(|| self.permit.address())
     }
 
     /// Whether the connection ends with this request's response.
     pub(crate) fn must_leave(&self) -> bool {
-        self.refusal.get().is_some() || self.seat.is_spare()
+        self.refusal.get().is_some() || self.permit.is_spare()
     }
 }
 
@@ -122,14 +122,14 @@ mod tests {
 
     #[test]
     fn an_address_that_never_authenticates_leaves_room_for_others() {
-        let seats = Seats::new(256);
-        let idle: Vec<_> = std::iter::from_fn(|| seats.take([192, 0, 2, 1].into())).collect();
+        let permits = ConnectionPermits::new(256);
+        let idle: Vec<_> = std::iter::from_fn(|| permits.take([192, 0, 2, 1].into())).collect();
         assert_eq!(idle.len(), 220 + 56);
-        assert!(!seats.take([192, 0, 2, 2].into()).unwrap().is_spare());
-        // A client behind the same address moves from a spare seat to one of its own.
+        assert!(!permits.take([192, 0, 2, 2].into()).unwrap().is_spare());
+        // A client behind the same address moves from a spare permit to one of its own.
         let last = idle.last().unwrap();
         assert!(last.is_spare() && last.assign(&Holder::Identity("token/b".into()), false) && !last.is_spare());
         drop(idle);
-        assert_eq!((lock(&seats.regular).used(), lock(&seats.spare).used()), (0, 0));
+        assert_eq!((lock(&permits.regular).used(), lock(&permits.spare).used()), (0, 0));
     }
 }

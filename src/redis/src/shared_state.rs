@@ -23,9 +23,9 @@ const SESSION_LAG: Duration = Duration::from_secs(2);
 const MASTER_NAMES: usize = 64;
 const MASTER_NAME_BYTES: usize = 64;
 
-/// The state that the gateways of a node share. Clones are handles to it. Clones are the same board.
+/// The state that the gateways of a node share. Clones are handles to it.
 #[derive(Debug, Clone, Default)]
-pub struct Board(Arc<Inner>);
+pub struct SharedState(Arc<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -45,7 +45,7 @@ struct Inner {
     traffic: Traffic,
 }
 
-impl Board {
+impl SharedState {
     /// The connections that change cores.
     pub fn traffic(&self) -> &Traffic {
         &self.0.traffic

@@ -1,4 +1,4 @@
-//! The procedures that wait for one shard: a line for each identity, and those that are parked because they cannot run yet.
+//! The procedures that wait for one shard: a wait queue for each identity, and those that are parked because they cannot run yet.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -14,10 +14,10 @@ use crate::shard::writer::LOCK_TIMEOUT;
 /// Procedures that wait on a core. Beyond its share of them or of their bytes, an identity is answered `Busy`.
 const MAX_QUEUED: usize = 65_536;
 
-/// How long a procedure may wait in its line.
+/// How long a procedure may wait in its wait queue.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// What waits in all lines of a core.
+/// What waits in all wait queues of a core.
 pub(super) type Total = Rc<Cell<(usize, usize)>>;
 
 struct Waiting {
@@ -38,14 +38,14 @@ impl Waiting {
 }
 
 /// See the module.
-pub(super) struct Lines {
+pub(super) struct WaitQueues {
     /// None is empty.
     ready: Vec<VecDeque<Waiting>>,
     parked: VecDeque<Waiting>,
     total: Total,
 }
 
-impl Lines {
+impl WaitQueues {
     pub(super) const fn new(total: Total) -> Self {
         Self {
             ready: Vec::new(),
@@ -63,7 +63,7 @@ impl Lines {
         self.ready.is_empty() && self.parked.is_empty()
     }
 
-    /// Adds a procedure at the end of its line. It comes back if too many wait.
+    /// Adds a procedure at the end of its wait queue. It comes back if too many wait.
     pub(super) fn push(&mut self, procedure: Queued, limit_bytes: usize) -> Option<Queued> {
         let (requests, bytes) = self.total.get();
         let limit = Load {
@@ -79,7 +79,7 @@ impl Lines {
         };
         let (deadline, claim) = (procedure.arrival + QUEUE_TIMEOUT, Some(claim));
         self.total.set((requests + 1, bytes + procedure.program.len()));
-        self.line_of(&procedure).push_back(Waiting {
+        self.queue_of(&procedure).push_back(Waiting {
             procedure,
             deadline,
             _claim: claim,
@@ -92,16 +92,19 @@ impl Lines {
         let (deadline, claim) = (now + QUEUE_TIMEOUT, None);
         self.total
             .update(|(requests, bytes)| (requests + 1, bytes + procedure.program.len()));
-        self.line_of(&procedure).push_front(Waiting {
+        self.queue_of(&procedure).push_front(Waiting {
             procedure,
             deadline,
             _claim: claim,
         });
     }
 
-    /// The least script time that any of the identities in line has had lately.
+    /// The least script time that any of the waiting identities has had lately.
     pub(super) fn least_work(&self) -> Option<usize> {
-        self.ready.iter().map(|line| account(line).script_work.get()).min()
+        self.ready
+            .iter()
+            .map(|wait_queue| account(wait_queue).script_work.get())
+            .min()
     }
 
     /// The first procedure of that identity. Those before it that are `locked` out are parked.
@@ -122,27 +125,27 @@ impl Lines {
         }
     }
 
-    /// Puts the parked procedures back at the front of their lines.
+    /// Puts the parked procedures back at the front of their wait queues.
     pub(super) fn unpark(&mut self) {
         while let Some(parked) = self.parked.pop_back() {
-            self.line_of(&parked.procedure).push_front(parked);
+            self.queue_of(&parked.procedure).push_front(parked);
         }
     }
 
     /// A procedure that is overdue at `now`; without that, any.
     pub(super) fn pop_overdue(&mut self, now: Option<Instant>) -> Option<Queued> {
         let is_due = |waiting: &Waiting| now.is_none_or(|now| waiting.is_overdue(now));
-        let place = self.ready.iter().position(|line| is_due(&line[0]));
+        let place = self.ready.iter().position(|wait_queue| is_due(&wait_queue[0]));
         let next = place.and_then(|place| self.pop_from(place));
         let next = next.or_else(|| self.parked.take_front_if(|parked| is_due(parked)))?;
         Some(self.dequeued(next))
     }
 
-    fn line_of(&mut self, procedure: &Queued) -> &mut VecDeque<Waiting> {
+    fn queue_of(&mut self, procedure: &Queued) -> &mut VecDeque<Waiting> {
         let place = self
             .ready
             .iter()
-            .position(|line| Rc::ptr_eq(account(line), &procedure.account));
+            .position(|wait_queue| Rc::ptr_eq(account(wait_queue), &procedure.account));
         let place = place.unwrap_or_else(|| {
             self.ready.push(VecDeque::new());
             self.ready.len() - 1
@@ -165,6 +168,6 @@ impl Lines {
     }
 }
 
-fn account(line: &VecDeque<Waiting>) -> &Rc<Account> {
-    &line[0].procedure.account
+fn account(wait_queue: &VecDeque<Waiting>) -> &Rc<Account> {
+    &wait_queue[0].procedure.account
 }
