@@ -6,7 +6,8 @@
 //! - An *entry* is a key with its value, version and expiry. A *log entry* is a batch of commands in the Raft log.
 //! - A value is a *string* or a *collection*: a Redis hash, set, sorted set, list or stream. An element's *rank* is its
 //!   index in its collection.
-//! - A *pinned* entry is never evicted. An entry's *lifetime* is its expiry together with whether it is pinned.
+//! - A *pinned* entry is never evicted. Only a collection can be pinned without an expiry, which is a *lasting* pin. An entry's *lifetime*
+//!   is its expiry together with whether it is pinned.
 //! - Every key maps to one of 16,384 hash *slots*, as in Redis Cluster. A shard owns a range of slots.
 //! - Each write takes the next *position* in its log entry. The log index and the position together are the *version*
 //!   of what it writes.
@@ -1169,6 +1170,8 @@ impl Shard {
         }
     }
 
+    /// Applies a `Touch` command, which sets or removes an expiry without checking limits. Removing the expiry unpins a string, but not a
+    /// collection.
     fn touch(&mut self, version: Version, hash: u64, key: &[u8], expires_at_ms: u64) -> Outcome {
         if !valid_key(key) {
             return Outcome::InvalidSize;
@@ -1281,7 +1284,7 @@ impl Shard {
         Outcome::Applied { version }
     }
 
-    /// Whether a limit refuses an entry of this cost. `old` is the cost of the one that it replaces, and its pin.
+    /// Returns whether a limit refuses a string entry of this cost. `old` has the cost and the pin of the entry that it would replace.
     #[inline]
     fn refuses_entry(&self, old: Option<(u64, Pin)>, cost: u64, is_pinned: bool) -> bool {
         let old_cost = old.map_or(0, |(cost, _)| cost);

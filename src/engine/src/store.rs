@@ -12,7 +12,7 @@
 //! - A *victim* is an entry chosen for removal, by eviction or because it has expired. The leader *offers* it, which
 //!   marks it without removing it: the entry stays readable until the log entry that removes it is applied. A write to
 //!   the entry withdraws the offer. An entry that is not offered is *kept*.
-//! - A *pinned* entry is exempt from eviction.
+//! - A *pinned* entry is exempt from eviction. A pinned string always has an expiry, but a pinned collection need not have one.
 //! - A *use* of an entry is a read or a write that delays its eviction.
 //! - The *census* is the number and total cost of the entries in each database.
 //! - Methods that take a key but no database use the *selected database*, [`Store::database`]. A `Ref` is valid in all
@@ -343,6 +343,7 @@ impl Store {
         self.entries.header(entry).has(PINNED)
     }
 
+    /// Returns whether an entry is pinned and, if so, whether it has an expiry.
     #[inline]
     pub(crate) fn pin(&self, entry: Ref) -> Pin {
         if self.is_pinned(entry) {
@@ -782,7 +783,7 @@ impl Store {
     ) -> Ref {
         self.before_change(entry);
         let flags = self.entries.header(entry).flags();
-        // Without an expiry or a pin, only the bytes of the census change.
+        // If the entry has no expiry and no pin, both before and after the write, only its bytes change in the census.
         let has_lifetime = flags & (EXPIRES | PINNED) != 0 || expires_at_ms | u64::from(is_pinned) != 0;
         if has_lifetime {
             self.census.remove(self.entries.database(entry), flags, old_cost);

@@ -3,7 +3,8 @@
 //! In such a split the child started as a copy of its parent, and *followed* it by replaying the parent's log entries. The parent was then
 //! *sealed*, so that it took no writes until the child had caught up. A shard in either state is *frozen*: it refuses ordinary operations.
 //!
-//! While a child follows, its shard has the parent's index and the parent's offset, and only [`Machine::log_index`] is its own.
+//! A shard's index, from which versions are made, is its log index plus an *index offset*. While a child follows, it uses the parent's
+//! shard index and the parent's offset. Only [`Machine::log_index`] refers to the child's own log.
 
 use super::{Machine, Reply};
 use crate::Outcome;
@@ -12,7 +13,7 @@ use crate::mutants::{Mutant, active};
 use crate::split::{Ownership, Pruning, Split};
 
 impl Machine {
-    /// The index in the parent's log that a child has replayed, while it follows.
+    /// Returns the index of the last entry of the parent's log that this child has replayed, or `None` if it is not following.
     #[must_use]
     pub fn replayed_index(&self) -> Option<u64> {
         let following = self.shard.ownership().following;
@@ -51,7 +52,7 @@ impl Machine {
                 if batch.is_err() && !entry.is_empty() {
                     return Reply::Splitting;
                 }
-                // For this entry it is the parent, but for its own replica ids.
+                // The child applies this entry as if it were the parent, but keeps its own counter of replica ids.
                 let next_replica_id = self.next_replica_id;
                 self.shard.set_ownership(Ownership {
                     following: None,

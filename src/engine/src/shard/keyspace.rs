@@ -4,13 +4,17 @@
 //! database uses the *selected* one. That is database 0, except inside [`Shard::in_database`]. A key's hash depends on
 //! its database, so evictions, expiries and the state hash need not name the database.
 //!
-//! A pinned entry is never evicted. Those with an expiry take at most one [`crate::PINNED_SHARE`]th of the budget,
-//! apart from those of databases with [rules](super::rules) of their own. What does not grow is allowed even above that, so that a cut of the
-//! budget does not keep a lock from being renewed.
+//! A *pinned* entry is never evicted. Pinned entries with an expiry, such as locks, have an *allowance*: the budget divided by
+//! [`crate::PINNED_SHARE`]. The databases share that allowance, except for the [governed](super::rules) ones: each of those has its own if
+//! it evicts, and otherwise no limit on pins. A write that adds nothing is allowed even above an allowance, so that a lock can still be
+//! renewed after a cut of the budget.
 //!
-//! Only a collection can be pinned without an expiry. Such *lasting* pins hold queues. They have a second share of the same size, so that a
-//! full queue leaves room for locks, and no share in a database that would not evict them anyway. A collection that exists can be pinned
-//! at any size, and a unit that takes jobs may grow it beyond the share, so that every queue can be protected and drained.
+//! Only a collection can be pinned without an expiry. Such *lasting* pins keep job queues from being evicted. They have a second allowance
+//! of the same size, so that a full queue leaves room for locks. It does not apply in a database that never evicts entries without an
+//! expiry.
+//!
+//! Two exceptions ensure that every queue can be pinned and drained. An existing collection can be pinned whatever its size, and the
+//! allowances do not limit a unit that takes jobs and writes a pinned collection.
 
 #[cfg(test)]
 mod tests;
@@ -61,12 +65,12 @@ impl Shard {
             .is_some_and(|entry| self.store.is_pinned(entry))
     }
 
-    /// The bytes, by [`Shard::cost`], and the number of pinned entries with an expiry in all databases.
+    /// Returns the total [`Shard::cost`] and the number of the pinned entries with an expiry, in all databases.
     pub const fn pinned(&self) -> (u64, u64) {
         self.store.census().pinned
     }
 
-    /// The bytes and the number of the pinned entries without an expiry in all databases.
+    /// Returns the total [`Shard::cost`] and the number of the pinned entries without an expiry, in all databases.
     pub const fn lasting_pins(&self) -> (u64, u64) {
         self.store.census().lasting
     }

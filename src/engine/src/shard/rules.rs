@@ -9,6 +9,8 @@
 //!   quota. It then has its own eviction lists and, if it evicts, its own allowance for pinned entries.
 //! - A *volatile* database evicts only entries with an expiry.
 //! - An entry is *protected* if its database's policy never evicts it, and *fixed* if it is protected or pinned.
+//! - A *lasting* pin is that of a collection without an expiry. Lasting pins and pins with an expiry have separate *allowances*, which
+//!   limit their total cost. The module `keyspace` describes them.
 //!
 //! # Invariants
 //! - A closed database has no entries here, and gets none.
@@ -58,19 +60,20 @@ pub(super) struct Rules {
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Delta {
     pub(super) bytes: i64,
-    /// To the pinned entries with an expiry.
+    /// Change in the total cost of the pinned entries with an expiry.
     pinned_bytes: i64,
-    /// To the pinned entries without an expiry.
+    /// Change in the total cost of the pinned entries without an expiry.
     lasting_bytes: i64,
     records: i32,
+    /// Change in the number of pinned entries with an expiry. The number of lasting pins has no allowance.
     pinned_records: i32,
 }
 
-/// Whether the shares of pinned entries limit a write.
+/// Whether the allowances for pinned entries apply to a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Shares {
     Enforced,
-    /// The write drains a queue.
+    /// The write takes jobs and writes a pinned collection. It may exceed the allowances, so that a full queue can be drained.
     Waived,
 }
 
@@ -80,12 +83,12 @@ impl Delta {
         self.bytes > 0 || self.records > 0 || self.pinned_bytes > 0 || self.pinned_records > 0 || self.lasting_bytes > 0
     }
 
-    /// Whether it adds bytes only to pinned entries without an expiry.
+    /// Returns whether the pinned entries without an expiry grow, and account for all of the database's growth.
     pub(super) const fn is_of_lasting_pins(self) -> bool {
         self.lasting_bytes > 0 && self.lasting_bytes >= self.bytes
     }
 
-    /// Counts the replacement of one entry by another, each given by its cost and its pin.
+    /// Adds the replacement of entry `old` by entry `new`. Each is given by its cost and its pin, or is `None` if absent.
     pub(super) fn add(&mut self, old: Option<(u64, Pin)>, new: Option<(u64, Pin)>) {
         for (side, sign) in [(new, 1), (old, -1)] {
             let Some((cost, pin)) = side else { continue };
@@ -198,12 +201,12 @@ impl Shard {
         held.reduce(|a, b| (a.0 + b.0, a.1 + b.1))
     }
 
-    /// The bytes of each database's entries, as its quota counts them.
+    /// Returns the total cost of each database's entries, which is what counts against its quota.
     pub fn bytes_by_database(&self) -> [u64; DATABASES as usize] {
         self.store.census().usage.each_ref().map(|usage| usage.bytes)
     }
 
-    /// The bytes of a database's entries that no eviction removes.
+    /// Returns the total cost of a database's entries that cannot be evicted, because of its policy or their pins.
     pub fn unevictable_bytes(&self, database: u8) -> u64 {
         self.protected_in(database).0 + self.kept_by_pins(self.rules.evictable & 1 << database).0
     }
@@ -225,8 +228,8 @@ impl Shard {
         }
     }
 
-    /// Returns the total cost and the number of the pinned entries, apart from those in databases that are
-    /// [protected](Self::protected) as a whole.
+    /// Returns the total cost and the number of the pinned entries that are not also [protected](Self::protected). It is meaningful only
+    /// for a shard that evicts.
     pub fn evictable_pins(&self) -> (u64, u64) {
         match self.protected() {
             Some(_) => self.kept_by_pins(self.rules.evictable),
@@ -244,13 +247,15 @@ impl Shard {
         (protected.0 + pins.0, protected.1 + pins.1)
     }
 
-    /// The bytes and the number of the entries of some databases that only a pin keeps from eviction.
+    /// Returns the total cost and the number of the entries that would be evictable without their pins. `databases` is a mask of databases
+    /// that evict.
     fn kept_by_pins(&self, databases: u16) -> (u64, u64) {
         let (expiring, lasting) = (self.pinned_in(databases), self.lasting_in(databases));
         (expiring.0 + lasting.0, expiring.1 + lasting.1)
     }
 
-    /// The bytes and the number of the pinned entries without an expiry in those of some databases that would evict them.
+    /// Returns the total cost and the number of the pinned entries without an expiry in a mask of `databases`. It skips the databases that
+    /// are volatile or evict nothing, because such entries count as protected there.
     fn lasting_in(&self, databases: u16) -> (u64, u64) {
         if self.lasting_pins().1 == 0 {
             return (0, 0);
@@ -260,7 +265,7 @@ impl Shard {
         lasting.fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1))
     }
 
-    /// The bytes and the number of the pinned entries with an expiry in some databases.
+    /// Returns the total cost and the number of the pinned entries with an expiry in a mask of `databases`.
     pub(super) fn pinned_in(&self, databases: u16) -> (u64, u64) {
         if self.pinned().1 == 0 || databases == u16::MAX {
             return self.pinned();
@@ -313,8 +318,11 @@ impl Shard {
         self.store.set_lists(governed, volatile, evictable);
     }
 
-    /// Why the rules refuse a write that adds this much to each of its databases, if they do. What does not grow is never refused.
-    /// The write `is_applied` already, or is not.
+    /// Returns the reason why the rules refuse a write, if they do. `deltas` is its change of each database, and `is_applied` says whether
+    /// the shard's counts already include it.
+    ///
+    /// It checks the quotas, the allowances for pinned entries unless `shares` waives them, and that the fixed entries fit the shard's
+    /// limits. An amount that does not grow never causes a refusal.
     pub(super) fn refusal(
         &self,
         deltas: impl Iterator<Item = (u8, Delta)>,
@@ -358,7 +366,7 @@ impl Shard {
             {
                 return Some(StepOutcome::PinLimit);
             }
-            // With or without an expiry, a write to a volatile database must fit beside what stays.
+            // Any write to a volatile database must fit beside the fixed entries, even if it has an expiry.
             let added = if evicts_any {
                 (pins.0 + lasting, pins.1)
             } else {

@@ -97,8 +97,9 @@ enum Source {
 struct Touched {
     name: Name,
     hash: u64,
-    /// The version, the cost and the pin of the entry that it had, expired or not.
+    /// Version, cost and pin of the key's entry before the unit wrote it, even if that entry had expired.
     before: Option<(Version, u64, Pin)>,
+    /// The type of value that the key held before.
     was: Was,
     /// How the key's current value came about.
     source: Source,

@@ -9,8 +9,8 @@
 //! effects without checking limits.
 //!
 //! A unit's share of the reserve depends on what it does and on what its client has done, never on the contents of a
-//! value. To *take a job* is to remove an element from a list or a sorted set, or to run a command that the caller
-//! marks as taking. Doing so in a nearly full database earns [credit](super::credits) for putting one job back.
+//! value. To *take a job* is to remove an element from a list or a sorted set, or to run a command that the caller marks as taking. Doing
+//! so in a nearly full database that evicts nothing earns [credit](super::credits) for putting one job back.
 //!
 //! | a unit that | may fill the reserve up to |
 //! |---|---|
@@ -19,8 +19,8 @@
 //! | puts back a job with the credit of its identity | 3/4 |
 //! | schedules a job or stores a result with the credit of its database | 1/2 |
 //!
-//! In a database that evicts, only what is added to pinned collections may use it. No other write may, but for the loads of a restore
-//! that puts back what a full cluster held.
+//! No other write may use the reserve, except those that restore the backup of a full cluster. In a database that evicts, a unit may use
+//! its share only if all of its growth is in collections that are pinned without an expiry.
 
 use super::credits::{Addition, Claimant, Payer};
 use super::{Admission, Claim, Unit};
@@ -75,8 +75,10 @@ impl Shard {
         quota_bytes.saturating_mul(QUOTAS)
     }
 
-    /// The reserve above this shard's part of a database's quota. The other shards of a split may have taken all of that part, so it
-    /// is at least the reserve that goes with the shard's slots.
+    /// Returns the size in bytes of the reserve above this shard's part of a database's quota.
+    ///
+    /// After a split, that part shrinks as the other shards of the split fill up, and can be almost 0. So the reserve is based on the
+    /// larger of that part and the part that is proportional to the shard's slots.
     pub fn reserve_of(&self, database: u8) -> u64 {
         let rule = &self.rules()[usize::from(database)];
         let slots = self.ownership().slots.filter(|_| rule.has_fraction());
@@ -84,7 +86,8 @@ impl Shard {
         Self::quota_reserve(by_slots.max(self.quota(database)))
     }
 
-    /// The most bytes by which a full shard exceeds its budget.
+    /// Returns the most bytes by which a full shard may exceed its budget: the reserve, or the 2 % of slack of a shard that evicts,
+    /// whichever is larger.
     pub fn most_excess(budget_bytes: u64) -> u64 {
         margin_of(budget_bytes).max(budget_bytes / crate::config::SLACK)
     }
@@ -112,8 +115,8 @@ impl Unit {
     /// Returns whether the unit's growth `delta` in database `number` is allowed by the reserve above the quota, and by
     /// the reserve above the budget.
     ///
-    /// Both are false if the unit has no share, if the database evicts, or if other replicas will check the unit's
-    /// effects.
+    /// Both are false if the unit has no share, or if other replicas will check the unit's effects. They are also false if the database
+    /// evicts, unless all of the growth is in collections that are pinned without an expiry.
     pub(super) fn fits_reserves(&self, shard: &Shard, admission: Admission, (number, delta): (u8, Delta)) -> [bool; 2] {
         let parts = self.parts(shard, admission, (number, delta));
         let is_kept = !shard.is_evictable(number) || delta.is_of_lasting_pins();
@@ -193,6 +196,7 @@ impl Unit {
         }
     }
 
+    /// Returns whether the unit takes a job.
     pub(super) fn takes(&self, admission: Admission) -> bool {
         admission.claim == Claim::Taking || self.met.has_taken
     }
