@@ -1,7 +1,11 @@
 //! The coordinator's side of the budget protocol.
 //!
-//! Every core has a [`Coordinator`], but only one that leads the electing Raft group takes *office*. It stores nothing: each office starts
-//! with an empty [`Ledger`], and learns the budgets from the shards' leaders. A *round* plans orders from the ledger, and notifies the nodes.
+//! Every core has a [`Coordinator`], but it is active only on the core that leads the *electing group*: the controller's Raft group, or
+//! that of shard 0 in a cluster without a controller. One period of activity is an *office*, which a `Ballot` identifies. Nothing is
+//! persisted: each office starts with an empty [`Ledger`], and learns the budgets from the reports of the shards' leaders.
+//!
+//! A *round* computes *orders*, which are new budgets for shards, from the ledger. It sends each node a *notice* with the node's budget and
+//! what its shards may borrow. The orders follow in further notices. A *periodic poll* is one with `PollContext::is_periodic` set.
 //!
 //! ```text
 //! no office ── leads ──▶ confirming ── confirmed ──▶ idle ── a round has orders ──▶ confirming ── confirmed: send them ──▶ idle
@@ -22,20 +26,22 @@ use super::{
     Action, Ballot, Draft, Ledger, Message, Notice, Order, PollContext, Report, Round, Tenure, Term, Topology,
 };
 
-/// A round takes time in proportion to the shards. With more than this many, only a periodic poll begins one, and each poll takes a step.
+/// Maximum number of shards for which a round is computed in one poll. With more, only a periodic poll begins a round, and each poll
+/// computes one step of it.
 const SHARDS_AT_ONCE: usize = 1_024;
 
-/// Rounds between two periodic polls. Orders and reports on one node follow each other without any wait, and must not occupy its core.
+/// Maximum number of rounds between two periodic polls. Within one node, orders and reports trigger each other without delay, and would
+/// otherwise monopolize the core.
 const ROUNDS_PER_PERIOD: u32 = 64;
 
-/// How often a round is planned although nothing has changed. It repeats the notices that are at least half as old.
+/// Interval of rounds while nothing changes. A round resends an unchanged notice if it was last sent at least half this time ago.
 const REPEAT_MS: u64 = 1_000;
 
 /// For how long the cluster counts as rebalancing after the last sign of it. It covers the gap between two moves, and the time until the
 /// budget that the last one has freed is lent.
 const REBALANCING_MS: u64 = 3_000;
 
-/// See the module. Times are those of [`PollContext::now_ms`].
+/// The coordinator's state machine. All times are on the clock of [`PollContext::now_ms`].
 #[derive(Debug, Default)]
 pub struct Coordinator {
     term: Option<Term>,
@@ -43,13 +49,15 @@ pub struct Coordinator {
     topology: Option<Topology>,
     /// The nodes that are notified while the topology is not known.
     members: Vec<u64>,
-    /// By node: the spare memory that it has last reported. That changes too often to be a record, so it is kept without an office too.
+    /// The spare memory that each node has last reported. It changes too often to be stored in the cluster's records, so it is tracked
+    /// here, even outside an office.
     spare: BTreeMap<u64, u64>,
     /// Whether an input has changed since the last round began.
     has_changed: bool,
     office: Option<Office>,
 }
 
+/// The state that lasts for one office.
 #[derive(Debug, Default)]
 struct Office {
     ballot: Ballot,
@@ -64,7 +72,7 @@ struct Office {
     rounds: u32,
     /// The round that is being planned in steps, and its input.
     draft: Option<(Draft, Topology)>,
-    /// The reports that have arrived meanwhile, with their senders and times. A round lasts about fifteen polls.
+    /// Reports that arrived while a round was being planned, with their senders and times. Such a round lasts about fifteen polls.
     deferred: Vec<(u64, Vec<Report>, u64)>,
     /// When the last round ended.
     planned_ms: u64,
@@ -122,7 +130,7 @@ impl Coordinator {
         office.rebalancing_until_ms = now_ms + REBALANCING_MS;
     }
 
-    /// Whether `node` has room for a replica of `shard`, as [`Ledger::admit`] decides it. Without an office it has none.
+    /// Returns whether `node` has room for a replica of `shard`, as [`Ledger::admit`] decides it. Returns `false` outside an office.
     pub fn admit_replica(&mut self, topology: &Topology, shard: u16, node: u64, now_ms: u64) -> bool {
         let Some(office) = &mut self.office else { return false };
         self.has_changed = true;
@@ -204,7 +212,8 @@ impl Coordinator {
             office.rounds += 1;
             office.is_urgent = false;
             self.has_changed = false;
-            // Assuming that a live node has no spare memory, where others have some, would evict much of its entries.
+            // If any node has spare memory, wait until every live node has reported its own. Assuming 0 for a node would evict many of its
+            // entries.
             let has_spare = self.spare.values().any(|bytes| *bytes > 0);
             let is_awaited = |node: &u64| has_spare && !self.spare.contains_key(node) && is_alive(*node);
             let Some(recorded) = self.topology.as_ref().filter(|it| !it.nodes.keys().any(is_awaited)) else {
@@ -225,7 +234,8 @@ impl Office {
         now_ms.saturating_sub(self.since_ms)
     }
 
-    /// Sends those of a round's notices that have changed or are due again, and has its orders confirmed.
+    /// Sends the round's notices that have changed or are due again. If the round has orders, it holds them back and requests a
+    /// confirmation of the leadership.
     fn finish_round(&mut self, notices: BTreeMap<u64, Notice>, orders: Vec<(u64, Order)>, now_ms: u64) {
         self.planned_ms = now_ms;
         self.notified.retain(|node, _| notices.contains_key(node));
@@ -271,7 +281,7 @@ fn with_spare(mut topology: Topology, spare: &BTreeMap<u64, u64>) -> Topology {
     topology
 }
 
-/// By node: its budget, and the terms of the shards that it holds.
+/// Builds each node's notice: its budget, and what each of its shards may borrow (`Terms`, which are unrelated to Raft's terms).
 fn notices_of(topology: &Topology, round: &Round, is_rebalancing: bool) -> BTreeMap<u64, Notice> {
     let mut notices: BTreeMap<u64, Notice> = BTreeMap::new();
     for (node, bytes) in &topology.nodes {

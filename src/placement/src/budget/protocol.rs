@@ -1,4 +1,4 @@
-//! What the two state machines of the budget protocol take from their driver, and what they ask of it.
+//! The input and the output of the budget protocol's two state machines. Their *driver* is the code that polls them and performs their I/O.
 
 use super::ledger::{Order, Tenure, Term};
 use super::message::Message;
@@ -10,9 +10,11 @@ pub struct PollContext {
     pub node: u64,
     /// Milliseconds of a monotonic clock.
     pub now_ms: u64,
-    /// Whether periodic work is due, such as a retry. It should be a few times a second, at any interval.
+    /// Whether periodic work, such as a retry, is due in this poll. The driver should set it a few times a second, not necessarily at
+    /// regular intervals.
     pub is_periodic: bool,
-    /// The last nonce of a [`Tenure`]. It must start far from those of the node's other cores and earlier processes.
+    /// The nonce of the last [`Tenure`] that began on this core. Each new one increments it, so its initial value must be far from those of
+    /// the node's other cores and earlier processes.
     pub nonce: u64,
 }
 
@@ -33,12 +35,13 @@ pub enum Action {
         to: u64,
         /// The message.
         message: Message,
-        /// If not, the message can wait for other traffic.
+        /// Whether to send the message at once. Otherwise it may wait to share a packet with other traffic.
         is_urgent: bool,
     },
-    /// Have a majority confirm, from this moment on, that this replica leads, and pass the result to `handle_confirmation` with this
-    /// tenure. A shard's leader must also have applied all that its log holds at this moment.
+    /// Confirm with a majority that this replica still leads, and pass the result to `handle_confirmation` with this tenure.
+    ///
+    /// Only messages sent after this action count. A shard's leader must also have applied every entry that is in its log now.
     ConfirmLeadership(Tenure),
-    /// Begin to move the shard's budget to the ordered one. Every later usage must include the order in its ceiling.
+    /// Begin to change the shard's budget to the ordered one. In every later report, `Usage::ceiling_bytes` must account for the order.
     SetBudget(Order),
 }

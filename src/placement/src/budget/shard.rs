@@ -1,4 +1,7 @@
-//! The side of the budget protocol that a shard's leader has: it reports the shard's usage, and accepts the coordinator's orders.
+//! The shard leader's side of the budget protocol: it reports the shard's usage, and accepts the coordinator's orders.
+//!
+//! An *order* sets the shard's budget. A *tenure* is a period in which one leader reports to one coordinator. It is identified by the
+//! leader's Raft term and a nonce, and each order names the tenure that it is meant for.
 //!
 //! ```text
 //! silent ── leads, and knows a coordinator: draw a nonce ──▶ confirming ── confirmed ──▶ reporting
@@ -15,10 +18,11 @@ use generation_engine::mutants::{Mutant, active};
 
 use super::{Action, Ballot, Message, Order, PollContext, Report, Tenure, Term, Usage};
 
-/// When an unchanged report is repeated. A dormant shard is polled about once a second, and must report each time.
+/// Time after which an unchanged report is repeated. It is below a second, because an idle shard is polled only about once a second and
+/// must report each time.
 const REPORT_AGAIN_MS: u64 = 850;
 
-/// Silence after which a coordinator gives way to one of a lower term, and its last notice no longer counts.
+/// Time without a notice after which a coordinator's last notice expires, and a coordinator with a lower term is accepted.
 pub const COORDINATOR_TIMEOUT_MS: u64 = 3_000;
 
 /// The coordinator that the shards of a core report to.
@@ -35,7 +39,8 @@ impl KnownCoordinator {
         self.ballot
     }
 
-    /// Follows the sender of a notice. Returns `false` if the notice is to be ignored, because a later coordinator is active.
+    /// Adopts the sender of a notice as the coordinator. Returns `false` if the notice must be ignored, because a coordinator with a higher
+    /// term has been heard recently.
     pub fn handle_notice(&mut self, ballot: Ballot, now_ms: u64) -> bool {
         let is_earlier = |known: Ballot| ballot.tenure.term < known.tenure.term;
         if self.ballot.is_some_and(is_earlier) && now_ms < self.heard_ms + COORDINATOR_TIMEOUT_MS {

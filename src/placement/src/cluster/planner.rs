@@ -8,19 +8,29 @@
 //! A core that also serves requests computes the same plan with a [`Round`], in bounded steps. A [`Memo`] skips the
 //! work while nothing changes.
 //!
-//! # What holds
-//! - **One replica at a time**: a shard's targets change by one element, and only where its actual voters are its targets, no change
-//!   of members is under way, and its leader has reported that. There are two exceptions, while the voters are still what they were.
-//!   If the node that was to come is lost, its place goes to another. If the lost node that it was to replace recovers, that one stays.
-//! - **Never a majority lost**: a majority of the old and of the new targets is alive.
-//! - **Nothing on hearsay**: without a majority of nodes nothing is changed, and a dead node's replica is made anew only where
-//!   the shard's own leader has not heard that node either, and it has been dead for [`Config::replace_after_ms`]. The replicas of a live node
-//!   are made anew once it has itself reported [broken storage](super::Storage::Broken) for as long.
-//! - **Bounded**: [`Config::moves_per_node`] and [`Config::moves_total`] bound the replicas on their way, those under way included. Shards that are
-//!   next to empty ([`GroupSeen::bytes`] 0) do not count.
-//! - **It settles**: each step brings targets nearer to what is wanted by an order that only falls (lost replicas, missing ones, leaving
-//!   ones, breaches of the rule of zones, surplus ones, unfairness); with nodes left alone there are no steps after finitely many
-//!   calls.
+//! # Terms
+//! - The *controller* is the Raft group that stores the cluster's metadata as *records*: one for the configuration, one for the controller
+//!   itself, and one for each node and each shard.
+//! - A shard's *targets* are the nodes that should have its replicas, according to its record. Its *voters* are the nodes that actually
+//!   vote in its Raft group. The shard is *settled* when the two are equal.
+//! - A shard's *home* is the node that should lead it while all nodes are healthy.
+//! - A *step* of a plan is one change of one record.
+//! - A node is *dead* while it does not respond, *leaving* while its replicas move away before its removal, and *gone* once it has been
+//!   removed from the cluster for good.
+//!
+//! # Invariants
+//! - **One replica at a time.** A shard's targets change by one node, and only after its leader has reported that the shard is settled and
+//!   no membership change is in progress. There are two exceptions, both only while the voters are still unchanged. If the node that was to
+//!   join is lost, another node takes its place. If the lost node that was to be replaced recovers, it keeps its replica.
+//! - **A majority is never lost.** A majority of the old targets and a majority of the new targets are alive.
+//! - **Failures are confirmed.** Nothing changes unless a majority of nodes is alive. A dead node's replica is replaced only after
+//!   [`Config::replace_after_ms`], and only if the shard's own leader cannot reach the node either. A live node's replicas are replaced
+//!   once the node itself has reported [broken storage](super::Storage::Broken) for that long.
+//! - **Moves are bounded.** [`Config::moves_per_node`] and [`Config::moves_total`] limit the replicas that move at once, including moves in
+//!   progress. Nearly empty shards, whose [`GroupSeen::bytes`] is 0, do not count.
+//! - **Planning converges.** Each step reduces a fault without adding a more important one. In descending importance, the faults are lost
+//!   replicas, missing replicas, replicas on leaving nodes, violations of the spread over zones, surplus replicas, and imbalance. So while
+//!   the nodes do not change, there are no more steps after finitely many calls.
 //! - **A node becomes gone only when no group can still add it.** Nobody contacts a gone node. If a group gave it a
 //!   vote because of an older record, that vote would be lost, and so would a shard with a single replica.
 //! - **Steps are idempotent.** Each applies only to the version of the record that it was planned for.

@@ -1,8 +1,9 @@
-//! Lets the shards that splits have made of one shard share its part of each quota, so that a key has the room that it had before.
+//! Lets the shards that were split from one shard share its part of each quota, so that a split does not reduce the room for any key.
 //!
-//! A *pool* is a run of such shards. Each may hold whatever the others leave of the pool's part. Their leaders learn of each other's
-//! *usage*, the bytes that each database has in a shard, a round trip late. So writes to several of them at once can exceed the pool's part by
-//! what arrives in that time.
+//! A *pool* is a group of up to `MAX_MEMBERS` shards with adjacent slots, which descend from the same shard of the cluster's bootstrap.
+//! Each may hold whatever the others leave of the pool's part. A shard's *usage* is the bytes that each database has in it. The leaders
+//! learn each other's usage one round trip late, so concurrent writes to several shards can exceed the pool's part by what arrives in that
+//! time.
 //!
 //! Not here: the exchange of usage (`generation_node`), and the check before a split ([`quotas`](super::quotas)).
 
@@ -13,7 +14,7 @@ use generation_engine::{DATABASES, Rule};
 /// The most shards of a pool. Each reports its usage to all others.
 pub const MAX_MEMBERS: usize = 16;
 
-/// A shard's part changes in steps of this fraction of the pool's, because each change is a log entry.
+/// Number of steps into which the pool's part is divided. A shard's part changes only by whole steps, because each change is a log entry.
 const STEPS: u64 = 256;
 
 /// The bytes of each database in a shard.
@@ -22,21 +23,22 @@ pub type Usage = [u64; DATABASES as usize];
 /// A pool as one of its shards sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pool {
-    /// The parts of the whole pool and of this shard by their slots, in [units](Rule::UNITS) of a quota.
+    /// The whole pool's part of a quota, in [units](Rule::UNITS). It is proportional to the pool's slots.
     units: u64,
+    /// The part that is proportional to this shard's slots, in the same units.
     own_units: u64,
     /// The other shards, each with the usage that it has last reported.
     others: Vec<(u16, Option<Usage>)>,
 }
 
-/// The units of a quota that go with so many slots. One is added, because even ranges differ by a slot.
+/// Returns the units of a quota that are proportional to this many slots. One is added, because evenly divided ranges can differ by a slot.
 fn units_of(slots: u64) -> u64 {
     let whole = u64::from(Rule::UNITS);
     (slots * whole / u64::from(SLOTS) + 1).min(whole)
 }
 
 impl Pool {
-    /// The pool of `shard`, in a cluster that was founded with `founding` shards and whose shards have these `ranges`.
+    /// Returns the pool of `shard`. `founding` is the number of shards at bootstrap, and `ranges` has the current slots of each shard.
     #[must_use]
     pub fn of(shard: u16, founding: u16, ranges: &[Slots]) -> Option<Self> {
         let own = *ranges.get(usize::from(shard))?;
@@ -76,7 +78,8 @@ impl Pool {
 
     /// The [fraction](Rule::fraction) of a database's quota that this shard may hold. `None`: another shard has yet to report.
     ///
-    /// In a database that `evicts`, the shard always has the part that goes with its slots, and the others make room.
+    /// If the database `evicts`, the result is at least the part that is proportional to the shard's slots. The other shards then evict to
+    /// make room.
     #[must_use]
     pub fn fraction(&self, database: u8, quota_bytes: u64, evicts: bool) -> Option<u16> {
         let mut held = 0_u128;
@@ -92,8 +95,11 @@ impl Pool {
         Some(Rule::fraction(self.units.saturating_sub(taken).max(least)))
     }
 
-    /// By how many bytes a database's usage may change here before the others must hear of it, if the shard has `free_bytes` left.
-    /// Together the shards then use at most half of the free room unnoticed.
+    /// Returns by how many bytes a database's usage may change before the shard must report it. `free_bytes` is the room that the shard has
+    /// left.
+    ///
+    /// The shards' unreported growth then adds up to at most half of the free room. But the result is at least 1/256 of the pool's part, so
+    /// a nearly full pool can exceed its part by that much for each shard.
     #[must_use]
     pub fn tolerance_bytes(&self, quota_bytes: u64, free_bytes: u64) -> u64 {
         let members = self.others.len() as u64 + 1;
