@@ -1,12 +1,14 @@
-//! The [pools](generation_placement::cluster::growth::pools) of the shards that one core leads. The splitter keeps them informed, and
-//! the leaders log the parts that follow from them.
+//! Stores the [pool](generation_placement::cluster::growth::pools) of each shard that this core leads.
+//!
+//! A *pool* is a group of shards that were split from one shard and share its part of each quota. The splitter records the usage that the
+//! other shards report. Each leader computes its own part of a quota from that, and writes it to its log.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use generation_placement::cluster::growth::pools::{Pool, Usage};
 
-/// See the module.
+/// The pool of each shard that this core leads, by shard number.
 #[derive(Debug, Default)]
 pub(crate) struct LedPools(RefCell<BTreeMap<u16, Pool>>);
 
@@ -19,7 +21,7 @@ impl LedPools {
         self.0.borrow_mut().remove(&shard);
     }
 
-    /// Records a shard's usage in the pools of the others.
+    /// Records a shard's usage in every pool that has it as one of its other shards.
     pub(crate) fn note(&self, shard: u16, usage: Usage) {
         for pool in self.0.borrow_mut().values_mut() {
             pool.note(shard, usage);

@@ -6,11 +6,14 @@
 //!         log ◀── order ─── core 0 ◀── core 0 ◀───────┘
 //! ```
 //!
-//! A *periodic pass* measures the shards that are not dormant, and lets the state machines repeat what may have been lost. In other turns
-//! the driver visits only the shards that have input, a budget that is changing, or writes that wait.
+//! Reports and orders between nodes pass through core 0 of both nodes. A *turn* is one iteration of the core's event loop.
+//!
+//! A *periodic pass* is a turn in which the driver measures the shards, and lets the state machines resend what may have been lost. It
+//! skips *dormant* shards, which are idle and have no background work, unless it is a *full pass*. In other turns the driver visits only
+//! the shards that have input, a budget that is changing, or writes that wait for memory.
 //!
 //! # Invariants
-//! - It sets no timer. A periodic pass is made by a turn that happens anyway, such as that of the reactor's tick, whatever its length.
+//! - The driver sets no timer. A periodic pass runs in a turn that happens anyway, such as that of the reactor's tick.
 //! - A turn in which nothing is due costs a few comparisons.
 //!
 //! Not here: the writes that wait for memory (`service::budgets`), and how an order reaches the log (`shard::allotment`).
@@ -36,10 +39,10 @@ use crate::service::{Moment, Service};
 /// The least interval between periodic passes. It is shorter than any tick, so that each tick of an idle core makes one.
 const PASS_INTERVAL: Duration = Duration::from_millis(90);
 
-/// When a pass includes the dormant shards although the core's ticks have not asked for that, so that their reports stay valid.
+/// Time after a full pass from which the next periodic pass is a full one, so that the reports of dormant shards do not time out.
 const FULL_PASS_MS: u64 = REPORT_TIMEOUT_MS / 2;
 
-/// See the module.
+/// Runs the budget protocol for the shards of one core, and for the coordinator if this core is elected.
 pub(super) struct BudgetDriver {
     post: Post,
     source: Source,
@@ -56,7 +59,8 @@ pub(super) struct BudgetDriver {
     next_pass: Instant,
     /// When a pass last included the dormant shards.
     full_pass_ms: u64,
-    /// A round or a standalone shard's cut has another step to make, or more writes may be released.
+    /// Whether another turn is needed at once: the coordinator is still planning, a standalone shard is still lowering its budget, or more
+    /// waiting writes may fit.
     has_more: bool,
 }
 
@@ -185,7 +189,7 @@ impl BudgetDriver {
         }
     }
 
-    /// The shards to visit in this turn. A pass that includes all of the core's shards forgets the others.
+    /// Returns the shards to visit in this turn. A full pass also drops the state of the shards that have left this core.
     fn due_shards(&mut self, service: &mut Service, now: Instant) -> BTreeSet<u16> {
         let (budgets, shards) = service.budgets();
         let mut due = std::mem::take(&mut self.busy);

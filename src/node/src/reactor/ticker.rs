@@ -1,8 +1,9 @@
-//! When a core does its periodic work, all of which shares one wake-up: the *tick*.
+//! Schedules a core's *tick*: the one wake-up that all its periodic work shares.
 //!
-//! A core of a cache with one copy is *calm* while nothing changes in the cluster. The work that involves other nodes then runs only in
-//! *rounds*, which are [`REST_INTERVAL`] apart. They fall on multiples of that on the wall clock, so the messages of all nodes share their
-//! packets and acknowledgements. Clocks that differ cost only that saving.
+//! A *round* is a tick that also runs the periodic work that involves other nodes. Normally every tick is a round. In a cache cluster with
+//! one replica per shard, a core is *calm* while nothing changes in the cluster. Its rounds are then [`REST_INTERVAL`] apart, at multiples
+//! of that interval on the wall clock. So all nodes send at the same time, and their messages and acknowledgements share packets. If the
+//! clocks differ, only that saving is lost.
 //!
 //! | pace | ticks | rounds |
 //! |---|---|---|
@@ -22,7 +23,7 @@ pub(super) enum Pace {
     Resting,
 }
 
-/// One tick. A pause of the core counts as no more than [`REST_INTERVAL`].
+/// The times that have elapsed at a tick. Each is capped at [`REST_INTERVAL`], so that a pause of the core does not count in full.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Tick {
     /// The time since the last tick.
@@ -31,16 +32,17 @@ pub(super) struct Tick {
     pub(super) round: Option<Duration>,
 }
 
-/// See the module.
+/// The schedule of one core's ticks and rounds.
 #[derive(Debug)]
 pub(super) struct Ticker {
     interval: Duration,
     last_tick: Instant,
     last_round: Instant,
-    /// The next tick, and what it would be without a rest.
+    /// Time of the next tick.
     next_tick: Instant,
+    /// Time at which the next tick would be if the core were not resting.
     next_usual_tick: Instant,
-    /// Set while the core is calm.
+    /// Time of the next round while the core is calm, and `None` at the usual pace.
     next_round: Option<Instant>,
 }
 
@@ -84,7 +86,8 @@ impl Ticker {
         }
     }
 
-    /// Schedules the tick after the one that began when the wall clock showed `unix_ms`. It shares the wake-up of the next `pings`.
+    /// Schedules the next tick. `unix_ms` is the wall clock at the start of the current one. `pings` is the time of the failure detector's
+    /// next pings: unless the core rests, the tick is moved forward to that time, so that both share one wake-up.
     pub(super) fn schedule(&mut self, pace: Pace, unix_ms: u64, pings: Option<Instant>) {
         let now = self.last_tick;
         let round_ms = REST_INTERVAL.as_millis() as u64;
@@ -101,7 +104,7 @@ impl Ticker {
         };
     }
 
-    /// Returns to the usual pace, at which a tick may be due at once. It does not count as late for that.
+    /// Returns to the usual pace. If a tick is already overdue at that pace, it is scheduled for `now`, so that it is not measured as late.
     pub(super) fn disturb(&mut self, now: Instant) {
         self.next_round = None;
         self.next_tick = self.next_tick.min(self.next_usual_tick.max(now));

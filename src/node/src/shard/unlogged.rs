@@ -4,7 +4,8 @@
 //! are not encoded, and they have no undo log, so an entry is final as soon as it has been executed.
 //!
 //! # Invariants
-//! - The [writer is idle](Writer::is_idle) when an entry begins, so no write overtakes one in the backlog or meets a locked slot.
+//! - The [writer is idle](Writer::is_idle) when an entry begins. So no write overtakes one in the *backlog*, the writer's queue of waiting
+//!   writes, and none finds its slot locked by a procedure.
 //! - Each entry has the next index. Watchers are shown an entry only when it is complete, and no write is added to it afterwards.
 //! - A write that needs more [evictions](super::evictions) than one entry allows goes to the backlog, together with the writes after it.
 
@@ -43,7 +44,7 @@ impl<K: From<Origin>> Unlogged<'_, K> {
         self.writer.begin_unlogged();
     }
 
-    /// Evicts, in the entry that has been begun, what exceeds a budget that is `cut_bytes` smaller.
+    /// Evicts entries as if the budget were `cut_bytes` smaller. The evictions become part of the entry that has been begun.
     pub(super) fn trim(&mut self, cut_bytes: u64) {
         let mut entry = self.writer.unlogged(self.machine, self.history.as_deref_mut());
         entry.trim(cut_bytes);
@@ -101,6 +102,7 @@ impl<K: From<Origin>> Unlogged<'_, K> {
         }
     }
 
+    /// Publishes the changes of the executed entries to watchers.
     fn show(&mut self) {
         if let Some(history) = &mut self.history {
             history.follow(self.machine);

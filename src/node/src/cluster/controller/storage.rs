@@ -1,8 +1,10 @@
 //! Measures for how long each live node has been unable to write to its disk, which decides when its replicas are rebuilt.
 //!
 //! # Invariants
-//! - A hang does not count while most live nodes have one, as when their shared storage stalls. Its time starts when most work again.
-//! - A hang that is over has no duration, although its node stays unfit for a moment. If it returns meanwhile, its time goes on.
+//! - A hung disk is not timed while more than half of the live nodes have one, as when their shared storage stalls. Its timer starts from 0
+//!   once that is no longer so.
+//! - A node whose disk has stopped hanging stays unfit for a moment, during which its fault is reported with a duration of 0. Its timer
+//!   keeps running, so a hang that returns in that time counts from the start of the first.
 
 use std::time::Instant;
 
@@ -12,10 +14,10 @@ use generation_placement::cluster::{NodeSeen, Observed, Storage};
 
 use super::stalls::Stalls;
 
-/// See the module.
+/// The controller's timers for the storage faults of nodes.
 #[derive(Debug, Default)]
 pub(super) struct StorageFaults {
-    /// By node, whether it only lacks space.
+    /// A timer for each node that cannot write. The flag is true if the disk is full, and false if it has failed or hangs.
     unwritable: Stalls<u64, bool>,
 }
 
@@ -24,7 +26,7 @@ impl StorageFaults {
         self.unwritable.clear();
     }
 
-    /// Sets the storage of the nodes in `seen`, by the `fitness` that node `own` has found.
+    /// Sets `storage` for each node in `seen`. `own` is the id of this node, and `fitness` is its view of all nodes' disks.
     pub(super) fn observe(&self, own: u64, fitness: &Fitness, seen: &mut Observed, now: Instant) {
         let fault_of = |id: u64, node: &NodeSeen| {
             let fault = if id == own {

@@ -1,13 +1,14 @@
 //! Decides whether a node is *starved*: it runs, but waits for a processor much of the time, as on an oversubscribed machine.
 //!
-//! A core measures by how much its ticks are late, which takes no timer of its own. Waits that recur exactly with the ticks go unnoticed.
+//! A *wait* is the time by which a core's periodic tick is late because the core had no processor. Measuring that needs no additional
+//! timer, but misses stalls that always fall between two ticks.
 //!
 //! # Invariants
-//! - A core's own work is no wait. An overloaded leader would only pass its overload on.
-//! - One pause is no starvation, however long it is.
-//! - A node is starved only beside a majority of nodes that wait much less.
+//! - Time that a core spends on its own work is not a wait. Moving leaders off an overloaded node would only move the overload.
+//! - A single pause never makes a node starved, however long it is.
+//! - A node counts as starved only if more than half of the other nodes have low waits.
 //!
-//! Pure: time is an argument.
+//! The module reads no clock: the time is an argument.
 
 use std::time::{Duration, Instant};
 
@@ -22,8 +23,9 @@ const WINDOW: Duration = Duration::from_secs(4);
 /// The most that one wait counts for.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
-/// Waits are [`CpuWait::Raised`] from one part in so many of a window, and [`CpuWait::High`] from one in so many of two windows in a row.
+/// The level is [`CpuWait::Raised`] if the waits take at least one part in this many of a window.
 const RAISED_PARTS: u32 = 8;
+/// The level is [`CpuWait::High`] if the waits take at least one part in this many of each of two consecutive windows.
 const HIGH_PARTS: u32 = 3;
 
 /// Sums the waits of one core.
@@ -39,7 +41,7 @@ pub(crate) struct WaitMeter {
 }
 
 impl WaitMeter {
-    /// Takes in a tick for which the core has waited for `wait`. Returns the level if it has changed.
+    /// Records a tick for which the core has waited `wait`. Returns the new level if this ends a window and changes the level.
     pub(crate) fn observe(&mut self, now: Instant, wait: Duration) -> Option<CpuWait> {
         let before = self.ticked_at.replace(now)?;
         let counted = wait.min(MAX_WAIT);
@@ -71,7 +73,7 @@ impl Starvation {
     /// Whether the node is starved, given the level of its worst core, and for each other node whether its waits are raised.
     pub(super) fn judge(&mut self, now: Instant, own: CpuWait, others: impl Iterator<Item = bool>) -> bool {
         let is_starved = self.starved_until.is_some_and(|until| now < until);
-        // A node at the threshold does not move leaders back and forth.
+        // Staying starved has a lower threshold than becoming starved, so that leaders do not move back and forth.
         let least = if is_starved { CpuWait::Raised } else { CpuWait::High };
         let margin = || others.map(|is_raised| if is_raised { -1 } else { 1 }).sum::<i64>();
         if own >= least && margin() > 0 && !active(Mutant::StarvedNodeLeads) {

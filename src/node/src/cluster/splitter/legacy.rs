@@ -11,7 +11,8 @@ use super::message::{Ask, Reply};
 use super::{PAUSE, Replica, Splitter};
 
 impl Splitter {
-    /// Has a child serve that an earlier release has copied, once its parent has committed the split. Runs while this replica leads it.
+    /// Activates the child of a copying split once its parent has committed the split. Returns early if this replica stops leading the
+    /// child.
     pub(super) async fn finish_copy(self: &Rc<Self>, shard: u16, replica: &Replica) {
         while replica.leads()
             && let Some((attempt, _)) = replica.ownership().following

@@ -1,8 +1,11 @@
-//! Has the leaders of a [pool](generation_placement::cluster::growth::pools) report their usage to each other, so that each can log its
-//! part of the quotas.
+//! Exchanges usage between the leaders of a [pool](generation_placement::cluster::growth::pools), so that each can compute its part of the
+//! quotas.
 //!
-//! A leader reports at once when its usage has changed by more than the pool tolerates, and otherwise seldom. The reply carries the other
-//! shard's usage, so a new leader is informed after one round trip. A report wakes no quiesced group.
+//! A *pool* is a group of shards that were split from one shard and share its part of each quota. A shard's *usage* is the bytes that each
+//! database has in it.
+//!
+//! A leader reports at once when its usage has changed by more than `Pool::tolerance_bytes`, and otherwise at long intervals. The reply
+//! carries the other shard's usage, so a new leader knows all of them after one round trip. A report does not wake a quiesced Raft group.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,7 +20,7 @@ use openraft_rt::{AsyncRuntime as _, Instant as _};
 use super::message::{Ask, Reply};
 use super::{Replica, Splitter};
 
-/// The least time between two looks at the usage, which follow the log.
+/// Minimum time between two checks of the usage. A check follows each advance of the applied index, or a timeout.
 const LOOK_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The time after which a shard that has not answered is asked again.
@@ -34,7 +37,8 @@ fn usage_of(replica: &Replica) -> Usage {
 }
 
 impl Splitter {
-    /// Whether a shard has come out of a split, and shares a quota with the others that have.
+    /// Returns whether a shard must exchange usage: it has taken part in a split that `view` already shows, a sharded database has a quota,
+    /// the cluster's format supports pools, and the journal has not stopped.
     pub(super) fn has_pool(&self, view: &View, shard: u16, replica: &Replica) -> bool {
         let agreement = &self.parts.agreement;
         agreement.databases.has_sharded_quota()
@@ -46,7 +50,8 @@ impl Splitter {
                 .is_some_and(|slots| view.splits.ranges.get(usize::from(shard)) == Some(&slots))
     }
 
-    /// Keeps a leader's pool informed, until the leadership or the cluster's shards change.
+    /// Exchanges usage with the other shards of the pool, until this replica stops leading, the number of shards changes, or `has_pool`
+    /// becomes false.
     pub(super) async fn share_usage(self: &Rc<Self>, shard: u16, replica: &Replica) {
         let (views, pools) = (&self.parts.placement.views, &self.parts.agreement.databases.pools);
         let view = views.get();
@@ -84,7 +89,7 @@ impl Splitter {
         pools.remove(shard);
     }
 
-    /// Tells another shard's leader the usage of `shard`, and records that one's. Returns whether it has answered.
+    /// Sends the `usage` of `shard` to the leader of `other`, and records the usage in the reply. Returns whether it got one.
     async fn report_usage(self: &Rc<Self>, shard: u16, other: u16, usage: Usage) -> bool {
         let ask = Ask::Usage(shard, usage);
         let reply = Runtime::timeout(CHANGE_INTERVAL, Box::pin(self.ask_leader(other, 0, &ask))).await;

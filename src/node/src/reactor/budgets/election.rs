@@ -1,4 +1,7 @@
-//! Decides which core coordinates the budgets, and from where it takes the topology.
+//! Decides which core is the coordinator of the memory budgets, and builds its *topology*: each node's budget, and the nodes that hold each
+//! shard.
+//!
+//! A *managed* cluster has a controller, which stores the placement in records. A *static* cluster has only the nodes' configuration files.
 //!
 //! | node | coordinator | topology |
 //! |---|---|---|
@@ -14,13 +17,14 @@ use generation_placement::budget::{Coordinator, Term, Topology};
 use crate::service::Service;
 use crate::shard::local::LocalShards;
 
-/// All that a topology depends on. Building one takes time in proportion to the shards, so that is done only when this changes.
+/// The inputs from which the topology was last built. Building it takes time in proportion to the number of shards, so it is rebuilt only
+/// when they change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Source {
     term: Option<Term>,
     /// The versions of a managed cluster's newest records, and of the view that lists its nodes.
     versions: Option<[u64; 2]>,
-    /// Without records: the budget of each node, once it is known.
+    /// In a static cluster or a standalone node: the memory budget that every node has, once it is known.
     node_bytes: Option<u64>,
 }
 
@@ -47,7 +51,7 @@ impl Source {
             Some(_) if group.is_some() => None,
             Some(agreement) => {
                 let known = last.node_bytes.filter(|_| last.term == term);
-                // While the files differ, the nodes keep the budget that the shards have among them.
+                // While the nodes' configuration files disagree, derive the nodes' budget from the budgets that the shards already have.
                 let kept = || Some(agreement.nearest_file_budget(coordinator.ledger()?.total_bytes(shards.count())?));
                 agreement.decided_budget().or(known).or_else(kept)
             }

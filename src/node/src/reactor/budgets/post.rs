@@ -14,7 +14,7 @@ use generation_placement::budget::{Message, Tenure};
 use super::election::coordinating_core;
 use crate::service::Service;
 
-/// The inputs that may wait before messages of other nodes are dropped. Their senders repeat them.
+/// Number of queued inputs from which messages of other nodes are dropped. Their senders repeat them.
 const MAX_INPUTS: usize = 4_096;
 
 /// Something that waits for the driver's next turn.
@@ -23,7 +23,7 @@ pub(in crate::reactor) enum Input {
     Peer(u64, Bytes),
     /// A node's message for this core.
     Message(u64, Message),
-    /// Whether the leadership of a shard, or without one that of the coordinator, has been confirmed.
+    /// The result of confirming a leadership: that of the given shard, or that of the coordinator if the shard is `None`.
     Confirmation(Option<u16>, Tenure, bool),
 }
 
@@ -49,7 +49,7 @@ impl Inbox {
     }
 }
 
-/// See the module.
+/// Routes the budget messages of one core.
 pub(in crate::reactor) struct Post {
     pub(in crate::reactor) env: Env,
     pub(in crate::reactor) peers: Peers,
@@ -57,7 +57,8 @@ pub(in crate::reactor) struct Post {
 }
 
 impl Post {
-    /// Sends a message of node `from`, which is this one. One that is not urgent travels with other traffic.
+    /// Sends a message from this node, whose id is `from`, to node `to`. Unless it is urgent, it may wait to share a packet with other
+    /// traffic.
     pub(super) fn send(&self, service: &mut Service, from: u64, to: u64, message: &Message, is_urgent: bool) {
         let payload = message.encode();
         if to == from {
@@ -76,7 +77,8 @@ impl Post {
         }
     }
 
-    /// Passes mail to a core. If that is this one, the mail is queued or sent on.
+    /// Passes a message to `core`. If that is this core, an inbound message is queued for the driver, and an outbound one is sent to its
+    /// node.
     pub(super) fn pass(&self, service: &mut Service, core: u16, mail: BudgetMail) {
         match mail {
             _ if core != self.env.core() => service.post(core, MeshMessage::Budget(mail)),
@@ -88,7 +90,7 @@ impl Post {
             BudgetMail::Outbound { to, payload, is_urgent } => {
                 let send = if is_urgent { Peers::send } else { Peers::send_along };
                 let to = PeerId { node: to, core: 0 };
-                // What is lost is repeated.
+                // A failure can be ignored, because the protocol repeats lost messages.
                 let _ = send(&self.peers, to, CONTROLLER, Kind::Budgets.code(), payload);
             }
         }

@@ -1,7 +1,8 @@
 //! Serves the changes of this core's shards to the Redis listeners of nodes that have no replica of them.
 //!
-//! A *poll* names a position for each of some databases and shards. It is answered as soon as any of those has advanced, or after
-//! [`WAIT`]. Nothing is kept between two polls, so the next may go to another replica, and a node that stops polling costs nothing.
+//! A *poll* is a long-polling request with a list of *positions*. Each names a database, a shard, and the version up to which the sender
+//! has received their changes. The poll is answered as soon as any position can advance, or after [`WAIT`]. No state is kept between two
+//! polls, so the next may go to another replica, and a node that stops polling costs nothing.
 //!
 //! # Peer message
 //! [`Kind::Changes`](generation_peers::Kind::Changes), from format 11 on. Numbers are little-endian.
@@ -86,7 +87,7 @@ struct Poll {
     shards: BTreeSet<u16>,
     answer: Answer,
     deadline: Instant,
-    /// It may have something to reply.
+    /// Whether the poll must be examined: it is new, one of its shards has applied entries, or its deadline has passed.
     is_due: bool,
 }
 
@@ -112,7 +113,7 @@ impl Polls {
         self.has_due || self.mailbox.as_ref().is_some_and(has_arrivals)
     }
 
-    /// Takes on the polls that have arrived. Returns their shards.
+    /// Moves newly arrived polls from the mailbox to the waiting ones. Returns the shards that they name.
     pub(super) fn take_arrivals(&mut self, now: Instant) -> BTreeSet<u16> {
         let mut polled = BTreeSet::new();
         for request in self.mailbox.iter().flat_map(|mailbox| mailbox.polls.take()) {
@@ -147,7 +148,8 @@ impl Polls {
         }
     }
 
-    /// Answers the polls that are due, until about `scan` changes have been examined. The core's tables have `known` shards.
+    /// Examines the polls that are due, and answers those that have advanced or timed out. It stops after scanning about `scan` changes.
+    /// `known` is the number of shards that this core knows of, and any other shard is reported as gone.
     pub(super) fn serve(&mut self, shards: &mut LocalShards, known: usize, scan: usize, now: Instant) {
         if !std::mem::take(&mut self.has_due) {
             return;
@@ -169,7 +171,7 @@ impl Polls {
 }
 
 impl Poll {
-    /// Its reply at present, and whether that takes any position further or reports a shard as gone.
+    /// Builds the reply from the shards' current histories. Also returns whether it advances any position or reports a shard as gone.
     fn reply(&self, shards: &mut LocalShards, known: usize, scan_left: &mut usize, now: Instant) -> (Bytes, bool) {
         let (mut reply, mut body) = (BytesMut::new(), BytesMut::new());
         let (mut watcher, mut has_advanced) = (listener(), false);
@@ -217,7 +219,7 @@ impl Poll {
     }
 }
 
-/// A watcher that wants what a Redis listener does. It only selects and encodes changes, and nothing is sent to its sink.
+/// Returns a watcher with the options of a Redis listener's watch. It only selects and encodes changes, and nothing is sent to its sink.
 fn listener() -> Watcher {
     Watcher {
         sink: Sink::Core { core: 0, number: 0 },

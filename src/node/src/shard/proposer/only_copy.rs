@@ -1,7 +1,8 @@
 //! Lets the only replica of a cache's shard apply a turn's writes at once, as a standalone shard does.
 //!
-//! This is the short way, for a shard at which nothing else waits. Procedures, expiries and writes that had to wait are executed in an
-//! open entry, which [`Proposer::close`] commits without the log too. Only changes of the configuration are always logged.
+//! This is the fast path, for a shard in which no other work is waiting. Procedures, expiries and writes that had to wait take the normal
+//! path: they are executed in the proposer's open entry, which [`Proposer::close`] then also commits without the log. Only changes of the
+//! configuration are always logged.
 
 use generation_engine::Command;
 use generation_engine::batch::Operation;
@@ -52,7 +53,7 @@ impl<K: From<Origin>> Proposer<K> {
         self.writer.entry_bytes = cx.replica.entry_bytes();
         state.write_unlogged(|machine, history| {
             let shard = machine.shard_mut();
-            // Every cache has a format with these edits.
+            // Every cache cluster uses a format that supports editing long strings page by page.
             shard.set_page_edits(true);
             hashes.clear();
             hashes.extend(commands.iter().map(|(_, command)| shard.command_hash(command)));

@@ -1,11 +1,12 @@
-//! Keeps the index of a cache's shard from overtaking the wall clock.
+//! Limits the rate of a cache shard's entries, so that its versions keep rising if the shard is lost and recreated.
 //!
-//! A lost shard restarts at the *clock's index* ([`Version::clock_index`]), which grows by 64 each millisecond. Versions therefore keep
-//! rising only if no shard's index passes it. A shard without a log could do so, because it can execute an entry in a few microseconds.
+//! A version starts with the index of the entry that wrote it. A lost shard is recreated at the *clock's index* ([`Version::clock_index`]),
+//! which is derived from the wall clock and grows by 64 each millisecond. Versions therefore keep rising only if no shard's index overtakes
+//! the clock's. A shard without a log could overtake it, because it can execute an entry in a few microseconds.
 //!
-//! A shard that is at least a millisecond behind the clock's index never waits. Any other begins entries at half the clock's rate, so the
-//! clock gains on it. Writes that arrive in between share the next entry. The wait is measured on the monotonic clock, so a shard that a
-//! restore or a step of the wall clock has put far ahead waits no longer.
+//! A shard that is more than a millisecond behind the clock's index never waits. Any other begins entries at no more than half the clock's
+//! rate, so that the clock catches up. Writes that arrive in between share the next entry. The wait is measured on the monotonic clock, so
+//! it is equally short for a shard that a restore or a step of the wall clock has put far ahead.
 
 use std::time::{Duration, Instant};
 

@@ -1,11 +1,13 @@
 //! Follows the changes of the shards of which this node has no replica, by [polls] at other nodes.
 //!
-//! A *feed* is the changes of one database in one shard. It starts at the shard's leader, and stays with a replica until that fails. The
-//! next replica goes on from the same position, so a failover or a move of the shard loses no change.
+//! A *feed* is the stream of changes of one database in one shard. Its *source* is the node that serves it: first the shard's leader, and
+//! another replica whenever the source fails. A new source continues from the same position, so a failover or a move of the shard loses no
+//! change that the new source still has in its history.
 //!
 //! # Invariants
-//! - At most one poll for each core of another node counts. It carries all feeds that use that core.
-//! - A feed that has not been answered for [`SILENCE`] is reported to the gateway as missed.
+//! - At most one poll is current for each core of another node, and it carries all feeds that this core serves. The reply to a poll that
+//!   has been replaced is ignored.
+//! - A feed that gets no answer for [`SILENCE`] is dropped. If it had started, the gateway is notified that changes were missed.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,8 +31,9 @@ use crate::shard::group::GroupContext;
 /// The least time between the starts of two polls at one core. The changes of a busy shard come in batches of that time.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// How long a replica may leave a feed unanswered before the next is asked, and how long all may.
+/// Time without an answer after which a feed changes to another source.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time without an answer from any source after which a feed is dropped.
 const SILENCE: Duration = Duration::from_secs(2);
 
 const _: () = assert!(polls::WAIT.as_millis() * 2 < SOURCE_TIMEOUT.as_millis());
@@ -41,11 +44,11 @@ type Key = (u8, u16);
 struct RemoteFeed {
     /// The last slot of the shard that can hold keys of the database.
     last_slot: u16,
-    /// The version is 0 until the first answer.
+    /// The position up to which changes have been received. Its version is 0 until the first answer.
     place: Place,
     /// The node that serves it, and since when.
     source: Option<(u64, Instant)>,
-    /// The sources that have failed, which chooses the next.
+    /// Number of times that a source has failed. It selects the next source among the live replicas.
     failures: usize,
     last_received_at: Instant,
     wanted_at: Instant,
@@ -60,7 +63,7 @@ impl RemoteFeed {
         }
     }
 
-    /// Leaves its source. It gets another with the next tick.
+    /// Records that the source has failed. The feed gets another after the next tick.
     const fn fail(&mut self) {
         self.source = None;
         self.failures = self.failures.wrapping_add(1);
@@ -80,7 +83,7 @@ struct Arrival {
     reply: Option<Bytes>,
 }
 
-/// See the module.
+/// The feeds that this core polls from other nodes.
 pub(super) struct RemoteFeeds {
     peers: Peers,
     feeds: BTreeMap<Key, RemoteFeed>,
@@ -89,7 +92,7 @@ pub(super) struct RemoteFeeds {
     polls: BTreeMap<PeerId, Poll>,
     serial: u64,
     arrivals: Rc<RefCell<Vec<Arrival>>>,
-    /// The feeds that nobody has served, with the time until which they count as unavailable.
+    /// Feeds that were dropped for silence or because of a split, each with the time until which it is not started again.
     unserved: BTreeMap<Key, Instant>,
 }
 
@@ -177,7 +180,8 @@ impl RemoteFeeds {
         }
     }
 
-    /// Gives up the feeds that nobody wants or serves, or whose slots have changed, and moves those whose sources are silent.
+    /// Drops the feeds that are no longer wanted, get no answer, or whose shard's slots have changed. Replaces sources that are dead or
+    /// have timed out.
     pub(super) fn tick(&mut self, gateway: &mut Gateway, service: &Service, now: Instant, is_stopping: bool) {
         self.unserved.retain(|_, until| now < *until);
         let Some(own) = service.groups().map(|context| context.node) else {
@@ -229,7 +233,7 @@ impl RemoteFeeds {
         Some(PeerId { node, core })
     }
 
-    /// Polls a core for `keys` after a pause. It takes over the feeds of the poll that waits there, whose reply is then ignored.
+    /// Polls `peer` for the feeds in `keys`, after `pause`. The new poll replaces any current poll of that peer, and takes over its feeds.
     fn start_poll(
         &mut self,
         peer: PeerId,
@@ -240,7 +244,7 @@ impl RemoteFeeds {
     ) {
         keys.extend(self.polls.remove(&peer).into_iter().flat_map(|poll| poll.keys));
         let mut feeds: Vec<_> = keys.iter().filter_map(|key| self.feeds.get_key_value(key)).collect();
-        // A full reply leaves out the last ones.
+        // A full reply omits the last feeds of the request, so those that have waited longest go first.
         feeds.sort_by_key(|(_, feed)| feed.last_received_at);
         let Some(shard) = feeds.first().map(|(_, feed)| feed.place.shard) else {
             return;
@@ -309,7 +313,7 @@ impl RemoteFeeds {
         }
     }
 
-    /// Keeps the poll that has a feed, if one has, from answering it.
+    /// Removes a feed from the current polls, so that their replies are ignored for it.
     fn leave_polls(&mut self, key: Key) {
         for poll in self.polls.values_mut() {
             poll.keys.remove(&key);
