@@ -8,10 +8,11 @@
 //! delay from the receiver's minimum up, so clients need no change.
 //!
 //! # Invariants
-//! - The parameters that the node sends are unchanged, so it acknowledges a client's packets within 25 ms. Clients judge it by that.
+//! - The parameters that the node sends are unchanged, so it still acknowledges a client's packets within 25 ms, and the client's timeouts
+//!   are unaffected.
 //! - The parameters of a client that does not know the extension are unchanged.
 //!
-//! The probe timeout includes the delay. [`crate::ack_requests`] keeps that from delaying the repair of a lost packet.
+//! QUIC's probe timeout includes the peer's delay, so the node would retransmit a lost packet later. [`crate::ack_requests`] prevents that.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -27,8 +28,9 @@ use quinn_proto::{ConnectionId, Side, TransportError, VarInt};
 /// The longest time for which a client holds an acknowledgement.
 const CLIENT_ACK_DELAY: Duration = Duration::from_millis(400);
 
-/// The ids of the transport parameters. The first is in milliseconds, and the second in microseconds.
+/// Id of the transport parameter `max_ack_delay`, whose value is in milliseconds.
 const MAX_ACK_DELAY: VarInt = VarInt::from_u32(0x0b);
+/// Id of the transport parameter `min_ack_delay`, whose value is in microseconds.
 const MIN_ACK_DELAY: VarInt = VarInt::from_u32(0xff04_de1b);
 
 /// The TLS configuration of a server whose clients delay their acknowledgements.

@@ -1,24 +1,27 @@
 //! Asks a client for an immediate acknowledgement where the node cannot wait for a [delayed](crate::ack_delay) one.
 //!
-//! quinn-proto has no call that sends `IMMEDIATE_ACK`. A *request* is therefore a few packets with a `PING` each: together with the data
-//! before them, they exceed the number that the client may leave unacknowledged.
+//! quinn-proto has no call that sends `IMMEDIATE_ACK`. A *request* for an acknowledgement is therefore a few packets with a `PING` each.
+//! Together with the data before them, they exceed the number of packets that the client may leave unacknowledged. In this module,
+//! "request" never means the client's request to the store.
 //!
 //! | the node | requests an acknowledgement |
 //! |---|---|
 //! | cannot write for lack of window, or ends a stream | at once |
-//! | has sent several packets, or data that answers no packet | when the usual probe timeout has passed without one |
-//! | has sent one packet in answer to a request | only if the client probes |
+//! | has sent several packets, or data that is not a reply | if none arrives within the probe timeout for QUIC's default delay |
+//! | has sent a reply of one packet | only if the client probes |
 //!
-//! The last row is the common case, and needs no timer. That packet also acknowledges the request, so the client probes if it is lost.
+//! The last row is the common case, and needs no timer. The reply's packet also acknowledges the client's data, so if it is lost, the
+//! client's own probe timeout fires.
 
 use std::time::{Duration, Instant};
 
 use crate::congestion::UNACKNOWLEDGED_PACKETS;
 
-/// QUIC's default delay of acknowledgements. With two round trips, it is the time after which one is requested.
+/// QUIC's default `max_ack_delay`. An acknowledgement is requested after this time plus two round trips.
 const USUAL_ACK_DELAY: Duration = Duration::from_millis(25);
 
-/// Requests for the same data, at doubling intervals. After them quinn-proto's own probe timeout is about as short.
+/// Maximum number of requests for the same data, which are sent at doubling intervals. By then the interval is close to quinn-proto's own
+/// probe timeout.
 const MAX_REQUESTS: u8 = 4;
 
 /// What a connection has sent in one GSO batch.
@@ -26,7 +29,7 @@ const MAX_REQUESTS: u8 = 4;
 pub(crate) enum Sent {
     /// One packet with new data.
     Packet,
-    /// Any other data.
+    /// Several packets, or one long packet without new data, such as a retransmission.
     Data,
     /// A short packet without new data, such as an acknowledgement.
     Other,
@@ -48,10 +51,10 @@ pub(crate) struct AckRequests {
     is_answering: bool,
     /// When data was last sent, until all is acknowledged.
     data_sent_at: Option<Instant>,
-    /// Requests since then.
+    /// Number of requests that have been sent since data was last sent.
     requests: u8,
     due_at: Option<Instant>,
-    /// The packets that the present request still lacks.
+    /// The kind and the number of the pings that remain to be sent for the current request.
     pings: Option<(Ping, u32)>,
 }
 
@@ -95,14 +98,15 @@ impl AckRequests {
         }
     }
 
-    /// Notes a write that was cut short after `written_bytes`. One that took nothing needs no second request for the same data.
+    /// Requests an acknowledgement because a stream write was blocked after `written_bytes`. If it wrote nothing, it does so only if data
+    /// is in flight for which none has been requested yet.
     pub(crate) fn note_blocked(&mut self, written_bytes: usize) {
         if written_bytes > 0 || (self.data_sent_at.is_some() && self.requests == 0) {
             self.request();
         }
     }
 
-    /// Requests an acknowledgement behind what is queued.
+    /// Requests an acknowledgement. The pings are sent after the data that is already queued.
     pub(crate) fn request(&mut self) {
         self.pings.get_or_insert((Ping::Ordinary, UNACKNOWLEDGED_PACKETS));
     }

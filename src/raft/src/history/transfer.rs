@@ -1,11 +1,12 @@
-//! Takes a history along when its replica moves to another core. A shard with one replica has no other from which to fetch it.
+//! Moves a shard's *history*, its recent changes for watchers, to another core together with its replica. A shard with one replica could
+//! not fetch the history from anywhere else.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
 
 use super::{Histories, History, Remembered, Retention};
 
-/// A history that belongs to no core.
+/// A history in transit between two cores, which counts against the memory limit of neither.
 #[derive(Debug)]
 pub(crate) struct Detached {
     shard: u16,
@@ -15,7 +16,8 @@ pub(crate) struct Detached {
 }
 
 impl History {
-    /// Takes it off its core. `None`: a long unit is open, whose changes are not final.
+    /// Detaches the history from its core. Returns `None`, and drops it, if it has changes that are not final: their log entry is not
+    /// committed, or a long unit is open.
     pub(crate) fn detach(mut self) -> Option<Detached> {
         let is_final = self.held.is_empty() && self.beside.is_none() && self.lost.is_none();
         is_final.then(|| Detached {
@@ -28,7 +30,8 @@ impl History {
 }
 
 impl Detached {
-    /// Makes it one of a core's `histories`, within their limit. It is kept for as long as that of a shard which is watched elsewhere.
+    /// Adds the history to a core's `histories`, and frees its oldest changes as far as their limit requires. It is then retained as if
+    /// another replica had just announced that the shard is watched.
     pub(crate) fn attach(self, histories: &Rc<Histories>) -> History {
         let mut history = History::new(self.shard, self.shown, histories);
         for change in &self.changes {

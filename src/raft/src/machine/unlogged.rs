@@ -1,13 +1,14 @@
 //! Writes that the only replica of a cache's shard applies without a log entry.
 //!
-//! An *unlogged entry* is a group of writes with one shard index and no log index. It raises the state's index offset, which is the
-//! difference between the two. A member that joins later gets its writes, and the offset, in a [live snapshot](super::live).
+//! The *shard index* numbers the groups of writes that a shard has applied, and versions are made from it. It is the Raft log index plus
+//! the *index offset*. An *unlogged entry* is a group of writes that takes a shard index but no log index, so it increments the offset. A
+//! member that joins later gets its writes, and the offset, in a [live snapshot](super::live).
 //!
 //! # Invariants
-//! - No other replica can reach this state through the log. The applied membership has one member, the log ends with the applied entry,
-//!   and an entry behind that membership has been purged. Any other replica lacks that entry, so it must be sent a snapshot.
-//! - No unlogged entry follows the start of an image, until the log again shows that the replica is alone.
-//! - The state at a log index changes with each unlogged entry, so the digests that audits compare at that index are dropped.
+//! - No other replica can reach this state through the log. The applied membership has one member, the log ends with the applied entry, and
+//!   the log has been purged beyond that membership's entry. Any other replica lacks a purged entry, so it must be sent a snapshot.
+//! - No unlogged entry is applied while a snapshot is being built, or afterwards unless the conditions above hold.
+//! - The state at a log index changes with each unlogged entry, so the digests that were recorded for comparing replicas are dropped.
 
 use generation_engine::machine::Machine;
 use generation_engine::mutants::{Mutant, active};

@@ -1,10 +1,12 @@
-//! Lets the failure detector take its steps less often while every node answers.
+//! Lets the failure detector run less often while every node answers.
 //!
-//! The core *offers* a rest by naming the time of the next step, which is at most [`REST_INTERVAL`] away. A resting detector still pings at
-//! each step, and the time between two counts as one ordinary interval.
+//! A *step* is one run of the detector, in which it sends its pings. During a *rest*, steps are up to [`REST_INTERVAL`] apart instead of
+//! one ordinary interval, but each gap counts as one ordinary interval of silence. The core *offers* a rest by naming the time of the next
+//! step.
 //!
-//! A node is *overdue* when a ping or a call has gone unanswered for [`GRACE`]. That ends the rest at once: the node's port is probed, and
-//! its silence is counted from the unanswered message, as it would be at the ordinary interval.
+//! During a rest, a node is *overdue* when its next ping or pong, or its reply to a call, is more than [`GRACE`] later than expected. That
+//! ends the rest at once: the node's port is probed, and its silence is counted from the unanswered message, as it would be at the ordinary
+//! interval.
 
 use std::time::{Duration, Instant};
 
@@ -16,11 +18,11 @@ pub const REST_INTERVAL: Duration = Duration::from_millis(250);
 /// How much later than expected an answer may arrive.
 const GRACE: Duration = Duration::from_millis(50);
 
-/// See the module. Nodes are named by their index.
+/// The state of the failure detector's rest. Nodes are identified by their index.
 #[derive(Debug, Default)]
 pub(super) struct Rest {
     offered_until: Option<Instant>,
-    /// The next step, while it rests.
+    /// Time of the next step during a rest, and otherwise `None`.
     until: Option<Instant>,
     /// When each live node becomes overdue.
     deadlines: Timers,
@@ -44,7 +46,8 @@ impl Rest {
         self.offered_until = until;
     }
 
-    /// Takes the offer after a step at which no node was silent, and returns the time of the next step. `nodes` are the live ones.
+    /// Begins or extends a rest, and returns the time of the next step, or `None` if no rest is offered. Call it after a step at which no
+    /// node was silent. `nodes` are the live nodes.
     pub(super) fn begin(&mut self, now: Instant, nodes: impl Iterator<Item = usize>) -> Option<Instant> {
         let until = self.offered_until.filter(|until| now < *until)?;
         if self.until.replace(until).is_none() {
@@ -68,7 +71,7 @@ impl Rest {
         }
     }
 
-    /// Notes a call to a node with this round trip.
+    /// Records that a call was sent to a node whose round-trip time is `rtt`. The node must answer within two round trips and [`GRACE`].
     pub(super) fn called(&mut self, node: usize, now: Instant, rtt: Duration) {
         if self.is_resting() {
             self.deadlines.arm(node as u32, now + GRACE + 2 * rtt);
@@ -79,9 +82,11 @@ impl Rest {
         self.deadlines.pop_due(now).map(|node| node as usize)
     }
 
-    /// The time before which no silence counts: one ordinary `interval` before the first message that can have gone unanswered.
+    /// Returns the earliest time from which a node's silence may be counted, or `None` if there has been no rest.
     ///
-    /// During a rest it is a round ahead. A silence ends the rest before then, so the caller needs no timer of its own.
+    /// After a rest, that is one ordinary `interval` before the first message that can have gone unanswered. During a rest, that message is
+    /// assumed to be [`REST_INTERVAL`] after the next step. An overdue node ends the rest before then, so the caller needs no timer of its
+    /// own.
     pub(super) fn silence_counts_from(&self, interval: Duration) -> Option<Instant> {
         let ahead = self.until.map(|until| until + REST_INTERVAL);
         let asked_at = ahead.or_else(|| self.ended_at?.checked_sub(GRACE))?;
