@@ -1,4 +1,4 @@
-//! One question for all errors of this crate: whether the call that has failed may be repeated.
+//! Classifies the errors of this crate by whether the failed call may be repeated.
 
 use generation_proto::trace::ParseTraceError;
 
@@ -19,7 +19,10 @@ pub trait Retryable {
     /// Whether the same call is safe to make again, and may then succeed.
     ///
     /// It is `false` after a write that may have been executed, and after a refusal that lasts until the data, the configuration or the
-    /// program changes. A block or a pipeline has executed its other commands when one of them answers an error, which this cannot know.
+    /// program changes.
+    ///
+    /// It judges only the command that failed. If that was part of a `MULTI` block or a pipeline, the other commands may have been
+    /// executed, so `true` does not mean that the whole block or pipeline is safe to repeat.
     fn is_retryable(&self) -> bool;
 }
 

@@ -1,11 +1,15 @@
-//! The invalidations of a client's typed caches that the cluster has not confirmed. They are *kept* until they have been delivered.
+//! Stores the invalidations of a client's typed caches that the cluster has not confirmed, for example because of an outage.
+//!
+//! An *invalidation* is the deletion of a cached key, or of all keys with a prefix. It is *kept* here until it has been *delivered*, which
+//! means that the deletion has succeeded. The module `cache::invalidation` delivers them.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// The most keys that are kept, and the most bytes of keys and prefixes.
+/// Maximum number of kept invalidations of single keys.
 const MAX_KEYS: usize = 65_536;
+/// Maximum total length of the kept keys and prefixes.
 const MAX_BYTES: usize = 8 << 20;
 
 /// The most prefixes that are kept. Each read compares its key with all of them.
@@ -24,7 +28,7 @@ pub(super) struct Invalidation {
     pub(super) extent: Extent,
     pub(super) database: u8,
     pub(super) key: Vec<u8>,
-    /// Distinguishes it from a later one of the same key, which its delivery may have preceded.
+    /// Serial number. If the key is invalidated again during a delivery, the number changes, and the newer invalidation stays kept.
     serial: u64,
 }
 
@@ -49,10 +53,10 @@ impl State {
     }
 }
 
-/// See the module.
+/// The kept invalidations of one client.
 #[derive(Debug, Default)]
 pub(super) struct Invalidations {
-    /// Mirrors the state without a lock, because every read of a cache asks.
+    /// Whether any invalidation is kept. Every read of a cache checks this, so it is outside the lock.
     has_any: AtomicBool,
     state: Mutex<State>,
 }
@@ -63,7 +67,7 @@ impl Invalidations {
         !self.has_any.load(Ordering::Acquire)
     }
 
-    /// Returns `false` if there is no room for it.
+    /// Keeps an invalidation for later delivery. Returns `false`, and does not keep it, if that would exceed a limit.
     pub(super) fn keep(&self, extent: Extent, database: u8, key: &[u8]) -> bool {
         let (mut state, name) = (self.lock(), (database, key.to_vec()));
         state.last_serial += 1;
@@ -79,7 +83,7 @@ impl Invalidations {
         true
     }
 
-    /// The invalidation of this key, or else one of a prefix that it has.
+    /// Returns the kept invalidation of this key, or else that of one of its prefixes.
     pub(super) fn of_key(&self, database: u8, key: &[u8]) -> Option<Invalidation> {
         let state = self.lock();
         if let Some(found) = state.keys.get_key_value(&(database, key.to_vec())) {
@@ -104,17 +108,17 @@ impl Invalidations {
         }
     }
 
-    /// Returns whether the caller is to start the one task that delivers them.
+    /// Marks the delivery task as running. Returns `true` if it was not, in which case the caller must start it.
     pub(super) fn begin_task(&self) -> bool {
         !std::mem::replace(&mut self.lock().has_task, true)
     }
 
-    /// Records that the task has ended before its work.
+    /// Records that the delivery task was cancelled, so that another can be started.
     pub(super) fn abandon_task(&self) {
         self.lock().has_task = false;
     }
 
-    /// All of them, for the task. If there are none, the task must end.
+    /// Returns all kept invalidations to the delivery task. If there are none, it marks the task as ended, and the task must return.
     pub(super) fn next_round(&self) -> Vec<Invalidation> {
         let mut state = self.lock();
         let keys = state.keys.iter().map(|found| invalidation(Extent::Key, found));

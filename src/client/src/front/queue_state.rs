@@ -1,6 +1,7 @@
 //! The state that all queues of a client share: the thread that takes, renews and acknowledges jobs, and what is known of each queue.
 //!
-//! That work has its own runtime, connections and write sessions. So it waits for nothing that a caller holds whose thread is computing.
+//! That thread has its own runtime, connections and write sessions. So leases are renewed even while the application blocks its own threads
+//! with computation.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,16 +14,16 @@ use super::runtime_thread::RuntimeThread;
 use super::sessions::Sessions;
 use crate::core::error::ConnectError;
 
-/// The most queues that are remembered. Forgetting one only repeats its warning and its sweep.
+/// Maximum number of queues whose shared state is cached. Forgetting a queue only repeats some work, such as its warning and its sweep.
 const MAX_KNOWN: usize = 4_096;
 
-/// The time between two sweeps of a queue's unused consumers.
+/// Minimum time between two *sweeps* of a queue, which remove the consumers that have no job and have been idle for a minute.
 const SWEEP_INTERVAL: Duration = Duration::from_mins(1);
 
 /// A database and a key.
 type Name = (u8, Arc<[u8]>);
 
-/// See the module.
+/// The background thread of a client's queues, and the cached state of each queue.
 #[derive(Default)]
 pub(super) struct QueueState {
     /// Started by the first worker.
@@ -33,7 +34,7 @@ pub(super) struct QueueState {
 }
 
 impl QueueState {
-    /// The runtime of the thread.
+    /// Returns the runtime of the background thread, which it starts if necessary.
     pub(super) fn runtime(&self) -> Result<Handle, ConnectError> {
         let mut thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner);
         match &*thread {
@@ -65,12 +66,12 @@ pub(super) struct KnownQueue {
 }
 
 impl KnownQueue {
-    /// Returns `true` at its first call.
+    /// Returns whether to log the warning that the queue's jobs can be lost, which is true only at the first call.
     pub(super) fn begin_warning(&self) -> bool {
         !self.has_warned.swap(true, Ordering::Relaxed)
     }
 
-    /// Records the start of a sweep, if one is due.
+    /// Returns whether a sweep is due, and if so records that it has started.
     pub(super) fn begin_sweep(&self) -> bool {
         let mut swept_at = self.swept_at.lock().unwrap_or_else(PoisonError::into_inner);
         let is_due = swept_at.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL);

@@ -1,4 +1,4 @@
-//! [`Retryable`] for the errors of the front.
+//! Implements [`Retryable`] for the errors of the async client.
 
 use super::cache::{CacheError, LoadError};
 use super::config::ConfigError;
@@ -16,7 +16,7 @@ never_retryable!(super::cache::ZstdError);
 
 impl Retryable for DeletePrefixError {
     fn is_retryable(&self) -> bool {
-        // A deletion by prefix is safe to run again, also after a step in doubt.
+        // A deletion by prefix is idempotent, so it may be repeated even if the outcome of its last step is unknown.
         is_transient(&self.error)
     }
 }
@@ -36,7 +36,8 @@ impl<E> Retryable for LoadError<E> {
     fn is_retryable(&self) -> bool {
         match self {
             Self::Loader(_) => false,
-            // A load may have left a placeholder in doubt, which expires.
+            // A write with an unknown outcome can at worst have left a placeholder, the entry that reserves a key during a load. That
+            // expires by itself.
             Self::Cache(CacheError::Request(error)) => error.is_retryable() || is_transient(error),
             Self::Cache(error) => error.is_retryable(),
         }

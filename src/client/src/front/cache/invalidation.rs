@@ -1,9 +1,12 @@
-//! Deletes a cache's keys, and delivers the [invalidations that were kept](crate::front::invalidations) after an outage.
+//! Deletes a cache's keys, and delivers the [invalidations that were kept](crate::front::invalidations) because the cluster did not confirm
+//! them. To *deliver* an invalidation is to retry its deletion.
 //!
 //! # Invariants
-//! - While an invalidation is kept, this client reads and writes none of its keys before it has deleted that key.
-//! - Such a deletion is conditional on a version that was read while the invalidation was kept. So however many callers deliver it, and
-//!   however late their requests arrive, none removes a value that this client has stored afterwards.
+//! - Before this client reads or writes a key that a kept invalidation covers, it deletes that key.
+//! - The deletion of a single key is conditional on a version that was read while the invalidation was kept. So however many callers
+//!   deliver it, and however late their requests arrive, none removes a value that this client has stored afterwards. The background
+//!   delivery of a prefix is unconditional, and may remove such a value.
+//! - An invalidation that the cluster rejects is logged and treated as delivered.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, Weak};
@@ -23,16 +26,19 @@ use crate::front::lease::is_transient;
 use crate::front::lifetime::OnDrop;
 use crate::front::state::Inner;
 
-/// The pause between two rounds of deliveries.
+/// Pause after a round of deliveries in which one has failed.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The deliveries in flight to one shard.
+/// Maximum number of concurrent deliveries to one shard.
 const CONCURRENCY: usize = 64;
 
 /// How often a key may change between its read and its deletion before a delivery fails.
 const MAX_ATTEMPTS: u32 = 8;
 
-/// Deletes all keys with a prefix. A deletion by prefix may skip a placeholder that is filled meanwhile, and a scan does not.
+/// Deletes all keys with a prefix, by scanning for them.
+///
+/// The server's deletion by prefix is not used, because it may skip a key whose placeholder (the entry that reserves the key during a load)
+/// is replaced by the loaded value meanwhile.
 pub(super) async fn delete_all(client: &Client, prefix: &[u8], timeout: Duration) -> Result<(), Error> {
     let record = |meta: &Meta| {
         let mut changes = client
@@ -121,10 +127,12 @@ pub(super) fn deliver_in_background(inner: &Arc<Inner>) {
     }));
 }
 
-/// Holds the client only during a round, so that an outage does not keep a dropped client alive.
+/// Delivers the kept invalidations in rounds, until none is left or the client is closed. It holds a strong reference to the client only
+/// during a round, so that an outage does not keep a dropped client alive.
 async fn deliver_all(inner: Weak<Inner>) {
     while let Some(inner) = inner.upgrade().filter(|inner| !inner.pool.closed.is_raised()) {
-        // By shard, so that one which is down delays no other. A prefix concerns all.
+        // Keys are grouped by shard, so that a failure in one shard does not stop the deliveries to others. Prefixes span all shards, and
+        // form the group `None`.
         let mut groups: BTreeMap<Option<u16>, Vec<Invalidation>> = BTreeMap::new();
         for invalidation in inner.invalidations.next_round() {
             let shard = || inner.route(invalidation.database, &invalidation.key).shard;
@@ -145,7 +153,7 @@ async fn deliver_all(inner: Weak<Inner>) {
     }
 }
 
-/// Stops at the first failure.
+/// Delivers a group of invalidations concurrently, and stops at the first failure.
 async fn deliver_group(inner: Arc<Inner>, group: Vec<Invalidation>) -> Result<(), Error> {
     let deliveries = stream::iter(group).map(Ok);
     deliveries

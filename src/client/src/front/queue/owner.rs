@@ -1,7 +1,10 @@
-//! The *owner* of a delivery: a consumer with a random name, which takes at most one job.
+//! Tracks which worker holds a job, and acknowledges or releases the job in the background.
 //!
-//! Renewing and releasing act on the job that their owner has, so they do nothing once another worker has taken it. All names have the
-//! same length, so a job passes from one consumer to the next without growing.
+//! A *delivery* is one attempt to process a job. Its *owner* is a consumer in the stream's consumer group, which has a random name and
+//! takes at most one job. The owner holds the job for a *lease*, after which another worker may take it unless the lease is renewed.
+//!
+//! Renewing and releasing act on whichever job their owner holds, so they do nothing once another worker has taken it. All names have the
+//! same length, so that passing a job to another consumer needs no more memory in a full queue.
 
 use std::time::Duration;
 
@@ -20,21 +23,23 @@ use crate::front::tasks;
 /// The longest pause after a request that has failed.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// How long after the end of its lease an acknowledgement is still sent. It helps until another worker has taken the job.
+/// Time for which an acknowledgement is retried, in addition to one lease. It is useful until another worker has taken the job.
 const LATE_ACKNOWLEDGEMENTS: Duration = Duration::from_mins(10);
 
-/// See the module. Dropping it gives back a job that it may have taken, unless the program has [received](Owner::hand_over) that.
+/// The owner of one delivery. Dropping it releases any job that it may have taken, unless the application has [received](Owner::hand_over)
+/// the job.
 pub(super) struct Owner {
     pub(super) stream: Stream,
     /// The runtime of the client's queues.
     pub(super) runtime: Handle,
     pub(super) name: String,
+    /// Whether dropping the owner must release a job.
     gives_back: bool,
 }
 
 impl Owner {
     pub(super) fn new(stream: Stream, runtime: Handle) -> Self {
-        // The name with only zeros is that of released jobs.
+        // The name with only zeros is reserved for the consumer that holds released jobs.
         let name = format!("worker:{:016x}", stream.client.inner.random().max(1));
         Self {
             stream,
@@ -55,13 +60,15 @@ impl Owner {
         self.gives_back = true;
     }
 
-    /// Records that the program has its job.
+    /// Records that the application has received the job, so that dropping the owner does not release it.
     pub(super) const fn hand_over(&mut self) {
         self.gives_back = false;
     }
 
-    /// Ends its delivery in a task, which a closing client waits for. Returns the result of the first attempt, which lasts for the client's
-    /// timeout. After an outage the task goes on.
+    /// Acknowledges or releases the job in a background task, which a closing client waits for.
+    ///
+    /// The receiver gets the result of the first attempt, which takes at most the client's timeout. If that attempt fails with a transient
+    /// error, the task keeps retrying.
     pub(super) fn end(&mut self, ending: Ending) -> oneshot::Receiver<Result<bool, CommandError>> {
         self.gives_back = false;
         let (report, first) = oneshot::channel();
@@ -97,7 +104,8 @@ async fn deliver(stream: Stream, owner: String, ending: Ending, report: oneshot:
         let was_closing = inner.closing.is_raised();
         let result = stream.end(&owner, &ending).await;
         if !was_closing && result == Err(Error::from(NotSent::Closed).into()) {
-            // It has found no session. The next attempt needs none.
+            // The client began to close during the attempt, which therefore got no write session. A closing client sends the next attempt
+            // without one.
             continue;
         }
         let goes_on = result.as_ref().is_err_and(is_transient) && Instant::now() < deadline;

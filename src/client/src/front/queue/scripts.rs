@@ -30,11 +30,15 @@ end
     };
 }
 
-/// Moves delayed jobs that are due to the stream, and gives the owner a job whose lease or pause has ended.
+/// Moves the delayed jobs that are due into the stream. Then claims for the owner one job whose lease has expired, or that was released and
+/// whose pause has ended. Jobs that have reached the limit of deliveries go to the dead-letter queue instead.
 ///
-/// Further arguments: the lease in milliseconds, the id from which to look, the key of the delayed jobs, and 1 to remove the consumers that
-/// have had no job and no request for a minute. Returns the number of the job's delivery or 0, and the milliseconds until there is more
-/// to do or -1. One call moves at most 100 jobs or about 1 MiB, and looks at 64 expired ones.
+/// The arguments after those of the prelude are the lease in milliseconds, the stream id at which the search starts, the key of the delayed
+/// jobs, and 1 to remove the consumers that have had no job and no request for a minute.
+///
+/// It returns two numbers. The first is the claimed job's delivery count including this delivery, or 0 if it claimed none. The second is
+/// the time in milliseconds until the script has more work, or -1 if none is scheduled. One call moves at most 100 jobs or about 1 MiB, and
+/// examines at most 64 expired jobs.
 pub(super) const CHECK: &str = concat!(
     prelude!(),
     "
@@ -79,7 +83,7 @@ return {0, 0}
 "
 );
 
-/// Begins the lease of the owner's job anew. Returns whether it still has one.
+/// Renews the lease of the owner's job. Returns 1 if the owner still holds a job, and otherwise removes the owner and returns 0.
 pub(super) const RENEW: &str = concat!(
     prelude!(),
     "
@@ -90,9 +94,11 @@ return 0
 "
 );
 
-/// Gives up the owner's job, and removes the owner. Returns whether it had one.
+/// Releases the owner's job, and removes the owner. Returns 1 if it held a job, and otherwise 0. A job that has reached the limit of
+/// deliveries goes to the dead-letter queue, unless this delivery does not count.
 ///
-/// Further arguments: an option of `XCLAIM` with its value, which sets the job's idle time, and 1 if the delivery does not count.
+/// The arguments after those of the prelude are the name and the value of an `XCLAIM` option that sets the job's idle time, and 1 if this
+/// delivery does not count towards the limit.
 pub(super) const RELEASE: &str = concat!(
     prelude!(),
     "

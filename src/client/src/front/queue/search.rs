@@ -21,7 +21,7 @@ use crate::front::command::is_transient;
 use crate::front::lifetime::Signal;
 use crate::front::tasks::{Caller, GRACE};
 
-/// The longest time between two looks for jobs whose lease has expired, and the longest that a job is offered to its worker.
+/// Maximum time between two checks for jobs whose lease has expired. It is also the maximum of `Search::grace`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What a worker looks for next.
@@ -29,9 +29,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 enum Next {
     /// A job whose lease has expired.
     Expired,
-    /// A new job that is there already. The two kinds take turns, so that a job which always fails holds up no other.
+    /// A new job, without waiting for one. Expired and new jobs alternate, so that a job which always fails does not block others.
     New,
-    /// A new job, until this time.
+    /// A new job, waiting for one until this time.
     NewUntil(Instant),
 }
 
@@ -39,9 +39,10 @@ enum Next {
 pub(super) struct Search {
     owner: Owner,
     next: Next,
-    /// The last expired job that it has taken. Those behind it come first, so that each gets its turn.
+    /// Stream id of the last expired job that was taken. The next check starts after it, so that every expired job gets its turn.
     last_expired: Option<String>,
-    /// How long a job waits for `recv`. It doubles each time that the worker is late, so that a slow one gets a job too.
+    /// Time for which a job that was taken waits for `recv` before it is released. It doubles whenever the worker misses a job, so that a
+    /// slow worker gets one too.
     grace: Duration,
 }
 
@@ -63,7 +64,7 @@ pub(super) struct Running {
 }
 
 impl Running {
-    /// Waits for its end. It is safe to cancel. `None`: its task has panicked.
+    /// Waits for the search to end. It is cancel safe. Returns `None` if the search's task has panicked.
     pub(super) async fn ended(&mut self) -> Option<(Search, Found)> {
         self.caller.answer(&mut self.ended).await.ok()
     }
@@ -92,7 +93,7 @@ impl Search {
         }
     }
 
-    /// `None`: the job has gone back.
+    /// Accepts an offered job. Returns `None` if the offer has timed out and the job has been released.
     pub(super) fn accept(&mut self, offer: &Offer) -> Option<Delivery> {
         let delivery = withdraw(&offer.delivery);
         self.grace = match delivery {
@@ -168,7 +169,7 @@ impl Search {
                 tracing::warn!(%error, "no room to take a new job until others are acknowledged");
             }
             CommandError::Request(failure) if failure.state() != State::InDoubt => {}
-            // It may have taken a job.
+            // The request may have taken a job. Dropping the owner releases it.
             _ => drop(self.owner.replace()),
         }
         let pause = match &error {
