@@ -1,15 +1,18 @@
-//! Encrypted backups, with [age](https://age-encryption.org/v1).
+//! Encrypts backups with [age](https://age-encryption.org/v1).
 //!
-//! A *recipient* is a public key, and an *identity* is its secret key. Taking a backup needs only recipients. Each shard's file, each
-//! shard's recency levels and the manifest become an age file of their own. A destination stores the first two as numbered *files* of
-//! ciphertext, and in place of the manifest a readable one of format 4, with these two sections:
+//! A *recipient* is a public key, and an *identity* is its secret key. Taking a backup needs only recipients. Each shard's entries, each
+//! shard's *recency levels* (its eviction order) and the manifest are encrypted as separate age files. The destination stores the entries
+//! and the recency levels as numbered *files* of ciphertext.
+//!
+//! An encrypted backup has two manifests. The *whole* manifest is complete, and is stored only in encrypted form. The *readable* manifest
+//! is stored as plaintext in manifest format 4, and has these two additional sections:
 //! ```text
 //! ciphertext           {"recipients": [the end of each key], "files": {"NUMBER": {"bytes": its length, "sha256": in base64}, …}}
 //! encrypted_manifest   the age file of the whole manifest, in base64
 //! ```
-//! The readable manifest has what listing and retention need. It lacks all other sections, and the checksums of the entries, which would
-//! confirm a guess at them. The whole manifest has the section `ciphertext` too, and repeats all that is readable. So with an identity,
-//! a change of any part is noticed even if the readable checksums were adjusted to it.
+//! The readable manifest has only what listing and retention need. It omits all other sections, and the checksums of the entries, with
+//! which someone could confirm a guess of their contents. The whole manifest repeats everything that is readable, including the section
+//! `ciphertext`. So a reader with an identity detects a changed file even if the readable checksums were changed to match.
 
 mod keys;
 mod streams;
@@ -32,7 +35,7 @@ use crate::{BackupId, Error, origin};
 /// The sections that stay readable. Every other one is secret, also one that is added later.
 const READABLE_SECTIONS: [&str; 4] = [CIPHERTEXT_SECTION, COLLECTIONS_SECTION, KEYS_SECTION, origin::SECTION];
 
-/// The section `ciphertext`.
+/// The manifest's section `ciphertext`: the abbreviated recipients, and the length and checksum of each encrypted file.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Ciphertext {
     recipients: Vec<String>,
@@ -40,7 +43,7 @@ pub(crate) struct Ciphertext {
 }
 
 impl Ciphertext {
-    /// The section of an encrypted backup's manifest.
+    /// Parses the section from an encrypted backup's manifest. Fails unless it lists a file for every shard.
     pub(crate) fn of(destination: &dyn Destination, manifest: &Manifest) -> Result<Self, Error> {
         let is_whole = |found: &Self| (0..manifest.shards.len() as u16).all(|shard| found.files.contains_key(&shard));
         let found = Self::parse(manifest).filter(is_whole);
@@ -56,7 +59,7 @@ impl Ciphertext {
         self.files.keys().copied()
     }
 
-    /// The bytes of a file. The stream ends with an error unless they are those that were written.
+    /// Streams the ciphertext of a file. The stream ends with an error if its length or checksum differs from this section's.
     pub(crate) async fn read(
         &self,
         destination: &dyn Destination,
@@ -71,13 +74,13 @@ impl Ciphertext {
 }
 
 impl Manifest {
-    /// The ends of the public keys to which it is encrypted, such as `age1...k3x9zq7w`.
+    /// Returns the abbreviated public keys to which the backup is encrypted, such as `age1...k3x9zq7w`.
     pub fn recipients(&self) -> Vec<String> {
         Ciphertext::parse(self).map_or_else(Vec::new, |ciphertext| ciphertext.recipients)
     }
 }
 
-/// The readable manifest of a backup with these files. It holds `whole` in encrypted form.
+/// Builds the readable manifest of a backup with these encrypted `files`. It contains the `whole` manifest in encrypted form.
 pub(crate) fn encrypt_manifest(
     mut whole: Manifest,
     files: BTreeMap<u16, Digest>,
@@ -97,7 +100,7 @@ pub(crate) fn encrypt_manifest(
     Ok(readable)
 }
 
-/// The whole manifest within the readable one that messages call `part`.
+/// Decrypts the whole manifest, and checks that `readable` agrees with it. `part` names the manifest in error messages.
 pub(crate) fn decrypt_manifest(mut readable: Manifest, part: &str, identities: &Identities) -> Result<Manifest, Error> {
     let section = readable.sections.remove(ENCRYPTED_MANIFEST_SECTION);
     let encrypted = section.and_then(|section| BASE64_STANDARD.decode(section.data.as_str()?).ok());

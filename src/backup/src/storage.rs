@@ -76,7 +76,7 @@ impl Encryption {
     }
 }
 
-/// The access to a complete backup's entries. An encrypted backup has none without a key that fits.
+/// Reads the entries of a complete backup. Opening an encrypted backup requires one of its secret keys.
 pub struct Reader {
     destination: Arc<dyn Destination>,
     id: BackupId,
@@ -89,7 +89,7 @@ struct Decryption {
 }
 
 impl Reader {
-    /// Opens the backup of a manifest from a listing, and returns its whole manifest too.
+    /// Opens the backup that a listed `manifest` describes. Also returns the whole manifest, which is decrypted if necessary.
     pub(crate) fn open(
         destination: Arc<dyn Destination>,
         mut manifest: Manifest,
@@ -115,12 +115,12 @@ impl Reader {
         Ok((reader, manifest))
     }
 
-    /// What messages call the place of a shard's entries, or of the manifest for `None`.
+    /// Returns the location of a shard's entries, or of the manifest if `shard` is `None`, for error messages.
     pub(crate) fn part(&self, shard: Option<u16>) -> String {
         self.destination.part(&self.id, shard)
     }
 
-    /// What messages call the place of a shard's recency levels.
+    /// Returns the location of a shard's recency levels, for error messages.
     pub(crate) fn recency_part(&self, shard: u16) -> String {
         match self.decryption {
             Some(_) => self.part(Some(recency_file(shard))),

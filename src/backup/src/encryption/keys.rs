@@ -1,7 +1,8 @@
 //! The files that hold keys, as `age-keygen` writes them and as people edit them.
 //!
 //! A file has one key on a line, and `#` begins a comment. A key is *post-quantum* (ML-KEM-768 with X25519) or *classic* (X25519).
-//! Any line may hold a secret, and so may a path that was mistaken for a key. So no message repeats a line, or such a path.
+//! Any line may hold a secret key, and a user may pass a secret key in place of a path. So error messages never quote a line, or a path
+//! that contains a secret key.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
@@ -31,7 +32,7 @@ const LABEL_LEN: usize = 8;
 #[derive(Clone)]
 pub struct Recipients(Arc<[Key<dyn age::Recipient + Send + Sync>]>);
 
-/// Secret keys, of which one must fit a backup.
+/// Secret keys. Decrypting a backup needs the secret key of one of its recipients.
 #[derive(Clone)]
 pub struct Identities(Arc<[Key<dyn age::Identity + Send + Sync>]>);
 
@@ -106,8 +107,10 @@ pub fn holds_secret_key(text: &str) -> bool {
     text.to_ascii_uppercase().contains(SECRET_PREFIX)
 }
 
-/// Writes a new post-quantum identity to `path`, for its owner alone, and its recipient to `path` with `.pub` appended. Returns the
-/// second path. No file is replaced. The call blocks.
+/// Generates a post-quantum key pair, and returns the path of the public key.
+///
+/// The secret key is written to `path`, which only its owner may read. The public key is written to `path` with `.pub` appended. It fails
+/// if either file exists. The call blocks.
 pub fn generate_key(path: &Path) -> Result<PathBuf, Error> {
     let identity = age::pq::Identity::generate();
     let (public, secret) = (identity.to_public(), identity.to_string());
@@ -115,7 +118,7 @@ pub fn generate_key(path: &Path) -> Result<PathBuf, Error> {
     create(path, 0o600, &text)?;
     let public_path = path.with_added_extension("pub");
     if let Err(error) = create(&public_path, 0o644, &format!("{public}\n")) {
-        // Nothing is encrypted to it yet.
+        // The secret key can be removed safely, because no backup is encrypted to it yet.
         let _ = fs::remove_file(path);
         return Err(error);
     }
@@ -143,7 +146,7 @@ fn create(path: &Path, mode: u32, text: &str) -> Result<(), Error> {
     })
 }
 
-/// Reads and parses the file that messages call `what`.
+/// Reads and parses a key file. `what` names the kind of file in error messages.
 fn read<T>(path: &Path, what: &str, parse: fn(&str) -> Result<T, String>) -> Result<T, Error> {
     let name = path.to_string_lossy();
     if holds_secret_key(&name) {
@@ -211,7 +214,7 @@ fn content(line: &str) -> &str {
     }
 }
 
-/// What to do about a line that is no key.
+/// Returns the advice for the error message about a line that is not a valid key.
 fn advice(line: &str, prefix: &str) -> String {
     let line = line.to_ascii_lowercase();
     if line.starts_with("age-encryption.org/") || line.contains("begin age encrypted file") {

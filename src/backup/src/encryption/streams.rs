@@ -1,7 +1,7 @@
-//! Encrypts, decrypts and checks a file piece by piece.
+//! Encrypts, decrypts and verifies files as streams, with a few mebibytes of memory whatever their length.
 //!
-//! age reads and writes synchronously. So it works on a buffer in memory, in steps on the blocking pool that never wait for a
-//! destination. A file takes a few mebibytes of memory, whatever its length.
+//! The `age` crate has a synchronous interface. So it reads from or writes to a buffer in memory, in *steps* that run on tokio's blocking
+//! thread pool. Async code fills or drains the buffer between steps, so no step waits for the backup's destination.
 
 use std::collections::VecDeque;
 use std::io::{self, BufReader, Read, Write};
@@ -20,10 +20,11 @@ use crate::Error;
 use crate::destination::Chunks;
 use crate::destination::common::{BATCH_LEN, blocking, corrupt};
 
-/// The most plaintext of one step.
+/// Maximum number of plaintext bytes that one step encrypts or decrypts.
 const STEP_LEN: usize = BATCH_LEN;
 
-/// The ciphertext that is buffered before a step, unless the file ends sooner. age takes an empty buffer for the end of the file.
+/// Bytes of ciphertext that are buffered before a step of decryption, unless the file ends sooner. A step must not empty the buffer,
+/// because `age` would treat that as the end of the file.
 const READ_AHEAD_LEN: usize = 2 * STEP_LEN;
 
 // A step may also read the header, which has less than 2 KiB for each key, the tags, and one more of age's chunks of 64 KiB.
@@ -64,7 +65,7 @@ impl Hasher {
 }
 
 impl Digest {
-    /// Passes on the file that messages call `part`, and ends with an error unless it has this digest.
+    /// Passes `chunks` through, and ends with an error unless they have this digest. `part` names the file in error messages.
     pub(super) fn check(self, part: String, chunks: Chunks<'static>) -> Chunks<'static> {
         let start = (chunks, Hasher::new(), self, part);
         let checked = stream::try_unfold(start, |(mut chunks, mut hasher, expected, part)| async move {
@@ -87,7 +88,7 @@ impl Digest {
     }
 }
 
-/// A queue of bytes, of which age owns one end.
+/// A byte queue that is shared with `age`, which writes to it when encrypting and reads from it when decrypting.
 #[derive(Clone, Default)]
 struct Buffer(Arc<Mutex<VecDeque<u8>>>);
 
@@ -139,7 +140,7 @@ pub(crate) fn encrypt<'a>(plain: Chunks<'a>, recipients: &Recipients) -> Result<
     Ok(steps.try_filter(|piece| std::future::ready(!piece.is_empty())).boxed())
 }
 
-/// The plaintext of the age file that messages call `part`. Each piece is authenticated before it is returned.
+/// Decrypts an age file. Each piece is authenticated before it is returned. `part` names the file in error messages.
 pub(crate) async fn decrypt(
     part: String,
     encrypted: Chunks<'static>,

@@ -47,7 +47,7 @@ impl IdentityFile {
         Ok(self.identity_file.as_deref().map(Identities::read).transpose()?)
     }
 
-    /// A warning if a key was given for a backup that needs none, since its owner takes it for encrypted.
+    /// Returns a warning if an identity file was given for an unencrypted backup, because the user probably believes it to be encrypted.
     pub(super) fn warning(&self, source: &Source) -> Option<String> {
         let is_unused = self.identity_file.is_some() && !source.is_encrypted();
         is_unused.then(|| format!("--identity-file is not used: there is no encryption in {source}"))

@@ -1,4 +1,7 @@
-//! The part of a database's quota that each shard has. After a split it depends on what the other shards of its pool hold.
+//! Computes each shard's part of a database's quota, so that a restore can check whether its entries fit.
+//!
+//! A shard's part is normally the quota divided by the shard's *divisor*, which follows from its number of slots. Shards that were split
+//! from one original shard form a *pool* and share that shard's part, so the part of each depends on what the others hold.
 
 use generation_engine::Rule;
 use generation_engine::databases::Database;
@@ -8,16 +11,17 @@ use generation_proto::Map;
 
 use crate::cluster::quota_parts;
 
-/// See the module.
+/// The divisor and the pool of each shard of a cluster.
 pub(super) struct QuotaParts {
-    /// By shard: the divisor of a quota that goes with its slots.
+    /// The divisor of each shard.
     divisors: Vec<u16>,
     /// By shard: its pool, if it shares one with others.
     pools: Vec<Option<Pool>>,
 }
 
 impl QuotaParts {
-    /// Those of a cluster that was founded with `founding` shards, if it was split. It `has_pools` if its format allows them.
+    /// Computes the divisors and pools of the shards in `map`. `founding` is the number of shards at bootstrap, if any have been split
+    /// since. `has_pools` says whether the cluster's format supports pools.
     pub(super) fn new(map: &Map, founding: Option<u16>, has_pools: bool) -> Self {
         let mut ranges = map.ranges.clone();
         ranges.sort_unstable_by_key(|range| range.shard);
@@ -36,12 +40,13 @@ impl QuotaParts {
         }
     }
 
-    /// The divisor of a quota that goes with a shard's slots.
+    /// Returns a shard's divisor, which ignores its pool.
     pub(super) fn divisor(&self, shard: u16) -> u16 {
         self.divisors[usize::from(shard)]
     }
 
-    /// A shard's part of a database's quota, while each other shard has `held` bytes of that database; 0: no limit.
+    /// Returns a shard's part of a database's quota in bytes, or 0 if there is no limit. `held` returns the bytes of that database in
+    /// another shard, and `evicts` says whether the database evicts.
     pub(super) fn bytes(&self, shard: u16, database: &Database, evicts: bool, held: impl Fn(u16) -> u64) -> u64 {
         let fraction = self.pools[usize::from(shard)].as_ref().and_then(|pool| {
             let mut informed = pool.clone();
