@@ -1,10 +1,11 @@
-//! Declares the write cache of a loop device, which decides how a node on it makes its journal's writes durable.
+//! Sets the write cache mode of a loop device, which decides how a node on that device makes its journal's writes durable.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// While it lives, a loop device has a write-through cache. The kernel would keep that setting for the device's next user.
+/// A guard that gives a loop device a write-through cache. Dropping it sets write-back, because the kernel would otherwise keep the setting
+/// for the device's next user.
 #[derive(Debug)]
 pub struct WriteThrough {
     setting: PathBuf,

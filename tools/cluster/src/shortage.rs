@@ -1,6 +1,7 @@
 //! Warnings that a host of nodes is too small for a run: beforehand by its number of CPUs, and meanwhile by readings of its usage.
 //!
-//! Each is printed when it first applies, and is part of the report. None fails a run, since lost writes count on any machine.
+//! Each warning is printed when it first applies, and is included in the report. It does not change the run's verdict: a lost write is a
+//! failure on any machine.
 
 use std::time::Duration;
 
@@ -13,13 +14,13 @@ use crate::threads::{beside, in_parallel};
 
 /// The interval of readings.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// CPUs are saturated in an interval of which they are idle for less than this.
+/// An interval is *saturated* if the CPUs are idle for less than this percentage of it.
 const LEAST_IDLE_PERCENT: u64 = 5;
-/// So many saturated intervals in a row are a shortage. Starting a cluster may take all CPUs for fewer.
+/// Number of consecutive saturated intervals that cause a warning. Starting a cluster may saturate the CPUs for a shorter time.
 const SATURATED_INTERVALS: u32 = 5;
-/// Less available memory is a shortage.
+/// Available memory below which a warning is given.
 const LEAST_MEMORY_BYTES: u64 = 128 << 20;
-/// The most cores of nodes for each CPU of their host that need no warning.
+/// Maximum number of node cores per CPU of their host that causes no warning.
 const MAX_CORES_OF_CPU: usize = 4;
 
 const REMEDY: &str =

@@ -1,11 +1,12 @@
-//! Checks that the cluster does itself no harm for faults that all nodes share, or that end before `replace_after`.
+//! Checks that the cluster does not overreact to faults that all nodes share, or that end before `replace_after`. Its *remedies* for a
+//! fault are to rebuild a node's replicas elsewhere, and to report the node as unready for clients.
 //!
 //! An administrator asks every node for its records and its readiness, twice a second.
 //!
 //! | property | violation |
 //! |---|---|
 //! | `rebuilds` | A record replaces a replica because its node is lost. |
-//! | `readiness` | Most nodes are unready for longer than their reports take, or one still is when the faults are over. |
+//! | `readiness` | Most nodes are unready for more than `TOLERATED_ROUNDS` rounds, or any node is unready at the end of the run. |
 //!
 //! A node that reaches no other cannot tell whether the fault is its own, so it may be unready while that lasts.
 
@@ -40,12 +41,12 @@ struct Asked {
     readiness: u64,
 }
 
-/// See the module.
+/// The checker of the properties `rebuilds` and `readiness`.
 #[derive(Debug)]
 pub(crate) struct Remedies {
     endpoint: Endpoint,
     nodes: usize,
-    /// When the first incident begins, by which all nodes have joined.
+    /// Start of the first incident, from which readiness is checked. All nodes have joined by then.
     judged_from: Duration,
     next_round: Instant,
     asked: Vec<Asked>,

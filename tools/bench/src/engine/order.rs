@@ -1,8 +1,9 @@
-//! Keeps the operations on each key in the order in which they were drawn, although many operations are in flight.
+//! Keeps the operations on each key in the order in which the workload generated them, although many operations are in flight.
 //!
-//! Without it a read overtakes the refill or the write before it, and the hit ratio depends on the number of connections. An operation
-//! therefore waits while an earlier one on its key is under way. It keeps its place on its connection meanwhile, so no more operations
-//! wait than a closed loop has places. Reads that follow a hit leave together, so that a hot key is not limited to one read a round trip.
+//! Otherwise a read could overtake an earlier write or *refill* (the write that follows a miss), and the hit ratio would depend on the
+//! number of connections. So an operation waits while an earlier one on its key is in flight. It counts against its connection's limit of
+//! outstanding operations meanwhile, which bounds the number that wait. After a hit, consecutive waiting reads are sent together, so that a
+//! hot key is not limited to one read per round trip.
 
 use std::collections::VecDeque;
 use std::collections::hash_map::{Entry, HashMap};
@@ -11,7 +12,7 @@ use crate::settings::{Mode, Part, RunSettings};
 use crate::target::Outcome;
 use crate::workload::{Class, Operation, WorkloadSpec};
 
-/// An operation that has a place on a connection.
+/// An operation, and the connection to which it is assigned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Placed {
     pub(super) connection: usize,
@@ -25,19 +26,20 @@ struct Queue {
     waiting: VecDeque<Placed>,
 }
 
-/// The order of one generator thread.
+/// The operations of one generator thread that are in flight or waiting, by key.
 #[derive(Debug)]
 pub(super) struct KeyOrder {
-    /// The thread's keys: those whose numbers leave this remainder.
+    /// The thread's keys: those whose number modulo `count` is `index`.
     keys: Part,
     /// Only keys with an operation under way.
     queues: HashMap<u64, Queue>,
 }
 
 impl KeyOrder {
-    /// The order that a run needs, if any. An open loop has none, because nothing may delay its sends.
+    /// Returns the ordering for a thread, or `None` if the workload does not depend on order. An open loop gets none either, because
+    /// nothing may delay its sends.
     ///
-    /// The threads divide the keys of a trace, so each must go through all of it. Keys that are drawn at random are not divided.
+    /// The keys of a trace are partitioned among the threads, so each thread must read the whole trace. Random keys are not partitioned.
     pub(super) fn of(spec: &WorkloadSpec, settings: &RunSettings, thread: usize) -> Option<Self> {
         let is_needed = matches!(settings.mode, Mode::Closed { .. }) && spec.depends_on_order();
         is_needed.then(|| Self {

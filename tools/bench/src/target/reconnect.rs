@@ -1,4 +1,4 @@
-//! The rest of a run after a lost connection: operations fail while their server is away, and go on when it is back.
+//! Continues a run after a lost connection: operations fail while their server is unavailable, and succeed again when it is back.
 //!
 //! Until its first loss a generator uses a plain target, which keeps no account of what is in flight, so that a run without a loss pays
 //! nothing for this. It then closes all its connections, and goes on with a [cluster target](super::cluster), which connects to each node
@@ -87,7 +87,7 @@ impl Cluster for Standalone {
 
 struct Reconnecting {
     target: ClusterTarget,
-    /// That of the target before the first loss.
+    /// The first refusal that the original target recorded before it lost a connection.
     first_refusal: Option<String>,
     limit: Duration,
     /// The start of the present outage.

@@ -1,12 +1,13 @@
-//! The keys that probe each shard, as shards are split, and the account of each shard's probes.
+//! Chooses the keys with which each shard is probed while shards are split, and records the results for each shard.
 //!
-//! A *tag* is a hash tag whose keys are all in one slot. Each shard is written to at a tag in each half of its slots, in turn. A split
-//! gives one half to a new shard, so both shards are probed from the moment of the split, before any client has learnt of it.
+//! A *probe* is a write that tests whether a shard is available. A *tag* is a Redis hash tag, so all keys with that tag are in one slot.
+//! Each shard has one tag in each half of its slots, and its probes alternate between them. A split gives one half to a new shard, so both
+//! shards are probed from the moment of the split, before any client has learnt of it.
 //!
 //! # Invariants
-//! - An acknowledgement counts for the shard that sent it. A failure counts for the shard that has the slot then.
-//! - A new shard's first time without service starts at the last acknowledgement for its slots, which its parent sent.
-//! - No tag is dropped, so every acknowledged write is read back.
+//! - An acknowledgement counts for the shard that sent it. A failure counts for the shard that has the slot in the latest map.
+//! - A new shard's first gap in service is measured from the last acknowledgement for its slots, which its parent sent.
+//! - No tag is ever dropped, so every acknowledged write is read back.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -16,7 +17,7 @@ use generation_cluster_load::LoadError;
 use super::ledger::{Ledger, Write};
 use super::{ShardProbes, Took, outages};
 
-/// Names tried for a tag in some slots.
+/// Maximum number of names that are tried to find a tag in a given range of slots.
 const NAMES: u32 = 1_000_000;
 
 /// The slots of a shard that a run may write to.
@@ -29,7 +30,7 @@ pub(super) struct ShardSlots {
 /// A write that is under way.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Sent {
-    /// The position of its tag.
+    /// Index of its tag in `Coverage::tags`.
     pub(super) tag: usize,
     pub(super) write: Write,
     /// The shard that it was meant for.
@@ -46,7 +47,7 @@ struct Tag {
 
 /// One shard's probes.
 struct Account {
-    /// The positions of its tags, the next one first. It has none once the run's keys are elsewhere.
+    /// Indexes of the shard's tags, starting with the next to probe. It is empty once the shard has no slots that the run writes to.
     tags: Vec<usize>,
     is_probed: bool,
     /// The start of its probing, and the time of each acknowledgement.
@@ -55,7 +56,7 @@ struct Account {
     took: Vec<Took>,
 }
 
-/// See the module.
+/// The tags of a run, and the results of each shard's probes.
 pub(super) struct Coverage {
     /// The start of every key.
     prefix: String,
@@ -139,7 +140,7 @@ impl Coverage {
         self.writes(from_s, |_| true)
     }
 
-    /// A write to each shard that has had none of its own.
+    /// Returns a write for each shard that has not been probed yet.
     pub(super) fn first_writes(&mut self, from_s: f64) -> Vec<Sent> {
         self.writes(from_s, |account| !account.is_probed)
     }

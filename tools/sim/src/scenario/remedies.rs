@@ -1,4 +1,5 @@
-//! Faults for which a managed cluster must rebuild no replica and shut no node out (`crate::remedies`).
+//! Scenarios with faults for which a managed cluster must neither rebuild a replica nor report most nodes as unready. `crate::remedies`
+//! checks that.
 
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ const BEGIN_MS: u64 = 6_000;
 
 const REPLACE_AFTER_MS: u64 = 8_000;
 
-/// The time from the last fault to the calm phase. A node stays unfit for about as long as that phase's recovery takes.
+/// Time from the end of the last fault to the calm phase. It is needed because a node stays unfit for about as long as that phase allows
+/// for recovery.
 const RECOVERY_MS: u64 = 3_000;
 
 /// All nodes have the same fault for longer than `replace_after`.
@@ -40,7 +42,7 @@ pub(super) const SHARED: Scenario = Scenario {
                     clock_stops: false,
                 },
             };
-            // The last node returns later than the others are fit again.
+            // The last node's fault ends only after the other nodes have become fit again.
             let late_ms = if node == NODES - 1 { 6_500 } else { dice.below(1_000) };
             incident(BEGIN_MS + dice.below(300), REPLACE_AFTER_MS + 3_000 + late_ms, kind)
         });

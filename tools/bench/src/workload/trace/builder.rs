@@ -43,7 +43,7 @@ impl<'a> Record<'a> {
 struct Allowance(u64);
 
 impl Allowance {
-    /// Replaces an allocation by a larger one. Both exist while the contents are copied.
+    /// Accounts for replacing an allocation by a larger one. Returns `None` unless both fit at once, as they must during the copy.
     fn replace(&mut self, old_bytes: usize, new_bytes: usize) -> Option<()> {
         self.0 = self.0.checked_sub(new_bytes as u64)? + old_bytes as u64;
         Some(())
@@ -64,7 +64,7 @@ impl Allowance {
     }
 }
 
-/// The number of each key's name.
+/// An interning table, which assigns consecutive numbers to the names of keys.
 #[derive(Default)]
 struct Numbers {
     table: HashTable<u32>,
@@ -138,7 +138,7 @@ impl Builder {
         self.trace.keys.len() as u64 >= self.max_accesses
     }
 
-    /// Notes how a text was understood.
+    /// Records the columns and the number of header lines of a text trace, for the summary.
     pub(super) fn describe(&mut self, columns: &[TraceColumn], header_lines: u64) {
         self.trace.summary.columns = columns.to_vec();
         self.trace.summary.header_lines = header_lines;
@@ -181,7 +181,8 @@ impl Builder {
         self.allowance.push(keys, key)
     }
 
-    /// Gives a read the latest size and TTL of its key, for a refill. Published traces have no TTL in a read, and the size 0 if it missed.
+    /// Fills in the missing size and TTL of a read or a deletion from the key's previous access, so that the write after a miss can use
+    /// them. Published traces have no TTL in a read, and the size 0 if it missed.
     fn complete(&mut self, key: usize, mut detail: Detail) -> Option<Detail> {
         while self.latest.len() <= key {
             self.allowance.push(&mut self.latest, Detail::NONE)?;

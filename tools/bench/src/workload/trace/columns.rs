@@ -88,7 +88,7 @@ impl TraceColumn {
         names.join(",")
     }
 
-    /// Whether columns say of each part of an access where it is: they have a key, and nothing twice.
+    /// Returns whether the columns are unambiguous: there is exactly one key, and at most one operation, size, TTL and count.
     pub fn are_clear(columns: &[Self]) -> bool {
         let count = |wanted: &[Self]| columns.iter().filter(|column| wanted.contains(column)).count();
         let others: [&[Self]; 4] = [
@@ -107,7 +107,8 @@ pub(super) fn operation(field: &[u8]) -> Option<Class> {
     found.map(|(class, _)| *class)
 }
 
-/// A whole number. Data frames write one as `64.0`, but the point in `1.000` may separate thousands.
+/// Parses a whole number. It accepts `64.0` and `64.00`, which data frame libraries write, but not `1.000`, where the point may separate
+/// thousands.
 pub(super) fn number(field: &[u8]) -> Option<u64> {
     let text = std::str::from_utf8(field).ok()?;
     match text.split_once(['.', ',']) {

@@ -1,8 +1,8 @@
 //! Finds the delimiter, the header and the columns of a text trace from its first lines, the *sample*.
 //!
-//! Columns are those that the user names, else those of a header, else those of a published format that the fields fit. Where the fields
-//! could mean several things, the file is refused. A property of a column need only hold for most of the sample, so that a wrong line
-//! there is named like any other.
+//! The columns come from the user's options, else from a header, else from the published trace format that the fields fit. An ambiguous
+//! file is refused. A property of a column need only hold for half of the sample, so that a malformed line in the sample does not change
+//! the layout, and is reported with its line number like any other.
 
 use super::columns::TraceColumn::{self, Blocks, Key, Op, Size, Skip, Time, Ttl};
 use super::columns::{number, operation, starts_with_digit};
@@ -14,7 +14,7 @@ const ARC: [TraceColumn; 4] = [Key, Blocks, Skip, Skip];
 /// Twitter's cache traces. The skipped columns are the key's size and the client.
 const TWITTER: [TraceColumn; 7] = [Time, Key, Skip, Size, Skip, Op, Ttl];
 
-/// The meaning of fields beyond the columns.
+/// How to treat a line that has more fields than the layout has columns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Surplus {
     Wrong,
@@ -98,7 +98,8 @@ impl Layout {
     }
 }
 
-/// The header of a single column: the name of a key that occurs once, or text above nothing but numbers.
+/// Finds the header of a trace with one column. That is the last line of text above lines that are all numbers, or a first line that is a
+/// name for the key column, such as `key`, and does not recur in the sample.
 fn header_of_keys(sample: &[Line]) -> Option<Line> {
     let lines: Vec<_> = sample.iter().filter(|line| line.comment().is_none()).collect();
     let is_number = |line: &&&Line| number(line.text.trim_ascii()).is_some();
@@ -148,7 +149,8 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// The line above the first access that names a key and the most other columns. It may be a comment, if it names nothing else.
+    /// Finds the header: among the lines above the first access that name a key column, the one with the most known column names. A comment
+    /// qualifies only if it has one field for each column, and more than half of them are known names.
     fn header(&self, sample: &'a [Line]) -> Option<Header<'a>> {
         let first_access = self.rows.iter().find(|row| is_access(&row.fields, self.width));
         let end = first_access.map_or(u64::MAX, |row| row.line.number);
@@ -176,7 +178,7 @@ impl<'a> Table<'a> {
         (!has_value(first) && has_value(second)).then(|| first.line.clone())
     }
 
-    /// The last of the first lines that have one field of text, where the table has several columns.
+    /// Finds the last *title* line. Titles are leading lines with a single field of text, above a line with several fields.
     fn title(&self) -> Option<Line> {
         let filled = |row: &Row<'_>| row.fields.iter().filter(|field| !field.is_empty()).count();
         let is_title = |row: &&Row<'_>| filled(row) == 1 && !row.fields.iter().copied().any(is_value);
@@ -185,7 +187,7 @@ impl<'a> Table<'a> {
         below.map(|_| self.rows[titles - 1].line.clone())
     }
 
-    /// Whether most fields of a column pass a test.
+    /// Returns whether the field in `column` passes `test` in at least half of the rows.
     fn most(&self, column: usize, test: impl Fn(&[u8]) -> bool) -> bool {
         let fields = self.rows.iter().filter_map(|row| row.fields.get(column));
         2 * fields.filter(|field| test(field)).count() >= self.rows.len()
@@ -212,7 +214,7 @@ impl<'a> Table<'a> {
             fields.any(|field| !field.is_empty())
         };
         let used: Vec<usize> = (0..self.width).filter(is_used).collect();
-        // A number that is spelt wrongly is named when its line is read.
+        // Only the first digit is checked here. A malformed number is reported when its line is read.
         let has_numbers = |column| self.most(column, starts_with_digit);
         let has_operations = |column| self.most(column, |field| operation(field).is_some());
         let has_zeros = |column: usize| {
@@ -223,7 +225,7 @@ impl<'a> Table<'a> {
             [_] => &[Key],
             [op, _] if has_operations(op) => &[Op, Key],
             [time, key, size] if self.has_times(time) && !has_operations(key) && has_numbers(size) => &SIZED,
-            // Nothing else tells these from a time, a key, a size and a fourth number.
+            // Only the column of zeros distinguishes ARC's format from a time, a key, a size and a fourth number.
             [first, blocks, zero, _] if has_numbers(first) && has_numbers(blocks) && has_zeros(zero) => &ARC,
             [_, _, _, size, _, op, _] if has_numbers(size) && has_operations(op) => &TWITTER,
             _ => {
@@ -248,7 +250,8 @@ fn is_value(field: &[u8]) -> bool {
     starts_with_digit(field) && field.iter().all(is_numeric) || operation(field).is_some()
 }
 
-/// Whether a line is an access rather than a title or a header: it has values, and no more text than a table has room for.
+/// Returns whether a line is an access rather than a title or a header. More than half of its non-empty fields must pass `is_value`, or at
+/// least a third if it has exactly `width` fields.
 fn is_access(fields: &[&[u8]], width: usize) -> bool {
     let filled = fields.iter().filter(|field| !field.is_empty()).count();
     let values = fields.iter().filter(|field| is_value(field)).count();

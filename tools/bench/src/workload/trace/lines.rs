@@ -81,7 +81,7 @@ impl<'a> Lines<'a> {
             if line.text.len() > MAX_LINE_BYTES {
                 return Err(line.fault(format!("a line of more than {MAX_LINE_BYTES} bytes: not a text trace")));
             }
-            // Files that were joined have one on other lines than the first.
+            // Concatenated files have a byte order mark on other lines than the first.
             if line.text.starts_with(BYTE_ORDER_MARK) {
                 line.text.drain(..BYTE_ORDER_MARK.len());
             }
@@ -116,7 +116,7 @@ impl<'a> Lines<'a> {
     }
 }
 
-/// Turns a text into UTF-8. A buffer that it reads into must hold any character.
+/// Converts text to UTF-8. The buffer passed to `read` must have room for at least one character of any length.
 struct Transcoder<'a> {
     source: &'a mut dyn BufRead,
     decoder: Decoder,
@@ -150,7 +150,7 @@ pub(super) enum Delimiter {
 }
 
 impl Delimiter {
-    /// Those that are tried, in this order. A field may contain a later one, like a decimal comma between semicolons.
+    /// The delimiters to try, in this order. A field may contain a later one, like a decimal comma between semicolons.
     pub(super) const ALL: [Self; 5] = [
         Self::Byte(b'\t'),
         Self::Byte(b';'),

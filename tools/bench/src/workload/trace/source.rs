@@ -8,14 +8,15 @@ use std::path::Path;
 use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 
-/// The endings of the names of compressed files, and their first bytes.
+/// The file extension and the magic bytes of each compression format.
 const PACKINGS: [(&str, &[u8]); 3] = [("gz", b"\x1f\x8b"), ("zst", b"\x28\xb5\x2f\xfd"), ("xz", b"\xfd7zXZ\0")];
-/// The decoder of xz has no streaming interface, and needs up to so many bytes for each that it yields.
+/// Bytes of memory that the xz decoder needs for each byte of output, at most. It has no streaming interface.
 const XZ_EXPANSION: u64 = 4;
 /// The longest index of an xz file that is read.
 const MAX_XZ_INDEX_BYTES: u64 = 16 << 20;
 
-/// Opens a file. Its name says whether it is compressed. So do the first bytes of a text, but those of a binary trace can be anything.
+/// Opens a trace, and decompresses it if its extension names a compression format. A text trace is also recognized as compressed by its
+/// magic bytes. A binary trace is not, because it can start with any bytes.
 pub(super) fn open(path: &Path, is_binary: bool, memory_bytes: u64) -> io::Result<Box<dyn BufRead>> {
     let mut raw = BufReader::with_capacity(1 << 20, File::open(path)?);
     let head = raw.fill_buf()?;

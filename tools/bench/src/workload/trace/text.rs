@@ -8,8 +8,9 @@ use super::layout::{Layout, Surplus};
 use super::lines::{Delimiter, Line, Lines, is_failed_cell};
 use super::{Fault, TraceOptions};
 
-/// The lines from which the layout is found, and the most comments that are kept among them.
+/// Number of lines, apart from comments, from which the layout is detected.
 const SAMPLE_LINES: usize = 64;
+/// Maximum number of comments that are kept among those lines.
 const SAMPLE_COMMENTS: usize = 256;
 /// The most accesses that one line stands for.
 const MAX_ACCESSES_OF_LINE: u64 = 1 << 20;
@@ -37,7 +38,7 @@ fn sample(lines: &mut Lines<'_>) -> Result<Vec<Line>, Fault> {
     let mut comments = 0;
     let mut line = Line::default();
     while sample.len() < SAMPLE_LINES + comments && lines.read(&mut line)? {
-        // A spreadsheet names its delimiter so.
+        // Spreadsheets declare their delimiter in a first line such as `sep=;`, which is skipped.
         let is_hint = line.number == 1 && matches!(&line.text[..], [b's', b'e', b'p', b'=', ..]);
         let is_comment = line.comment().is_some();
         if !is_hint && (!is_comment || comments < SAMPLE_COMMENTS) {
