@@ -678,7 +678,7 @@ impl Shard {
         let add = |(bytes, records), (more_bytes, more_records)| (bytes + more_bytes, records + more_records);
         let most = commands
             .clone()
-            .map(|(_, command)| self.growth(command))
+            .map(|(database, command)| self.in_database(database, |shard| shard.growth(command)))
             .fold((0, 0), add);
         let all = add(under_way, most);
         if !self.over_budget(all.0, all.1) || active(Mutant::BudgetIgnored) {

@@ -389,3 +389,11 @@ fn a_followed_database_keeps_what_has_expired_or_does_not_fit_until_that_ends() 
     assert_eq!(victims, [Victim { hash, version }]);
     shard.check();
 }
+
+#[test]
+fn the_quota_of_one_database_does_not_keep_another_from_evicting() {
+    let mut machine = machine(Policy::Lru);
+    set(&mut machine, 0, settings(Retention::default(), 1_000));
+    let stored = (0..100).filter(|key| put(&mut machine, 1, *key, 20_000)).count();
+    assert_eq!(stored, 100);
+}
