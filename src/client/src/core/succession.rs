@@ -7,13 +7,22 @@ use std::collections::BTreeMap;
 
 use super::routing::Routes;
 
+/// What a watch lacks of the keys that a child has taken over.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Missing {
+    Nothing,
+    /// It has had all changes, but a listing may not have reached every entry.
+    Entries,
+    Changes,
+}
+
 /// The children that a watch has yet to follow.
 #[derive(Debug, Default)]
 pub(crate) struct Succession {
-    /// By child: whether earlier changes or entries of its keys are missing.
-    waiting: BTreeMap<u16, bool>,
-    /// By shard: each end of its slots that a mark has named, and whether changes or entries were missing then.
-    ends: BTreeMap<u16, Vec<(u16, bool)>>,
+    /// By child.
+    waiting: BTreeMap<u16, Missing>,
+    /// By shard: each end of its slots that a mark has named, and what was missing then.
+    ends: BTreeMap<u16, Vec<(u16, Missing)>>,
 }
 
 /// The shard that `shard` was split off.
@@ -28,48 +37,54 @@ pub(crate) fn lineage(routes: &Routes, shard: u16) -> impl Iterator<Item = u16> 
 
 impl Succession {
     /// Has a child wait for its parent.
-    pub(crate) fn wait(&mut self, child: u16, has_gap: bool) {
-        self.waiting.insert(child, has_gap);
+    pub(crate) fn wait(&mut self, child: u16, missing: Missing) {
+        self.waiting.insert(child, missing);
     }
 
     /// Notes a mark that names the end of a shard's slots. Returns whether it has fewer than before.
-    pub(crate) fn mark(&mut self, shard: u16, end: u16, has_gap: bool) -> bool {
+    pub(crate) fn mark(&mut self, shard: u16, end: u16, missing: Missing) -> bool {
         let ends = self.ends.entry(shard).or_default();
         let is_narrower = ends.last().is_none_or(|(last, _)| end < *last);
-        ends.extend(is_narrower.then_some((end, has_gap)));
+        ends.extend(is_narrower.then_some((end, missing)));
         is_narrower
     }
 
     /// Notes that a listing of a shard has ended, which may lack the keys of the children that wait.
     pub(crate) fn listed(&mut self, routes: &Routes, shard: u16) {
-        for (child, has_gap) in &mut self.waiting {
-            *has_gap |= parent(routes, *child) == Some(shard);
+        for (child, missing) in &mut self.waiting {
+            if parent(routes, *child) == Some(shard) {
+                *missing = Missing::Entries.max(*missing);
+            }
         }
+    }
+
+    /// The slot after a shard's last, if a mark has named it.
+    pub(crate) fn end_of(&self, shard: u16) -> Option<u16> {
+        Some(self.ends.get(&shard)?.last()?.0)
     }
 
     /// Whether a mark has shown a split that the map does not.
     pub(crate) fn is_map_behind(&self, routes: &Routes) -> bool {
-        let end = |shard| Some(self.ends.get(&shard)?.last()?.0);
         !self.ends.is_empty()
             && routes
                 .map()
                 .ranges
                 .iter()
-                .any(|range| end(range.shard).is_some_and(|end| end <= range.last))
+                .any(|range| self.end_of(range.shard).is_some_and(|end| end <= range.last))
     }
 
-    /// Takes the children whose turn has come, each with whether something is missing.
-    pub(crate) fn take_due(&mut self, routes: &Routes) -> Vec<(u16, bool)> {
-        let gap_at_split = |child: u16| {
+    /// Takes the children whose turn has come, each with what is missing.
+    pub(crate) fn take_due(&mut self, routes: &Routes) -> Vec<(u16, Missing)> {
+        let missing_at_split = |child: u16| {
             let first = routes.map().ranges.iter().find(|range| range.shard == child)?.first;
             let ends = self.ends.get(&parent(routes, child)?)?;
-            ends.iter().find(|(end, _)| *end <= first).map(|(_, has_gap)| *has_gap)
+            ends.iter().find(|(end, _)| *end <= first).map(|(_, missing)| *missing)
         };
         let due = self
             .waiting
             .iter()
-            .filter_map(|(child, has_gap)| Some((*child, gap_at_split(*child)? || *has_gap)));
-        let due: Vec<(u16, bool)> = due.collect();
+            .filter_map(|(child, missing)| Some((*child, missing_at_split(*child)?.max(*missing))));
+        let due: Vec<(u16, Missing)> = due.collect();
         self.waiting
             .retain(|child, _| due.iter().all(|(started, _)| started != child));
         due

@@ -38,7 +38,7 @@ use crate::core::refresh::Reason;
 use crate::core::retry::{backoff, jittered};
 use crate::core::routing::Routes;
 use crate::core::routing::Target;
-use crate::core::succession::{Succession, lineage};
+use crate::core::succession::{Missing, Succession, lineage};
 use crate::core::watch::{Following, Heard, Listing, WatchToken};
 
 /// Default for how long a shard may be without a subscription.
@@ -107,7 +107,14 @@ impl Spec {
             }
             if !has_position(shard) && lineage(routes, shard).any(has_position) {
                 // Its listing may have been under way.
-                succession.wait(shard, self.with_entries);
+                succession.wait(
+                    shard,
+                    if self.with_entries {
+                        Missing::Entries
+                    } else {
+                        Missing::Nothing
+                    },
+                );
                 return false;
             }
             if !self.is_key {
@@ -210,6 +217,8 @@ struct Follower {
     succession: Succession,
     /// The shards whose first notice is to report a gap.
     gaps: BTreeSet<u16>,
+    /// The shards whose first notice is to start a listing, because their parent's may lack their entries.
+    unlisted: BTreeSet<u16>,
     /// By shard.
     listings: BTreeMap<u16, Reading>,
     /// By number.
@@ -238,6 +247,7 @@ impl Follower {
             following: Following::new(routes.shards(), &watch.from),
             succession,
             gaps: BTreeSet::new(),
+            unlisted: BTreeSet::new(),
             listings: BTreeMap::new(),
             feeds: BTreeMap::new(),
             alone_since: wanted.iter().map(|is_wanted| is_wanted.then_some(now)).collect(),
@@ -376,7 +386,7 @@ impl Follower {
                 continue;
             }
             if self.watch.from.at(shard) == (0, 0) {
-                self.succession.wait(shard, false);
+                self.succession.wait(shard, Missing::Nothing);
             } else {
                 // The token is newer than the map was. Its watch has had all of the parent's changes, and some of the child's.
                 self.following.resume(shard, &self.watch.from);
@@ -384,8 +394,10 @@ impl Follower {
                 self.next_try = Instant::now();
             }
         }
-        for (child, has_gap) in self.succession.take_due(&routes) {
+        for (child, missing) in self.succession.take_due(&routes) {
+            let has_gap = missing == Missing::Changes;
             self.following.add(child, !has_gap);
+            self.unlisted.extend((missing == Missing::Entries).then_some(child));
             self.gaps.extend((has_gap && !self.is_fresh()).then_some(child));
             self.alone_since[usize::from(child)] = Some(Instant::now());
             self.next_try = Instant::now();
@@ -633,7 +645,7 @@ impl Follower {
         if !std::mem::replace(&mut self.begun[usize::from(shard)], true) {
             updates.push(Update::Begun(shard));
         }
-        let is_new = !was_known && self.watch.with_entries;
+        let is_new = self.unlisted.remove(&shard) || !was_known && self.watch.with_entries;
         if self.gaps.remove(&shard) || heard == Heard::Compacted {
             updates.push(Update::Event(WatchEvent::Compacted { shard }));
         }
@@ -641,8 +653,14 @@ impl Follower {
             self.list(shard, notice.version);
         }
         if heard != Heard::Changed && notice.expires_at_ms != 0 {
-            let has_gap = !was_known || heard == Heard::Compacted || self.listings.contains_key(&shard);
-            let is_narrower = self.succession.mark(shard, notice.expires_at_ms as u16, has_gap);
+            let missing = if !was_known || heard == Heard::Compacted {
+                Missing::Changes
+            } else if self.listings.contains_key(&shard) {
+                Missing::Entries
+            } else {
+                Missing::Nothing
+            };
+            let is_narrower = self.succession.mark(shard, notice.expires_at_ms as u16, missing);
             updates.extend(is_narrower.then_some(Update::Narrowed(shard)));
         }
         if let Some(kind) = change_kind(notice.kind) {
@@ -666,7 +684,8 @@ impl Follower {
     fn locate(&mut self, shard: u16, updates: &mut Vec<Update>) {
         let (epoch, version) = self.following.at(shard);
         if let Some(reading) = self.listings.get(&shard) {
-            if !reading.listing.is_over(version) {
+            // A watch that resumed from here would not learn of a gap in a child.
+            if !reading.listing.is_over(version) || !self.gaps.is_empty() {
                 return;
             }
             self.listings.remove(&shard);
@@ -695,7 +714,13 @@ impl Follower {
         let Some(Reading { listing, .. }) = reading.filter(|reading| reading.number == number) else {
             return;
         };
-        for entry in entries {
+        // A page may be older than the changes that a child has delivered. The child lists its keys itself.
+        let (end, placement) = (
+            self.succession.end_of(shard),
+            *self.watch.client.read_routes().placement(),
+        );
+        let is_own = |entry: &Change| end.is_none_or(|end| placement.slot_of(self.watch.database, &entry.key) < end);
+        for entry in entries.into_iter().filter(is_own) {
             if listing.entry(&entry.key, entry.version) {
                 updates.push(Update::Event(WatchEvent::Change(entry)));
             }
@@ -816,6 +841,19 @@ async fn list(watch: Arc<Spec>, shard: u16, number: u64, reports: mpsc::Sender<(
             .get_latest((watch.database, &key), Some(watch.max_outage))
             .await;
         let listed = match read {
+            // A child has answered. It lists the key itself once the map shows it, in order with its changes.
+            Ok(read) if read.meta.shard > shard => {
+                while watch.client.route(watch.database, &key).shard == shard {
+                    if Instant::now() >= until {
+                        let after = watch.max_outage;
+                        let _ = report(Report::NotListed(NotSent::Timeout { after }.into())).await;
+                        return;
+                    }
+                    watch.client.refresh_soon(Reason::Leader, None);
+                    sleep(AGAIN).await;
+                }
+                Report::Listed(shard, Vec::new(), true)
+            }
             Ok(read) => {
                 let entry = read.entry.map(|entry| {
                     let value = if watch.values { entry.value } else { Bytes::new() };

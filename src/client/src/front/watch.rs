@@ -49,7 +49,7 @@ impl Watch {
     }
 
     /// Starts with the existing entries, as [`ChangeKind::Put`](crate::ChangeKind::Put), and lists a shard again when changes of it are
-    /// missing.
+    /// missing. If a shard is split during its listing, or before the watch resumes, the new shard is listed too, which can repeat entries.
     pub const fn with_entries(mut self) -> Self {
         self.spec.with_entries = true;
         self

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use generation_client::{Change, ChangeKind, Client, Consistency, Error, Rejected, WatchEvent, WatchStream};
+use generation_proto::slot::slot_of;
 use generation_proto::{Opcode, ReplyOptions, Status};
 
 use crate::fake::{Act, Authority, FakeNode, key_of_shard, map_of};
@@ -209,6 +210,67 @@ async fn what_is_missing_is_said_and_listed() {
     let mut missing = 0;
     while missing < 4 {
         missing += usize::from(matches!(next(&mut plain).await, WatchEvent::Compacted { .. }));
+    }
+}
+
+/// Applies events to `shown` until these shards are listed. No event may report a gap, or take a key back to an older version.
+async fn mirror(stream: &mut WatchStream, mut unlisted: Vec<u16>, shown: &mut BTreeMap<Vec<u8>, Change>) {
+    while !unlisted.is_empty() {
+        match tokio::time::timeout(Duration::from_secs(20), next(stream))
+            .await
+            .unwrap()
+        {
+            WatchEvent::Change(change) => {
+                let version = change.version;
+                let before = shown.insert(change.key.to_vec(), change);
+                assert!(before.is_none_or(|before| before.version <= version));
+            }
+            WatchEvent::Listed { shard } => unlisted.retain(|other| *other != shard),
+            gap @ WatchEvent::Compacted { .. } => panic!("{gap:?}"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_split_during_a_listing_or_before_a_resumption_is_no_gap() {
+    let authority = Authority::new();
+    let node = FakeNode::start(&authority, 1, 1);
+    let client = authority.builder(&[&node]).connect().await.unwrap();
+    let map = client.known_map();
+    let (last, keys) = (map.ranges[0].last, (0..).map(|number| format!("key{number}")));
+    // More than a page, all of the first shard.
+    let keys: Vec<String> = keys.filter(|key| slot_of(key.as_bytes()) <= last).take(1_200).collect();
+    client.multi_put(keys.iter().map(|key| (key, "old"))).await;
+    let (mut earlier, mut resumed) = (client.watch("").with_entries().start().await.unwrap(), BTreeMap::new());
+    mirror(&mut earlier, vec![0, 1, 2, 3], &mut resumed).await;
+    let token = earlier.token().clone();
+    drop(earlier);
+
+    // The first pages are read before the split, and arrive after the changes that follow it.
+    let pages = node.count(Opcode::Entries) + 4;
+    node.script(move |seen| match seen.opcode {
+        Opcode::Entries if seen.nth < pages => Act::Delay(Duration::from_millis(700)),
+        _ => Act::Serve,
+    });
+    let mut watch = client.watch("").with_entries().start().await.unwrap();
+    until("the first pages", || node.count(Opcode::Entries) == pages).await;
+    node.split();
+    let moved = keys.iter().filter(|key| slot_of(key.as_bytes()) > last / 2);
+    let [rewritten, deleted] = [0, 1].map(|skipped| moved.clone().skip(skipped).step_by(100).collect::<Vec<_>>());
+    for (rewritten, deleted) in rewritten.iter().zip(&deleted) {
+        client.put(rewritten, "new").await.unwrap();
+        client.delete(deleted).await.unwrap();
+    }
+    let mut shown = BTreeMap::new();
+    mirror(&mut watch, vec![0, 1, 2, 3, 4], &mut shown).await;
+    let mut watch = client.watch("").with_entries().resume(token).start().await.unwrap();
+    mirror(&mut watch, vec![4], &mut resumed).await;
+    for shown in [shown, resumed] {
+        for key in &keys {
+            let change = &shown[key.as_bytes()];
+            assert_eq!(change.kind == ChangeKind::Delete, deleted.contains(&key), "{key}");
+            assert_eq!(change.value == "new", rewritten.contains(&key), "{key}");
+        }
     }
 }
 

@@ -11,8 +11,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::BytesMut;
 use generation_client::{Client, ClientBuilder, Credential};
 use generation_proto::limits::FRAME_OVERHEAD;
-use generation_proto::map::{Map, Node, NodeState, Replica, Shard};
+use generation_proto::map::{Map, Node, NodeState, Replica, Shard, SlotRange};
 use generation_proto::options::{Moved, ReplyOptions};
+use generation_proto::placement::Placement;
 use generation_proto::reply::{self, HelloReply, MultiResult, Page, PageEntry, Reply, ReplyMeta, Stat};
 use generation_proto::request::{KeyList, Scan};
 use generation_proto::{
@@ -222,7 +223,9 @@ struct World {
     counts: Mutex<BTreeMap<u8, usize>>,
     connections: AtomicUsize,
     open: Mutex<Vec<quinn::Connection>>,
-    slots: SlotTable,
+    slots: Mutex<SlotTable>,
+    /// If the first shard was split: the end of its slots, and the last version before that.
+    split: Mutex<Option<(u16, u64)>>,
     /// Keys for which batches say this.
     refused: Mutex<BTreeMap<Vec<u8>, Status>>,
     /// Streams that are never answered on, kept open.
@@ -340,7 +343,8 @@ impl FakeNode {
             counts: Mutex::default(),
             connections: AtomicUsize::new(0),
             open: Mutex::default(),
-            slots: SlotTable::new(&Map::even_ranges(SHARDS), usize::from(SHARDS)).unwrap(),
+            slots: Mutex::new(SlotTable::new(&Map::even_ranges(SHARDS), usize::from(SHARDS)).unwrap()),
+            split: Mutex::default(),
             refused: Mutex::default(),
             silent: Mutex::default(),
             listeners: Mutex::default(),
@@ -404,6 +408,20 @@ impl FakeNode {
     pub(crate) fn lose(&self, shard: u16) {
         self.world.entries.lost.lock().unwrap().insert(shard);
         self.world.entries.changed.notify_waiters();
+    }
+
+    /// Gives the upper half of the first shard's slots to a fifth shard. Watchers learn of that with the next change.
+    pub(crate) fn split(&self) {
+        let world = &self.world;
+        let mut map = world.map.lock().unwrap();
+        let (last, shard, child) = (map.ranges[0].last, SHARDS, map.shards[0].clone());
+        let first = last / 2 + 1;
+        map.ranges[0].last = first - 1;
+        map.ranges.insert(1, SlotRange { first, last, shard });
+        map.shards.push(child);
+        map.epoch += 1;
+        *world.slots.lock().unwrap() = SlotTable::new(&map.ranges, map.shards.len()).unwrap();
+        *world.split.lock().unwrap() = Some((first, world.entries.index.load(Ordering::SeqCst) << 16 | 0xffff));
     }
 
     /// How many want to be told of leaders.
@@ -686,7 +704,11 @@ async fn notify(world: Arc<World>, send: Sender, request: Frame) {
                     notice(NoticeKind::Gone, shard, 0).encode(&mut body);
                 }
             }
+            let (end_slot, born) = world.split.lock().unwrap().unwrap_or_default();
             for (&shard, reported) in &mut reported {
+                if shard == SHARDS && *reported != 0 {
+                    *reported = born.max(*reported);
+                }
                 if *reported != 0 && *reported < forgotten {
                     notice(NoticeKind::Compacted, shard, end).encode(&mut body);
                 } else if is_first || *reported != end {
@@ -707,7 +729,11 @@ async fn notify(world: Arc<World>, send: Sender, request: Frame) {
                         }
                         .encode(&mut body);
                     }
-                    notice(NoticeKind::Mark, shard, end).encode(&mut body);
+                    Notice {
+                        expires_at_ms: if shard == 0 { end_slot.into() } else { 0 },
+                        ..notice(NoticeKind::Mark, shard, end)
+                    }
+                    .encode(&mut body);
                 }
                 *reported = end;
             }
@@ -854,7 +880,7 @@ impl World {
                 .encode(&mut body);
             }
             Operation::Ping { payload } => body.extend_from_slice(payload),
-            Operation::Map => self.map.lock().unwrap().encode(&mut body),
+            Operation::Map => self.encode_map(&mut body),
             // It knows of none until it is told to lead.
             Operation::Leaders | Operation::Watch(_) => {}
             Operation::Stats => {
@@ -900,6 +926,13 @@ impl World {
             body: &body,
         }
         .encode(out);
+    }
+
+    fn encode_map(&self, body: &mut BytesMut) {
+        self.map.lock().unwrap().encode(body);
+        if self.split.lock().unwrap().is_some() {
+            Placement::default().split_from(SHARDS).encode(body);
+        }
     }
 
     fn multi_get(&self, keys: KeyList<'_>, body: &mut BytesMut) {
@@ -1052,7 +1085,7 @@ impl World {
     }
 
     fn shard_of(&self, key: &[u8]) -> u16 {
-        self.slots.shard_of(key)
+        self.slots.lock().unwrap().shard_of(key)
     }
 
     fn result<'v>(
