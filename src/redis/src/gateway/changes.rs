@@ -2,11 +2,12 @@
 //! subscribers that may have missed some.
 
 use generation_proto::keyspace::databases_in;
-use generation_proto::watch::Notice;
+use generation_proto::watch::{Notice, Place};
 
 use super::Gateway;
 use super::coverage::Coverage;
 use super::host::{Feed, FeedOrigin, Host};
+use super::messages::tracking::Mode;
 use crate::notifications::KeyspaceEvents;
 
 impl Gateway {
@@ -28,6 +29,19 @@ impl Gateway {
         }
         self.shared.messages.unfollow(database, shard);
         self.wake_trackers();
+    }
+
+    /// Tells the clients that track their reads of a database to drop everything, because a split has moved some of its keys. What a read
+    /// has seen is a position in one shard's log, which says nothing about another's.
+    pub fn keys_moved(&mut self, database: u8) {
+        let tracking = self.shared.messages.tracking_mut();
+        tracking.flush_where(1 << database, |_, mode| mode != Mode::Broadcast);
+        self.wake_trackers();
+    }
+
+    /// Whether no keyspace event of a database waits any more for a change up to this place, so that later ones cannot overtake it.
+    pub fn has_announced(&self, database: u8, place: Place) -> bool {
+        self.shared.messages.has_announced(database, place)
     }
 
     /// Tells the clients that a node has failed. Subscribers stay if it has promised silence.

@@ -416,7 +416,7 @@ fn a_join_gives_advice_which_auto_split_follows() {
 }
 
 #[test]
-fn a_subscriber_to_keyspace_events_is_closed_rather_than_miss_the_new_shard() {
+fn a_subscriber_to_keyspace_events_stays_and_hears_of_the_new_shard() {
     let cluster = start("--nodes 3 --shards 1 --notify-keyspace-events EA");
     let client = redis::Client::open(format!("redis://:{}@{}", cluster.token(), cluster.redis(1))).unwrap();
     let mut connection = client.get_connection().unwrap();
@@ -424,7 +424,11 @@ fn a_subscriber_to_keyspace_events_is_closed_rather_than_miss_the_new_shard() {
     let mut events = connection.as_pubsub();
     events.subscribe("__keyevent@0__:set").unwrap();
     split(&cluster, 2);
-    assert!(!events.get_message().unwrap_err().is_timeout());
+    let mut writer = client.get_connection().unwrap();
+    for key in keys() {
+        writer.set::<_, _, ()>(&key, 1).unwrap();
+        assert_eq!(events.get_message().unwrap().get_payload::<String>().unwrap(), key);
+    }
 }
 
 #[test]

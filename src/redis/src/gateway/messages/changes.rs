@@ -7,7 +7,7 @@ use generation_proto::format::Feature;
 use generation_proto::procedure::ProcedureReply;
 use generation_proto::submission::Submission;
 use generation_proto::txn::TxnReply;
-use generation_proto::watch::Notice;
+use generation_proto::watch::{Notice, Place};
 use generation_proto::{Opcode, Operation, Reply, Status};
 
 use super::Messages;
@@ -59,6 +59,12 @@ impl Messages {
         self.sequencer.unfollow((database, shard));
         self.tracking.follow((database, shard), false);
         self.tracking.flush_where(1 << database, |_, _| true);
+    }
+
+    /// Whether the events of a database's changes up to this place are due or delivered.
+    pub(crate) fn has_announced(&self, database: u8, place: Place) -> bool {
+        let first = self.sequencer.first_waiting((database, place.shard));
+        first.is_none_or(|version| version > place.after)
     }
 
     /// Takes the flags of keyspace events.

@@ -272,6 +272,11 @@ impl Sequencer {
         }
     }
 
+    /// The version of the first change of a database in a shard that waits.
+    pub(crate) fn first_waiting(&self, place: (u8, u16)) -> Option<u64> {
+        Some(self.lanes.get(&place)?.changes.front()?.version)
+    }
+
     /// Ends the waits that are over.
     pub(crate) fn tick(&mut self, now: Instant) {
         for place in self.lanes.keys().copied().collect::<Vec<_>>() {

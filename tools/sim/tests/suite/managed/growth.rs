@@ -7,6 +7,7 @@ use generation_proto::{NoticeKind, Place};
 use generation_sim::Resp;
 
 use super::disks::{progress, records};
+use super::regressions::set_replication;
 use super::*;
 use crate::changes::{messages, run, tracking};
 use crate::redis::{self, connect};
@@ -192,6 +193,120 @@ fn a_subscriber_misses_no_expiry_when_the_node_that_it_is_fetched_from_fails() {
     assert!(
         expired.eq(events.iter().cloned()) && !subscriber.is_closed(sim),
         "{events:?}"
+    );
+}
+
+/// Writes keys to two databases until `is_over`. Requires a subscriber and a client that tracks a prefix, on each of `nodes`, to hear of
+/// each write once. Returns how often the latter were told to drop everything.
+fn listen_throughout(
+    sim: &mut Sim,
+    nodes: &[usize],
+    begin: impl FnOnce(&mut Sim),
+    is_over: impl Fn(&mut Sim) -> bool,
+) -> usize {
+    let writer = connect(sim, nodes[0]);
+    let listen = |node: &usize| {
+        let subscriber = connect(sim, *node);
+        run(sim, subscriber, "PSUBSCRIBE __keyevent@*__:set");
+        [subscriber, tracking(sim, *node, &["BCAST", "PREFIX", "key:"])[1]]
+    };
+    let listeners: Vec<_> = nodes.iter().flat_map(listen).collect();
+    begin(sim);
+    let (mut written, mut rounds_after) = (Vec::new(), 0);
+    while rounds_after < 20 {
+        assert!(written.len() < 1_500, "it does not end");
+        rounds_after += usize::from(rounds_after > 0 || is_over(sim));
+        for _ in 0..5 {
+            let key = format!("key:{}", written.len());
+            run(sim, writer, &format!("SELECT {}", written.len() % 2));
+            run(sim, writer, &format!("SET {key} 1"));
+            written.push(key);
+            sim.run_for(Duration::from_millis(40));
+        }
+    }
+    written.sort();
+    sim.run_for(Duration::from_secs(2));
+    let mut flushes = 0;
+    for (place, listener) in listeners.into_iter().enumerate() {
+        assert!(!listener.is_closed(sim), "listener {place}");
+        let heard = messages(sim, listener, 0).join(" ");
+        let mut keys: Vec<&str> = heard.split(' ').filter(|word| *word != "set").collect();
+        flushes += keys.extract_if(.., |word| *word == "everything").count();
+        keys.sort_unstable();
+        assert_eq!(keys, written, "listener {place}");
+    }
+    flushes
+}
+
+/// A cluster of one shard with Redis listeners, which announces the writes of strings.
+fn notifying_cluster(nodes: usize, replicas: u8) -> (Sim, Vec<Lane>) {
+    let setup = NodeSetup {
+        shards: 1,
+        redis_timeout: Some(Duration::from_secs(10)),
+        ..setup(2)
+    };
+    let (mut sim, lanes) = cluster_of(&setup, 87, nodes, replicas);
+    configure(&mut sim, lanes[0], "notify_keyspace_events", "E$");
+    come_to_rest(&mut sim, lanes[0]);
+    (sim, lanes)
+}
+
+#[test]
+fn subscribers_miss_nothing_while_shards_split_and_spread() {
+    for (nodes, replicas) in [(4, 3), (2, 1)] {
+        let (mut sim, lanes) = notifying_cluster(nodes, replicas);
+        let split = |sim: &mut Sim| configure(sim, lanes[0], REQUEST_SETTING, "to 4");
+        let is_over = |sim: &mut Sim| {
+            let map = map_of(sim, lanes[0]);
+            map.shards.len() == 4 && shares(&map).values().all(|(held, _)| *held < 4)
+        };
+        assert_eq!(listen_throughout(&mut sim, &[0, 1, 2, 3][..nodes], split, is_over), 0);
+    }
+}
+
+#[test]
+fn subscribers_miss_nothing_when_a_split_separates_unsharded_databases() {
+    let (mut sim, lanes) = notifying_cluster(4, 3);
+    for database in 0..2 {
+        configure(
+            &mut sim,
+            lanes[0],
+            &format!("database.{database}.placement"),
+            "unsharded",
+        );
+        come_to_rest(&mut sim, lanes[0]);
+    }
+    let split = |sim: &mut Sim| configure(sim, lanes[0], REQUEST_SETTING, "to 2");
+    let is_over = |sim: &mut Sim| map_of(sim, lanes[0]).shards.len() == 2;
+    assert_eq!(listen_throughout(&mut sim, &[0, 1, 2, 3], split, is_over), 0);
+}
+
+#[test]
+fn subscribers_miss_nothing_when_their_node_loses_a_replica() {
+    let (mut sim, lanes) = notifying_cluster(3, 3);
+    let reduce = |sim: &mut Sim| set_replication(sim, lanes[0], 1);
+    let is_over = |sim: &mut Sim| map_of(sim, lanes[0]).shards[0].replicas.len() == 1;
+    assert_eq!(listen_throughout(&mut sim, &[0, 1, 2], reduce, is_over), 0);
+}
+
+#[test]
+fn subscribers_miss_nothing_when_the_only_replica_moves_to_their_node() {
+    let (mut sim, lanes) = notifying_cluster(3, 1);
+    let old = map_of(&mut sim, lanes[0]).shards[0].leader;
+    let others = [old as usize % 3, (old as usize + 1) % 3];
+    let remove = |sim: &mut Sim| drop(order(sim, lanes[others[0]], Verb::Decommission, &node_body(old)));
+    let has_left = |sim: &mut Sim| map_of(sim, lanes[others[0]]).node(old).is_none();
+    // Caches are dropped whenever a node goes away without stopping.
+    assert!(listen_throughout(&mut sim, &others, remove, has_left) <= others.len());
+}
+
+#[test]
+fn subscribers_miss_nothing_when_the_only_replica_moves_to_another_core() {
+    let (mut sim, _) = notifying_cluster(1, 1);
+    let has_moved = |sim: &mut Sim| sim.replicas(0)[1].replica(0).is_some();
+    assert_eq!(
+        listen_throughout(&mut sim, &[0], |sim| sim.relocate(0, 0, 1), has_moved),
+        0
     );
 }
 

@@ -8,7 +8,7 @@ use generation_sim::{DiskWeather, Host};
 use super::disks::{progress, records};
 use super::*;
 
-fn set_replication(sim: &mut Sim, lane: Lane, replicas: u8) {
+pub(super) fn set_replication(sim: &mut Sim, lane: Lane, replicas: u8) {
     let mut body = BytesMut::new();
     encode_setting("replication", &replicas.to_string(), &mut body);
     order(sim, lane, Verb::Configure, &body);

@@ -18,12 +18,13 @@ use bytes::{Bytes, BytesMut};
 use generation_engine::format::Feature;
 use generation_engine::mutants::{Mutant, active};
 use generation_peers::{Kind, PeerId, Peers};
-use generation_proto::watch::{Notice, NoticeKind, Place};
+use generation_proto::watch::{Notice, NoticeKind};
 use generation_raft::runtime::Runtime;
 use generation_redis::{Feed, Gateway};
 use openraft_rt::AsyncRuntime as _;
 
-use super::{LINGER, has_replica, has_shrunk, last_slots};
+use super::handovers::{Handover, Handovers, Progress};
+use super::{Key, LINGER, STAND_IN, has_replica, shards_of};
 use crate::service::Service;
 use crate::service::polls::{self, Position};
 use crate::shard::group::GroupContext;
@@ -38,14 +39,8 @@ const SILENCE: Duration = Duration::from_secs(2);
 
 const _: () = assert!(polls::WAIT.as_millis() * 2 < SOURCE_TIMEOUT.as_millis());
 
-/// A database and a shard.
-type Key = (u8, u16);
-
 struct RemoteFeed {
-    /// The last slot of the shard that can hold keys of the database.
-    last_slot: u16,
-    /// The position up to which changes have been received. Its version is 0 until the first answer.
-    place: Place,
+    progress: Progress,
     /// The node that serves it, and since when.
     source: Option<(u64, Instant)>,
     /// Number of times that a source has failed. It selects the next source among the live replicas.
@@ -55,15 +50,7 @@ struct RemoteFeed {
 }
 
 impl RemoteFeed {
-    const fn state(&self) -> Feed {
-        if self.place.after == 0 {
-            Feed::Starting
-        } else {
-            Feed::Ready
-        }
-    }
-
-    /// Records that the source has failed. The feed gets another after the next tick.
+    /// Leaves its source. It gets another with the next tick.
     const fn fail(&mut self) {
         self.source = None;
         self.failures = self.failures.wrapping_add(1);
@@ -109,37 +96,33 @@ impl RemoteFeeds {
         }
     }
 
-    /// The state of a feed, if there is one.
-    pub(super) fn state(&self, key: Key) -> Option<Feed> {
-        self.feeds.get(&key).map(RemoteFeed::state)
+    pub(super) fn progress(&self, key: Key) -> Option<&Progress> {
+        self.feeds.get(&key).map(|feed| &feed.progress)
     }
 
     /// The state of a feed, which is started if there is none and this node has no replica of the shard.
     pub(super) fn want(&mut self, key: Key, service: &Service, now: Instant) -> Feed {
         if let Some(feed) = self.feeds.get_mut(&key) {
             feed.wanted_at = now;
-            return feed.state();
+            return feed.progress.state();
         }
         let (database, shard) = key;
-        let may_poll = |context: &Rc<GroupContext>| {
-            context.agreement.get().supports(Feature::RemoteChanges) && !has_replica(service, context.node, shard)
-        };
-        if !service.groups().is_some_and(may_poll)
-            || self.unserved.contains_key(&key)
-            || active(Mutant::ChangesUnpolled)
-        {
+        let is_here = |context: &Rc<GroupContext>| has_replica(service, context.node, shard);
+        if !may_poll(service) || service.groups().is_some_and(is_here) || self.unserved.contains_key(&key) {
             return Feed::Unavailable;
         }
-        let Some(&last_slot) = last_slots(database, service).get(&shard) else {
+        let Some(&progress) = shards_of(database, service).get(&shard) else {
             return Feed::Unavailable;
         };
+        self.start(database, progress, now);
+        Feed::Starting
+    }
+
+    /// Takes on a feed, which may have come some way elsewhere.
+    pub(super) fn start(&mut self, database: u8, progress: Progress, now: Instant) {
+        let key = (database, progress.place.shard);
         let feed = RemoteFeed {
-            last_slot,
-            place: Place {
-                shard,
-                epoch: 0,
-                after: 0,
-            },
+            progress,
             source: None,
             failures: 0,
             last_received_at: now,
@@ -147,7 +130,20 @@ impl RemoteFeeds {
         };
         self.feeds.insert(key, feed);
         self.due.insert(key);
-        Feed::Starting
+    }
+
+    /// Has all feeds of a database count as wanted.
+    pub(super) fn keep(&mut self, database: u8, now: Instant) {
+        for (_, feed) in self.feeds.range_mut((database, 0)..=(database, u16::MAX)) {
+            feed.wanted_at = now;
+        }
+    }
+
+    /// Ends the feeds of a database.
+    pub(super) fn lose_all(&mut self, database: u8, gateway: &mut Gateway) {
+        while let Some((&key, _)) = self.feeds.range((database, 0)..=(database, u16::MAX)).next() {
+            self.lose(key, gateway);
+        }
     }
 
     #[inline]
@@ -156,14 +152,20 @@ impl RemoteFeeds {
     }
 
     /// Gives the gateway the changes that have arrived, and starts the next polls.
-    pub(super) fn advance(&mut self, gateway: &mut Gateway, service: &Service, now: Instant) {
+    pub(super) fn advance(
+        &mut self,
+        handovers: &mut Handovers,
+        gateway: &mut Gateway,
+        service: &Service,
+        now: Instant,
+    ) {
         let mut began = BTreeMap::new();
         for Arrival { peer, serial, reply } in self.arrivals.take() {
             if self.polls.get(&peer).is_some_and(|poll| poll.serial == serial)
                 && let Some(poll) = self.polls.remove(&peer)
             {
                 began.insert(peer, poll.began_at);
-                self.end_poll(&poll.keys, reply.as_deref(), gateway, now);
+                self.end_poll(&poll.keys, reply.as_deref(), handovers, gateway, now);
             }
         }
         let due = std::mem::take(&mut self.due);
@@ -180,17 +182,18 @@ impl RemoteFeeds {
         }
     }
 
-    /// Drops the feeds that are no longer wanted, get no answer, or whose shard's slots have changed. Replaces sources that are dead or
-    /// have timed out.
-    pub(super) fn tick(&mut self, gateway: &mut Gateway, service: &Service, now: Instant, is_stopping: bool) {
+    /// Gives up the feeds that nobody wants or serves, and moves those whose sources are silent. Hands a feed over to this node's replica
+    /// if no other can serve it, or if the others have stood in for long enough.
+    pub(super) fn tick(&mut self, handovers: &mut Handovers, gateway: &mut Gateway, service: &Service, now: Instant) {
         self.unserved.retain(|_, until| now < *until);
         let Some(own) = service.groups().map(|context| context.node) else {
             return;
         };
-        let (mut slots, mut lost, mut silent) = (BTreeMap::new(), Vec::new(), Vec::new());
+        let (mut returning, mut lost, mut silent) = (Vec::new(), Vec::new(), Vec::new());
         for (&key, feed) in &mut self.feeds {
-            let (database, shard) = key;
-            let slots = slots.entry(database).or_insert_with(|| last_slots(database, service));
+            let is_here = has_replica(service, own, key.1);
+            let refused_since = feed.progress.refused_since.filter(|_| is_here);
+            feed.progress.refused_since = refused_since;
             let is_silent = |(node, since): (u64, Instant)| {
                 !self.peers.is_alive(node) || since.max(feed.last_received_at) + SOURCE_TIMEOUT <= now
             };
@@ -198,13 +201,16 @@ impl RemoteFeeds {
                 feed.fail();
                 silent.push(key);
             }
+            let is_only_here = is_here && service.map().shards[usize::from(key.1)].replicas.len() == 1;
             if feed.last_received_at + SILENCE <= now {
                 // A shard that has moved here is watched at this node's replica.
-                if !has_replica(service, own, shard) {
+                if !is_here {
                     self.unserved.insert(key, now + LINGER);
                 }
                 lost.push(key);
-            } else if is_stopping || feed.wanted_at + LINGER <= now || slots.get(&shard) != Some(&feed.last_slot) {
+            } else if is_only_here || refused_since.is_some_and(|since| since + STAND_IN <= now) {
+                returning.push(key);
+            } else if feed.wanted_at + LINGER <= now && refused_since.is_none() {
                 lost.push(key);
             } else if feed.source.is_none() {
                 self.due.insert(key);
@@ -212,6 +218,12 @@ impl RemoteFeeds {
         }
         for key in silent {
             self.leave_polls(key);
+        }
+        for key in returning {
+            if let Some(progress) = self.remove(key) {
+                let is_refused = false;
+                handovers.add(key.0, Handover { progress, is_refused });
+            }
         }
         for key in lost {
             self.lose(key, gateway);
@@ -222,14 +234,14 @@ impl RemoteFeeds {
     fn source_of(&mut self, key: Key, context: &GroupContext, service: &Service, now: Instant) -> Option<PeerId> {
         let feed = self.feeds.get_mut(&key)?;
         if feed.source.is_none() {
-            let shard = service.map().shards.get(usize::from(feed.place.shard))?;
+            let shard = service.map().shards.get(usize::from(feed.progress.place.shard))?;
             let mut nodes: Vec<u64> = shard.replicas.iter().map(|replica| replica.node).collect();
             nodes.retain(|node| *node != context.node && self.peers.is_alive(*node));
             nodes.sort_by_key(|node| *node != shard.leader);
             feed.source = Some((nodes[feed.failures.checked_rem(nodes.len())?], now));
         }
         let (node, _) = feed.source?;
-        let core = context.views.core(node, feed.place.shard).unwrap_or(0);
+        let core = context.views.core(node, feed.progress.place.shard).unwrap_or(0);
         Some(PeerId { node, core })
     }
 
@@ -246,12 +258,12 @@ impl RemoteFeeds {
         let mut feeds: Vec<_> = keys.iter().filter_map(|key| self.feeds.get_key_value(key)).collect();
         // A full reply omits the last feeds of the request, so those that have waited longest go first.
         feeds.sort_by_key(|(_, feed)| feed.last_received_at);
-        let Some(shard) = feeds.first().map(|(_, feed)| feed.place.shard) else {
+        let Some(shard) = feeds.first().map(|(_, feed)| feed.progress.place.shard) else {
             return;
         };
         let mut request = BytesMut::new();
         for (&(database, _), feed) in feeds {
-            let place = feed.place;
+            let place = feed.progress.place;
             Position { database, place }.encode(&mut request);
         }
         self.serial += 1;
@@ -270,11 +282,18 @@ impl RemoteFeeds {
         });
     }
 
-    fn end_poll(&mut self, keys: &BTreeSet<Key>, reply: Option<&[u8]>, gateway: &mut Gateway, now: Instant) {
+    fn end_poll(
+        &mut self,
+        keys: &BTreeSet<Key>,
+        reply: Option<&[u8]>,
+        handovers: &mut Handovers,
+        gateway: &mut Gateway,
+        now: Instant,
+    ) {
         for (database, notices) in polls::sections(reply.unwrap_or_default()) {
             for notice in Notice::decode_all(notices).map_while(Result::ok) {
                 if keys.contains(&(database, notice.shard)) {
-                    self.take(database, &notice, gateway, now);
+                    self.take(database, &notice, handovers, gateway, now);
                 }
             }
         }
@@ -287,29 +306,23 @@ impl RemoteFeeds {
         }
     }
 
-    fn take(&mut self, database: u8, notice: &Notice<'_>, gateway: &mut Gateway, now: Instant) {
+    fn take(
+        &mut self,
+        database: u8,
+        notice: &Notice<'_>,
+        handovers: &mut Handovers,
+        gateway: &mut Gateway,
+        now: Instant,
+    ) {
         let key = (database, notice.shard);
         let Some(feed) = self.feeds.get_mut(&key) else { return };
         if notice.kind == NoticeKind::Gone {
             return feed.fail();
         }
-        if has_shrunk(notice, feed.last_slot) {
-            // It starts again when this node has learnt of the split.
-            self.unserved.insert(key, now);
-            return self.lose(key, gateway);
-        }
         feed.last_received_at = now;
-        let place = Place {
-            shard: notice.shard,
-            epoch: notice.epoch,
-            after: notice.version,
-        };
-        let before = std::mem::replace(&mut feed.place, place);
-        if notice.kind == NoticeKind::Compacted && before.after != 0 {
-            gateway.changes_missed(database, notice.shard);
-        }
-        if notice.kind != NoticeKind::Mark || place != before {
-            gateway.notify(database, notice);
+        if !handovers.pass_on(database, &mut feed.progress, notice, gateway) {
+            self.unserved.insert(key, now);
+            self.remove(key);
         }
     }
 
@@ -320,11 +333,21 @@ impl RemoteFeeds {
         }
     }
 
-    fn lose(&mut self, key: Key, gateway: &mut Gateway) {
+    fn remove(&mut self, key: Key) -> Option<Progress> {
         self.due.remove(&key);
         self.leave_polls(key);
-        if self.feeds.remove(&key).is_some_and(|feed| feed.state() == Feed::Ready) {
-            gateway.changes_missed(key.0, key.1);
+        self.feeds.remove(&key).map(|feed| feed.progress)
+    }
+
+    fn lose(&mut self, key: Key, gateway: &mut Gateway) {
+        if let Some(progress) = self.remove(key) {
+            progress.lose(key.0, gateway);
         }
     }
+}
+
+/// Whether the other nodes answer polls.
+pub(super) fn may_poll(service: &Service) -> bool {
+    let is_supported = |context: &Rc<GroupContext>| context.agreement.get().supports(Feature::RemoteChanges);
+    service.groups().is_some_and(is_supported) && !active(Mutant::ChangesUnpolled)
 }
