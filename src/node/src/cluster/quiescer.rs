@@ -14,6 +14,7 @@
 //!   nodes share would depose healthy leaders, and leave their writes in doubt.
 //! - A quiesced replica that is asked for a pre-vote first gives a leader on a live node the time to resume. Otherwise one follower that
 //!   is mistaken about that node would depose the leader.
+//! - The only replica of a cache's shard has no heartbeats to send and no election to fear, so its timers stay stopped under requests too.
 //! - When a replica ends on a live node, or its core is stuck, the others are woken, because nothing else would make them hold an election.
 //!
 //! Not here: liveness, the protocol itself, and the course of a campaign ([`Replica::campaign`]).
@@ -194,6 +195,9 @@ impl Quiescer {
                 replica.rest().set_quiesced(false);
                 self.speak_for(shard, &replica, now);
                 continue;
+            }
+            if replica.is_in_cache() && !replica.rest().is_quiesced() {
+                run_timers_if_needed(&replica);
             }
             if replica.rest().is_dormant() || !replica.leads() {
                 continue;
@@ -393,7 +397,7 @@ impl Quiescer {
                 }
             });
         }
-        replica.raft().runtime_config().tick(true);
+        run_timers_if_needed(replica);
     }
 
     fn campaign(&self, replica: &Replica, is_first_candidate: bool) {
@@ -403,5 +407,15 @@ impl Quiescer {
         let replica = replica.clone();
         self.shards
             .spawn(async move { replica.campaign(is_first_candidate).await });
+    }
+}
+
+/// Starts openraft's timers for a replica that is not quiesced, or stops them while it is alone in a cache.
+fn run_timers_if_needed(replica: &Replica) {
+    let are_needed = !replica.is_only_copy_in_cache() || replica.alone().is_none();
+    let switches = replica.raft().runtime_config();
+    // Setting it wakes openraft.
+    if switches.is_tick_enabled() != are_needed {
+        switches.tick(are_needed);
     }
 }

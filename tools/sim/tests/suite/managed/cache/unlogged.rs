@@ -48,6 +48,25 @@ fn writes_and_expiries_add_nothing_to_the_log() {
 }
 
 #[test]
+fn a_write_wakes_its_core_no_more_often_than_a_read() {
+    let [of_reads, of_writes] = [false, true].map(|writes| {
+        let mut cache = Unlogged::new(24);
+        cache.sim.run_for(SETTLED);
+        let before = cache.sim.counters().wake_ups;
+        for _ in 0..100 {
+            if writes {
+                cache.put(b"value");
+            } else {
+                get(&mut cache.sim, cache.lanes[0], &cache.key);
+            }
+            cache.sim.run_for(Duration::from_millis(40));
+        }
+        cache.sim.counters().wake_ups - before
+    });
+    assert!(of_writes <= of_reads + 10, "{of_writes} against {of_reads}");
+}
+
+#[test]
 fn a_shard_that_moves_under_writes_arrives_with_all_of_them() {
     guards_against(Mutant::UnloggedDuringMove, || {
         let Unlogged {
