@@ -17,7 +17,6 @@ mod server;
 pub mod site;
 mod skips;
 mod waiting;
-pub mod write_cache;
 
 pub use process::Process;
 pub use program::{binary, generation, scratch_directory};

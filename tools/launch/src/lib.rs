@@ -2,6 +2,8 @@
 
 mod cluster;
 mod output;
+mod write_cache;
 
 pub use cluster::{ClusterError, TestCluster, TestClusterBuilder};
 pub use output::{NotReady, Output, spawn};
+pub use write_cache::WriteThrough;

@@ -9,6 +9,8 @@ use std::{fs, io};
 #[derive(Debug)]
 pub struct WriteThrough {
     setting: PathBuf,
+    /// What the device had before.
+    previous: String,
 }
 
 impl WriteThrough {
@@ -22,13 +24,14 @@ impl WriteThrough {
             return Err(io::Error::other(format!("{} is no loop device", device.display())));
         }
         let setting = device.join("queue/write_cache");
+        let previous = fs::read_to_string(&setting)?;
         fs::write(&setting, "write through")?;
-        Ok(Self { setting })
+        Ok(Self { setting, previous })
     }
 }
 
 impl Drop for WriteThrough {
     fn drop(&mut self) {
-        let _ = fs::write(&self.setting, "write back");
+        let _ = fs::write(&self.setting, &self.previous);
     }
 }

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use generation_client::{Client, Error, NotSent};
+use generation_launch::WriteThrough;
 use generation_testkit::skip;
-use generation_testkit::write_cache::WriteThrough;
 use serde_json::Value;
 
 use crate::directories::with_small_journal;
