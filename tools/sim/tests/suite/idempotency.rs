@@ -128,9 +128,9 @@ fn claims_and_whole_replies_survive_snapshots_and_restarts_and_then_expire() {
 
     let used = |cluster: &mut Cluster, node| cluster.stat(node, "node.memory.idempotency_keys.used_bytes");
     assert!(used(&mut cluster, 0) > Some(70_000));
-    cluster.sim.skip_clock(Duration::from_secs(602));
-    // A jump of the clocks counts once it has lasted for a minute.
-    cluster.pass(62);
+    // The claims last for ten minutes, and so does the longest wait of the simulator.
+    cluster.pass(301);
+    cluster.pass(301);
     execute(&mut cluster, INCR, plain);
     cluster.eventually("the sweep", |cluster| {
         (0..3).all(|node| used(cluster, node) == Some(0)).then_some(())

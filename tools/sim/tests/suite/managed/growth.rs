@@ -112,9 +112,8 @@ fn a_watch_resumes_after_every_replica_of_its_shard_has_moved() {
             write(&mut sim, &lanes, 0, b"filler", &[7; 4_000]);
         }
         order(&mut sim, witness, Verb::Decommission, &node_body(old));
-        eventually(&mut sim, |sim| {
-            (sim.replicas(old as usize - 1)[0].count() == 0).then_some(())
-        });
+        until(&mut sim, witness, |map| map.nodes.iter().all(|node| node.id != old));
+        sim.kill(old as usize - 1, Kill::Power);
         let map = until(&mut sim, witness, |map| ![0, old].contains(&map.shards[0].leader));
         assert_resumes(&mut sim, lanes[map.shards[0].leader as usize - 1], start);
     });
