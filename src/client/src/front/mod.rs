@@ -30,6 +30,7 @@ mod crypto;
 mod detours;
 mod direct;
 mod dispatch;
+mod due_times;
 mod events;
 mod feeds;
 mod first_map;

@@ -10,11 +10,12 @@ use std::time::{Duration, Instant};
 
 use tokio::runtime::Handle;
 
+use super::due_times::DueTimes;
 use super::runtime_thread::RuntimeThread;
 use super::sessions::Sessions;
 use crate::core::error::ConnectError;
 
-/// Maximum number of queues whose shared state is cached. Forgetting a queue only repeats some work, such as its warning and its sweep.
+/// The most queues that are remembered. Forgetting one only repeats its warning and its sweep, and leaves due jobs to the regular check.
 const MAX_KNOWN: usize = 4_096;
 
 /// Minimum time between two *sweeps* of a queue, which remove the consumers that have no job and have been idle for a minute.
@@ -63,6 +64,7 @@ pub(super) struct KnownQueue {
     pub(super) delayed_key: OnceLock<Vec<u8>>,
     /// The key of its dead-letter queue.
     pub(super) dead_key: OnceLock<Vec<u8>>,
+    pub(super) due_times: DueTimes,
 }
 
 impl KnownQueue {

@@ -113,6 +113,16 @@ return row and 1 or 0
 "
 );
 
+/// Moves the owner's job to the dead-letter queue, without counting its delivery, and removes the owner.
+pub(super) const REJECT: &str = concat!(
+    prelude!(),
+    "
+local row = pending_of(owner)
+if row then move_to_dead_letters(row[1], row[4] - 1) end
+forget(owner)
+"
+);
+
 /// Adds a delayed job. Arguments: the key of the delayed jobs, the delay in milliseconds, the member, and 1 if that key is to be pinned.
 pub(super) const DELAY: &str = "
 local created = redis.pcall('XGROUP', 'CREATE', KEYS[1], 'delayed', '$', 'MKSTREAM')

@@ -4,6 +4,7 @@
 //! - A request that may be taking a job is never cancelled. So each job that is taken reaches the program or goes back to the queue.
 //! - A search is limited in time, and only `recv` starts the next one. So a worker that has stopped receiving soon stops taking jobs.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -31,7 +32,7 @@ enum Next {
     Expired,
     /// A new job, without waiting for one. Expired and new jobs alternate, so that a job which always fails does not block others.
     New,
-    /// A new job, waiting for one until this time.
+    /// A new job, until this time, or until a job that this client has released or delayed is due.
     NewUntil(Instant),
 }
 
@@ -190,7 +191,7 @@ impl Search {
     ) -> Result<Option<Taken>, CommandError> {
         let (stream, owner, now) = (&self.owner.stream, &self.owner.name, Instant::now());
         let wait = match self.next {
-            Next::NewUntil(until) if now < until => until - now,
+            Next::NewUntil(until) if now < until && !stream.due_times().take() => until - now,
             Next::New => {
                 self.next = Next::Expired;
                 Duration::ZERO
@@ -198,16 +199,36 @@ impl Search {
             Next::Expired | Next::NewUntil(_) => {
                 let checked = stream.check(owner, self.last_expired.as_deref()).await?;
                 self.last_expired = checked.job.as_ref().map(|job| job.id.clone());
-                if checked.job.is_some() || stop.clone().now_or_never().is_some() {
+                if let Some(job) = checked.job {
                     self.next = Next::New;
-                    return Ok(checked.job);
+                    let kept = Box::pin(stream.reject_if_exhausted(owner, job)).await;
+                    // After an error the owner may still have the job.
+                    return kept.inspect_err(|_| drop(self.owner.replace()));
+                }
+                if stop.clone().now_or_never().is_some() {
+                    self.next = Next::New;
+                    return Ok(None);
                 }
                 let wait = self.check_interval().min(checked.next_in.unwrap_or(Duration::MAX));
                 self.next = Next::NewUntil(Instant::now() + wait);
                 wait
             }
         };
-        stream.take_new(owner, wait, caller, stop).await
+        let is_due = AtomicBool::new(false);
+        let stop_or_due = async {
+            tokio::select! {
+                biased;
+                () = stop => {}
+                () = stream.due_times().next() => is_due.store(true, Ordering::Relaxed),
+            }
+        };
+        match stream.take_new(owner, wait, caller, stop_or_due).await {
+            Err(_) if is_due.load(Ordering::Relaxed) => {
+                self.next = Next::Expired;
+                Ok(None)
+            }
+            taken => taken,
+        }
     }
 
     fn check_interval(&self) -> Duration {

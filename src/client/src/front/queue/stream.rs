@@ -11,6 +11,9 @@
 //! The sorted set and the second stream are in the stream's slot. An empty group `delayed` tells workers that the sorted set is in use.
 //!
 //! Every request that may create one of these keys also pins it, so that no key holds a job while it can be evicted.
+//!
+//! A script copies a dead letter, and cannot learn a job's length without reading it. If the server stops it at one of its limits, which
+//! changes nothing, it is run again without the limit of deliveries. So a job that is too long to move stays in the queue and blocks no other.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,6 +28,7 @@ use crate::core::command::{Command, CommandError, Value};
 use crate::core::error::{Error, Rejected};
 use crate::core::retry::jittered;
 use crate::front::command::take_until;
+use crate::front::due_times::DueTimes;
 use crate::front::handle::Client;
 use crate::front::queue_state::KnownQueue;
 use crate::front::state::FOREVER;
@@ -35,6 +39,9 @@ const FIELD: &str = "job";
 
 /// The longest delayed job, which a script has to copy.
 const MAX_DELAYED_BYTES: usize = 1 << 20;
+
+/// Part of the error for a script that has exceeded one of the server's limits.
+const STOPPED: &str = "was stopped and has changed nothing";
 
 /// An entry's id and fields.
 type Entry = (String, BTreeMap<Vec<u8>, Bytes>);
@@ -137,7 +144,9 @@ impl Stream {
         let member = [format!("{:016x}", self.client.inner.random()).as_bytes(), job].concat();
         let script = self.script(scripts::DELAY).arg(self.delayed_key());
         let script = script.arg(whole_ms(delay.min(FOREVER))).arg(member);
-        self.send(script.arg(u8::from(self.pins().await?))).await.map(drop)
+        self.send(script.arg(u8::from(self.pins().await?))).await?;
+        self.due_times().add(delay);
+        Ok(())
     }
 
     /// Runs a command that adds a job, and returns its reply.
@@ -173,7 +182,16 @@ impl Stream {
 
     /// Creates and pins the queue if that is needed, runs [`scripts::CHECK`], and reads the job that this has given to `owner`. It prefers
     /// one with an id above `after`. All that is one write, which may use the reserve of a full queue because it takes jobs.
+    ///
+    /// If a dead letter was too long to move, the job may be past the limit of deliveries; see [`Stream::reject_if_exhausted`].
     pub(super) async fn check(&self, owner: &str, after: Option<&str>) -> Result<Checked, CommandError> {
+        match self.check_once(owner, after).await {
+            Err(error) if self.is_too_long(&error) => Box::pin(self.without_limit().check_once(owner, after)).await,
+            checked => checked,
+        }
+    }
+
+    async fn check_once(&self, owner: &str, after: Option<&str>) -> Result<Checked, CommandError> {
         let pins = self.pins().await?;
         let script = self.script_of(scripts::CHECK, owner).arg(whole_ms(self.options.lease));
         let script = script.arg(after.map_or_else(|| "-".to_owned(), |id| format!("({id}")));
@@ -191,6 +209,24 @@ impl Stream {
             job: job.map(|job| Taken { deliveries, ..job }),
             next_in: u64::try_from(wait_ms).ok().map(Duration::from_millis),
         })
+    }
+
+    /// Moves the owner's job to the dead-letter queue if it is past the limit of deliveries. Returns a job that is to be delivered: one
+    /// within the limit, or one that is too long to move.
+    pub(super) async fn reject_if_exhausted(&self, owner: &str, job: Taken) -> Result<Option<Taken>, CommandError> {
+        let limit = u64::from(self.options.max_deliveries);
+        if limit == 0 || job.deliveries <= limit {
+            return Ok(Some(job));
+        }
+        let client = self.worker_client();
+        match client.call(self.script_of(scripts::REJECT, owner)).run().await {
+            Err(error) if self.is_too_long(&error) => {
+                let queue = String::from_utf8_lossy(&self.key);
+                tracing::warn!(%queue, id = job.id, %error, "a job cannot become a dead letter, so it is delivered until it is acknowledged");
+                Ok(Some(job))
+            }
+            moved => moved.map(|()| None),
+        }
     }
 
     /// Takes the oldest job that was never delivered. It waits for one for at most `wait`, as [`take_until`] does.
@@ -215,8 +251,15 @@ impl Stream {
 
     /// Ends a delivery, and removes its owner. Returns whether that has changed a job. It is safe to repeat.
     pub(super) async fn end(&self, owner: &str, ending: &Ending) -> Result<bool, CommandError> {
+        match self.end_once(owner, ending).await {
+            Err(error) if self.is_too_long(&error) => Box::pin(self.without_limit().end_once(owner, ending)).await,
+            ended => ended,
+        }
+    }
+
+    async fn end_once(&self, owner: &str, ending: &Ending) -> Result<bool, CommandError> {
         let (client, release) = (self.worker_client(), || self.script_of(scripts::RELEASE, owner));
-        let release = match ending {
+        let (release, pause) = match ending {
             Ending::Acknowledged(id) => {
                 let forget = Command::new("XGROUP")
                     .arg("DELCONSUMER")
@@ -231,17 +274,37 @@ impl Stream {
                 let (was_pending, (), _): (bool, (), Value) = client.block(commands).fetch().await?;
                 return Ok(was_pending);
             }
-            Ending::Released(_) if self.options.backoff.is_zero() => release().args(["TIME", "1", "0"]),
+            Ending::Released(_) if self.options.backoff.is_zero() => {
+                (release().args(["TIME", "1", "0"]), Some(Duration::ZERO))
+            }
             Ending::Released(deliveries) => {
                 let pause = self.options.pause(*deliveries, client.inner.random());
-                release()
-                    .arg("IDLE")
-                    .arg(whole_ms(self.options.lease.saturating_sub(pause)))
-                    .arg(0)
+                let idle_ms = whole_ms(self.options.lease.saturating_sub(pause));
+                (release().arg("IDLE").arg(idle_ms).arg(0), Some(pause))
             }
-            Ending::Unreceived => release().args(["TIME", "1", "1"]),
+            Ending::Unreceived => (release().args(["TIME", "1", "1"]), None),
         };
-        client.call(release).fetch().await
+        let had_job: bool = client.call(release).fetch().await?;
+        if let Some(pause) = pause.filter(|_| had_job) {
+            self.due_times().add(pause);
+        }
+        Ok(had_job)
+    }
+
+    /// Whether an error may be that of a script that was stopped while it moved a dead letter.
+    fn is_too_long(&self, error: &CommandError) -> bool {
+        self.options.max_deliveries > 0
+            && matches!(error, CommandError::Server(refusal) if refusal.to_string().contains(STOPPED))
+    }
+
+    fn without_limit(&self) -> Self {
+        let mut stream = self.clone();
+        stream.options.max_deliveries = 0;
+        stream
+    }
+
+    pub(super) fn due_times(&self) -> &DueTimes {
+        &self.known.due_times
     }
 
     pub(super) fn dead_key(&self) -> &[u8] {

@@ -57,6 +57,8 @@ impl<C: Codec> Queue<C> {
 
     /// Moves a job to the [dead-letter queue](Queue::dead_letters) when it has been delivered so often, and is released or its lease expires.
     /// There is no limit unless set, or with 0. All workers of a queue need the same.
+    ///
+    /// A job that is too long for a script to copy, as one of 32 MiB is, stays in the queue and is delivered until it is acknowledged.
     pub const fn max_deliveries(mut self, count: u32) -> Self {
         self.stream.options.max_deliveries = count;
         self

@@ -232,6 +232,72 @@ async fn a_job_longer_than_a_frame_is_sent_and_delivered_again() {
 }
 
 #[tokio::test]
+async fn a_job_that_is_too_long_for_a_dead_letter_stays_and_holds_up_no_other() {
+    const LONG: usize = 33 << 20;
+    let cluster = start(1, &["--durability", "memory", "--memory", "1GiB"]);
+    let client = connect(&cluster).await;
+    let producer = client.queue::<Utf8>("q").lease(HOUR);
+    let queue = producer.clone().backoff(Duration::ZERO).max_deliveries(1);
+    let receive = async |worker: &mut Worker<Utf8>| timeout(WAIT_TIMEOUT, worker.recv()).await.unwrap().unwrap();
+    let (mut worker, long) = (queue.worker(), "j".repeat(LONG));
+    assert!(producer.send_after(&long, HOUR).await.is_err());
+    let expired = producer.send(&"expired".to_owned()).await.unwrap();
+    producer.send(&long).await.unwrap();
+    drop(receive(&mut worker).await);
+    receive(&mut worker).await.release().await.unwrap();
+
+    // One check finds both jobs past their last delivery.
+    ask::<()>(&client, &format!("XCLAIM q workers worker 0 {expired} TIME 1 JUSTID")).await;
+    producer.send(&"later".to_owned()).await.unwrap();
+    let (mut worker, mut jobs) = (queue.worker(), Vec::new());
+    for _ in 0..2 {
+        jobs.push(receive(&mut worker).await);
+    }
+    jobs.sort_by_key(|job| job.value().len());
+    let received: Vec<_> = jobs.iter().map(|job| (job.value().len(), job.deliveries())).collect();
+    assert_eq!(received, [("later".len(), 1), (LONG, 2)]);
+    for job in jobs {
+        assert!(job.ack().await.unwrap());
+    }
+    let dead = queue.dead_letters();
+    assert_eq!((queue.backlog().await.unwrap(), dead.backlog().await.unwrap()), (0, 1));
+    assert_eq!(receive(&mut dead.worker()).await.value(), "expired");
+}
+
+#[tokio::test]
+async fn a_waiting_worker_gets_what_its_client_has_released_or_delayed_when_it_is_due() {
+    const ROUNDS: u32 = 8;
+    const PAUSE: Duration = Duration::from_millis(50);
+    let cluster = start_in_memory();
+    let client = connect(&cluster).await;
+    let queue = client.queue::<Json<u32>>("q").lease(HOUR).backoff(PAUSE);
+    let mut worker = queue.worker();
+    let (mut delayed, mut released) = (Duration::ZERO, Duration::ZERO);
+    for round in 0..ROUNDS {
+        let send = async {
+            until(async || {
+                ask::<String>(&client, "INFO clients")
+                    .await
+                    .contains("blocked_clients:1")
+            })
+            .await;
+            queue.send_after(&round, PAUSE).await.unwrap();
+            Instant::now()
+        };
+        let (job, sent_at) = tokio::join!(next(&mut worker), send);
+        delayed += sent_at.elapsed();
+        job.release().await.unwrap();
+        let released_at = Instant::now();
+        let job = next(&mut worker).await;
+        released += released_at.elapsed();
+        assert!(*job.value() == round && job.ack().await.unwrap());
+    }
+    // The regular check would take 2 s in each round.
+    let limit = Duration::from_secs(1) * ROUNDS;
+    assert!(delayed < limit && released < limit, "{delayed:?}, {released:?}");
+}
+
+#[tokio::test]
 async fn a_job_stays_with_a_worker_whose_thread_is_blocked() {
     const LEASE: Duration = Duration::from_secs(3);
     let cluster = start_in_memory();
