@@ -110,7 +110,8 @@ pub struct Cache<C> {
 }
 
 impl<C: Codec> Cache<C> {
-    /// The time to live of the values that are stored. Without it they stay until they are invalidated or evicted.
+    /// The time to live of the values that are stored. Without it they stay until they are invalidated or evicted. It replaces an
+    /// earlier [`Cache::expire_after_idle`].
     pub const fn ttl(mut self, ttl: Duration) -> Self {
         self.store.expiry.ttl = Some(ttl);
         self.store.expiry.is_idle_time = false;
