@@ -6,18 +6,16 @@ from pathlib import Path
 
 # Callgrind counts every byte of a repeated string instruction.
 PLAIN_COPIES = ":".join(f"glibc.cpu.x86_rep_{name}_threshold={1 << 30}" for name in ("movsb", "stosb"))
-# As in slow_clock.c.
-SLOWDOWN = 32
 
 
-def prepare(program: str, directory: Path) -> list[str]:
-    """Returns the command that runs a copy of `program` in `directory`, with a clock that is slowed as much."""
+def prepare(program: str, directory: Path, is_slowed: bool = True) -> list[str]:
+    """Returns the command that runs a copy of `program` in `directory`, by default with a clock that is as slow."""
     copy, clock = directory / Path(program).name, directory / "slow_clock.so"
     # Line tables take valgrind minutes to read.
     subprocess.run(["objcopy", "--strip-debug", program, copy], check=True)
     source = Path(__file__).with_name("slow_clock.c")
     subprocess.run(["cc", "-O2", "-Wall", "-Werror", "-shared", "-fPIC", "-o", clock, source], check=True)
-    variables = [f"GLIBC_TUNABLES={PLAIN_COPIES}", f"LD_PRELOAD={clock}"]
+    variables = [f"GLIBC_TUNABLES={PLAIN_COPIES}", *[f"LD_PRELOAD={clock}"] * is_slowed]
     return ["env", *variables, "valgrind", "-q", "--tool=callgrind", str(copy)]
 
 

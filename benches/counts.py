@@ -7,7 +7,7 @@
     benches/counts.py native                an HSET of the Rust client; fails above 1.3 times one over RESP with TLS
     benches/counts.py lone                  a cache that is idle or gets lone requests; fails above the ceilings
 
-The servers run under callgrind, with a clock that is slowed as much, so a busy machine changes the counts little.
+The servers run under callgrind. Except for `lone`, their clock is as slow, so a busy machine changes the counts little.
 Periodic work is included, so with a small part of a core they can exceed their ceilings.
 The ceilings are for the release build without PGO, which is $GENERATION_BIN or else that in
 target. It needs cc, valgrind, objcopy, and Valkey 9's programs on the PATH.

@@ -1,4 +1,8 @@
-"""Counts what a cache of three nodes costs when requests come alone: idle, at light loads, and in closed loops."""
+"""Counts what a cache of three nodes costs when requests come alone: idle, at light loads, and in closed loops.
+
+The nodes run in real time, because their leases follow clocks that slow_clock.c leaves alone.
+So the machine must be idle.
+"""
 
 import json
 import subprocess
@@ -10,28 +14,26 @@ from typing import NamedTuple
 
 from nodes import GENERATION, Workspace, bound, read_ready
 
-from callgrind import SLOWDOWN, prepare, take_instructions
+from callgrind import prepare, take_instructions
 
-IDLE_SECONDS = 1
-IDLE_CEILING = 9_000_000
-IDLE_WAKE_UPS_CEILING = 220
+IDLE_SECONDS = 5
+IDLE_CEILING = 7_500_000
+IDLE_WAKE_UPS_CEILING = 130
 
 
 class Row(NamedTuple):
     name: str
     options: str
-    seconds: int
     ceiling: int
 
 
-# The harness runs in real time, so its rates are divided by the slowdown of the nodes' clock.
 ROWS = [
-    Row("90/10, 500/s", f"--mix get=90,put=10 --rate {500 // SLOWDOWN}", SLOWDOWN, 60_000),
-    Row("90/10, 4,000/s", f"--mix get=90,put=10 --rate {4_000 // SLOWDOWN}", SLOWDOWN // 2, 40_000),
-    Row("GET 1x1", "--mix get --closed --connections 1 --depth 1", 4, 40_000),
-    Row("PUT 1x1", "--mix put --closed --connections 1 --depth 1", 4, 40_000),
-    Row("PUT 50x1", "--mix put --closed --connections 50 --depth 1", 4, 40_000),
-    Row("PUT 8x32", "--mix put --closed --connections 8 --depth 32", 4, 9_000),
+    Row("90/10, 500/s", "--mix get=90,put=10 --rate 500", 35_000),
+    Row("90/10, 4,000/s", "--mix get=90,put=10 --rate 4000", 26_000),
+    Row("GET 1x1", "--mix get --closed --connections 1 --depth 1", 26_000),
+    Row("PUT 1x1", "--mix put --closed --connections 1 --depth 1", 32_000),
+    Row("PUT 50x1", "--mix put --closed --connections 50 --depth 1", 24_000),
+    Row("PUT 8x32", "--mix put --closed --connections 8 --depth 32", 5_800),
 ]
 
 
@@ -43,9 +45,11 @@ class Cache(Workspace):
         stack.callback(rmtree, self.directory)
         with bound() as one, bound() as two, bound() as three:
             addresses = [f"127.0.0.1:{free.getsockname()[1]}" for free in (one, two, three)]
-        settings = [word for setting in ("cores=1", "pin=false", "data_dir=data") for word in ("--set", setting)]
+        # With another shard count or epoch, `init` would restart the nodes, and they would leave callgrind.
+        fixed = ("cores=1", "pin=false", "data_dir=data", "shards=6", "cluster.epoch=2")
+        settings = [word for setting in fixed for word in ("--set", setting)]
         self.run("setup", "--cluster", "cache", "--as-cache", "--memory", "64MiB", *settings, *addresses)
-        program = prepare(GENERATION, self.directory) if is_counted else [GENERATION]
+        program = prepare(GENERATION, self.directory, is_slowed=False) if is_counted else [GENERATION]
         nodes = [self.serve(stack, program, f"cache/node-{id}/node.toml") for id in (1, 2, 3)]
         for node in nodes:
             read_ready(node)
@@ -89,16 +93,19 @@ def count_lone() -> list[bool]:
         # Gossip slows down once nothing changes.
         time.sleep(10)
         before = cache.wake_ups()
-        time.sleep(5)
-        verdicts = [judge("an idle second", "wake-ups", (cache.wake_ups() - before) / 5, IDLE_WAKE_UPS_CEILING)]
+        time.sleep(IDLE_SECONDS)
+        wake_ups = (cache.wake_ups() - before) / IDLE_SECONDS
+        verdicts = [judge("an idle second", "wake-ups", wake_ups, IDLE_WAKE_UPS_CEILING)]
     with ExitStack() as stack:
         cache = Cache(stack, is_counted=True)
         # A shard skips its log a second after its first write.
-        cache.load("--mix put --rate 10", 2 * SLOWDOWN)
+        cache.load("--mix put --rate 100", 5)
         for row in ROWS:
             # The difference of two runs leaves out the handshakes.
-            short, long = cache.load(row.options, 1), cache.load(row.options, 1 + row.seconds)
+            short, long = cache.load(row.options, 1), cache.load(row.options, 4)
             verdicts.append(judge(row.name, "instructions", (long[0] - short[0]) / (long[1] - short[1]), row.ceiling))
-        time.sleep(IDLE_SECONDS * SLOWDOWN)
+        time.sleep(IDLE_SECONDS)
+        cache.instructions()
+        time.sleep(IDLE_SECONDS)
         verdicts.append(judge("an idle second", "instructions", cache.instructions() / IDLE_SECONDS, IDLE_CEILING))
     return verdicts
