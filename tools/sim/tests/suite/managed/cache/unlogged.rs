@@ -48,6 +48,38 @@ fn writes_and_expiries_add_nothing_to_the_log() {
 }
 
 #[test]
+fn a_full_shard_evicts_without_a_log_also_for_a_write_that_needs_many_victims() {
+    const KEYS: u64 = 20_000;
+    let mut cache = Unlogged::new(25);
+    let lane = cache.lanes[0];
+    let mut body = BytesMut::new();
+    generation_proto::cluster::encode_setting("memory_budget", "1MiB", &mut body);
+    order(&mut cache.sim, lane, Verb::Configure, &body);
+    let tag = String::from_utf8(cache.key.clone()).unwrap();
+    let fill = |cache: &mut Unlogged, round: u64| {
+        let keys: Vec<String> = (0..KEYS).map(|number| format!("{{{tag}}}{round}-{number}")).collect();
+        for keys in keys.chunks(500) {
+            let items: Vec<(&[u8], &[u8])> = keys.iter().map(|key| (key.as_bytes(), &[7; 20][..])).collect();
+            assert_eq!(status(&multi_put(&mut cache.sim, lane, &items)), Status::Ok);
+        }
+    };
+    // The shard's budget settles, and each change of it is logged.
+    for round in 0..3 {
+        fill(&mut cache, round);
+        cache.sim.run_for(Duration::from_secs(3));
+    }
+    let counter = format!("shard.{}.evictions", cache.shard);
+    let evictions = stat(&mut cache.sim, lane, &counter);
+    let before = cache.log_index();
+    fill(&mut cache, 3);
+    let long = vec![9; 50_000];
+    cache.put(&long);
+    assert!(get(&mut cache.sim, lane, &cache.key) == Some(long));
+    assert!(stat(&mut cache.sim, lane, &counter) > evictions + KEYS);
+    assert_eq!(cache.log_index(), before);
+}
+
+#[test]
 fn a_write_wakes_its_core_no_more_often_than_a_read() {
     let [of_reads, of_writes] = [false, true].map(|writes| {
         let mut cache = Unlogged::new(24);
