@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::survey::Survey;
 
 /// The parts that a node may report, in the order in which they are shown.
-const PARTS: [&str; 15] = [
+const PARTS: [&str; 16] = [
     "base",
     "entries",
     "logs",
@@ -19,6 +19,7 @@ const PARTS: [&str; 15] = [
     "watch_history",
     "buffers",
     "connections",
+    "sockets",
     "http",
     "scripts",
     "redis",

@@ -9,6 +9,8 @@ use bytes::Bytes;
 use generation_client::ClientBuilder;
 use generation_proto::Frame;
 use rustls::pki_types::CertificateDer;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
 
 /// Consumed output of a pipe is reported when it reaches this many bytes.
 pub const CONSUMED_STEP_BYTES: usize = 64 << 10;
@@ -34,6 +36,36 @@ pub trait Backend: Send + Sync + 'static {
     fn starting(&self) -> Option<Starting> {
         None
     }
+
+    /// The node's memory at its last reading.
+    fn free_memory(&self) -> FreeMemory {
+        FreeMemory {
+            free_bytes: usize::MAX,
+            possible_bytes: usize::MAX,
+        }
+    }
+
+    /// Asks the node to free so many bytes for a request that waits.
+    fn want_memory(&self, _bytes: usize) {}
+
+    /// Takes a new connection, to bound and count the kernel's buffers for it.
+    fn adopt(&self, stream: TcpStream) -> Box<dyn Stream> {
+        Box::new(stream)
+    }
+}
+
+/// A client's connection.
+pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
+
+/// The memory that a node has for long requests.
+#[derive(Debug, Clone, Copy)]
+pub struct FreeMemory {
+    /// What is free.
+    pub free_bytes: usize,
+    /// The most that it could have free.
+    pub possible_bytes: usize,
 }
 
 /// A node that is reading its data.

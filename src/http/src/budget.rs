@@ -35,14 +35,14 @@ struct Accounts {
 }
 
 impl Accounts {
-    /// The shares of one purpose, limited to what the other leaves.
-    fn of(&mut self, purpose: Purpose) -> &mut Shares {
+    /// The shares of one purpose, limited to what the other leaves and to `most_bytes`.
+    fn of(&mut self, purpose: Purpose, most_bytes: usize) -> &mut Shares {
         let half = self.limit / 2;
         let (taken, shares) = match purpose {
             Purpose::Bodies => (self.watches.used().min(half), &mut self.bodies),
             Purpose::Watches => (self.bodies.used().max(half), &mut self.watches),
         };
-        shares.set_limit(self.limit.saturating_sub(taken));
+        shares.set_limit(self.limit.saturating_sub(taken).min(most_bytes));
         shares
     }
 }
@@ -61,6 +61,8 @@ pub(crate) struct Budget {
     pool: Arc<Pool>,
     holder: Holder,
     purpose: Purpose,
+    /// A lower limit than the pool's, for this use.
+    most_bytes: usize,
 }
 
 /// Bytes that count until this is dropped.
@@ -96,6 +98,7 @@ impl Pool {
             pool: Arc::clone(self),
             holder,
             purpose: Purpose::Bodies,
+            most_bytes: usize::MAX,
         }
     }
 }
@@ -109,12 +112,22 @@ impl Budget {
         }
     }
 
+    /// The same budget, as if the pool had at most `most_bytes`.
+    pub(crate) fn within(&self, most_bytes: usize) -> Self {
+        Self {
+            most_bytes,
+            ..self.clone()
+        }
+    }
+
     /// Counts bytes that exist already.
     pub(crate) fn charge(&self, len: usize) -> Charge {
         if len < CHUNK_BYTES {
             return self.try_charge(len).unwrap_or_default();
         }
-        lock(&self.pool.accounts).of(self.purpose).take(&self.holder, len);
+        lock(&self.pool.accounts)
+            .of(self.purpose, self.most_bytes)
+            .take(&self.holder, len);
         Charge(Some((self.clone(), len)))
     }
 
@@ -123,7 +136,10 @@ impl Budget {
         if len < SMALL_BYTES {
             return Ok(Charge::default());
         }
-        if lock(&self.pool.accounts).of(self.purpose).try_take(&self.holder, len) {
+        if lock(&self.pool.accounts)
+            .of(self.purpose, self.most_bytes)
+            .try_take(&self.holder, len)
+        {
             return Ok(Charge(Some((self.clone(), len))));
         }
         let message =
@@ -161,7 +177,7 @@ impl Drop for Charge {
     fn drop(&mut self) {
         if let Some((budget, len)) = &self.0 {
             lock(&budget.pool.accounts)
-                .of(budget.purpose)
+                .of(budget.purpose, budget.most_bytes)
                 .give_back(&budget.holder, *len);
         }
     }

@@ -9,6 +9,7 @@
 
 #![forbid(unsafe_code)]
 
+mod admission;
 mod api;
 pub mod backend;
 mod binding;

@@ -254,6 +254,7 @@ impl Client {
     async fn serve(mut self, stream: std::net::TcpStream, tls: Option<TlsAcceptor>) -> io::Result<()> {
         let stream = TcpStream::from_std(stream)?;
         let Some(tls) = tls else {
+            let stream = self.state.backend().adopt(stream);
             let connection = Connection::new(self.state, self.exchange, self.peer);
             connection.serve(stream, self.router, self.stop).await;
             return Ok(());
@@ -265,7 +266,7 @@ impl Client {
                 refuse_plaintext(stream).await?;
                 return Err(io::Error::other("plaintext request on a TLS listener"));
             }
-            tls.accept(stream).await
+            tls.accept(self.state.backend().adopt(stream)).await
         };
         let stream = timeout(FIRST_REQUEST_TIMEOUT.min(self.state.config().io_timeout), handshake).await??;
         self.peer.certificates = stream.get_ref().1.peer_certificates().map(<[_]>::to_vec);

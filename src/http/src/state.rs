@@ -196,6 +196,10 @@ impl AppState {
         self.0.budget.used() + self.0.public_budget.used()
     }
 
+    pub(crate) fn backend(&self) -> &dyn Backend {
+        &*self.0.backend
+    }
+
     /// See [`Backend::starting`].
     pub(crate) fn starting(&self) -> Option<Starting> {
         self.0.backend.starting()

@@ -619,10 +619,16 @@ impl Core {
             return;
         };
         let held = self.connections.buffered_bytes() + self.redis.as_deref().map_or(0, RedisFrontend::buffered_bytes);
+        // The kernel's buffers drain like the front ends' own. One core counts them for the node.
+        let probe = caps.memory_probe.filter(|_| self.env.core() == 0);
+        let held = held + probe.map_or(0, |probe| (probe.socket_bytes)() as usize);
         let room = self.service.read_pool(pool, caps, held, now);
         self.connections.follow_pool(context!(self, now), &room, caps);
         if let Some(redis) = &mut self.redis {
             redis.follow_pool(&room, pool);
+        }
+        if let Some(pipes) = &self.pipes {
+            pipes.follow_pool(&room, pool);
         }
     }
 

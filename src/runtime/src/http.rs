@@ -5,6 +5,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, TryLockError};
 
 use generation_client::ClientBuilder;
@@ -12,7 +13,7 @@ use generation_host::config::Config;
 use generation_host::preflight;
 use generation_host::tls::https::Https;
 use generation_host::tls::load::LoadError;
-use generation_http::backend::{self, Backend, Closed, FromCore, Starting, ToCore};
+use generation_http::backend::{self, Backend, Closed, FreeMemory, FromCore, Starting, Stream, ToCore};
 use generation_http::{Collector, Listener, Mailbox, NodeInfo, Running, Server};
 use generation_node::bridge::{self, Bridge, Inbound, Outbound};
 use generation_node::env::CoreId;
@@ -20,6 +21,7 @@ use generation_node::{CoreConfig, Credentials, StartProgress};
 
 use crate::backups::own_client;
 use crate::env::Shared;
+use crate::net::buffers::{self, Metered};
 
 /// What the HTTP threads add to the process's nice value.
 const NICE: i32 = 3;
@@ -109,6 +111,9 @@ impl Unstarted {
         let queues = Arc::new(Queues {
             inbound: (0..cores).map(|_| Mutex::default()).collect(),
             mailbox: server.mailbox(),
+            free_bytes: AtomicUsize::new(usize::MAX),
+            possible_bytes: AtomicUsize::new(usize::MAX),
+            wanted_bytes: AtomicUsize::new(0),
         });
         core.bridge = Some(Arc::clone(&queues) as _);
         Ok(Some(Self {
@@ -218,6 +223,11 @@ struct Queues {
     /// By core.
     inbound: Vec<Mutex<VecDeque<Inbound>>>,
     mailbox: Mailbox,
+    /// The node's [`FreeMemory`] at the last reading of a pool.
+    free_bytes: AtomicUsize,
+    possible_bytes: AtomicUsize,
+    /// The most that a request has lacked since then.
+    wanted_bytes: AtomicUsize,
 }
 
 impl Bridge for Queues {
@@ -238,6 +248,12 @@ impl Bridge for Queues {
 
     fn set_routing(&self, routing: generation_proto::placement::Routing) {
         self.mailbox.set_routing(&routing);
+    }
+
+    fn follow_pool(&self, free_bytes: usize, possible_bytes: usize) -> usize {
+        self.free_bytes.store(free_bytes, Ordering::Relaxed);
+        self.possible_bytes.store(possible_bytes, Ordering::Relaxed);
+        self.wanted_bytes.swap(0, Ordering::Relaxed)
     }
 }
 
@@ -273,6 +289,26 @@ impl Backend for Cores {
 
     fn certificate_expiries(&self) -> Vec<(&'static str, u64)> {
         self.https.expiries()
+    }
+
+    fn free_memory(&self) -> FreeMemory {
+        FreeMemory {
+            free_bytes: self.queues.free_bytes.load(Ordering::Relaxed),
+            possible_bytes: self.queues.possible_bytes.load(Ordering::Relaxed),
+        }
+    }
+
+    fn want_memory(&self, bytes: usize) {
+        self.queues.wanted_bytes.fetch_max(bytes, Ordering::Relaxed);
+        // A core that sleeps does not read its pool.
+        if let Some(shared) = self.shared.get() {
+            shared.notify(0);
+        }
+    }
+
+    fn adopt(&self, stream: tokio::net::TcpStream) -> Box<dyn Stream> {
+        buffers::limit_unsent(&stream);
+        Box::new(Metered::new(stream))
     }
 
     fn starting(&self) -> Option<Starting> {

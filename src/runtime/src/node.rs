@@ -356,8 +356,8 @@ impl Node {
         directory.made_for(config.durability)?;
         let (written, restart) = (config, Restart::new(config, cores));
         let config = &effective(written, layout, node_id(&certificates.identity()), &directory)?;
-        let buffer_bytes = config.network.socket_buffer.as_u64() as usize;
-        let port = port::open(config.listen, cores, buffer_bytes)?;
+        crate::net::buffers::start(&memory_bound(config, cores));
+        let port = port::open(config.listen, cores, config.socket_buffer_bytes(cores))?;
         let address = port.address;
         let identity = directory.identity()?;
         let (idle, backend) = start_cores(config, cores, io)?;
@@ -749,6 +749,7 @@ fn node_limits(config: &Config, cores: u16) -> NodeLimits {
         memory_bound: memory_bound(config, cores),
         memory_probe: Some(MemoryProbe {
             resident_bytes: generation_host::process::resident_bytes,
+            socket_bytes: crate::net::buffers::held_bytes,
             release: crate::memory_thread::release,
         }),
         ..config.memory_limits(cores)

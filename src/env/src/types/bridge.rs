@@ -95,4 +95,9 @@ pub trait Bridge: Send + Sync {
 
     /// Tells the front end how this node treats the databases. Core 0 calls it at its start, and at each change.
     fn set_routing(&self, _routing: Routing) {}
+
+    /// Tells the front end what the node has free, and the most that it could free. Returns the memory that a request waits for, or 0.
+    fn follow_pool(&self, _free_bytes: usize, _possible_bytes: usize) -> usize {
+        0
+    }
 }

@@ -46,6 +46,7 @@
 //! - `node.memory.limit_bytes` and `node.memory.resident_bytes`: of the process. `node.memory.needed_bytes`: the least limit for the budget
 //!   in force. `node.memory.PART.limit_bytes`: the caps of its parts. `core.N.memory.PART.used_bytes`, summed for the node: what the
 //!   measured ones hold. `core.N.memory.pool_empty_ms`, summed too: for how long the core's pool has been empty.
+//!   `node.memory.sockets.used_bytes`: the kernel's buffers of the node's sockets.
 //! - `core.N.clients.native`, `.http` and `.redis`, summed for the node: authenticated connections, apart from those of nodes.
 //! - `node.log_lines_dropped`: lines that were not written because the reader of the log did not keep up.
 //! - `node.cpu_ms` and `node.uptime_ms`, of the process, and `node.version.major`, `.minor` and `.patch`.

@@ -53,6 +53,15 @@ impl Config {
         fitting.map_or(processors, |fitting| fitting.clamp(1, processors.into()) as u16)
     }
 
+    /// The size to ask for each buffer of a core's UDP socket. The default is lowered to fit a small `memory.limit`.
+    pub fn socket_buffer_bytes(&self, cores: u16) -> usize {
+        let (configured, limit) = (self.network.socket_buffer, self.memory.limit);
+        let limit = limit.filter(|_| configured == Network::default().socket_buffer);
+        // The kernel doubles both buffers, so all take at most a 32nd of the limit.
+        let fitting = limit.map_or(u64::MAX, |limit| limit.as_u64() / 128 / u64::from(cores.max(1)));
+        configured.as_u64().min(fitting.max(MIB)) as usize
+    }
+
     /// The most memory that the process takes with so many cores, on a machine that has enough.
     pub fn memory_bound(&self, cores: u16) -> MemoryBound {
         let usual = Self {
@@ -305,6 +314,16 @@ mod tests {
                 .starts_with("memory.limit: must be at least 1417 MiB for 16 cores"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn the_default_socket_buffers_fit_a_small_limit() {
+        let mib = |text: &str| parse(text).socket_buffer_bytes(1) as u64 / MIB;
+        assert_eq!(
+            [mib(""), mib("memory.limit = '2GiB'"), mib("memory.limit = '256MiB'")],
+            [4, 4, 2]
+        );
+        assert_eq!(mib("memory.limit = '256MiB'\nnetwork.socket_buffer = '8MiB'"), 8);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Reads a request body within the limits on its size, its speed and the memory of all bodies.
+//! Reads a request body within the limits on its size, its speed, the memory of all bodies and the free memory of the node.
 
 use std::time::Duration;
 
@@ -7,7 +7,8 @@ use http::{HeaderMap, StatusCode, header};
 use http_body_util::BodyExt as _;
 use tokio::time::{Instant, timeout_at};
 
-use crate::budget::{Budget, Upload};
+use crate::admission::{admit, upload_limit};
+use crate::budget::{Budget, SMALL_BYTES, Upload};
 use crate::caller::Caller;
 use crate::connection::MIN_PROGRESS_BYTES;
 use crate::error::ApiError;
@@ -16,7 +17,7 @@ use crate::state::AppState;
 /// How long a body waits for memory.
 const MEMORY_WAIT: Duration = Duration::from_secs(2);
 
-/// The most by which a body's memory grows at once, and so is ahead of the bytes that have arrived.
+/// The most by which a body's room grows at once, and so is ahead of the bytes that have arrived.
 const STEP_BYTES: usize = 1 << 20;
 
 /// A whole body. It counts against the budget until it is dropped.
@@ -24,6 +25,8 @@ const STEP_BYTES: usize = 1 << 20;
 pub(super) struct Received {
     pub(super) bytes: Vec<u8>,
     room: Upload,
+    /// The bytes that `room` was asked for.
+    room_bytes: usize,
 }
 
 pub(super) async fn read(
@@ -48,6 +51,7 @@ pub(super) async fn read(
         .map(|len| usize::try_from(len).unwrap_or(usize::MAX));
     let (budget, longest) = (state.budget(caller), announced.unwrap_or(limit));
     check_length(longest, limit)?;
+    admit(state, announced.unwrap_or(0), 0, Instant::now() + MEMORY_WAIT).await?;
     let (mut deadline, mut goal) = (Instant::now() + io_timeout, MIN_PROGRESS_BYTES);
     while let Some(frame) = timeout_at(deadline, body.frame())
         .await
@@ -57,9 +61,14 @@ pub(super) async fn read(
         let Ok(data) = frame.into_data() else { continue };
         let len = received.bytes.len() + data.len();
         check_length(len, limit)?;
-        if len > received.bytes.capacity() {
-            let capacity = len.next_power_of_two().min(len + STEP_BYTES).min(longest).max(len);
-            received.grow(&budget, capacity).await?;
+        if len > received.room_bytes {
+            let size_bytes = len.next_power_of_two().min(len + STEP_BYTES).min(longest).max(len);
+            received
+                .make_room(state, &budget, size_bytes, received.bytes.len())
+                .await?;
+            // Each move of a long body leaves a copy with the allocator. Pages that are not written yet take no memory.
+            let capacity = if len > STEP_BYTES { longest } else { size_bytes };
+            received.bytes.reserve_exact(capacity - received.bytes.len());
         }
         received.bytes.extend_from_slice(&data);
         if len >= goal {
@@ -85,10 +94,24 @@ pub(super) async fn expect_none(
 }
 
 impl Received {
-    async fn grow(&mut self, budget: &Budget, capacity: usize) -> Result<(), ApiError> {
-        let added = capacity - self.bytes.capacity();
-        self.room.grow(budget, added, Instant::now() + MEMORY_WAIT).await?;
-        self.bytes.reserve_exact(capacity - self.bytes.len());
+    /// Counts the request as `size_bytes` from here on, of which it has `held_bytes`. It waits for the node's memory and the budget.
+    pub(super) async fn make_room(
+        &mut self,
+        state: &AppState,
+        budget: &Budget,
+        size_bytes: usize,
+        held_bytes: usize,
+    ) -> Result<(), ApiError> {
+        if size_bytes <= self.room_bytes.max(SMALL_BYTES - 1) {
+            return Ok(());
+        }
+        // A request that can never fit must not take the room of others first.
+        admit(state, size_bytes, held_bytes, Instant::now() + MEMORY_WAIT).await?;
+        let budget = budget.within(upload_limit(state.backend().free_memory()));
+        self.room
+            .grow(&budget, size_bytes - self.room_bytes, Instant::now() + MEMORY_WAIT)
+            .await?;
+        self.room_bytes = size_bytes;
         Ok(())
     }
 }

@@ -15,8 +15,8 @@ use http::StatusCode;
 use tokio::time::{Instant, sleep};
 
 pub use self::json::CommandResult;
-use self::json::Words;
-use super::body;
+use self::json::{Unparsed, Words};
+use super::body::{self, Received};
 use super::idempotency::{IDEMPOTENCY_KEY, Keyed};
 use super::params::{DATABASE, Param, Query, TIMEOUT};
 use crate::budget::{Budget, Charge};
@@ -52,7 +52,7 @@ pub(super) async fn command(
     let query = Query::parse(&parts.uri, PARAMS)?;
     let (database, caller) = (query.options()?.database, query.timed(caller)?);
     let mut received = body::read(&state, &caller, &parts.headers, body).await?;
-    let (commands, key) = json::parse(&std::mem::take(&mut received.bytes))?;
+    let (commands, key) = parse(&state, &caller, &mut received).await?;
     let mut keyed = Keyed::of(&parts.headers, caller.identity())?;
     if let Some(keyed) = &mut keyed {
         keyed.add_commands(database, &commands);
@@ -85,6 +85,16 @@ pub(super) async fn command(
         Err(error) if call.exchange.is_in_doubt() => Err(ApiError::in_doubt("in_doubt", error.message)),
         Err(error) => Err(error),
     }
+}
+
+/// Replaces a body by its commands in RESP, which may be much longer, once there is memory for them. Also returns their likely key.
+async fn parse(state: &AppState, caller: &Caller, received: &mut Received) -> Result<(Vec<u8>, Vec<u8>), ApiError> {
+    let json = std::mem::take(&mut received.bytes);
+    let unparsed = Unparsed::new(&json)?;
+    received
+        .make_room(state, &state.budget(caller), unparsed.size_bytes(), json.len())
+        .await?;
+    unparsed.parse()
 }
 
 /// A command on its way.

@@ -194,6 +194,7 @@ pub(super) fn translate(stats: &[Stat<'_>], totals: &mut ShardTotals, out: &mut 
                 let help = "Bytes of idempotency keys in this node's replicas.";
                 out.gauge("idempotency_keys_bytes", help).set(&[], value);
             }
+            ["node", "memory", "sockets", "used_bytes"] => of_process("socket_bytes", value, out),
             ["node", "memory", name] => of_process(name, value, out),
             ["node", name] => of_node(name, value, out),
             ["core", _, "journal_bytes"] => {
@@ -238,6 +239,10 @@ fn of_process(name: &str, value: u64, out: &mut Families) {
         "resident_bytes" => {
             let help = "The resident size of the node's process.";
             out.gauge("process_resident_memory_bytes", help).set(&[], value);
+        }
+        "socket_bytes" => {
+            let help = "The memory that the kernel holds for the node's sockets. It counts against the limit.";
+            out.gauge("process_socket_memory_bytes", help).set(&[], value);
         }
         "limit_bytes" => {
             let help = "The memory limit of the node's process.";

@@ -14,6 +14,7 @@ use std::time::Instant;
 
 use generation_env::types::bridge::{Bridge, Inbound, MAX_PENDING, Outbound, WINDOW_BYTES};
 use generation_env::types::ids::CoreId;
+use generation_env::types::memory::{Pool, Room};
 use generation_env::types::origin::ChannelRef;
 use generation_proto::placement::Routing;
 use generation_proto::{Frame, close_code};
@@ -102,6 +103,13 @@ impl Pipes {
                 Intake::Paused => false,
             };
             self.readable.extend(pipe.is_queued.then_some(number));
+        }
+    }
+
+    /// Passes a reading of the pool on to the threads, and tells the pool if one of their requests lacks memory.
+    pub(crate) fn follow_pool(&self, room: &Room, pool: &mut Pool) {
+        if self.bridge.follow_pool(room.node_bytes, room.possible_bytes) > 0 {
+            pool.note_shortage();
         }
     }
 

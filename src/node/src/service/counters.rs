@@ -12,7 +12,7 @@ use generation_env::types::databases;
 use generation_env::types::gossip::Gossip;
 use generation_env::types::histogram::Histogram;
 use generation_env::types::ids::CoreId;
-use generation_env::types::memory::MemoryBound;
+use generation_env::types::memory::{MemoryBound, MemoryProbe};
 use generation_env::types::stats::{self, NodeStats};
 use generation_peers::Peers;
 use generation_placement::cluster::growth::advice::Capacity;
@@ -32,7 +32,7 @@ pub(super) struct Counters {
     /// For how long the core's pool has been empty.
     pub(super) pool_empty_time: Duration,
     memory_bound: MemoryBound,
-    resident_bytes: Option<fn() -> u64>,
+    memory_probe: Option<MemoryProbe>,
     process_times: Option<fn() -> [Duration; 2]>,
     dropped_log_lines: Option<fn() -> u64>,
     /// 48 bits that stand for the identity of the data directory. That may seed the key hashes, so it is not shown whole.
@@ -61,7 +61,7 @@ impl Counters {
             reply_bytes: 0,
             memory_bound: config.node_limits.memory_bound.clone(),
             pool_empty_time: Duration::ZERO,
-            resident_bytes: config.node_limits.memory_probe.map(|probe| probe.resident_bytes),
+            memory_probe: config.node_limits.memory_probe,
             process_times: config.node_limits.process_times,
             dropped_log_lines: config.node_limits.dropped_log_lines,
             directory_id: (config.peers.directory ^ config.peers.directory >> 64) as u64 & ((1 << 48) - 1),
@@ -105,8 +105,10 @@ impl Counters {
             for (part, bytes) in bound.caps(shards.budget_with_spare()) {
                 stats::encode_of_node(&format!("memory.{part}.limit_bytes"), bytes, out);
             }
-            if let Some(resident_bytes) = self.resident_bytes {
-                stats::encode_of_node("memory.resident_bytes", resident_bytes(), out);
+            if let Some(probe) = self.memory_probe {
+                stats::encode_of_node("memory.resident_bytes", (probe.resident_bytes)(), out);
+                stats::encode_of_node("memory.sockets.used_bytes", (probe.socket_bytes)(), out);
+                stats::encode_of_node("memory.sockets.limit_bytes", bound.socket_cap_bytes(), out);
                 stats::encode_of_node("memory.limit_bytes", bound.limit_bytes(budget), out);
                 stats::encode_of_node("memory.needed_bytes", bound.footprint.needed_bytes(budget), out);
             }

@@ -17,6 +17,7 @@ use socket2::{Socket, TcpKeepalive};
 use self::epoll::TcpEpoll;
 use self::ring::TcpRing;
 use crate::backend::Backend;
+use crate::net::buffers;
 
 /// Most bytes of one receive.
 const MAX_BUFFER_BYTES: usize = 64 << 10;
@@ -82,6 +83,7 @@ fn prepare(socket: &Socket) -> Option<SocketAddr> {
     socket.set_tcp_nodelay(true).ok()?;
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE);
     socket.set_tcp_keepalive(&keepalive).ok()?;
+    buffers::limit_unsent(socket);
     socket.peer_addr().ok()?.as_socket()
 }
 

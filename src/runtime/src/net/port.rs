@@ -14,6 +14,7 @@ use generation_node::env::{Datagram, Transmit};
 use quinn_udp::{BATCH_SIZE, EcnCodepoint, RecvMeta, UdpSockRef, UdpSocketState};
 use socket2::{Domain, Protocol, Socket, Type};
 
+use super::buffers::Metered;
 use super::steering;
 
 /// Largest GRO batch the kernel hands over: the largest UDP payload.
@@ -154,7 +155,7 @@ struct Inbox {
 
 /// One core's socket.
 pub struct CoreSocket {
-    socket: UdpSocket,
+    socket: Metered<UdpSocket>,
     state: UdpSocketState,
     inbox: RefCell<Inbox>,
     blocked: Cell<bool>,
@@ -174,7 +175,7 @@ impl CoreSocket {
         };
         Ok(Self {
             is_ipv6: socket.local_addr()?.is_ipv6(),
-            socket,
+            socket: Metered::new(socket),
             state,
             inbox: RefCell::new(inbox),
             blocked: Cell::new(false),
@@ -231,6 +232,7 @@ impl CoreSocket {
     fn fill(&self, inbox: &mut Inbox) -> bool {
         // What a call asks for has to be laid out first, so an idle core asks for little.
         if inbox.full {
+            self.socket.report_input();
             self.fill_batch::<BATCH_SIZE>(inbox)
         } else {
             self.fill_batch::<SMALL_BATCH>(inbox)
@@ -313,7 +315,10 @@ impl CoreSocket {
             match self.state.try_send(UdpSockRef::from(&self.socket), &transmit) {
                 Ok(()) => return true,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return false,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    self.socket.report_output();
+                    return false;
+                }
                 Err(error) => {
                     // An unreachable peer or a datagram past the path's MTU: lost, as on any network.
                     tracing::trace!(%error, remote = %transmit.destination, "datagram not sent");

@@ -89,6 +89,11 @@ impl MemoryBound {
         Some(fitting.max(self.budget_bytes))
     }
 
+    /// What the kernel may hold for the node's sockets before stalled connections are reset.
+    pub fn socket_cap_bytes(&self) -> u64 {
+        (self.total_bytes() / 16).max(16 * MIB)
+    }
+
     /// The cap of each part within a limit. That of the entries follows the budget in force.
     pub fn caps(&self, budget_bytes: u64) -> impl Iterator<Item = (&'static str, u64)> {
         let (limit, entries) = (self.limit_bytes(budget_bytes), Self::entries_bytes(budget_bytes));

@@ -204,6 +204,7 @@ mod tests {
             };
             let probe = MemoryProbe {
                 resident_bytes: || RESIDENT.get(),
+                socket_bytes: || 0,
                 release: || (),
             };
             let claims = Claims::default();

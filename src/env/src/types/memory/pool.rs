@@ -49,8 +49,17 @@ const SHORT_COUNT_INTERVAL: Duration = Duration::from_millis(100);
 pub struct MemoryProbe {
     /// The resident size of the process, in bytes; 0 if the system does not say.
     pub resident_bytes: fn() -> u64,
+    /// The kernel's buffers of the process's sockets, in bytes.
+    pub socket_bytes: fn() -> u64,
     /// Has the allocator return to the system what the calling thread has freed.
     pub release: fn(),
+}
+
+impl MemoryProbe {
+    /// What a control group charges the process for: its resident size and its sockets.
+    pub fn charged_bytes(&self) -> u64 {
+        (self.resident_bytes)() + (self.socket_bytes)()
+    }
 }
 
 /// What one core holds, in bytes.
@@ -190,11 +199,11 @@ impl Pool {
         let limit = self.bound.limit_bytes(budget_bytes);
         let reserve = reserve_bytes(limit, cores);
         let empty_at = limit - reserve;
-        let mut resident = (self.probe.resident_bytes)();
+        let mut resident = self.probe.charged_bytes();
         if (self.is_short || resident + reserve / 4 > empty_at) && self.next_release <= now {
             (self.is_short, self.next_release) = (false, now + RELEASE_INTERVAL);
             (self.probe.release)();
-            resident = (self.probe.resident_bytes)();
+            resident = self.probe.charged_bytes();
         }
         if resident > empty_at + reserve / 2 {
             self.signals.note_shortage();
@@ -270,6 +279,7 @@ mod tests {
     fn pools<const CORES: usize>() -> ([Pool; CORES], Instant) {
         let probe = MemoryProbe {
             resident_bytes: || PROCESS.get().0 * MIB,
+            socket_bytes: || 0,
             release: || PROCESS.set((PROCESS.get().0 - PROCESS.get().1, 0)),
         };
         let bound = MemoryBound {

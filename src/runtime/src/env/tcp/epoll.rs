@@ -23,6 +23,7 @@ use slab::Slab;
 use socket2::Socket;
 
 use super::{KEPT_BYTES, MAX_BUFFER_BYTES, prepare, send_now, shut_down};
+use crate::net::buffers::Metered;
 
 /// Events that one system call takes. The kernel keeps further ones for the next.
 const EVENTS: usize = 1_024;
@@ -72,7 +73,7 @@ enum Sending {
 }
 
 struct Connection {
-    socket: Socket,
+    socket: Metered<Socket>,
     input: Input,
     /// An [`Event::Received`] is asked for.
     is_asked: bool,
@@ -218,7 +219,7 @@ impl Tcp for TcpEpoll {
     }
 
     fn attach(&self, socket: Detached) -> Option<SocketId> {
-        let (socket, inner): (Socket, _) = (*socket.0.downcast().ok()?, &mut *self.inner.borrow_mut());
+        let (socket, inner): (Metered<Socket>, _) = (*socket.0.downcast().ok()?, &mut *self.inner.borrow_mut());
         // The kernel reports what has arrived already as an event.
         let data = EventData::new_u64(inner.connections.vacant_key() as u64);
         epoll::add(&self.epoll, &socket, data, INTEREST).ok()?;
@@ -274,8 +275,12 @@ impl Inner {
                 } else if flags.contains(EventFlags::IN) && connection.input == Input::Empty {
                     connection.input = Input::Bytes;
                 }
-                if connection.is_asked && connection.input != Input::Empty {
-                    self.due.push(index);
+                if connection.input != Input::Empty {
+                    if connection.is_asked {
+                        self.due.push(index);
+                    } else {
+                        connection.socket.report_input();
+                    }
                 }
                 let may_send = flags.intersects(EventFlags::OUT | EventFlags::HUP | EventFlags::ERR);
                 if may_send && connection.sending == Sending::Blocked {
@@ -305,14 +310,14 @@ impl Inner {
             Ok(socket) => {
                 let Some(remote) = prepare(&socket) else { return };
                 handle(entry.key(), Event::Accepted(remote, listener));
-                entry.insert(Connection::new(socket));
+                entry.insert(Connection::new(Metered::new(socket)));
             }
         }
     }
 }
 
 impl Connection {
-    const fn new(socket: Socket) -> Self {
+    const fn new(socket: Metered<Socket>) -> Self {
         Self {
             socket,
             input: Input::Empty,
@@ -337,7 +342,9 @@ impl Connection {
             Err(_) => Event::Broken,
             Ok((0, _)) => Event::Ended,
             Ok((len, _)) => {
-                if len < buffer.len() && self.input == Input::Bytes {
+                if len == buffer.len() {
+                    self.socket.report_input();
+                } else if self.input == Input::Bytes {
                     self.input = Input::Empty;
                 }
                 Event::Received(&buffer[..len])
@@ -364,6 +371,7 @@ impl Connection {
             }
             Ok(len) => {
                 self.sent += len;
+                self.socket.note_sent(len);
                 let left = self.output.len() - self.sent;
                 if left == 0 {
                     self.sending = Sending::No;

@@ -27,6 +27,7 @@ use socket2::Socket;
 
 use self::pool::{Filled, Pool};
 use super::{KEPT_BYTES, MAX_BUFFER_BYTES, prepare, shut_down};
+use crate::net::buffers::Metered;
 
 /// Operations that one system call starts, and completions that the ring holds. The kernel keeps further ones aside.
 const SUBMISSIONS: u32 = 256;
@@ -64,7 +65,7 @@ enum Arrival {
 
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 struct Connection {
-    socket: Socket,
+    socket: Metered<Socket>,
     /// Empty while it receives into the pool.
     input: Vec<u8>,
     output: Vec<u8>,
@@ -296,7 +297,7 @@ impl Inner {
         // SAFETY: the kernel has just opened it for this operation, and nobody else knows its number.
         let socket = unsafe { Socket::from_raw_fd(result) };
         let Some(remote) = prepare(&socket) else { return };
-        let id = self.connections.insert(Connection::new(socket));
+        let id = self.connections.insert(Connection::new(Metered::new(socket)));
         handle(id, Event::Accepted(remote, listener));
     }
 
@@ -351,6 +352,7 @@ impl Inner {
             Err(_) | Ok(0) => handle(id, Event::Broken),
             Ok(len) => {
                 connection.sent += len;
+                connection.socket.note_sent(len);
                 let left = connection.output.len() - connection.sent;
                 handle(id, Event::Sent(left));
                 if left > 0 {
@@ -379,6 +381,9 @@ impl Inner {
             Ok(len) => {
                 handle(id, Event::Received(&connection.input[..len]));
                 let size = connection.input.len();
+                if len == size {
+                    connection.socket.report_input();
+                }
                 if len == size && size < MAX_BUFFER_BYTES {
                     connection.input = vec![0; size * 2];
                 } else if len < size && size == MIN_BUFFER_BYTES && self.pool.is_some() {
@@ -429,6 +434,7 @@ impl Inner {
         let connection = &mut self.connections[id];
         if connection.receiving == Receiving::Multishot && (is_long || connection.held.len() >= MAX_HELD) {
             connection.receiving = Receiving::Cancelled;
+            connection.socket.report_input();
             let cancel = opcode::AsyncCancel::new(completion.user_data());
             self.push(cancel.build().user_data(CANCEL));
         }
@@ -495,7 +501,7 @@ impl Inner {
 }
 
 impl Connection {
-    const fn new(socket: Socket) -> Self {
+    const fn new(socket: Metered<Socket>) -> Self {
         Self {
             socket,
             input: Vec::new(),
@@ -523,7 +529,7 @@ const fn is_transient(result: i32) -> bool {
 impl Drop for Inner {
     fn drop(&mut self) {
         // The ring holds on to its sockets for a while after it is closed.
-        let open = self.connections.iter().map(|(_, connection)| &connection.socket);
+        let open = self.connections.iter().map(|(_, connection)| &*connection.socket);
         for socket in open.chain(self.listeners.iter().map(|(socket, _)| socket)) {
             let _ = socket.shutdown(Shutdown::Both);
         }

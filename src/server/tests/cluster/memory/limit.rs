@@ -1,5 +1,7 @@
 //! The real peak of full nodes with nothing but `memory.limit`, under all kinds of pressure at once.
 
+mod sockets;
+
 use std::io::Write as _;
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
