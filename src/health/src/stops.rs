@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use generation_client::{Client, Error};
 use generation_proto::map::Map;
 
-use crate::survey::{self, Group, Health, Survey};
+use crate::survey::{self, Group, Health, Member, Survey};
 use crate::{eviction_orders, records, warnings};
 
 /// The groups of a cluster at one moment.
@@ -72,6 +72,24 @@ impl StopCheck {
         reasons
     }
 
+    /// Leaves out of the check the groups that could not spare the nodes however long one waited.
+    ///
+    /// A group of one or two has no replica to spare, so it is enough that its other replica is fit and has caught up. The last running
+    /// node of a cache has nobody to give its shards to.
+    pub fn accept_unavoidable(&mut self, nodes: &[u64]) {
+        let is_cache = self.survey.is_cache();
+        let is_last = is_cache && self.survey.nodes().all(|node| nodes.contains(&node));
+        let is_unavoidable = |health: &Health| {
+            let is_ready = |(node, member): (&u64, &Member)| {
+                nodes.contains(node) || (*member == Member::Voter && self.exclusion(*node).is_none())
+            };
+            let is_small = health.members.len().max(health.voters) <= 2;
+            is_last || (is_small && !(is_cache && is_single_copy(health)) && health.members.iter().all(is_ready))
+        };
+        let avoidable = self.groups.iter().filter(|health| !is_unavoidable(health));
+        self.groups = avoidable.cloned().collect();
+    }
+
     /// Whether this is a cache with one copy, whose nodes move their shards to the others before they stop.
     #[must_use]
     pub fn moves_shards(&self) -> bool {
@@ -103,7 +121,6 @@ pub(crate) fn reservation(survey: &Survey, node: u64) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::survey::Member;
 
     /// Three connected nodes with one shard, of which the third has a counter.
     fn check(counter: &str, value: u64) -> StopCheck {
@@ -131,6 +148,35 @@ mod tests {
             assert_eq!(check.moves_shards(), is_cache);
             assert!(!check.reasons_against(&[1, 2, 3]).is_empty());
         }
+    }
+
+    #[test]
+    fn an_outage_is_accepted_only_if_no_wait_can_avoid_it() {
+        use Member::{Behind, Down, Learner, Voter};
+        let agrees = |mut check: StopCheck, members: &[Member], stopped: &[u64]| {
+            let voters = members.iter().filter(|member| **member != Learner).count();
+            (check.groups[0].voters, check.groups[0].members) = (voters, (1..).zip(members.iter().copied()).collect());
+            assert!(!check.reasons_against(stopped).is_empty(), "{members:?}");
+            check.accept_unavoidable(stopped);
+            check.reasons_against(stopped).is_empty()
+        };
+        let store = || check("node.disk_full", 0);
+        assert!(agrees(store(), &[Voter], &[1]));
+        assert!(agrees(store(), &[Voter, Voter], &[1]));
+        for members in [
+            &[Voter, Behind][..],
+            &[Voter, Down],
+            &[Voter, Voter, Down],
+            &[Voter, Voter, Learner],
+        ] {
+            assert!(!agrees(store(), members, &[1]), "{members:?}");
+        }
+        // Node 3 is about to stop, and is then either back or gone.
+        let mut cache = check("node.cache", 1);
+        let reserved = [("node.cache".to_owned(), 1), ("node.stop_reserved_ms".to_owned(), 1000)];
+        cache.survey = Survey::of_nodes([(1, BTreeMap::new()), (3, reserved.into())].into());
+        assert!(!agrees(cache, &[Voter], &[1]));
+        assert!(agrees(check("node.cache", 1), &[Voter], &[1, 2, 3]));
     }
 
     #[test]

@@ -47,8 +47,11 @@ pub(super) struct CanStop {
     /// If they can be stopped, have other checks count them as stopped until they restart, for at most this time (1s to 24h).
     #[arg(long, value_name = "DURATION", value_parser = reservation_time)]
     reserve: Option<Duration>,
+    /// Also agree to an outage that no wait can avoid: of groups with one or two replicas, or of a cache's last node.
+    #[arg(long)]
+    accept_unavoidable: bool,
     /// End the reservations of these nodes, and check nothing.
-    #[arg(long, conflicts_with_all = ["reserve", "wait"])]
+    #[arg(long, conflicts_with_all = ["reserve", "wait", "accept_unavoidable"])]
     release: bool,
 }
 
@@ -68,6 +71,8 @@ enum Verdict {
         reserved: Vec<u64>,
         /// Whether their shards move to the other nodes first.
         moves_shards: bool,
+        /// Whether shards or the controller stop with them.
+        is_outage: bool,
     },
     /// They cannot, for these reasons.
     Refused(Vec<String>),
@@ -109,8 +114,14 @@ impl CanStop {
                 let message = format!("do not stop {named} now:\n  {}", reasons.join("\n  "));
                 Err(Failure::new(Exit::ConditionFailed, message).with_state(State::Rejected))
             }
-            Verdict::Agreed { reserved, moves_shards } => {
-                let reason = if moves_shards {
+            Verdict::Agreed {
+                reserved,
+                moves_shards,
+                is_outage,
+            } => {
+                let reason = if is_outage {
+                    "that is an outage, but the cluster has too few nodes or replicas to avoid it"
+                } else if moves_shards {
                     "a graceful stop moves the shards to the other nodes, which evict the entries that do not fit"
                 } else {
                     "every shard keeps its majority"
@@ -125,22 +136,35 @@ impl CanStop {
                         }
                     }));
                 }
-                done(globals, &json!({ "can_stop": nodes, "reserved": reserved }), &text)
+                done(
+                    globals,
+                    &json!({ "can_stop": nodes, "reserved": reserved, "outage": is_outage }),
+                    &text,
+                )
             }
         }
+    }
+
+    fn reasons_against(&self, check: &mut StopCheck, nodes: &[u64]) -> Vec<String> {
+        if self.accept_unavoidable {
+            check.accept_unavoidable(nodes);
+        }
+        check.reasons_against(nodes)
     }
 
     async fn decide(&self, client: &Client, nodes: &[u64]) -> Result<Verdict, Failure> {
         for _ in 0..ATTEMPTS {
             // A command that has to wait marks nothing, and so holds up no other.
-            let check = StopCheck::take(client, &map_with(client, nodes).await?).await?;
-            let reasons = check.reasons_against(nodes);
+            let mut check = StopCheck::take(client, &map_with(client, nodes).await?).await?;
+            let is_outage = !check.reasons_against(nodes).is_empty();
+            let reasons = self.reasons_against(&mut check, nodes);
             if !reasons.is_empty() {
                 return Ok(Verdict::Refused(reasons));
             }
             let agreed = |reserved| Verdict::Agreed {
                 reserved,
                 moves_shards: check.moves_shards(),
+                is_outage,
             };
             let Some(duration) = self.reserve else {
                 return Ok(agreed(Vec::new()));
@@ -156,8 +180,8 @@ impl CanStop {
             let attempt = async {
                 let start = Instant::now();
                 mark(CHECK_TIME).await?;
-                let check = StopCheck::take(client, &client.map().await?).await?;
-                if !check.reasons_against(nodes).is_empty() {
+                let mut check = StopCheck::take(client, &client.map().await?).await?;
+                if !self.reasons_against(&mut check, nodes).is_empty() {
                     return Ok(false);
                 }
                 mark(duration).await?;
