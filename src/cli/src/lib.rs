@@ -16,6 +16,7 @@ pub mod database;
 pub mod dev;
 pub mod diagnostics;
 pub mod exit;
+mod first_process;
 pub mod kv;
 mod libraries;
 pub mod lock;
@@ -127,6 +128,7 @@ pub fn main(commit: &str, serve: fn(&serve::Args, &Globals) -> Result<Exit, Fail
             };
         }
     };
+    first_process::end_on_signals(&cli.command);
     let globals = cli.globals;
     let result = match cli.command {
         Command::Dev(args) => dev::run(&args, &globals),

@@ -57,6 +57,13 @@ pub struct Args {
     command: KvCommand,
 }
 
+impl Args {
+    /// Whether it is an import that follows its source until a signal comes.
+    pub(crate) const fn follows(&self) -> bool {
+        matches!(&self.command, KvCommand::Import(args) if args.follows())
+    }
+}
+
 #[derive(Debug, Subcommand)]
 enum KvCommand {
     /// Print the value of a key, or the items of a collection; exit code 3 if it does not exist.

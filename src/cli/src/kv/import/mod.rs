@@ -217,6 +217,13 @@ struct Chunk {
     error: Option<String>,
 }
 
+impl Args {
+    /// Whether `--follow` is given.
+    pub(super) const fn follows(&self) -> bool {
+        self.follow.is_given()
+    }
+}
+
 /// Runs `kv import`.
 pub(crate) async fn run(args: &Args, connection: &Connection, globals: &Globals) -> Result<Exit, Failure> {
     if let Some(url) = remote::url(&args.file) {
