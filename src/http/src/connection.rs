@@ -19,7 +19,7 @@ use hyper_util::rt::TokioIo;
 use hyper_util::server::conn::auto::Builder;
 use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 use tower_service::Service as _;
 
@@ -68,6 +68,8 @@ pub(crate) struct Connection {
     unread: AtomicUsize,
     was_drained: AtomicBool,
     written: AtomicUsize,
+    /// Asks for HTTP/2's `GOAWAY`, after which the requests that have begun are still answered.
+    go_away: Notify,
 }
 
 /// The other end of a connection.
@@ -90,6 +92,7 @@ impl Connection {
             unread: AtomicUsize::new(0),
             was_drained: AtomicBool::new(false),
             written: AtomicUsize::new(0),
+            go_away: Notify::new(),
         })
     }
 
@@ -111,8 +114,15 @@ impl Connection {
         let service = hyper::service::service_fn(move |request| Arc::clone(&this).respond(router.clone(), request));
         let socket = TokioIo::new(Socket::new(stream, Arc::clone(&self)));
         let mut served = std::pin::pin!(builder.serve_connection(socket, service));
+        let serving = async {
+            tokio::select! {
+                result = &mut served => return result,
+                () = self.go_away.notified() => served.as_mut().graceful_shutdown(),
+            }
+            served.as_mut().await
+        };
         tokio::select! {
-            result = &mut served => {
+            result = serving => {
                 if let Err(error) = result {
                     tracing::debug!(remote = %self.peer.address, %error, "HTTP connection failed");
                 }
@@ -165,9 +175,12 @@ impl Connection {
                 .headers_mut()
                 .extend(close.map(|close| (header::CONNECTION, close)));
         }
-        if version < Version::HTTP_2 && tenant.must_leave() {
+        let is_stopping = self.state.is_stopping() && !response.status().is_informational();
+        if version < Version::HTTP_2 && (tenant.must_leave() || is_stopping) {
             let close = HeaderValue::from_static("close");
             response.headers_mut().insert(header::CONNECTION, close);
+        } else if is_stopping {
+            self.go_away.notify_one();
         }
         self.state.counters().count(response.status());
         let headers = response.headers_mut();

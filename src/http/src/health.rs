@@ -73,6 +73,9 @@ impl Check {
         if let Some(start) = state.starting() {
             return Err(format!("the node is starting: {}\n", start.progress));
         }
+        if state.is_stopping() {
+            return Err("the node is stopping\n".to_owned());
+        }
         let (this, state) = (self.clone(), state.clone());
         let check = async move {
             let verdict = this.run(&state).await;
@@ -196,7 +199,8 @@ fn explain(unready: &[Unready]) -> String {
             Reason::CoreStuck => return "a core was stuck a moment ago; see the node's log\n".into(),
             Reason::CpuStarved => return "the node waits for a processor much longer than the other nodes\n".into(),
             Reason::NoPolicy => {
-                return "the node does not know the access policy, and serves only administrators\n".into();
+                return "the node does not know the access policy, or `generation cluster init` has yet to store it\n"
+                    .into();
             }
             Reason::CutOff => return "most of the nodes are unreachable\n".into(),
             Reason::DiskFailed => return "the journal has failed; see the node's log\n".into(),

@@ -178,6 +178,11 @@ impl Server {
 }
 
 impl Running {
+    /// Fails the checks of readiness from now on, and ends each connection after its next response.
+    pub fn announce_stop(&self) {
+        self.state.announce_stop();
+    }
+
     /// Makes the server's own native client read the certificate files again.
     pub fn certificates_changed(&self) {
         let state = self.state.clone();

@@ -1,7 +1,7 @@
 //! The configuration, and what all handlers share.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -144,6 +144,7 @@ struct Shared {
     public_budget: Arc<Pool>,
     watchers: Watchers,
     counters: Counters,
+    is_stopping: AtomicBool,
     local: Mutex<Option<Arc<Pipe>>>,
     /// The map, and when its refresh last began.
     routes: Mutex<Option<(Arc<Routes>, Instant)>>,
@@ -169,6 +170,7 @@ impl AppState {
                 connections_timed_out: AtomicU64::new(0),
                 responses: std::array::from_fn(|_| AtomicU64::new(0)),
             },
+            is_stopping: AtomicBool::new(false),
             local: Mutex::default(),
             routes: Mutex::default(),
             client: tokio::sync::Mutex::default(),
@@ -203,6 +205,16 @@ impl AppState {
     /// See [`Backend::starting`].
     pub(crate) fn starting(&self) -> Option<Starting> {
         self.0.backend.starting()
+    }
+
+    /// Notes that the node is about to stop.
+    pub(crate) fn announce_stop(&self) {
+        self.0.is_stopping.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether clients should move to another node. This one may still serve.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.0.is_stopping.load(Ordering::Relaxed)
     }
 
     /// Waits until the cores run.

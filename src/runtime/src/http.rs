@@ -156,6 +156,10 @@ impl Http {
         self.cores.shared.get_or_init(|| shared);
     }
 
+    pub(crate) fn announce_stop(&self) {
+        self.running.announce_stop();
+    }
+
     pub(crate) fn reload_certificates(&self) -> Result<(), LoadError> {
         self.running.certificates_changed();
         self.https.reload()

@@ -488,6 +488,13 @@ impl Node {
         self.backups.schedule(backup, destination).map_err(NodeError::Backups)
     }
 
+    /// Sends load balancers and HTTP clients to other nodes. It serves on until it is stopped.
+    pub fn announce_stop(&self) {
+        if let Some(http) = &self.http {
+            http.announce_stop();
+        }
+    }
+
     /// A handle to stop it from any thread.
     pub fn shared(&self) -> Arc<Shared> {
         self.executors.shared()
@@ -761,6 +768,7 @@ fn access(config: &Config, certificates: &Arc<Certificates>) -> Result<AccessCon
     Ok(AccessConfig {
         file: file.map(|file| -> Arc<dyn PolicyFile> { file }),
         bootstrap_token: config.access.bootstrap_token_sha256,
+        awaits_policy: config.access.await_policy,
         certificates: Some(Arc::clone(certificates) as _),
     })
 }

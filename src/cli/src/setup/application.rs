@@ -42,7 +42,7 @@ pub(super) struct Options {
 impl Options {
     /// The keys of the nodes' configuration that follow from them, as `KEY=VALUE`.
     pub(super) fn settings(&self) -> Vec<String> {
-        if self.redis_plaintext {
+        let mut settings = if self.redis_plaintext {
             vec!["redis.tls=false".to_owned(), "redis.allow_plaintext=true".to_owned()]
         } else if self.redis_certificate.is_some() {
             vec![
@@ -51,7 +51,11 @@ impl Options {
             ]
         } else {
             Vec::new()
+        };
+        if self.as_redis || self.password_file.is_some() {
+            settings.push("access.await_policy=true".to_owned());
         }
+        settings
     }
 }
 

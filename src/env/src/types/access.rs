@@ -13,6 +13,8 @@ pub struct AccessConfig {
     pub file: Option<Arc<dyn PolicyFile>>,
     /// The hash of the token [`generation_access::BOOTSTRAP`].
     pub bootstrap_token: Option<TokenHash>,
+    /// The controller is going to store a policy, so the default one is not the cluster's.
+    pub awaits_policy: bool,
     /// Reads and verifies certificates.
     pub certificates: Option<Arc<dyn CertificateCheck>>,
 }

@@ -13,4 +13,6 @@ pub struct Access {
     pub policy_file: Option<PathBuf>,
     /// The hash of an administrator's token that is valid at this node whatever the policy's roles.
     pub bootstrap_token_sha256: Option<TokenHash>,
+    /// Whether the node is not ready, and refuses no token as unknown, until its cluster has a policy.
+    pub await_policy: bool,
 }

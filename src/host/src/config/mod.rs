@@ -213,6 +213,9 @@ pub struct Limits {
     /// How long a stop first waits for the node's shards to move away, in a cache with one copy.
     #[serde(deserialize_with = "duration")]
     pub evacuation: Duration,
+    /// How long the node serves on after a signal to stop, while load balancers take it out.
+    #[serde(deserialize_with = "duration")]
+    pub stop_delay: Duration,
 }
 
 /// `[network]`.
@@ -346,6 +349,7 @@ impl Default for Limits {
             peer_timeout: Duration::from_millis(500),
             drain: Duration::from_secs(1),
             evacuation: Duration::from_mins(1),
+            stop_delay: Duration::ZERO,
         }
     }
 }
@@ -556,6 +560,9 @@ impl Config {
         if self.limits.drain > Duration::from_mins(1) {
             return wrong("limits.drain", "must be at most \"1m\"");
         }
+        if self.limits.stop_delay > Duration::from_secs(30) {
+            return wrong("limits.stop_delay", "must be at most \"30s\"");
+        }
         let (idle, day) = (self.sessions.idle_timeout, Duration::from_hours(24));
         if !(Duration::from_secs(1)..=day * 7).contains(&idle) {
             return wrong("sessions.idle_timeout", "must be \"1s\" to \"7days\"");
@@ -735,6 +742,7 @@ mod tests {
             ("limits.connections_per_address = 0", "limits.connections_per_address"),
             ("limits.idle_timeout = \"1ms\"", "limits.idle_timeout"),
             ("limits.drain = \"1h\"", "limits.drain"),
+            ("limits.stop_delay = \"31s\"", "limits.stop_delay"),
             ("sessions.idle_timeout = \"10ms\"", "sessions.idle_timeout"),
             ("sessions.window = 255", "sessions.window"),
             ("sessions.window = 1025", "sessions.window"),

@@ -251,10 +251,15 @@ impl Access {
             .is_some_and(|doubt| doubt != Doubt::LostRecords || self.source == Source::Default)
     }
 
-    /// Whether a controller may have tokens that this core does not know: the node has not joined, or cannot read its
-    /// records.
+    /// Whether the cluster's first policy is still to be stored.
+    pub(super) fn awaits_policy(&self) -> bool {
+        self.config.awaits_policy && self.has_controller && self.source == Source::Default
+    }
+
+    /// Whether a controller may have tokens that this core does not know: the node has not joined, cannot read its
+    /// records, or awaits the first policy.
     fn may_lack_tokens(&self) -> bool {
-        self.has_controller && (self.members.is_empty() || self.doubt.is_some())
+        self.has_controller && (self.members.is_empty() || self.doubt.is_some() || self.awaits_policy())
     }
 
     fn follow_file(&mut self) {

@@ -812,7 +812,7 @@ impl<'t> Dispatcher<'_, 't> {
         let mut own = BytesMut::new();
         self.observer
             .encode(topic, self.moment.now, self.shards, self.router, &mut own);
-        if topic == Topic::Serving && self.access.is_policy_unknown() {
+        if topic == Topic::Serving && (self.access.is_policy_unknown() || self.access.awaits_policy()) {
             let (reason, shard) = (Reason::NoPolicy, None);
             Unready { reason, shard }.encode(&mut own);
         }

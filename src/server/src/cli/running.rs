@@ -81,8 +81,9 @@ impl Handlers {
     }
 }
 
-/// Starts a node, calls `ready` when it serves, and returns when it has stopped. SIGTERM and SIGINT stop it gracefully; a second
-/// one at once. `directory` is the data directory where the caller holds it already. Certificates are read again when their files
+/// Starts a node, calls `ready` when it serves, and returns when it has stopped. SIGTERM and SIGINT stop it gracefully, after
+/// `limits.stop_delay`. Another one ends that delay, or else the process at once.
+/// `directory` is the data directory where the caller holds it already. Certificates are read again when their files
 /// change, and on SIGHUP, which also calls `reload_config`. `explain` words the failure of a start.
 pub(super) fn run(
     handlers: Handlers,
@@ -125,6 +126,8 @@ pub(super) fn run(
             Ok(Happened::Signal(signal)) => {
                 tracing::info!(signal, "stopping");
                 notify(&[NotifyState::Stopping]);
+                node.announce_stop();
+                delay(&happened, config.limits.stop_delay);
                 shared.stop();
                 break;
             }
@@ -145,6 +148,19 @@ pub(super) fn run(
             Exit::Rejected,
             format!("exiting before graceful shutdown finished; shutdown can take up to {timeout:?}"),
         )),
+    }
+}
+
+/// Waits for `time`, and at most until another signal to stop or the end of a core.
+fn delay(happened: &mpsc::Receiver<Happened>, time: Duration) {
+    let until = Instant::now() + time;
+    while let Some(left) = until
+        .checked_duration_since(Instant::now())
+        .filter(|left| !left.is_zero())
+    {
+        if !matches!(happened.recv_timeout(left), Ok(Happened::Signal(SIGHUP))) {
+            return;
+        }
     }
 }
 

@@ -8,6 +8,7 @@ use generation_testkit::ports::{free_port, free_ports};
 use generation_testkit::{Process, site};
 use serde_json::Value;
 
+use super::starting::{ask, response};
 use super::{HANG, Site, outcome, wait_until};
 
 const PASSWORD: &str = "k7/Qw@9zpL2-xR4m";
@@ -99,6 +100,43 @@ fn an_application_keeps_its_password_and_outlasts_a_node_behind_haproxy() {
         counts.is_ok_and(|(jobs, enqueued)| jobs > 0 && jobs == enqueued)
     });
     nodes[0].kill();
+}
+
+#[test]
+fn a_node_is_not_ready_and_refuses_no_password_until_the_password_is_stored() {
+    let [port, probes] = free_ports::<2>();
+    let (site, _) = set_up(
+        1,
+        &format!(
+            "--password-file - --load-balancer localhost:{port} --set shards=1 --set http.metrics_tls=false \
+             --set http.metrics_listen=127.0.0.1:{probes}"
+        ),
+    );
+    let _node = start(&site, 1, port);
+    // As if the command were interrupted before its last step.
+    let (preset, hidden) = (site.path("prod/admin/init.toml"), site.path("hidden"));
+    fs::rename(&preset, &hidden).unwrap();
+    site.ok("cluster init --join-seeds --wait 1m --timeout 1m");
+    site.ok("kv put key value --timeout 1m");
+    let readiness = || response(ask(probes, "/readyz"));
+    wait_until("the policy to be missed", || {
+        readiness().contains("has yet to store it")
+    });
+    let authenticate = || {
+        let (url, root_cert) = (format!("rediss://localhost:{port}"), site.read("prod/client/ca.pem"));
+        let certificates = redis::TlsCertificates {
+            client_tls: None,
+            root_cert: Some(root_cert.into()),
+        };
+        let mut connection = redis::Client::build_with_tls(url, certificates)?.get_connection()?;
+        redis::cmd("AUTH").arg(PASSWORD).exec(&mut connection)
+    };
+    assert_eq!(authenticate().unwrap_err().code(), Some("LOADING"));
+
+    fs::rename(&hidden, &preset).unwrap();
+    site.ok("cluster init --join-seeds --wait 1m --timeout 1m");
+    wait_until("readiness", || readiness().starts_with("HTTP/1.1 200"));
+    authenticate().unwrap();
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! What supervisors see of a long start.
+//! What supervisors see of a long start, and of a stop.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -7,12 +7,13 @@ use std::os::unix::net::UnixDatagram;
 
 use generation_testkit::Process;
 use generation_testkit::ports::free_port;
+use rustix::process::Signal;
 
 use super::{HANG, Site, wait_until};
 
 const SERVE: &str = "serve --config prod/node-1/node.toml";
 
-fn ask(port: u16, path: &str) -> TcpStream {
+pub(super) fn ask(port: u16, path: &str) -> TcpStream {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
     stream.set_read_timeout(Some(HANG)).unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
@@ -20,7 +21,7 @@ fn ask(port: u16, path: &str) -> TcpStream {
     stream
 }
 
-fn response(mut stream: TcpStream) -> String {
+pub(super) fn response(mut stream: TcpStream) -> String {
     let mut response = String::new();
     stream.read_to_string(&mut response).unwrap();
     response
@@ -75,4 +76,34 @@ fn a_long_start_reports_its_progress_and_is_alive_but_not_ready() {
     while !notification().starts_with("READY=1") {}
     let log = fs::read_to_string(site.path("second.log")).unwrap();
     assert!(log.contains("MiB of the journal checked"), "{log}");
+}
+
+#[test]
+fn a_node_that_is_to_stop_sends_clients_away_and_serves_through_its_delay() {
+    let port = free_port();
+    let site = Site::new(
+        1,
+        &format!("--set limits.stop_delay=30s --set http.metrics_tls=false --set http.metrics_listen=127.0.0.1:{port}"),
+    );
+    let mut node = site.launch(&mut site.command(SERVE), "node.log");
+    site.ok("cluster init --join-seeds --wait 1m");
+    site.fails("cluster can-stop 1 --timeout 1m", 4, "no majority");
+    let agreement = site.ok("cluster can-stop 1 --accept-unavoidable --reserve 1m --timeout 1m");
+    assert!(agreement.contains("that is an outage"), "{agreement}");
+
+    node.signal(Signal::TERM);
+    wait_until("the node to fail its check", || {
+        response(ask(port, "/readyz")).contains("the node is stopping")
+    });
+    let mut kept_alive = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    kept_alive
+        .write_all(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        .unwrap();
+    let live = response(kept_alive);
+    assert!(
+        live.starts_with("HTTP/1.1 200") && live.contains("connection: close"),
+        "{live}"
+    );
+    site.ok("kv put key value");
+    node.stop(Signal::TERM);
 }
