@@ -22,6 +22,8 @@ x-generation: &generation
 x-node: &node
   <<: *generation
   restart: unless-stopped
+  # A node of a cache takes up to a minute to move its shards away.
+  stop_grace_period: 2m
   ulimits: {nofile: 65536}
   environment:
     # The nodes share a machine.

@@ -1,6 +1,6 @@
 # The name given to `generation setup --cluster`. Empty: the release's name.
 cluster: ""
-# Each needs a certificate in the secret RELEASE-nodes. Decommission a node before you lower this, and delete its claim afterwards.
+# Each needs a certificate in the secret RELEASE-nodes. An upgrade of a store refuses a lower number until the nodes beyond it are decommissioned.
 nodes: 3
 # Stand in for a Redis server: a new cluster's databases are unsharded and do not evict, and `redis.enabled` is on. For the application's
 # password, give `generation setup` the flag --as-redis too.
@@ -22,8 +22,10 @@ imagePullSecrets: []
 # 0: the cluster switches as soon as every pod supports a newer one.
 maxFormat: 0
 
-# Threads that serve. Each node requests as many CPUs.
+# Threads that serve.
 cores: 2
+# The CPU that a pod requests, such as 500m. Empty: `cores`.
+cpu: ""
 # The memory of a pod, and the node's memory.limit. The budget for entries follows from it, unless `config` sets memory.budget.
 memory: 4Gi
 storage:
@@ -76,11 +78,11 @@ zones:
 shareMachines: false
 nodeSelector: {}
 tolerations: []
-# Of the nodes' pods and the job's. They override the chart's own annotations for Prometheus.
+# Of the nodes' pods and the jobs'. They override the chart's own annotations for Prometheus.
 podAnnotations: {}
 priorityClassName: ""
 
-# The job that forms the cluster and adds nodes.
+# The jobs that form the cluster, add nodes, and check a lower `nodes`.
 job:
   resources:
     requests: {cpu: 100m, memory: 64Mi}

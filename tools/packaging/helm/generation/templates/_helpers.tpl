@@ -92,35 +92,7 @@ not an empty list, and the size is the one that releases of earlier charts have.
 {{- $size }}
 {{- end }}
 
-{{/*
-A node's preStop hook. A rolling update ignores the disruption budget, and waits only for pods with higher ordinals.
-The hook asks with the node's own certificate. It gives up if there is no cluster to ask, as after an uninstall, which deletes the service.
-The reservation outlasts the node's shutdown. Earlier images cannot reserve, and earlier secrets have no ids.
-*/}}
-{{- define "generation.preStop" -}}
-until=$(($(date +%s) + {{ include "generation.stopWait" . }})) failures=0
-id=$(cat "/etc/generation/certs/node-$NODE_ID.id" 2>/dev/null || echo "$NODE_ID")
-reserve=$(generation cluster can-stop --help | grep -q -e --reserve && echo --reserve={{ if .Values.asCache }}3m{{ else }}2m{{ end }})
-while [ "$(date +%s)" -lt $until ] && [ $failures -lt 5 ]; do
-  generation cluster can-stop "$id" $reserve --config /dev/stdin <<END
-cluster = {{ .Values.cluster | default .Release.Name | quote }}
-seeds = ["{{ include "generation.domain" . }}:7400"]
-ca = "/etc/generation/certs/ca.pem"
-certificate = "$GENERATION_TLS_CERTIFICATE"
-key = "$GENERATION_TLS_KEY"
-END
-  case $? in
-    0 | 3) exit 0 ;;
-    4) failures=0 ;;
-    *) failures=$((failures + 1)) ;;
-  esac
-  sleep 1
-done
-exit 1
-{{- end }}
-
 {{- define "generation.pod" -}}
-serviceAccountName: {{ include "generation.serviceAccount" . | quote }}
 automountServiceAccountToken: false
 enableServiceLinks: false
 imagePullSecrets: {{ toJson .Values.imagePullSecrets }}

@@ -15,6 +15,7 @@ template:
     {{- $own := dict "checksum/config" (include "generation.clientConfig" . | sha256sum) }}
     annotations: {{ merge $own (.Values.podAnnotations | default dict) | toJson }}
   spec:
+    serviceAccountName: {{ include "generation.serviceAccount" . | quote }}
     {{- include "generation.pod" . | nindent 4 }}
     restartPolicy: OnFailure
     containers:

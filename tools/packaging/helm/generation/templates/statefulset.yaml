@@ -21,6 +21,7 @@ spec:
       {{- $defaults := dict "prometheus.io/scrape" "true" "prometheus.io/port" "9400" }}
       annotations: {{ merge $own (.Values.podAnnotations | default dict) $defaults | toJson }}
     spec:
+      serviceAccountName: {{ include "generation.serviceAccount" . | quote }}
       {{- include "generation.pod" . | nindent 6 }}
       terminationGracePeriodSeconds: {{ add (include "generation.stopWait" .) 60 (.Values.asCache | default false | ternary 60 0) }}
       topologySpreadConstraints:
@@ -62,8 +63,21 @@ spec:
             - name: GENERATION_MEMORY_LIMIT
               value: {{ .Values.memory | quote }}
             {{- end }}
+            # An image without one of the next settings ignores its variable, but would refuse the key in its file.
+            {{- if not (hasKey $config "limits.stop_delay") }}
+            # Each machine's kube-proxy takes a moment to drop a deleted pod from the Services.
+            - name: GENERATION_LIMITS_STOP_DELAY
+              value: 5s
+            {{- end }}
+            {{- if not (hasKey $config "access.await_policy") }}
+            - name: GENERATION_ACCESS_AWAIT_POLICY
+              {{- if .Values.asRedis }}
+              value: "true"
+              {{- else }}
+              valueFrom: {secretKeyRef: {name: {{ .Release.Name }}-nodes, key: await-policy, optional: true}}
+              {{- end }}
+            {{- end }}
             {{- with .Values.maxFormat }}
-            # An image without this setting ignores the variable, but would refuse the key in its file.
             - name: GENERATION_CLUSTER_MAX_FORMAT
               value: {{ int . | quote }}
             {{- end }}
@@ -94,12 +108,14 @@ spec:
                   - sh
                   - -c
                   - |
-                    {{- include "generation.preStop" . | nindent 20 }}
+                    cluster={{ .Values.cluster | default .Release.Name }} domain={{ include "generation.domain" . }}
+                    wait_s={{ include "generation.stopWait" . }} reserve={{ if .Values.asCache }}3m{{ else }}2m{{ end }}
+                    {{- .Files.Get "scripts/stop.sh" | trim | nindent 20 }}
           # A start loads all data, and /livez passes for as long as that makes progress. Older images answer only afterwards.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
-            periodSeconds: 5
-            failureThreshold: 360
+            periodSeconds: 1
+            failureThreshold: 1800
             terminationGracePeriodSeconds: 30
           livenessProbe:
             httpGet: {path: /livez, port: metrics}
@@ -113,7 +129,7 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 5
           resources:
-            requests: {cpu: {{ int .Values.cores | quote }}, memory: {{ .Values.memory | quote }}}
+            requests: {cpu: {{ .Values.cpu | default (int .Values.cores) | quote }}, memory: {{ .Values.memory | quote }}}
             limits: {memory: {{ .Values.memory | quote }}}
           volumeMounts:
             - {name: config, mountPath: /etc/generation/config, readOnly: true}
