@@ -174,6 +174,8 @@ pub enum Feature {
     RemoteChanges,
     /// Parts of a quota that follow what the other shards of a split hold, and the peer message that reports that.
     PooledQuotas,
+    /// Caches that admit new nodes without an administrator.
+    AutomaticJoins,
     /// Pinned collections, which need no expiry.
     PinnedCollections,
 }
@@ -242,6 +244,7 @@ impl Feature {
             | Self::LateVoters
             | Self::RemoteChanges
             | Self::PooledQuotas
+            | Self::AutomaticJoins
             | Self::PinnedCollections => PINS,
         }
     }

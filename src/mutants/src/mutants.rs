@@ -400,6 +400,8 @@ mutants! {
     UnloggedUnwatched = "unlogged-unwatched",
     /// A node of a cache stops without moving its shards to other nodes.
     StopUnevacuated = "stop-unevacuated",
+    /// A node that was removed from a cache joins it again by itself.
+    RemovedNodeRejoins = "removed-node-rejoins",
     /// A node enforces an access policy only once its disk has stored it.
     PolicyAwaitsDisk = "policy-awaits-disk",
     /// A node that could not store its records trusts its stored access policy after a restart.

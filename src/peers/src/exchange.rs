@@ -12,7 +12,7 @@
 //! | [`Monitor`] | `monitor`, `clock_sync` | failure detection, round trips, clock offsets |
 //! | [`Relays`] | `relay`, `routes` | connections through a third node |
 //! | [`Renewal`] | `renewal` | certificate renewal |
-//! | [`Exchange`] | `reading`, `membership` | input, changes of the node list |
+//! | [`Exchange`] | `reading`, `membership`, `guests` | input, changes of the node list |
 
 mod certificates;
 mod clock_sync;
@@ -21,6 +21,7 @@ mod connections;
 mod datagrams;
 mod expulsion;
 mod greeting;
+mod guests;
 mod linger;
 mod links;
 mod locating;
@@ -55,6 +56,7 @@ use generation_env::types::mesh::PeerLiveness;
 use generation_env::types::time::earlier;
 
 use self::greeting::{Greeter, lane_opened};
+use self::guests::Guests;
 use self::monitor::Monitor;
 use self::pool::Pool;
 use self::relay::{Relays, relayed_greeted};
@@ -96,6 +98,7 @@ pub(super) struct Exchange {
     pub(super) monitor: Monitor,
     pub(super) relays: Relays,
     renewal: Renewal,
+    guests: Guests,
     /// A reused buffer for the messages of one read.
     decoded: Vec<Message>,
 }
@@ -108,6 +111,7 @@ impl Exchange {
             monitor: Monitor::new(core, &config.peers.limits, now),
             relays: Relays::default(),
             renewal: Renewal::default(),
+            guests: Guests::default(),
             decoded: Vec::new(),
         };
         exchange.set_nodes(&config.peers.nodes, now);
@@ -134,7 +138,12 @@ impl Exchange {
                 Event::Connected if driver.alpn(key).as_deref() == Some(ALPN_PEER) => {
                     self.greeter.accept(&mut self.pool, driver, key)
                 }
-                _ if self.greeter.strangers.event(now, driver, key, event) => Routed::Peer,
+                _ if self.greeter.strangers.event(now, driver, key, event) => {
+                    if let Some(node) = self.greeter.strangers.take_applicant() {
+                        self.admit_guest(&node);
+                    }
+                    Routed::Peer
+                }
                 _ => Routed::Other,
             };
         };
@@ -356,6 +365,7 @@ impl Exchange {
     pub(super) fn review(&mut self, now: Instant, now_ms: u64, driver: &mut Driver, policy: &Arc<Policy>) {
         self.greeter.expulsion.review(now, &self.pool.nodes);
         self.greeter.strangers.review(now, &self.pool.nodes);
+        self.review_guests(now);
         self.renewal
             .follow_renewals(&mut self.pool, now, driver, self.greeter.renewals());
         self.greeter

@@ -411,6 +411,13 @@ impl Peers {
             .set_enabled(is_enabled);
     }
 
+    /// Sets whether unlisted nodes of this cache become peers of core 0 when they dial it, so that they can ask to join.
+    pub fn set_open(&self, is_open: bool) {
+        let mut exchange = self.shared.exchange.borrow_mut();
+        let is_open = is_open && exchange.monitor.has_detector();
+        exchange.greeter.strangers.set_open(is_open);
+    }
+
     /// Sets the nodes that have been removed from the cluster for good. They are told so when they dial.
     pub fn set_gone(&self, nodes: BTreeSet<u64>) {
         self.shared.exchange.borrow_mut().greeter.expulsion.set_gone(nodes);

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use generation_host::config::Config;
+use generation_host::config::{Config, ConfigError};
 use generation_host::directory::{DataDirectory, DirectoryError};
 use generation_node::host::AddressBook;
 
@@ -94,7 +94,7 @@ impl OwnName {
         let best = look_up(&self.name, self.listen)?.into_iter().min_by_key(rank);
         let best = best.ok_or_else(|| io::Error::other("it has no address"))?;
         if self.is_useless(best) {
-            return Ok(self.outward(best.port()).unwrap_or(best));
+            return Ok(outward(self.listen, self.peers.iter(), best.port()).unwrap_or(best));
         }
         Ok(best)
     }
@@ -105,21 +105,17 @@ impl OwnName {
         let is_localhost = host.trim_end_matches('.').rsplit('.').next() == Some("localhost");
         addr.ip().is_loopback() && !self.listen.ip().is_loopback() && !is_localhost
     }
+}
 
-    /// The address at which other machines most likely reach this one: that of `listen`, the one from which it reaches its peers, or that
-    /// of its main interface.
-    fn outward(&self, port: u16) -> Option<SocketAddr> {
-        let listened = Some(self.listen.ip().to_canonical()).filter(|ip| !ip.is_unspecified());
-        let towards_peers = || {
-            let peers = self.peers.iter();
-            let mut peers = peers.flat_map(|peer| look_up(peer, self.listen).unwrap_or_default());
-            peers.find_map(interfaces::source_towards)
-        };
-        let ip = listened
-            .or_else(towards_peers)
-            .or_else(|| interfaces::main_address(self.listen.is_ipv6()))?;
-        Some(SocketAddr::new(ip, port))
-    }
+/// The address at which other machines most likely reach this one: that of `listen`, the one from which it reaches its `peers`, or that of
+/// its main interface.
+fn outward<'a>(listen: SocketAddr, peers: impl Iterator<Item = &'a String>, port: u16) -> Option<SocketAddr> {
+    let listened = Some(listen.ip().to_canonical()).filter(|ip| !ip.is_unspecified());
+    let mut peers = peers.flat_map(|peer| look_up(peer, listen).unwrap_or_default());
+    let ip = listened
+        .or_else(|| peers.find_map(interfaces::source_towards))
+        .or_else(|| interfaces::main_address(listen.is_ipv6()))?;
+    Some(SocketAddr::new(ip, port))
 }
 
 /// A warning, if the name that `node` advertises does not resolve to an address that other machines can use.
@@ -168,6 +164,18 @@ pub(crate) fn own(config: &Config, node: u64, directory: &DataDirectory) -> Resu
         attempts += 1;
         thread::sleep(MIN_INTERVAL);
     }
+}
+
+/// The address of a node that [names none](Config::detects_address): the one from which it reaches its gossip seeds, or that of its main
+/// interface.
+pub(crate) fn detect(config: &Config) -> Result<SocketAddr, ConfigError> {
+    let seeds = config.gossip.seeds.iter().take(PEERS_TRIED);
+    outward(config.listen, seeds, config.listen.port()).ok_or_else(|| ConfigError::Value {
+        key: "advertise",
+        message:
+            "this machine has no address that others can reach; set the address and port that other nodes should use"
+                .to_owned(),
+    })
 }
 
 /// What is known of another node's name.

@@ -546,6 +546,8 @@ fn effective(written: &Config, layout: Layout, node: u64, directory: &DataDirect
     }
     if written.advertised(node).name().is_some() {
         config.advertise = Some(addresses::own(written, node, directory)?.into());
+    } else if written.detects_address() {
+        config.advertise = Some(addresses::detect(written)?.into());
     }
     Ok(config)
 }

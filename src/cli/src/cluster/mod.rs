@@ -23,7 +23,7 @@ use generation_client::{Client, ClientConfig};
 use generation_engine::format::{self, Feature};
 use generation_engine::settings::Key;
 use generation_host::config::{CACHE_SHARDS_PER_CORE, EXPECTED_NODES};
-use generation_placement::cluster::{cache, preflight};
+use generation_placement::cluster::{admission, cache, preflight};
 use generation_proto::cluster::{Founding, NodeInfo, Sizing, Verb, encode_setting};
 use generation_proto::map::Map;
 use serde_json::json;
@@ -47,6 +47,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// The same in large clusters, where every poll asks every node.
 const PAUSE_PER_NODE: Duration = Duration::from_millis(5);
+
+/// Attempts to add a node to a cache that it may be joining by itself.
+const OPEN_JOIN_ATTEMPTS: u32 = 3;
 
 /// Options of `generation cluster`.
 #[derive(Debug, clap::Args)]
@@ -562,6 +565,31 @@ impl Join {
 
 /// Takes the node at `addr` into the cluster of `client`, of which `config` is the configuration.
 pub async fn join(client: &Client, config: &ClientConfig, addr: &str) -> Result<NodeInfo, Failure> {
+    let mut attempts = 0;
+    loop {
+        attempts += 1;
+        match join_once(client, config, addr).await {
+            // A node that joins by itself restarts once, at any step of this.
+            Err(failure)
+                if matches!(failure.exit, Exit::Unavailable | Exit::InDoubt)
+                    && attempts < OPEN_JOIN_ATTEMPTS
+                    && is_open(client).await =>
+            {
+                tokio::time::sleep(PAUSE * 5 * attempts).await;
+            }
+            joined => return joined,
+        }
+    }
+}
+
+/// Whether nodes join the cluster by themselves.
+async fn is_open(client: &Client) -> bool {
+    let records = client.ask_cluster(None, Verb::Records, &[]).await.ok();
+    let cluster = records.and_then(|records| generation_placement::cluster::Cluster::decode(&records).ok());
+    cluster.is_some_and(|cluster| admission::is_open(&cluster))
+}
+
+async fn join_once(client: &Client, config: &ClientConfig, addr: &str) -> Result<NodeInfo, Failure> {
     let (newcomer, node) = connect_to(config, addr).await?;
     let info = describe_node(&newcomer, Some(node)).await?;
     let member = member(client, info.node).await?;

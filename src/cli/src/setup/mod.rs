@@ -9,6 +9,7 @@ mod listener_certificate;
 mod memory;
 mod password;
 mod seeds;
+mod spares;
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -53,13 +54,14 @@ const MAX_SEEDS: usize = 8;
     generation setup --cluster prod --memory-limit 8GiB db1.example db2.example db3.example\n  \
     generation setup --cluster prod --as-redis --load-balancer redis.example db1 db2 db3\n  \
     generation setup --cluster prod --add db4.example\n  \
-    generation setup --cluster cache --as-cache --zones a,b,c 10.0.0.1 10.0.1.1 10.0.2.1\n\n\
+    generation setup --cluster cache --as-cache --zones a,b,c 10.0.0.1 10.0.1.1 10.0.2.1\n  \
+    generation setup --cluster cache --as-cache --seed cache.example --spare 20 10.0.0.1 10.0.0.2 10.0.0.3\n\n\
     No host is contacted. The command prints how to copy the directories and start the cluster. Keep the output \
     directory private: its ca/ subdirectory can sign certificates, and is needed to add nodes and to renew.")]
 #[expect(clippy::struct_excessive_bools, reason = "they are the command's flags")]
 pub struct Args {
     /// The nodes, by the names or addresses at which clients and other nodes reach them. The default port is 7400.
-    #[arg(required = true, value_name = "HOST[:PORT]")]
+    #[arg(required_unless_present = "spare", value_name = "HOST[:PORT]")]
     hosts: Vec<Host>,
     /// Cluster name, included in every certificate.
     #[arg(long, default_value = "generation")]
@@ -74,6 +76,14 @@ pub struct Args {
     /// miss, and the cluster heals by itself. `cluster init --replication-factor 3` keeps three copies.
     #[arg(long, conflicts_with_all = ["add", "as_redis"])]
     as_cache: bool,
+    /// Also write this many directories for later nodes of a cache. They name no address, and a node that starts with one joins by
+    /// itself. Each gives access to all keys until its certificate is revoked.
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=1000))]
+    spare: Option<u16>,
+    /// A name that always resolves to running nodes, through which nodes and clients find the cluster after its first hosts are gone.
+    /// It goes into the nodes' certificates (repeatable).
+    #[arg(long, value_name = "HOST[:PORT]", conflicts_with = "add")]
+    seed: Vec<Host>,
     /// The most memory that each node takes. The budget for entries follows from it.
     #[arg(long, value_name = "SIZE", value_parser = crate::serve::size)]
     memory_limit: Option<ByteSize>,
@@ -114,9 +124,12 @@ pub struct Args {
 #[serde(deny_unknown_fields)]
 struct Record {
     id: String,
-    /// By node id, from 1.
+    /// By node id, from 1. That of a spare directory is empty.
     nodes: Vec<String>,
     settings: Vec<String>,
+    /// The values of `--seed`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    seeds: Vec<String>,
     /// The names of load balancers, which are in every node's certificate.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     load_balancers: Vec<String>,
@@ -130,9 +143,11 @@ struct Record {
 }
 
 /// A node that is about to be written.
-struct Node<'a> {
+struct Node {
     id: u64,
-    host: &'a Host,
+    /// For a spare directory, another node's, of which only the port applies.
+    host: Host,
+    is_spare: bool,
     gossip_port: u16,
     config: String,
     /// Where Redis clients reach it.
@@ -176,8 +191,11 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     }
     let (authority, trusted) = load_authority(&out.join("ca"))?;
     let gossip_keys = read(&out.join("ca/gossip.keys"))?;
+    let seed_names = Record::hosts(&record.seeds)?.into_iter().map(|seed| seed.name);
+    let shared_names: Vec<String> = record.load_balancers.iter().cloned().chain(seed_names).collect();
     let issued = nodes.iter().map(|node| {
-        let hosts = [std::slice::from_ref(&node.host.name), &record.load_balancers].concat();
+        let own = (!node.is_spare).then_some(&node.host.name);
+        let hosts: Vec<String> = own.into_iter().chain(&shared_names).cloned().collect();
         authority.issue(Role::Node(node.id), &hosts, DAY * args.days, SystemTime::now())
     });
     let issued = issued.collect::<Result<Vec<_>, _>>()?;
@@ -211,6 +229,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         nodes[0].memory.warning(),
         application.warning(&record.load_balancers),
         args.hosts.iter().find_map(Host::warning),
+        spares::warning(args.spare, &record),
         (record.nodes.len() == 2).then(|| {
             if nodes[0].is_cache {
                 TWO_NODES_OF_CACHE
@@ -223,27 +242,49 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     for warning in warnings.into_iter().flatten() {
         eprintln!("warning: {warning}");
     }
+    let (named, spares) = nodes.split_at(args.hosts.len());
     if !globals.json {
-        return print(&(next_steps(&out, &nodes, &application, args.add) + &seeds::advice(&reseeded)));
+        let steps = next_steps(&out, named, &application, args.add);
+        return print(&(steps + &seeds::advice(&reseeded) + &spares::advice(&out, spares)));
     }
+    let redis_url = application.shown_url().filter(|_| !args.add);
+    let written = summary(
+        &out,
+        (authority.cluster(), &record.id),
+        (named, spares),
+        redis_url.as_deref(),
+    );
+    print(&format!("{written}\n"))
+}
+
+/// The output with `--json`.
+fn summary(
+    out: &Path,
+    (cluster, id): (&str, &str),
+    (named, spares): (&[Node], &[Node]),
+    redis_url: Option<&str>,
+) -> serde_json::Value {
     let path = |path: PathBuf| path.display().to_string();
-    let nodes = nodes.iter().map(|node| {
+    let spares = spares
+        .iter()
+        .map(|node| json!({ "id": node.id, "directory": path(node.directory(out)) }));
+    let nodes = named.iter().map(|node| {
         let bounds = node.memory.json();
         json!({
-            "id": node.id, "addr": node.host.to_string(), "directory": path(node.directory(&out)), "memory_bounds": bounds,
+            "id": node.id, "addr": node.host.to_string(), "directory": path(node.directory(out)), "memory_bounds": bounds,
             "redis": node.redis.as_ref().map(|redis| redis.url("")), "sentinel": node.sentinel.as_ref().map(Host::to_string),
             "redis_role": node.role.as_ref().map(Host::to_string),
         })
     });
-    let written = json!({
-        "cluster": authority.cluster(),
-        "id": record.id,
+    json!({
+        "cluster": cluster,
+        "id": id,
         "nodes": nodes.collect::<Vec<_>>(),
+        "spares": spares.collect::<Vec<_>>(),
         "admin": path(out.join("admin/client.toml")),
         "client": path(out.join("client/client.toml")),
-        "redis_url": application.shown_url().filter(|_| !args.add),
-    });
-    print(&format!("{written}\n"))
+        "redis_url": redis_url,
+    })
 }
 
 impl Args {
@@ -285,6 +326,7 @@ impl Record {
                 .unwrap_or_else(|| format!("{:032x}", u128::from_le_bytes(id))),
             nodes: Vec::new(),
             settings: args.all_settings().collect(),
+            seeds: args.seed.iter().map(Host::to_string).collect(),
             load_balancers: args
                 .application
                 .load_balancer
@@ -306,6 +348,13 @@ impl Record {
         toml::from_str(&text).map_err(|error| Failure::usage(format!("{}: {}", path.display(), error.message())))
     }
 
+    /// Parses the addresses of a list, and skips the places of spare directories.
+    fn hosts(list: &[String]) -> Result<Vec<Host>, Failure> {
+        let hosts = list.iter().filter(|host| !host.is_empty()).map(|host| host.parse());
+        let hosts: Result<_, String> = hosts.collect();
+        hosts.map_err(|error| Failure::usage(format!("{RECORD}: {error}")))
+    }
+
     fn write(&self, out: &Path) -> Result<(), Failure> {
         let fields = toml::to_string(self).expect("invariant: strings and lists are TOML");
         let text = format!(
@@ -315,7 +364,7 @@ impl Record {
     }
 }
 
-impl Node<'_> {
+impl Node {
     fn directory(&self, out: &Path) -> PathBuf {
         out.join(format!("node-{}", self.id))
     }
@@ -356,7 +405,8 @@ fn write_clients(
     (record, application): (&Record, &Application<'_>),
     (authority, trusted): (&Authority, &str),
 ) -> Result<(), Failure> {
-    let (cluster, seeds) = (&args.cluster, toml::Value::from(record.nodes.clone()));
+    let seeds = record.nodes.iter().chain(&record.seeds).filter(|seed| !seed.is_empty());
+    let (cluster, seeds) = (&args.cluster, toml::Value::from(seeds.cloned().collect::<Vec<_>>()));
     let (preset, url) = (application.preset().text(), application.url().map(|url| url + "\n"));
     for (name, role, (file, text)) in [
         ("admin", Role::Admin("ops".into()), (Preset::FILE, preset)),
@@ -379,7 +429,31 @@ fn write_clients(
 }
 
 /// Gives each host an id in `record`, and a configuration that has been checked.
-fn plan<'a>(args: &'a Args, record: &mut Record) -> Result<Vec<Node<'a>>, Failure> {
+fn plan(args: &Args, record: &mut Record) -> Result<Vec<Node>, Failure> {
+    check_hosts(args, record)?;
+    let (hosts, spares) = (&args.hosts, usize::from(args.spare.unwrap_or(0)));
+    let first_id = record.nodes.len() as u64 + 1;
+    record.nodes.extend(hosts.iter().map(Host::to_string));
+    record.nodes.extend(vec![String::new(); spares]);
+    let (all, lasting) = (Record::hosts(&record.nodes)?, Record::hosts(&record.seeds)?);
+    let Some(first) = all.first() else {
+        return Err(Failure::usage("name the hosts of the first nodes, as well as --spare"));
+    };
+    let named = hosts.iter().map(|host| (host, false));
+    let hosts = named.chain(std::iter::repeat_n((first, true), spares));
+    let nodes = (first_id..)
+        .zip(hosts)
+        .enumerate()
+        .map(|(place, (id, (host, is_spare)))| {
+            let others = all.iter().rev().filter(|other| is_spare || *other != host);
+            let mut seeds: Vec<&Host> = others.take(MAX_SEEDS).chain(&lasting).collect();
+            seeds.reverse();
+            plan_node(args, record, (id, host, is_spare), args.zones.get(place), &seeds)
+        });
+    nodes.collect()
+}
+
+fn check_hosts(args: &Args, record: &Record) -> Result<(), Failure> {
     let (hosts, zones) = (&args.hosts, &args.zones);
     if !zones.is_empty() && zones.len() != hosts.len() {
         let (zones, hosts) = (zones.len(), hosts.len());
@@ -400,82 +474,87 @@ fn plan<'a>(args: &'a Args, record: &mut Record) -> Result<Vec<Node<'a>>, Failur
             );
         }
     }
-    let first_id = record.nodes.len() as u64 + 1;
-    record.nodes.extend(hosts.iter().map(Host::to_string));
-    let all = record.nodes.iter().map(|node| node.parse::<Host>());
-    let all = all
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(|error| Failure::usage(format!("{RECORD}: nodes: {error}")))?;
-    let mut nodes = Vec::new();
-    for ((id, host), place) in (first_id..).zip(hosts).zip(0..) {
-        let listen = host.listen(args.ipv6 || record.ipv6).to_string();
-        let mut sources = Sources::default();
-        let own = [
-            ("listen", &*listen),
-            ("advertise", &host.to_string()),
-            ("data_dir", "/var/lib/generation"),
-            ("gossip.key_file", "gossip.keys"),
-            ("tls.ca", "ca.pem"),
-            ("tls.certificate", "node.pem"),
-            ("tls.key", "node.key"),
-            ("http.listen", &listen),
-        ];
-        for (key, value) in own {
-            sources.set(key, value, &host.to_string())?;
-        }
-        if record.redis && !args.no_redis {
-            let role = (record.redis_role || args.redis_role).then(|| ("redis.role_listen", host.role()));
-            let usual = [
-                ("redis.listen", host.redis()),
-                ("redis.sentinel_listen", host.sentinel()),
-            ];
-            for (key, listener) in usual.into_iter().chain(role) {
-                let listen = listener.listen(args.ipv6 || record.ipv6);
-                sources.set(key, &listen.to_string(), &host.to_string())?;
-            }
-        }
-        sources.set("cluster.id", &record.id, "--id")?;
-        if let Some(zone) = zones.get(place) {
-            sources.set("cluster.zone", zone, "--zones")?;
-        }
-        for setting in record.settings.iter().cloned().chain(args.all_settings()) {
-            let (key, value) = setting
-                .split_once('=')
-                .ok_or_else(|| Failure::usage("--set takes KEY=VALUE, such as cores=4"))?;
-            sources.set(key.trim(), value.trim(), "--set")?;
-        }
-        if !sources.is_set("memory.limit") && !sources.is_set("memory.budget") {
-            sources.set("memory.budget", "1GiB", "--memory")?;
-        }
-        let chosen = sources.config()?.gossip.listen.map(|listen| listen.port());
-        let gossip_port_of = |host: &Host| chosen.unwrap_or_else(|| gossip_port(host.port));
-        if !sources.is_set("gossip.seeds") {
-            let others = all.iter().rev().filter(|other| *other != host).take(MAX_SEEDS);
-            let mut seeds: Vec<String> = others
-                .map(|other| other.at(gossip_port_of(other)).to_string())
-                .collect();
-            seeds.reverse();
-            sources.set("gossip.seeds", &toml::Value::from(seeds).to_string(), &host.to_string())?;
-        }
-        let config = sources.config()?;
-        config.validate()?;
-        let memory = memory::Sizes::of(config.clone(), args.application.as_redis);
-        nodes.push(Node {
-            id,
-            host,
-            gossip_port: gossip_port_of(host),
-            config: sources.to_file(),
-            redis: config.redis.listen.map(|listen| Endpoint {
-                host: host.at(listen.port()),
-                is_tls: config.redis.tls,
-            }),
-            sentinel: config.redis.sentinel_listen.map(|listen| host.at(listen.port())),
-            role: config.redis.role_listen.map(|listen| host.at(listen.port())),
-            memory,
-            is_cache: config.is_cache(),
-        });
+    Ok(())
+}
+
+fn plan_node(
+    args: &Args,
+    record: &Record,
+    (id, host, is_spare): (u64, &Host, bool),
+    zone: Option<&String>,
+    seeds: &[&Host],
+) -> Result<Node, Failure> {
+    let listen = host.listen(args.ipv6 || record.ipv6).to_string();
+    let mut sources = Sources::default();
+    let own = [
+        ("listen", &*listen),
+        ("advertise", &host.to_string()),
+        ("data_dir", "/var/lib/generation"),
+        ("gossip.key_file", "gossip.keys"),
+        ("tls.ca", "ca.pem"),
+        ("tls.certificate", "node.pem"),
+        ("tls.key", "node.key"),
+        ("http.listen", &listen),
+    ];
+    for (key, value) in own.into_iter().filter(|(key, _)| !is_spare || *key != "advertise") {
+        sources.set(key, value, &host.to_string())?;
     }
-    Ok(nodes)
+    if record.redis && !args.no_redis {
+        let role = (record.redis_role || args.redis_role).then(|| ("redis.role_listen", host.role()));
+        let usual = [
+            ("redis.listen", host.redis()),
+            ("redis.sentinel_listen", host.sentinel()),
+        ];
+        for (key, listener) in usual.into_iter().chain(role) {
+            let listen = listener.listen(args.ipv6 || record.ipv6);
+            sources.set(key, &listen.to_string(), &host.to_string())?;
+        }
+    }
+    sources.set("cluster.id", &record.id, "--id")?;
+    if let Some(zone) = zone {
+        sources.set("cluster.zone", zone, "--zones")?;
+    }
+    for setting in record.settings.iter().cloned().chain(args.all_settings()) {
+        let (key, value) = setting
+            .split_once('=')
+            .ok_or_else(|| Failure::usage("--set takes KEY=VALUE, such as cores=4"))?;
+        sources.set(key.trim(), value.trim(), "--set")?;
+    }
+    if !sources.is_set("memory.limit") && !sources.is_set("memory.budget") {
+        sources.set("memory.budget", "1GiB", "--memory")?;
+    }
+    let chosen = sources.config()?.gossip.listen.map(|listen| listen.port());
+    let gossip_port_of = |host: &Host| chosen.unwrap_or_else(|| gossip_port(host.port));
+    if !sources.is_set("gossip.seeds") {
+        let seeds: Vec<String> = seeds
+            .iter()
+            .map(|seed| seed.at(gossip_port_of(seed)).to_string())
+            .collect();
+        sources.set("gossip.seeds", &toml::Value::from(seeds).to_string(), &host.to_string())?;
+    }
+    let config = sources.config()?;
+    config.validate()?;
+    if is_spare && !config.is_cache() {
+        return Err(Failure::usage(
+            "--spare needs a cache, because only its nodes join by themselves; add nodes to a store with --add HOST",
+        ));
+    }
+    let memory = memory::Sizes::of(config.clone(), args.application.as_redis);
+    Ok(Node {
+        id,
+        host: host.clone(),
+        is_spare,
+        gossip_port: gossip_port_of(host),
+        config: sources.to_file(),
+        redis: config.redis.listen.map(|listen| Endpoint {
+            host: host.at(listen.port()),
+            is_tls: config.redis.tls,
+        }),
+        sentinel: config.redis.sentinel_listen.map(|listen| host.at(listen.port())),
+        role: config.redis.role_listen.map(|listen| host.at(listen.port())),
+        memory,
+        is_cache: config.is_cache(),
+    })
 }
 
 fn read(path: &Path) -> Result<String, Failure> {
@@ -491,7 +570,10 @@ fn write_directory(directory: &Path, files: &[(&str, &str, u32)]) -> Result<(), 
     files.try_for_each(|(name, text, mode)| write_file(&directory.join(name), text.as_bytes(), *mode, false))
 }
 
-fn next_steps(out: &Path, nodes: &[Node<'_>], application: &Application<'_>, is_addition: bool) -> String {
+fn next_steps(out: &Path, nodes: &[Node], application: &Application<'_>, is_addition: bool) -> String {
+    if nodes.is_empty() {
+        return String::new();
+    }
     let mut text = format!(
         "Wrote {}. Keep it private: {} can sign certificates.\n\n1. Copy and start each node. Its host needs the `generation` binary.\n\n",
         out.display(),

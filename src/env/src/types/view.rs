@@ -17,7 +17,7 @@ use generation_engine::slots::Slots;
 use generation_engine::split::Attempt;
 use generation_placement::cluster::records::{Cause, Config, NodeState, RecordKey, Recovery};
 use generation_placement::cluster::splits::{Cut, Pending, Splits};
-use generation_placement::cluster::{Cluster, leaders};
+use generation_placement::cluster::{Cluster, admission, leaders};
 
 use crate::types::cache::{self, CacheMember};
 use crate::types::config::CoreConfig;
@@ -315,6 +315,11 @@ impl View {
             directory: cache.map_or(member.directory, |config| Some(cache::peer_identity(config.id, *id))),
         });
         others.collect()
+    }
+
+    /// Whether new nodes may join without an administrator.
+    pub fn is_open(&self) -> bool {
+        self.cluster.as_deref().is_some_and(admission::is_open)
     }
 
     /// The nodes that have been removed for good.

@@ -12,6 +12,11 @@ impl Config {
         self.durability == Durability::Cache
     }
 
+    /// Whether the node advertises the address of whatever machine it starts on: it is part of a cache, and names no address.
+    pub fn detects_address(&self) -> bool {
+        self.is_cache() && self.advertise.is_none() && self.listen.ip().is_unspecified() && self.listen.port() != 0
+    }
+
     pub(super) fn validate_cache(&self) -> Result<(), ConfigError> {
         if self.limits.evacuation > Duration::from_hours(24) {
             return wrong("limits.evacuation", "must be at most \"24h\"");

@@ -266,6 +266,7 @@ impl Config {
         };
         if nodes.is_empty() {
             if self.cluster.is_managed()
+                && !self.detects_address()
                 && (advertised_address.is_wildcard() || (advertised_address.port() == 0 && key == "advertise"))
             {
                 return wrong(

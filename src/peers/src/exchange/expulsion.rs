@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use generation_engine::mutants::{Mutant, active};
 use generation_proto::close_code;
 use generation_quic::CloseReason;
 
@@ -42,7 +43,7 @@ impl Expulsion {
     }
 
     pub(super) fn is_gone(&self, node: u64) -> bool {
-        self.gone.contains(&node)
+        self.gone.contains(&node) && !active(Mutant::RemovedNodeRejoins)
     }
 
     /// Whether this node has the record of its removal, or more peers refuse it as removed than accept it. One alone may belong to another

@@ -32,6 +32,9 @@ impl Exchange {
             let node = &self.pool.nodes[index];
             match listed.get(&node.id).filter(|other| other.cores == node.cores) {
                 _ if node.is_removed() => {}
+                // The other cores learn that a new member is alive only from a change, so it starts as down.
+                _ if listed.contains_key(&node.id) && self.guests.remove(node.id) => self.remove_node(index),
+                _ if self.guests.contains(node.id) => {}
                 Some(other) => self.pool.nodes.update(index, other),
                 None => self.remove_node(index),
             }
@@ -62,7 +65,7 @@ impl Exchange {
         }
     }
 
-    fn add_node(&mut self, node: &PeerNode) {
+    pub(super) fn add_node(&mut self, node: &PeerNode) {
         let index = self.pool.nodes.add(node);
         let link = |core| Link::new(PeerId { node: node.id, core }, index, self.pool.now);
         self.pool.links.extend((0..node.cores).map(link));
@@ -77,7 +80,7 @@ impl Exchange {
         }
     }
 
-    fn remove_node(&mut self, index: usize) {
+    pub(super) fn remove_node(&mut self, index: usize) {
         if self.pool.nodes.remove(index) {
             self.pool
                 .deliveries

@@ -49,7 +49,7 @@ impl Monitor {
         }
     }
 
-    pub(super) const fn has_detector(&self) -> bool {
+    pub(crate) const fn has_detector(&self) -> bool {
         self.detector.is_some()
     }
 

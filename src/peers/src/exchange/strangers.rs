@@ -4,6 +4,8 @@
 //! only sign of that. While [asked to](Strangers::set_enabled), it reads a stranger's hello before it refuses the connection. A hello
 //! that names this node's data directory proves that its sender has the cluster's records, and the sender is reported.
 //!
+//! In a cache that [admits new nodes](Strangers::set_open), the same hello makes its sender a [guest](super::guests).
+//!
 //! Nothing else is sent to a stranger, so a certificate alone does not reveal the directory.
 
 use std::collections::BTreeMap;
@@ -50,7 +52,10 @@ pub(crate) struct Strangers {
     directory: u128,
     hello_timeout: Duration,
     is_enabled: bool,
+    is_open: bool,
     is_stopped: bool,
+    /// The sender of the last hello, if it is to become a guest.
+    applicant: Option<PeerNode>,
     waiting: Vec<Waiting>,
     reported: Vec<PeerNode>,
     early: BTreeMap<u64, Early>,
@@ -72,7 +77,9 @@ impl Strangers {
             directory: config.peers.directory,
             hello_timeout: config.peers.limits.dial_timeout,
             is_enabled: false,
+            is_open: false,
             is_stopped: false,
+            applicant: None,
             waiting: Vec::new(),
             reported: Vec::new(),
             early: BTreeMap::new(),
@@ -91,6 +98,16 @@ impl Strangers {
     /// Sets whether the hellos of strangers are read.
     pub(crate) const fn set_enabled(&mut self, is_enabled: bool) {
         self.is_enabled = is_enabled;
+    }
+
+    /// Sets whether strangers become guests.
+    pub(crate) const fn set_open(&mut self, is_open: bool) {
+        self.is_open = is_open;
+    }
+
+    /// Takes the stranger that the last event has qualified as a guest.
+    pub(super) const fn take_applicant(&mut self) -> Option<PeerNode> {
+        self.applicant.take()
     }
 
     /// Takes the next stranger that knows this node's data directory.
@@ -141,7 +158,7 @@ impl Strangers {
 
     /// Keeps the connection of `node` until its hello, if it is a stranger and hellos are read. Returns whether it did.
     fn await_hello(&mut self, now: Instant, driver: &mut Driver, key: ConnectionKey, node: u64) -> bool {
-        if !self.is_enabled || [0, self.own].contains(&node) || self.is_stopped {
+        if !(self.is_enabled || self.is_open) || [0, self.own].contains(&node) || self.is_stopped {
             return false;
         }
         if self.waiting.len() == MAX_STRANGERS {
@@ -201,15 +218,19 @@ impl Strangers {
             return;
         };
         let is_valid = hello.node == node && hello.cluster == self.cluster && (1..=256).contains(&hello.cores);
-        let reported = &mut self.reported;
-        let has_room = reported.len() < MAX_STRANGERS && reported.iter().all(|other| other.id != node);
-        if is_valid && has_room && PeerHello::addressee(payload) == Some(self.directory) {
-            reported.push(PeerNode {
-                id: node,
-                addr,
-                cores: hello.cores,
-                directory: Some(hello.directory),
-            });
+        if !is_valid || PeerHello::addressee(payload) != Some(self.directory) {
+            return;
+        }
+        let stranger = PeerNode {
+            id: node,
+            addr,
+            cores: hello.cores,
+            directory: Some(hello.directory),
+        };
+        self.applicant = self.is_open.then(|| stranger.clone());
+        let has_room = self.reported.len() < MAX_STRANGERS && self.reported.iter().all(|other| other.id != node);
+        if self.is_enabled && has_room {
+            self.reported.push(stranger);
         }
     }
 

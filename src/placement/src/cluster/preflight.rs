@@ -21,6 +21,8 @@ pub use settings::{SETTINGS, Setting, node_budget_setting, set_config};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
+use generation_engine::mutants::{Mutant, active};
+
 use super::observed::Observed;
 use super::placement::Layout;
 use super::records::{Config, Node, NodeState, Record, RecordError};
@@ -478,7 +480,9 @@ pub fn join(cluster: &Cluster, seen: &Observed, of: Membership<'_>, node: &Node)
     if node.id == 0 {
         return Err(Refusal::NoId);
     }
-    let known = cluster.node(node.id);
+    let known = cluster
+        .node(node.id)
+        .filter(|known| known.state != NodeState::Gone || !active(Mutant::RemovedNodeRejoins));
     let lost = known.filter(|known| {
         let has_ended = config.is_cache() || !seen.is_alive(known.id);
         known.directory != node.directory && known.state != NodeState::Gone && has_ended

@@ -121,6 +121,36 @@ fn holds(directory: &Path, text: &[u8]) -> bool {
 }
 
 #[test]
+fn a_spare_directory_joins_by_itself_unless_it_is_revoked() {
+    let mut cache = Cache::start("");
+    cache.write_all("kept");
+    let printed = cache.site.run("setup --cluster prod --add --spare 2");
+    assert!(printed.contains("access to all keys"), "{printed}");
+    cache.site.run("access revoke --certificate prod/node-5/node.pem");
+    let addresses = hosts::<2>();
+    for (id, address) in (4..).zip(&addresses) {
+        let config = format!("prod/node-{id}/node.toml");
+        assert!(!cache.site.read(&config).contains("advertise"));
+        // All nodes share this machine.
+        let mut command = cache.site.command(&format!("serve --config {config}"));
+        command.envs([("GENERATION_LISTEN", address), ("GENERATION_HTTP_LISTEN", address)]);
+        cache.nodes.push(cache.site.launch(&mut command, &format!("{id}.log")));
+    }
+    let status = || serde_json::from_slice::<Value>(&cache.site.output("status --json").stdout).unwrap_or_default();
+    wait_until("a shard on node 4", || {
+        let status = status();
+        let mut shards = status["shards"].as_array().into_iter().flatten();
+        shards.any(|shard| shard["leader"] == 4)
+    });
+    cache.site.run(&format!("cluster join {} --wait 1m", addresses[0]));
+    wait_until("the refusal of node 5", || {
+        cache.site.read("5.log").contains("is revoked")
+    });
+    assert_eq!(status()["nodes"].as_array().unwrap().len(), 4);
+    assert_eq!(cache.count("kept"), KEYS);
+}
+
+#[test]
 fn one_copy_serves_again_after_a_restart_and_without_a_lost_node() {
     let mut cache = Cache::start("");
     cache.settle();

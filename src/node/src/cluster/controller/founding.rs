@@ -17,7 +17,7 @@ use generation_engine::mutants::{Mutant, active};
 use generation_engine::settings::{Key, SHARD_BYTES, Settings};
 use generation_placement::cluster::growth;
 use generation_placement::cluster::records::{Config, Node, REPLICATION_FACTORS, Record, key_of};
-use generation_placement::cluster::{Cluster, Step, placement, survivor};
+use generation_placement::cluster::{Cluster, Step, admission, placement, survivor};
 use generation_proto::Status;
 use generation_proto::cluster::{Founding, Survivor, Verb};
 use generation_raft::runtime::{CoreInstant, Runtime};
@@ -92,6 +92,9 @@ impl Bootstrapper {
         let splits_by_itself = self.derives_shards && format::supports(format, Feature::SplitsInPlace);
         let mut changes =
             Vec::from_iter(splits_by_itself.then(|| growth::auto_at_bootstrap(&self.group.records.get())));
+        if self.group.own.cache_lease.is_some() && format::supports(format, Feature::AutomaticJoins) {
+            changes.push(admission::open(&self.group.records.get()));
+        }
         for record in records {
             let step = Step::new(&self.group.records.get(), &record, "cluster bootstrapped");
             changes.push(step.map_err(|error| refused(error.to_string()))?);

@@ -5,6 +5,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use generation_env::CoreId;
@@ -24,6 +25,18 @@ struct Announced {
     alive: bool,
     leads: Leads,
     records: u64,
+    addr: Option<SocketAddr>,
+}
+
+/// A node that gossip knows of, whether or not it is a member.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Contact {
+    pub(super) node: u64,
+    pub(super) addr: SocketAddr,
+    pub(super) cores: CoreId,
+    pub(super) is_alive: bool,
+    /// The version of its records; 0 if it has none.
+    pub(super) records: u64,
 }
 
 /// This node's gossip state. It is inert if gossip is off.
@@ -116,6 +129,7 @@ impl Gossiping {
                     self.hints_version.set(self.hints_version.get() + 1);
                 }
                 Change::Announced(Fact::RecordsVersion(version)) => announced.records = version,
+                Change::Announced(Fact::Place(place)) => announced.addr = Some(place.addr),
                 Change::Liveness(alive) => {
                     announced.alive = alive;
                     changed.push((node, alive));
@@ -140,6 +154,21 @@ impl Gossiping {
             .map(|announced| announced.records)
             .max()
             .unwrap_or(0)
+    }
+
+    /// The nodes that have published their address.
+    pub(super) fn contacts(&self) -> Vec<Contact> {
+        let contact = |(node, announced): (&u64, &Announced)| {
+            let last_core = announced.leads.keys().next_back();
+            Some(Contact {
+                node: *node,
+                addr: announced.addr?,
+                cores: last_core.map_or(0, |core| *core.min(&255)) + 1,
+                is_alive: announced.alive,
+                records: announced.records,
+            })
+        };
+        self.by_node.borrow().iter().filter_map(contact).collect()
     }
 
     /// Appends the published leaderships.

@@ -8,7 +8,7 @@
 //! - A record changes only by compare-and-swap on its version, so two leaders that do not know of each other change nothing twice.
 //! - A node's copy only moves forward, and is never older than a version that the node has reported, even after a restart. The exception
 //!   is a sole member whose disk was restored ([`rollback`]).
-//! - A node outside a cluster neither bootstraps nor joins one until an administrator asks it to.
+//! - A node outside a cluster neither bootstraps nor joins one until an administrator asks it to. The exception is a [cache](rejoining).
 //! - Only a [recovery](founding) writes records outside the group's log.
 //! - Other nodes' reports are hints. Safety rests on records and Raft groups alone.
 //!

@@ -1,44 +1,51 @@
-//! How a node of a cache that has started with an empty directory returns to its cluster, without an administrator.
+//! How a node of a cache that has started with an empty directory joins its cluster, without an administrator.
 //!
 //! ```text
-//! a member dials it ─▶ fetch that member's records ─▶ take the cluster's shard count ─▶ register with the controller ─▶ adopt the records
+//! a member dials it ─────────────────┬─▶ fetch the records ─▶ take the shard count ─▶ register with the controller ─▶ adopt the records
+//! it dials members that gossip names ┘
 //! ```
 //!
 //! # Invariants
-//! - Only a node that the records list is dialled, so this adds no node to a cluster, and brings back none that was removed.
+//! - A node that the records do not list joins only a cache that is [open](admission). Its members refuse a node that was removed or
+//!   whose certificate is revoked, so such a node gets no records.
 //! - The node adopts only records that name its present process. They were written after its start, so it never serves under an older
 //!   access policy than it has enforced before.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use generation_env::types::cache::peer_identity;
 use generation_env::types::peers::PeerNode;
 use generation_env::types::view::View;
-use generation_placement::cluster::Cluster;
+use generation_placement::cluster::{Cluster, admission};
 use generation_proto::cluster::{Sizing, Verb};
 use generation_raft::runtime::{CoreInstant, Runtime};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::{Controller, PEER_TIMEOUT, Question, TICK_INTERVAL};
 
+/// The most nodes that are asked for their records. Each node soon has the newest, so asking more would gain little.
+const MOST_ASKED: usize = 5;
+
 impl Controller {
     /// Runs until the node has records, from its cluster or from an administrator.
     pub(super) async fn rejoin(&self) {
         let group = &self.group;
-        let (mut peers, mut last_error) = (Vec::<PeerNode>::new(), String::new());
+        let (mut members, mut last_error) = (Vec::<PeerNode>::new(), String::new());
         group.peers.note_strangers(true);
         while self.awaits_records() {
             if let Some(stranger) = group.peers.take_stranger() {
-                peers.retain(|peer| peer.id != stranger.id);
-                peers.push(stranger);
-                group.peers.set_nodes(&peers);
+                members.retain(|peer| peer.id != stranger.id);
+                members.push(stranger);
             }
+            let peers = self.connect(&members);
             if let Some(records) = self.newest_records(&peers).await.filter(|_| self.awaits_records()) {
-                peers = View::of(&records).others(group.own.info.node);
-                group.peers.set_nodes(&peers);
+                members = View::of(&records).others(group.own.info.node);
+                self.connect(&members);
                 match self.register(&records).await {
                     Err(error) if error != last_error => {
-                        tracing::warn!(error, "cannot rejoin the cache yet; retrying");
+                        tracing::warn!(error, "cannot join the cache yet; retrying");
                         last_error = error;
                     }
                     _ => {}
@@ -49,19 +56,36 @@ impl Controller {
         group.peers.note_strangers(false);
     }
 
+    /// Makes peers of the known `members`, and of a few nodes that have records according to gossip. Returns them all.
+    fn connect(&self, members: &[PeerNode]) -> Vec<PeerNode> {
+        let info = &self.group.own.info;
+        let mut contacts = self.survey.gossiping.contacts();
+        contacts.retain(|contact| contact.records > 0 && ![0, info.node].contains(&contact.node));
+        contacts.sort_by_key(|contact| (!contact.is_alive, Reverse(contact.records)));
+        contacts.truncate(MOST_ASKED);
+        contacts.retain(|contact| members.iter().all(|member| member.id != contact.node));
+        let contacts = contacts.iter().map(|contact| PeerNode {
+            id: contact.node,
+            addr: contact.addr,
+            cores: contact.cores,
+            directory: Some(peer_identity(info.cluster_id, contact.node)),
+        });
+        let peers: Vec<PeerNode> = members.iter().cloned().chain(contacts).collect();
+        self.group.peers.set_nodes(&peers);
+        peers
+    }
+
     fn awaits_records(&self) -> bool {
         self.group.records.version() == 0 && !self.group.shards.journal().is_stopped()
     }
 
     /// The newest records of a few live peers, if they are of this node's cache.
     async fn newest_records(&self, peers: &[PeerNode]) -> Option<Arc<Cluster>> {
-        /// Each node soon has the newest records, so asking more would gain little.
-        const MOST_ASKED: usize = 5;
         let info = &self.group.own.info;
         let is_own = |records: &Cluster| {
             let config = records.config();
             config.is_some_and(|config| config.is_cache() && config.id == info.cluster_id)
-                && records.node(info.node).is_some()
+                && (records.node(info.node).is_some() || admission::is_open(records))
         };
         let (mut newest, mut asked) = (None::<Cluster>, 0);
         for peer in peers.iter().filter(|peer| self.group.peers.is_alive(peer.id)) {
@@ -80,6 +104,13 @@ impl Controller {
     async fn register(&self, records: &Cluster) -> Result<(), String> {
         let (info, message) = (self.group.describe(), |(_, message)| message);
         self.admin.resizer.check().map_err(message)?;
+        let in_use = records.config().map_or(0, |config| config.format);
+        let newest = self.group.agreement.announced_format();
+        if newest < in_use && records.node(info.node).is_none() {
+            return Err(format!(
+                "the cache uses format {in_use}, and this node at most {newest}: upgrade it, or raise `cluster.max_format`"
+            ));
+        }
         if let Some((config, first)) = records.config().zip(records.shard(0)) {
             let sizing = Sizing {
                 nodes: 0,
@@ -99,7 +130,7 @@ impl Controller {
             .is_some_and(|node| node.directory == info.directory)
         {
             self.admin.founder.adopt(&records.encode()).await.map_err(message)?;
-            tracing::info!(cluster = info.cluster, "rejoined the cache with an empty directory");
+            tracing::info!(cluster = info.cluster, "joined the cache with an empty directory");
             return Ok(());
         }
         let mut body = BytesMut::new();

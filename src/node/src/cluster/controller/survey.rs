@@ -36,7 +36,7 @@ pub(crate) struct Survey {
     puller: Rc<Puller>,
     reporter: Reporter,
     pub(super) reports: PeerReports,
-    gossiping: Gossiping,
+    pub(super) gossiping: Gossiping,
     silence: Silence,
     policy: PolicyState,
     pub(super) budgets: Rc<CoordinatorCell>,

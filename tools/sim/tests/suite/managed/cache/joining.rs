@@ -1,0 +1,109 @@
+//! Nodes that join a cache without an administrator.
+
+use generation_node::format;
+use generation_sim::{GossipSetup, OldRelease};
+
+use super::*;
+
+/// The time within which a node joins, if it may.
+pub(super) const JOINED: Duration = Duration::from_secs(10);
+
+pub(super) fn gossiping(seed: u64) -> Sim {
+    let mut sim = Sim::new(seed, Weather::default());
+    sim.gossip(GossipSetup {
+        interval: Duration::from_millis(200),
+        seeds: vec![0, 1, 2],
+    });
+    sim
+}
+
+/// Starts three nodes, and bootstraps a cluster on the first.
+fn bootstrapped(seed: u64, setup: &NodeSetup) -> (Sim, Vec<Lane>) {
+    let mut sim = gossiping(seed);
+    let nodes: Vec<usize> = (0..3).map(|_| sim.node(setup)).collect();
+    let lanes: Vec<Lane> = nodes.iter().map(|node| admin(&mut sim, *node)).collect();
+    found(&mut sim, lanes[0], 1);
+    (sim, lanes)
+}
+
+fn has_joined(sim: &mut Sim, node: usize) -> bool {
+    sim.run_for(JOINED);
+    let lane = admin(sim, node);
+    describe(sim, lane).records > 0
+}
+
+#[test]
+fn new_nodes_join_by_themselves_and_take_shards_with_their_entries() {
+    for cores in [1, 2] {
+        let (mut sim, mut lanes) = bootstrapped(1, &of_cache(cores));
+        spread(&mut sim, &lanes, 1);
+        write_all(&mut sim, &lanes, 0);
+        for _ in 0..3 {
+            let node = sim.node(&of_cache(cores));
+            lanes.push(admin(&mut sim, node));
+        }
+        until(&mut sim, lanes[0], |map| {
+            map.nodes.len() == 6 && shares(map).values().all(|share| *share == (1, 1))
+        });
+        // As a released script does.
+        join(&mut sim, lanes[0], lanes[5]);
+        assert_all(&mut sim, &lanes, 0);
+    }
+}
+
+#[test]
+fn a_decommissioned_node_stays_out() {
+    guards_against(Mutant::RemovedNodeRejoins, || {
+        let (mut sim, lanes) = bootstrapped(2, &of_cache(1));
+        spread(&mut sim, &lanes, 1);
+        let node = sim.node(&of_cache(1));
+        until(&mut sim, lanes[0], |map| shares(map).get(&4) == Some(&(1, 1)));
+        order(&mut sim, lanes[0], Verb::Decommission, &node_body(4));
+        eventually(&mut sim, |sim| {
+            let records = Records::decode(&order(sim, lanes[0], Verb::Records, &[])).unwrap();
+            (records.node(4)?.state == NodeState::Gone).then_some(())
+        });
+        sim.kill(node, Kill::Process);
+        sim.renew_directory(node);
+        sim.start(node);
+        assert!(!has_joined(&mut sim, node));
+        assert!(sim.peers(node, 0).is_expelled());
+    });
+}
+
+#[test]
+fn no_node_joins_a_store_or_an_upgraded_cache_by_itself() {
+    let (mut sim, _) = bootstrapped(3, &setup(1));
+    assert!(!has_joined(&mut sim, 1));
+
+    let old = NodeSetup {
+        old_release: Some(OldRelease {
+            format: format::CACHES,
+            until: Duration::from_secs(1),
+        }),
+        ..of_cache(1)
+    };
+    let (mut sim, mut lanes) = bootstrapped(4, &old);
+    sim.run_for(Duration::from_secs(1));
+    for node in 0..3 {
+        sim.kill(node, Kill::Process);
+        restart(&mut sim, &mut lanes, node);
+    }
+    eventually(&mut sim, |sim| {
+        let records = Records::decode(&order(sim, lanes[0], Verb::Records, &[])).unwrap();
+        (records.config()?.format == format::NEWEST).then_some(())
+    });
+    assert!(!has_joined(&mut sim, 1));
+}
+
+#[test]
+fn a_node_of_another_cache_or_an_older_format_stays_out() {
+    let (mut sim, _) = bootstrapped(5, &of_cache(1));
+    let (mut foreign, mut capped) = (of_cache(1), of_cache(1));
+    foreign.replication.as_mut().unwrap().cluster = 2 << 8;
+    capped.node_limits.max_format = Some(format::CACHES);
+    for setup in [foreign, capped] {
+        let node = sim.node(&setup);
+        assert!(!has_joined(&mut sim, node));
+    }
+}
