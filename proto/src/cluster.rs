@@ -312,6 +312,17 @@ impl Survivor {
         out.extend_from_slice(&Self::MARK);
     }
 
+    /// Appends it, with the operator's statement that all other nodes are stopped. A cache refuses a recovery without that.
+    pub fn encode_with_others_stopped(&self, out: &mut BytesMut) {
+        self.encode(out);
+        out.extend_from_slice(&[1]);
+    }
+
+    /// Whether an encoded survivor has [that statement](Self::encode_with_others_stopped).
+    pub fn are_others_stopped(bytes: &[u8]) -> bool {
+        bytes.get(size_of::<U64>() + Self::MARK.len()) == Some(&1)
+    }
+
     /// Reads it. `None`: the bytes end early, or are a [`Founding`].
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
         let node: &U64 = take(&mut bytes)?;

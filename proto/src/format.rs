@@ -176,6 +176,8 @@ pub enum Feature {
     PooledQuotas,
     /// Caches that admit new nodes without an administrator.
     AutomaticJoins,
+    /// Caches whose controller follows the live nodes, whose stops move all copies, and which forget departed nodes.
+    LiveMembers,
     /// Pinned collections, which need no expiry.
     PinnedCollections,
 }
@@ -242,6 +244,7 @@ impl Feature {
             | Self::NegativeClockOffset
             | Self::FaultComparisons
             | Self::LateVoters
+            | Self::LiveMembers
             | Self::RemoteChanges
             | Self::PooledQuotas
             | Self::AutomaticJoins

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use generation_client::{Client, Error};
+use generation_engine::format::{self, Feature};
 use generation_proto::map::Map;
 
 use crate::survey::{self, Group, Health, Member, Survey};
@@ -53,9 +54,11 @@ impl StopCheck {
             .filter(is_leaderless)
             .map(|health| (health.group, "no leader".to_owned()));
         let mut lost = self.groups.clone();
-        // A node of a cache moves its only copies to the others before it stops.
+        // A node of a cache moves its replicas to the others before it stops.
         let can_evacuate = self.survey.is_cache() && self.survey.nodes().any(|node| !stopped.contains(&node));
-        let moves = |health: &Health| can_evacuate && is_single_copy(health);
+        let unreliable: Vec<u64> = excluded.keys().copied().collect();
+        let can_shrink = |health: &Health| self.follows_stops() && 2 * health.left_without(&unreliable) > health.voters;
+        let moves = |health: &Health| can_evacuate && (is_single_copy(health) || can_shrink(health));
         lost.retain(|health| 2 * health.left_without(&stopped) <= health.voters && !moves(health));
         let mut reasons = survey::summarise(leaderless.chain(lost.iter().map(|health| {
             let (left, voters) = (health.left_without(&stopped), health.voters);
@@ -90,10 +93,20 @@ impl StopCheck {
         self.groups = avoidable.cloned().collect();
     }
 
-    /// Whether this is a cache with one copy, whose nodes move their shards to the others before they stop.
+    /// Whether this is a cache whose nodes move their shards to the others before they stop.
     #[must_use]
     pub fn moves_shards(&self) -> bool {
-        self.survey.is_cache() && self.groups.iter().any(is_single_copy)
+        self.follows_stops() || (self.survey.is_cache() && self.groups.iter().any(is_single_copy))
+    }
+
+    /// Whether this is a cache whose stopping nodes also give up their votes in the controller and in shards with several copies.
+    fn follows_stops(&self) -> bool {
+        let format = |node| self.survey.get(node, "node.format").unwrap_or(0) as u8;
+        self.survey.is_cache()
+            && self
+                .survey
+                .nodes()
+                .any(|node| format::supports(format(node), Feature::LiveMembers))
     }
 
     /// Why a node that responds cannot be relied on. The replicas of an idle shard look current even if their node is cut off,

@@ -402,6 +402,14 @@ mutants! {
     StopUnevacuated = "stop-unevacuated",
     /// A node that was removed from a cache joins it again by itself.
     RemovedNodeRejoins = "removed-node-rejoins",
+    /// A node of a cache stops without handing over its vote in the controller.
+    StopKeepsVote = "stop-keeps-vote",
+    /// A member of a cache's controller that has handed over its vote does so again, when its successor returns with an empty directory.
+    VoteHandedOverTwice = "vote-handed-over-twice",
+    /// A member of a cache's controller serves without a lease although it has accepted a change of the members.
+    BothHalvesServe = "both-halves-serve",
+    /// A member of a cache's controller serves without a lease although its log has the recreation of a shard.
+    UnappliedRecreationIgnored = "unapplied-recreation-ignored",
     /// A node enforces an access policy only once its disk has stored it.
     PolicyAwaitsDisk = "policy-awaits-disk",
     /// A node that could not store its records trusts its stored access policy after a restart.

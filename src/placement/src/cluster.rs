@@ -21,6 +21,7 @@ pub mod admission;
 mod allowance;
 pub mod cache;
 pub mod databases;
+pub mod departures;
 pub mod growth;
 mod leaders;
 mod load;

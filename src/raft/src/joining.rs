@@ -53,6 +53,7 @@ use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft_rt::{AsyncRuntime as _, Instant as _, Oneshot as _, OneshotSender as _};
 
+pub use self::sole_voter::Standing;
 use super::integrity::Health;
 use super::machine::MachineConfig;
 pub use super::placement::Placement;
@@ -175,23 +176,27 @@ impl Shards {
         shards.extend(self.attended(|shard, _| shard));
         shards.sort_unstable();
         for shard in shards {
-            let placed = self.0.placed.borrow().get(&shard).cloned();
-            let Some(placed) = placed else { continue };
-            let replica = self.replica(shard);
-            if let Some(replica) = &replica {
-                self.check_sole_voter(shard, &placed, replica);
-                self.trim(shard, &placed, replica);
-            }
-            if placed.busy.get() || placed.is_as_wanted(shard, replica.as_ref()) {
-                continue;
-            }
-            placed.busy.set(true);
-            let shards = self.clone();
-            self.spawn(async move {
-                shards.come_or_go(shard, &placed).await;
-                placed.busy.set(false);
-            });
+            self.review_shard(shard);
         }
+    }
+
+    fn review_shard(&self, shard: u16) {
+        let placed = self.0.placed.borrow().get(&shard).cloned();
+        let Some(placed) = placed else { return };
+        let replica = self.replica(shard);
+        if let Some(replica) = &replica {
+            self.check_sole_voter(shard, &placed, replica);
+            self.trim(shard, &placed, replica);
+        }
+        if placed.busy.get() || placed.is_as_wanted(shard, replica.as_ref()) {
+            return;
+        }
+        placed.busy.set(true);
+        let shards = self.clone();
+        self.spawn(async move {
+            shards.come_or_go(shard, &placed).await;
+            placed.busy.set(false);
+        });
     }
 
     /// Looks at the shards of this core that this node is to have a replica of. They are found anew for each view: a cluster may have many more.
@@ -362,6 +367,11 @@ impl Shards {
                 }
                 Some(replica) => self.ask_whether_it_belongs(placed, replica).await,
                 None if self.awaited_seed(shard).is_some() => Ok(()),
+                None if placed.has_lost_voter.get() => {
+                    let resumed = self.resume_needed_voter(placed, machine).await;
+                    placed.has_lost_voter.set(false);
+                    resumed.map(drop)
+                }
                 None => self.ask_for_an_id(placed, machine, &mut has_logged).await,
             };
             if let Err(error) = done {
@@ -478,6 +488,10 @@ impl Shards {
         };
         let deadline = (CoreInstant::now() + JOIN_TIMEOUT).get();
         let ask = |node: u64| async move {
+            // A cache lists departed nodes for a while, and every move would wait for the dial of each.
+            if placement.views.cache().is_some() && !self.0.transport.is_alive(node) {
+                return (node, None);
+            }
             let call = self
                 .0
                 .transport
@@ -687,10 +701,13 @@ impl Admission {
             return;
         }
         replica.sole_voter().end();
-        let changed = replica.raft().change_membership(voters, false).await;
+        let changed = self
+            .shards
+            .change_members(self.shard, replica, ChangeMembers::ReplaceAllVoters(voters))
+            .await;
         pass(failpoints::LEARNER_VOTES);
         match changed {
-            Ok(_) => tracing::info!(
+            Ok(()) => tracing::info!(
                 shard = self.shard,
                 node = self.node,
                 replica = id,
@@ -719,7 +736,9 @@ impl Placed {
     fn is_as_wanted(&self, shard: u16, replica: Option<&Replica>) -> bool {
         let placement = &self.placement;
         let wanted = placement.is_wanted(shard);
-        let Some(replica) = replica else { return !wanted };
+        let Some(replica) = replica else {
+            return !wanted && !self.has_lost_voter.get();
+        };
         if self.is_given_up(shard, replica) || replica.integrity().health().is_condemned() {
             return false;
         }

@@ -114,8 +114,10 @@ pub(crate) struct Placed {
     pub(crate) was_recorded: bool,
     /// Whether a [superseded](super::joining::sole_voter) replica was discarded.
     pub(crate) is_superseded: Cell<bool>,
-    /// The node that proved that, if it was since the start.
+    /// The node that proved that, if it was since the start, or that has reported the lost voter.
     pub(crate) witness: Cell<Option<u64>>,
+    /// Whether the group has no majority without a voter that was lost with this node's directory.
+    pub(crate) has_lost_voter: Cell<bool>,
     /// In a cache: the newest recovery that this node is to form, and the time since boot at which it learned of that.
     founding: Cell<Option<(u16, Duration)>>,
 }
@@ -126,6 +128,7 @@ impl Placed {
             was_recorded: placement.version(machine.shard as u16) > 0,
             is_superseded: Cell::new(is_superseded),
             witness: Cell::new(None),
+            has_lost_voter: Cell::new(false),
             founding: Cell::new(None),
             placement,
             machine,

@@ -9,6 +9,7 @@
 //! |---|---|
 //! | `config`, `lifecycle` | start, bootstrap, deferred elections, stop |
 //! | `status` | leader, term, membership and replication progress |
+//! | `indispensable` | whether the group can do anything without it |
 //! | `proposals` | log entries and their outcomes |
 //! | `reads`, `read_batch`, `lease`, `lag` | linearizable reads |
 //! | `campaign` | early elections after the leader's node has died |
@@ -27,6 +28,7 @@ pub(crate) mod audit_progress;
 mod campaign;
 mod config;
 mod contact;
+pub(crate) mod indispensable;
 mod lag;
 mod lease;
 mod lifecycle;
@@ -52,6 +54,7 @@ use self::append_order::AppendOrder;
 use self::audit_progress::AuditProgress;
 pub use self::config::{Beginning, ReplicaConfig};
 use self::contact::LeaderContact;
+pub use self::indispensable::LogTail;
 use self::lease::Lease;
 pub use self::lease::{HeldLease, LeaseClaim, lease_clock};
 pub(crate) use self::lifecycle::Prepared;

@@ -96,6 +96,11 @@ impl Transport {
         matches!(&self.medium, Medium::Peers { peers, .. } if peers.is_expelled())
     }
 
+    /// See [`Peers::has_exited`].
+    pub fn has_exited(&self, node: u64) -> bool {
+        matches!(&self.medium, Medium::Peers { peers, .. } if peers.has_exited(node))
+    }
+
     /// The core of `node` that has `shard`.
     pub fn at(&self, node: u64, shard: u16) -> Option<PeerId> {
         self.route(node, shard).map(|(_, to)| to)

@@ -234,6 +234,30 @@ impl Shards {
         }
     }
 
+    /// Whether a group is the controller of a cache, whose members may be [indispensable](crate::replica::indispensable).
+    pub(crate) fn is_cache_controller(&self, shard: u16) -> bool {
+        shard == CONTROLLER
+            && self
+                .placement(shard)
+                .is_some_and(|placement| placement.views.cache().is_some())
+    }
+
+    /// Changes the members of a group that `replica` leads.
+    pub(crate) async fn change_members(
+        &self,
+        shard: u16,
+        replica: &Replica,
+        change: ChangeMembers<ReplicaId, super::types::Place>,
+    ) -> Result<(), String> {
+        if let ChangeMembers::ReplaceAllVoters(voters) = &change
+            && self.is_cache_controller(shard)
+        {
+            Box::pin(replica.enter_joint_consensus(voters)).await?;
+        }
+        let changed = replica.raft().change_membership(change, false).await;
+        changed.map(drop).map_err(|error| error.to_string())
+    }
+
     fn have_changed(
         &self,
         shard: u16,
@@ -252,8 +276,8 @@ impl Shards {
                     return;
                 }
             }
-            match replica.raft().change_membership(change, false).await {
-                Ok(_) => tracing::info!(shard, "{what}"),
+            match shards.change_members(shard, &replica, change).await {
+                Ok(()) => tracing::info!(shard, "{what}"),
                 // The next review retries it.
                 Err(error) => tracing::debug!(shard, %error, "membership change failed"),
             }

@@ -59,6 +59,7 @@ fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
         | Mutant::LostShardKept
         | Mutant::CacheVersionsRestart => &["cache-faults"],
         Mutant::StopUnevacuated => &["cache-planned"],
+        Mutant::StopKeepsVote => &["cache-scaled"],
         Mutant::DoubtRefused | Mutant::LossRefused => DOUBTING,
         Mutant::GapAcknowledged | Mutant::ReadJoinsRound => &["cluster-reordered"],
         Mutant::ForwardedTwice => &["forwarded-doubts"],

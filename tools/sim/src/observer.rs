@@ -268,7 +268,7 @@ pub(crate) fn is_whole(sim: &Sim, plan: &Plan) -> bool {
     })
 }
 
-/// Whether the controller can lose any one node's directory: it has at least three voters, all of which run.
+/// Whether the controller can lose any one node's directory: it has at least two voters, all of which run.
 pub(crate) fn is_controller_whole(sim: &Sim, plan: &Plan) -> bool {
     let replicas: Vec<_> = (0..plan.nodes).filter_map(|node| sim.controller(node)).collect();
     let voting = replicas.iter().filter(|replica| replica.votes_for_good());
@@ -277,7 +277,7 @@ pub(crate) fn is_controller_whole(sim: &Sim, plan: &Plan) -> bool {
         .iter()
         .filter(|replica| replica.leads())
         .map(generation_node::raft::replica::Replica::members);
-    running.len() >= 3 && leaders.any(|members| members.voters == running && !members.changing)
+    running.len() >= 2 && leaders.any(|members| members.voters == running && !members.changing)
 }
 
 /// Whether a node has replicas of shards of which no other node has any, or was given an id for one: it is forming their groups, and nothing

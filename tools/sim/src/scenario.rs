@@ -139,6 +139,8 @@ pub const SCENARIOS: &[Scenario] = &[
     overload::OVERLOAD,
     cache::FAULTS,
     cache::PLANNED,
+    cache::SCALED,
+    cache::SCALED_FAULTS,
     remedies::SHARED,
     remedies::PASSING,
 ];

@@ -456,7 +456,7 @@ impl Sim {
     }
 
     /// A node's replica of the controller, if it has one.
-    pub(crate) fn controller(&self, node: usize) -> Option<Replica> {
+    pub fn controller(&self, node: usize) -> Option<Replica> {
         self.controllers.borrow().get(&node)?.replica(CONTROLLER)
     }
 

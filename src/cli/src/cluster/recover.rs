@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use generation_client::Client;
 use generation_health::survey as health;
+use generation_placement::cluster::records::Config;
 use generation_placement::cluster::{Cluster, survivor};
 use generation_proto::cluster::{NodeInfo, Survivor, Verb};
 use serde_json::json;
@@ -26,6 +27,7 @@ use super::{Connection, Exit, Failure, Globals, View, block_on, connect_to, done
     versions are higher than any that the old cluster issued. The command can be repeated if it is interrupted.\n\n\
     Never start the removed nodes with their old data: the recovered cluster refuses them, but a majority of them \
     would serve the old cluster to clients that connect to them.\n\n\
+    A cache starts empty, and also needs --others-are-stopped.\n\n\
     With a static node list, first remove `cluster.nodes` from the survivor's configuration, keep `cluster.id`, set \
     `listen` and `cores` as the list had them, and restart it. The recovered cluster has dynamic membership.")]
 pub(super) struct Recover {
@@ -40,6 +42,9 @@ pub(super) struct Recover {
     /// Also confirm that shards of which the survivor has no complete replica start empty or incomplete.
     #[arg(long)]
     allow_empty_shards: bool,
+    /// State that all other nodes are stopped, and not merely cut off. A cache requires it, because one of two members serves on alone.
+    #[arg(long)]
+    others_are_stopped: bool,
     /// Maximum time to wait until the shards are available; 0s does not wait. Up to 30 s of it are for nodes that have just been
     /// stopped to count as lost. While another node answers, the command is refused at once.
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = humantime::parse_duration)]
@@ -52,7 +57,11 @@ impl Recover {
         let (node, plan) = block_on(async {
             let (client, node) = connect_to(&config, &self.survivor).await?;
             let (detection, mut body) = (Detection::begin(self.wait), BytesMut::new());
-            Survivor { node }.encode(&mut body);
+            if self.others_are_stopped {
+                Survivor { node }.encode_with_others_stopped(&mut body);
+            } else {
+                Survivor { node }.encode(&mut body);
+            }
             let plan = loop {
                 let plan = Plan::of(&client, node).await?;
                 self.confirm(node, &plan)?;
@@ -91,7 +100,7 @@ impl Recover {
     }
 
     fn confirm(&self, node: u64, plan: &Plan) -> Result<(), Failure> {
-        if !plan.missing.is_empty() && !self.allow_empty_shards {
+        if !plan.missing.is_empty() && !self.allow_empty_shards && !plan.is_cache {
             let message = format!(
                 "node {node} has no complete replica of {}, whose data would be lost; nothing was changed. Recover \
                  from a node that has more, or add --allow-empty-shards. If another surviving node has these shards, \
@@ -117,6 +126,8 @@ struct Plan {
     shards: u16,
     /// The node is the only member already.
     is_done: bool,
+    /// The cluster is a cache, whose shards all start empty.
+    is_cache: bool,
     /// Another member answers.
     others_respond: bool,
     /// The members that are removed. Those of a static cluster are not known.
@@ -153,7 +164,8 @@ impl Plan {
             return Err(Failure::new(Exit::Rejected, message));
         }
         let stats = client.stats_of(node).await?;
-        let lacks = |shard: &u64| !is_done && stats.get(&format!("shard.{shard}.votes")) != Some(1);
+        let is_cache = records.config().is_some_and(Config::is_cache);
+        let lacks = |shard: &u64| !is_done && (is_cache || stats.get(&format!("shard.{shard}.votes")) != Some(1));
         let missing: Vec<u64> = (0..info.shards.into()).filter(lacks).collect();
         let is_empty = |shard: u16| stats.get(&format!("shard.{shard}.replica")).is_none();
         if records.config().is_none() && (0..info.shards).all(is_empty) {
@@ -163,6 +175,7 @@ impl Plan {
         Ok(Self {
             shards: info.shards,
             is_done,
+            is_cache,
             others_respond: removed.iter().any(|other| survey.responds(*other)),
             removed,
             missing,

@@ -325,7 +325,7 @@ impl View {
     /// The nodes that have been removed for good.
     pub fn gone(&self) -> BTreeSet<u64> {
         let nodes = self.cluster.iter().flat_map(|cluster| cluster.nodes());
-        let gone = nodes.filter(|node| node.state == NodeState::Gone);
+        let gone = nodes.filter(|node| node.is_removed());
         gone.map(|node| node.id).collect()
     }
 

@@ -376,6 +376,7 @@ impl Leadership {
             return None;
         }
         let accepts = |node| fitness.is_trusted(node) || (must_go && fitness.is_able(node));
+        let is_evacuated = |node| self.views.cache().is_some() && fitness.stopping.contains(&node);
         let choose = |responds: &dyn Fn(u64) -> bool| {
             let among = |is: &dyn Fn(u64) -> bool| {
                 replica.transfer_target(|place| is(place.node) && accepts(place.node) && responds(place.node))
@@ -386,8 +387,14 @@ impl Leadership {
             if transfer_target.is_none() && (!self.may_lead.get() || is_unfit && has_passed(SETTLED, fit.since)) {
                 transfer_target = among(&|node| fit.nodes.contains(&node));
             }
-            if transfer_target.is_none() && !stays && has_passed(STUCK, fit.since) && has_passed(STUCK, since.1) {
+            let is_stuck = has_passed(STUCK, fit.since) && has_passed(STUCK, since.1);
+            if transfer_target.is_none() && !stays && (is_stuck || home.is_some_and(is_evacuated)) {
                 transfer_target = among(&|node| fit.nodes.contains(&node) && targets.contains(&node));
+            }
+            // The targets can change again only when this replica has left, and a stopping node waits for that.
+            if transfer_target.is_none() && !stays && targets.iter().copied().all(is_evacuated) {
+                transfer_target =
+                    replica.transfer_target(|place| targets.contains(&place.node) && responds(place.node));
             }
             transfer_target
         };

@@ -1,7 +1,7 @@
-//! The first phase of a stop in a cache with one copy: the node serves on until its shards have moved to other nodes.
+//! The first phase of a stop in a cache: the node serves on until its replicas and its vote in the controller have moved to other nodes.
 //!
-//! The node announces its stop, and the planner moves the shards. All cores wait for each other, because each serves clients of every
-//! shard, and core 0 renews the lease. A core gives up when no other node can take a shard, when those nodes or the lease have been
+//! The node announces its stop, and the planner moves them. All cores wait for each other, because each serves clients of every
+//! shard, and core 0 renews the lease. A core gives up when no other node can take a shard, when those nodes or the controller have been
 //! missing for [`GRACE`], and after [`NodeLimits::evacuation`](generation_env::types::config::NodeLimits::evacuation).
 
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use generation_engine::mutants::{Mutant, active};
 use generation_env::CoreId;
 use generation_env::types::config::CoreConfig;
 use generation_env::types::mesh::MeshMessage;
-use generation_placement::cluster::cache;
+use generation_placement::cluster::{cache, departures};
 
 use crate::service::Service;
 use crate::shard::group::GroupContext;
@@ -18,7 +18,7 @@ use crate::shard::group::GroupContext;
 /// The least wait, in which the planner learns of the stop and this node of the replicas that it was given before that.
 const NOTICE: Duration = Duration::from_millis(600);
 
-/// For how long the other nodes may seem down, or the lease be missing. On a busy machine both happen for a moment.
+/// For how long the other nodes may seem down, or the controller be missing. On a busy machine both happen for a moment.
 const GRACE: Duration = Duration::from_secs(3);
 
 /// See the module.
@@ -68,6 +68,9 @@ impl Evacuation {
             }
             self.is_done_here = true;
             context.shards.stop_joining();
+            if let Some(controller) = &context.controller {
+                controller.group.shards.stop_joining();
+            }
             service.broadcast(|| MeshMessage::Evacuated);
         }
         is_late || self.is_done_here && self.waiting_cores == 0
@@ -76,7 +79,8 @@ impl Evacuation {
     /// Whether waiting cannot move the shards.
     fn cannot_finish(&mut self, now: Instant, context: &GroupContext) -> bool {
         let successors = successors(context);
-        if !context.has_lost_lease() && successors.iter().any(|node| context.transport.is_alive(*node)) {
+        let has_controller = !context.has_lost_lease() && context.reaches_controller();
+        if has_controller && successors.iter().any(|node| context.transport.is_alive(*node)) {
             self.blocked_since = None;
             return false;
         }
@@ -84,20 +88,33 @@ impl Evacuation {
     }
 }
 
-/// The nodes that could take the shards if they are up. There are none unless the shards have one copy.
+/// The nodes that could take the shards if they are up. A cache of format 10 moves only single copies.
 fn successors(context: &GroupContext) -> Vec<u64> {
     let (view, fitness) = (context.views.get(), context.leadership.fitness());
-    if !view.cluster.as_deref().is_some_and(cache::has_one_copy) {
+    let moves_shards = |cluster| cache::has_one_copy(cluster) || departures::are_followed(cluster);
+    if !view.cluster.as_deref().is_some_and(moves_shards) {
         return Vec::new();
     }
     let others = view
         .members
         .iter()
         .filter(|(node, member)| **node != context.node && member.may_lead && !fitness.stopping.contains(node));
-    others.map(|(node, _)| *node).collect()
+    let others = others.map(|(node, _)| *node);
+    others.filter(|node| !context.transport.has_exited(*node)).collect()
 }
 
 fn is_empty(context: &GroupContext) -> bool {
     let is_target = |targets: &Vec<u64>| targets.contains(&context.node);
-    context.shards.count() == 0 && !context.views.with(|view| view.targets.iter().any(is_target))
+    context.shards.count() == 0
+        && !context.views.with(|view| view.targets.iter().any(is_target))
+        && !holds_vote(context)
+}
+
+/// Whether this core has a vote in the controller that the planner will move.
+fn holds_vote(context: &GroupContext) -> bool {
+    let is_moved = context
+        .views
+        .with(|view| view.cluster.as_deref().is_some_and(departures::are_followed));
+    let controller = context.controller.as_ref();
+    is_moved && controller.is_some_and(|controller| controller.group.is_member()) && !active(Mutant::StopKeepsVote)
 }

@@ -1,4 +1,4 @@
-//! The rules of a cluster that is declared a cache: when a shard counts as lost, which nodes give up their shards, and what is refused.
+//! The rules of a cluster that is declared a cache: when a shard counts as lost, and what is refused.
 //!
 //! In a cache, [`Node::directory`](super::records::Node::directory) names a node's *process*, because a replica ends with it. So a
 //! node's record changes at every start.
@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::observed::{Observed, Storage};
-use super::records::{Config, NodeState, RecordKey, Shard};
+use super::records::{Config, RecordKey, Shard};
 use super::view::Cluster;
 
 /// The default of [`Config::replace_after_ms`] in a cache.
@@ -40,18 +40,6 @@ pub fn has_one_copy(cluster: &Cluster) -> bool {
 pub fn recoveries(cluster: &Cluster) -> u64 {
     let recoveries = cluster.shards().filter_map(|shard| shard.recovery);
     recoveries.map(|recovery| u64::from(recovery.times)).sum()
-}
-
-/// The nodes that stay members but must give up their shards: those that are drained or stopping, if there is one copy and some other
-/// node can take it.
-pub(super) fn evacuating(cluster: &Cluster, seen: &Observed) -> BTreeSet<u64> {
-    if !has_one_copy(cluster) || seen.fit(cluster).is_empty() {
-        return BTreeSet::new();
-    }
-    let nodes = cluster
-        .nodes()
-        .filter(|node| node.state == NodeState::Draining || seen.is_stopping(node.id));
-    nodes.map(|node| node.id).collect()
 }
 
 /// The dead nodes that do not count when the planner looks for a majority of the nodes. A store has none.

@@ -47,6 +47,8 @@ pub struct NodeSeen {
     pub records_stalled: bool,
     /// Whether it is shutting down. This is observed only in a cache.
     pub is_stopping: bool,
+    /// For how long it has been shutting down, in milliseconds.
+    pub stopping_for_ms: u64,
 }
 
 /// Whether a live node can write to its disk.

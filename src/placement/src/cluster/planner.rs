@@ -37,11 +37,11 @@
 //! - **Leaders follow load cautiously.** A node takes part in one exchange of leaders at a time. The numbers of leaders
 //!   stay balanced, and the gain must exceed the noise of the measurement. [`next_level`] defines what counts as a
 //!   change of load.
-//! - **A dead node is never declared gone automatically.** It may return, and then holds the replicas that the targets
-//!   give it. Only an operator removes a node.
+//! - **A dead node of a store is never declared gone automatically.** It may return, and then holds the replicas that the
+//!   targets give it. Only an operator removes a node.
 //!
 //! A cluster that is declared a [cache] has other rules for lost shards, which it recreates empty. It also waits only
-//! briefly for a majority of nodes.
+//! briefly for a majority of nodes, and follows the [departures](super::departures) of nodes by itself.
 //!
 //! The planner neither observes nodes nor stores records. The shards' leaders change their voters to match the targets.
 

@@ -52,6 +52,12 @@ pub enum Refusal {
         /// The node.
         node: u64,
     },
+    /// A cache has forgotten the node.
+    #[error("node {node} has been down for so long that the cache has forgotten it: it joins again when it is started")]
+    Forgotten {
+        /// The node.
+        node: u64,
+    },
     /// The node is on its way out.
     #[error("node {node} is being decommissioned: wait for that to finish, or resume it first")]
     Leaving {
@@ -327,6 +333,7 @@ fn config(cluster: &Cluster) -> Result<&Config, Refusal> {
 fn member(cluster: &Cluster, id: u64) -> Result<&Node, Refusal> {
     config(cluster)?;
     match cluster.node(id) {
+        Some(node) if node.is_forgotten() => Err(Refusal::Forgotten { node: id }),
         Some(node) if node.state == NodeState::Gone => Err(Refusal::Gone { node: id }),
         Some(node) => Ok(node),
         None => {
@@ -380,6 +387,14 @@ pub fn resume(cluster: &Cluster, node: u64) -> Result<Vec<Step>, Refusal> {
 
 /// Has all replicas of a node move away, and the node be gone then.
 pub fn decommission(cluster: &Cluster, seen: &Observed, node: u64) -> Result<Vec<Step>, Refusal> {
+    if let Some(forgotten) = cluster.node(node).filter(|node| node.is_forgotten()) {
+        // Any directory but 0 keeps it from joining again.
+        let removed = Record::Node(Node {
+            directory: node.into(),
+            ..forgotten.clone()
+        });
+        return Ok(vec![Step::new(cluster, &removed, format!("node {node} is removed"))?]);
+    }
     let leaving = member(cluster, node)?;
     if leaving.state == NodeState::Leaving {
         return Ok(Vec::new());
@@ -435,7 +450,9 @@ fn free_bytes(seen: &Observed, nodes: &[&Node]) -> Option<u64> {
 
 /// Has the replicas of a dead node made anew at once, where `new` has joined to take its place.
 pub fn replace(cluster: &Cluster, seen: &Observed, dead: u64, new: u64) -> Result<Vec<Step>, Refusal> {
-    member(cluster, dead)?;
+    if !cluster.node(dead).is_some_and(Node::is_forgotten) {
+        member(cluster, dead)?;
+    }
     let successor = member(cluster, new)?;
     if dead == new {
         return Err(Refusal::Itself { node: dead });
@@ -466,7 +483,7 @@ pub struct Membership<'a> {
 /// Lets a node in, for the first time or after a restart. Its state stays what the cluster wants of it.
 ///
 /// One that comes with another directory while nobody hears of the one that is known has lost its disk: its replicas are made anew.
-/// A node of a cache does so at every start.
+/// A node of a cache does so at every start, also if it was forgotten.
 pub fn join(cluster: &Cluster, seen: &Observed, of: Membership<'_>, node: &Node) -> Result<Vec<Step>, Refusal> {
     let config = config(cluster)?;
     if of.name != config.name || of.id != config.id {
@@ -485,7 +502,7 @@ pub fn join(cluster: &Cluster, seen: &Observed, of: Membership<'_>, node: &Node)
         .filter(|known| known.state != NodeState::Gone || !active(Mutant::RemovedNodeRejoins));
     let lost = known.filter(|known| {
         let has_ended = config.is_cache() || !seen.is_alive(known.id);
-        known.directory != node.directory && known.state != NodeState::Gone && has_ended
+        known.directory != node.directory && !known.is_removed() && has_ended
     });
     if let (Some(known), None) = (known, lost) {
         check_return(known, node)?;
@@ -509,7 +526,11 @@ pub fn join(cluster: &Cluster, seen: &Observed, of: Membership<'_>, node: &Node)
     }
     let next = match known {
         Some(known) => Node {
-            state: known.state,
+            state: if known.is_forgotten() {
+                NodeState::Up
+            } else {
+                known.state
+            },
             generation: node.generation + u64::from(lost.is_some()),
             later: known.later.clone(),
             ..node.clone()

@@ -284,7 +284,7 @@ pub enum NodeState {
     Draining,
     /// Its replicas are to move away; then it is [`NodeState::Gone`].
     Leaving,
-    /// Holds nothing and never comes back under this id.
+    /// Holds nothing, and never comes back under this id unless it was only [forgotten](Node::is_forgotten).
     Gone,
 }
 
@@ -370,6 +370,26 @@ impl Node {
             generation: 1,
             state: NodeState::Up,
             later: Later::default(),
+        }
+    }
+
+    /// Whether a cache has [forgotten](super::departures) it: it is gone, and its `directory` is 0. Such a node may join again.
+    pub fn is_forgotten(&self) -> bool {
+        self.state == NodeState::Gone && self.directory == 0
+    }
+
+    /// Whether it was decommissioned, or removed by a recovery. Its id is never used again.
+    pub fn is_removed(&self) -> bool {
+        self.state == NodeState::Gone && !self.is_forgotten()
+    }
+
+    /// Its record once it [is forgotten](Self::is_forgotten).
+    #[must_use]
+    pub fn forgotten(&self) -> Self {
+        Self {
+            state: NodeState::Gone,
+            directory: 0,
+            ..self.clone()
         }
     }
 

@@ -47,6 +47,12 @@ pub enum SurvivorError {
         /// For how long it has been unreachable, in milliseconds.
         for_ms: u64,
     },
+    /// The operator of a cache has not stated that the other nodes are stopped.
+    #[error(
+        "a node of a cache that is only cut off may go on serving values that the recovered cache replaces: make sure \
+         that all other nodes are stopped, and add --others-are-stopped"
+    )]
+    OthersMayServe,
     /// The survivor cannot write.
     #[error("the journal of node {node} has failed: fix its disk and restart it first")]
     JournalFailed {

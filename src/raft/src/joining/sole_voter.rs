@@ -26,6 +26,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::future::join_all;
+use generation_engine::mutants::{Mutant, active};
 use generation_env::types::view::CONTROLLER;
 use generation_peers::Kind;
 use openraft::async_runtime::watch::WatchReceiver as _;
@@ -35,7 +36,7 @@ use super::{PAUSE, deferral};
 use crate::integrity::Health;
 use crate::machine::MachineConfig;
 use crate::placement::{Placed, Placement};
-use crate::replica::{Beginning, Replica, ReplicaError};
+use crate::replica::{Beginning, Replica, ReplicaError, indispensable};
 use crate::runtime::{CoreInstant, Runtime};
 use crate::shards::Shards;
 use crate::types::{ReplicaId, recoveries_of};
@@ -62,6 +63,17 @@ pub struct Standing {
 }
 
 impl Standing {
+    /// The request of node `own`.
+    pub fn request(own: u64) -> Bytes {
+        // An older release takes the first field for a replica id. It refuses the unknown kind even if that matches.
+        wire::request(own, &())
+    }
+
+    /// Whether a reply says that the group has no majority without a voter on the node that has asked.
+    pub fn needs_asker(reply: Bytes) -> bool {
+        matches!(wire::read_reply(reply), Ok(Some(Self { needed_voter: 1.., .. })))
+    }
+
     /// How often the shard had been recovered when the node's replica joined it; 0 without a replica.
     pub(super) const fn recoveries(&self) -> u16 {
         recoveries_of(self.replica)
@@ -89,7 +101,8 @@ impl Replica {
         }
     }
 
-    fn standing_for(&self, asker: u64) -> Standing {
+    /// `is_strict`: it names a needed voter only if it is [indispensable] itself, and so knows all that this voter may have done.
+    fn standing_for(&self, asker: u64, is_strict: bool) -> Standing {
         let metrics = self.changes();
         let metrics = metrics.borrow_watched();
         let (committed, effective) = (&metrics.committed_membership_config, &metrics.membership_config);
@@ -100,12 +113,16 @@ impl Replica {
                 && sides.any(|side| side.contains(id) && (side.len() - 1) * 2 <= side.len())
         };
         let votes = effective.voter_ids().any(|id| id == self.config().id);
+        let is_indispensable = [committed, effective]
+            .iter()
+            .all(|membership| indispensable::needs(membership, self.config().id));
+        let may_name = votes && (is_indispensable || !is_strict || active(Mutant::VoteHandedOverTwice));
         Standing {
             replica: self.config().id,
             membership_index: committed.log_id().map_or(0, |log_id| log_id.index),
             has_other_voters: committed.voter_ids().any(is_elsewhere),
             votes,
-            needed_voter: effective.voter_ids().filter(|_| votes).find(is_needed).unwrap_or(0),
+            needed_voter: effective.voter_ids().filter(|_| may_name).find(is_needed).unwrap_or(0),
         }
     }
 }
@@ -263,8 +280,7 @@ impl Shards {
     ) -> Vec<(u64, Option<Standing>)> {
         let (transport, deadline) = (&self.0.transport, (CoreInstant::now() + TIMEOUT).get());
         let calls = nodes.filter(|node| transport.is_alive(*node)).map(async |node| {
-            // An older release takes the first field for a replica id. It refuses the unknown kind even if that matches.
-            let request = wire::request(own, &());
+            let request = Standing::request(own);
             let reply = transport
                 .call(node, shard, Kind::Standing.code(), request, deadline)
                 .await
@@ -278,7 +294,8 @@ impl Shards {
     pub fn standing(&self, shard: u16, mut payload: Bytes) -> Bytes {
         let standing = payload.try_get_u64_le().ok().map(|asker| {
             let replica = self.replica(shard);
-            replica.map_or_else(Standing::default, |replica| replica.standing_for(asker))
+            let is_strict = self.is_cache_controller(shard);
+            replica.map_or_else(Standing::default, |replica| replica.standing_for(asker, is_strict))
         });
         wire::reply(standing.as_ref())
     }
@@ -287,6 +304,15 @@ impl Shards {
     pub fn has_discarded(&self, shard: u16) -> bool {
         let placed = self.0.placed.borrow();
         self.replica(shard).is_none() && placed.get(&shard).is_some_and(|placed| placed.is_superseded.get())
+    }
+
+    /// Has this node take the place of a voter that it has lost with its directory, if `witness` still says that the group needs it.
+    pub fn resume_lost_voter(&self, shard: u16, witness: u64) {
+        if let Some(placed) = self.0.placed.borrow().get(&shard) {
+            placed.witness.set(Some(witness));
+            placed.has_lost_voter.set(true);
+        }
+        self.review_shard(shard);
     }
 
     /// Starts an empty replica under the id that the group has for this node, if it has no majority without that voter and so cannot draw a
@@ -300,7 +326,7 @@ impl Shards {
         machine: &MachineConfig,
     ) -> Result<bool, ReplicaError> {
         let (placement, shard) = (&placed.placement, machine.shard as u16);
-        if !placed.is_superseded.get() {
+        if !placed.is_superseded.get() && !placed.has_lost_voter.get() {
             return Ok(false);
         }
         let nodes: BTreeSet<u64> = placement
@@ -322,7 +348,7 @@ impl Shards {
         tracing::warn!(
             shard,
             replica = standing.needed_voter,
-            "the group has no majority without the rolled-back replica: it catches up under its old id"
+            "the group has no majority without the lost or rolled-back replica: it catches up under its old id"
         );
         self.begin(placement, machine, standing.needed_voter, Beginning::Join)
             .await?;

@@ -1,4 +1,4 @@
-//! Clusters that are caches, with one copy of each shard or three: four or five machines, of which three found the cluster.
+//! Clusters that are caches, with one copy of each shard or three: four to seven machines, of which three found the cluster.
 
 use std::time::Duration;
 
@@ -33,6 +33,24 @@ pub(super) const PLANNED: Scenario = Scenario {
     plan: planned,
 };
 
+/// The work of an autoscaler, which must lose nothing.
+pub(super) const SCALED: Scenario = Scenario {
+    name: "cache-scaled",
+    about: "a cache that is scaled in and out, down to one node, whose nodes are replaced, and which loses no entry",
+    plan: scaled,
+};
+
+/// The same among failures.
+pub(super) const SCALED_FAULTS: Scenario = Scenario {
+    name: "cache-scaled-faults",
+    about: "a cache that is scaled in and out while its nodes are killed, lose their directories, are paused and cut off",
+    plan: |dice| {
+        let mut plan = scaled(dice);
+        add_faults(&mut plan, dice);
+        plan
+    },
+};
+
 fn founded(dice: &mut Dice) -> Plan {
     let mut plan = cluster::calm(dice);
     plan.nodes = 4 + dice.below(2) as usize;
@@ -58,7 +76,11 @@ fn founded(dice: &mut Dice) -> Plan {
     plan
 }
 
-fn faults(dice: &mut Dice) -> Plan {
+fn any_time(dice: &mut Dice, plan: &Plan) -> Duration {
+    FOUNDED + Duration::from_millis(dice.below(plan.calm.saturating_sub(HEALING + FOUNDED).as_millis() as u64))
+}
+
+fn add_faults(plan: &mut Plan, dice: &mut Dice) {
     const KINDS: &[Draw] = &[
         group::kill,
         group::lose,
@@ -73,21 +95,23 @@ fn faults(dice: &mut Dice) -> Plan {
             node: dice.below(nodes as u64) as usize,
         },
     ];
-    let mut plan = founded(dice);
     plan.removals = Removals::Untold;
     plan.weather.loss_per_mille = dice.below(20);
-    let end = CALM.saturating_sub(HEALING);
-    let any_time =
-        |dice: &mut Dice| FOUNDED + Duration::from_millis(dice.below(end.saturating_sub(FOUNDED).as_millis() as u64));
+    let end = plan.calm.saturating_sub(HEALING);
     for _ in 0..2 + dice.below(6) {
         // Many outlast a lease and its fence.
-        let (at, lasts) = (any_time(dice), Duration::from_millis(dice.below(9_000)));
+        let (at, lasts) = (any_time(dice, plan), Duration::from_millis(dice.below(9_000)));
         plan.incidents.push(Incident {
             at,
             lasts: lasts.min(end.saturating_sub(at)),
             kind: KINDS[dice.below(KINDS.len() as u64) as usize](dice, plan.nodes, plan.nodes),
         });
     }
+}
+
+fn faults(dice: &mut Dice) -> Plan {
+    let mut plan = founded(dice);
+    add_faults(&mut plan, dice);
     let joins = (3..plan.nodes).map(Order::Join);
     let others = [
         Order::Drain(1),
@@ -95,8 +119,9 @@ fn faults(dice: &mut Dice) -> Plan {
         Order::Replicate(3),
     ];
     let others: Vec<Order> = others.into_iter().filter(|_| dice.chance(250)).collect();
-    plan.orders
-        .extend(joins.chain(others).map(|order| (any_time(dice), order)));
+    for order in joins.chain(others) {
+        plan.orders.push((any_time(dice, &plan), order));
+    }
     plan.orders.sort_by_key(|(at, _)| *at);
     if plan.setup.cores > 1 && dice.chance(300) {
         cluster::add_relocations(&mut plan, dice);
@@ -128,6 +153,49 @@ fn planned(dice: &mut Dice) -> Plan {
             }
         }
         at += PAUSE;
+    }
+    plan
+}
+
+/// In each step some nodes start, some stop, or both. All are back before the end.
+fn scaled(dice: &mut Dice) -> Plan {
+    const STEPS: u32 = 4;
+    /// The time from a step's starts to its stops.
+    const START: Duration = Duration::from_secs(2);
+    const STEP: Duration = Duration::from_secs(14);
+    let mut plan = founded(dice);
+    let end = FOUNDED + STEP * STEPS;
+    plan.nodes += dice.below(3) as usize;
+    (plan.setup.nodes, plan.calm, plan.workload.spread) = (plan.nodes, end + HEALING, end + HEALING);
+    // By node that has joined: since when it has been stopping.
+    let mut stopped: Vec<Option<Duration>> = vec![None; 3];
+    let mut restart = |node, since: Duration, at: Duration| {
+        let (lasts, kind) = (at.saturating_sub(since), IncidentKind::Stop { node });
+        plan.incidents.push(Incident { at: since, lasts, kind });
+    };
+    for step in 0..STEPS {
+        let at = FOUNDED + STEP * step;
+        for (node, since) in stopped.iter_mut().enumerate() {
+            if let Some(since) = since.take_if(|_| dice.chance(400)) {
+                restart(node, since, at);
+            }
+        }
+        // The administrator asks the first node first.
+        while stopped.len() < plan.nodes && stopped[0].is_none() && dice.chance(700) {
+            plan.orders.push((at, Order::Join(stopped.len())));
+            stopped.push(None);
+        }
+        let mut running: Vec<usize> = (0..stopped.len()).filter(|node| stopped[*node].is_none()).collect();
+        for _ in 0..dice.below(running.len() as u64) {
+            let node = running.swap_remove(dice.below(running.len() as u64) as usize);
+            let delay_ms = if dice.chance(500) { 0 } else { dice.below(2_000) };
+            stopped[node] = Some(at + START + Duration::from_millis(delay_ms));
+        }
+    }
+    for (node, since) in stopped.into_iter().enumerate() {
+        if let Some(since) = since {
+            restart(node, since, end);
+        }
     }
     plan
 }

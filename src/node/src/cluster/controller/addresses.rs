@@ -61,6 +61,11 @@ impl Names {
         Some(body.freeze())
     }
 
+    /// The DNS name and port that this node advertises, if any.
+    pub(super) fn own(&self) -> Option<&str> {
+        self.book.as_ref()?.own_name()
+    }
+
     pub(super) fn end_request(&self) {
         self.storing.end();
     }

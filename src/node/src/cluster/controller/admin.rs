@@ -100,7 +100,11 @@ impl Admin {
                 }
                 self.resizer.check()?;
                 match Survivor::decode(&body) {
-                    Some(survivor) => self.founder.recover(survivor).await,
+                    Some(survivor) => {
+                        self.founder
+                            .recover(survivor, Survivor::are_others_stopped(&body))
+                            .await
+                    }
                     None => self.founder.bootstrap(&body).await,
                 }
             }

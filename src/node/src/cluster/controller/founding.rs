@@ -187,10 +187,14 @@ impl Bootstrapper {
     }
 
     /// Makes this node the only member of its cluster. Repeating the request changes nothing.
-    pub(super) async fn recover(&self, request: Survivor) -> Answer {
+    pub(super) async fn recover(&self, request: Survivor, are_others_stopped: bool) -> Answer {
         let node = self.group.own.info.node;
         if request.node != node {
             return Err(refused(format!("this is node {node}, not node {}", request.node)));
+        }
+        let has_others = survivor::others(&self.group.records.get(), node).next().is_some();
+        if self.group.own.cache_lease.is_some() && has_others && !are_others_stopped {
+            return Err(refused(survivor::SurvivorError::OthersMayServe.to_string()));
         }
         let deciding = self.group.deciding.lock().await;
         self.group.load_applied_records();

@@ -144,6 +144,11 @@ impl RecordGroup {
         self.shards.replica(CONTROLLER)
     }
 
+    /// Whether this node has a replica, or is to have one.
+    pub(crate) fn is_member(&self) -> bool {
+        self.replica().is_some() || self.views.with(|view| view.controller.contains(&self.own.info.node))
+    }
+
     /// Wakes core 0.
     pub(crate) fn wake(&self) {
         (self.wake)();

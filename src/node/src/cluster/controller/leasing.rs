@@ -3,7 +3,8 @@
 //! The leader remembers nothing of a lease, so its successor has nothing to wait for.
 //!
 //! Renewals share the core's tick. In a cache with one copy they are rarer while nothing changes, and leave the controller's group
-//! quiesced. A round that nobody answers wakes the group, and restores the usual rate.
+//! quiesced. A round that nobody answers wakes the group, and restores the usual rate. A member of two then also
+//! [grants itself](exemption) a lease.
 //!
 //! # Message
 //! A request of [`Kind::Admin`] that consists of the byte [`LEASE`]. Only a leader that a majority has just confirmed replies, with the
@@ -26,6 +27,7 @@ use generation_raft::runtime::{CoreInstant, current};
 use generation_raft::types::{LeaderId, LogId, ReplicaId, Vote};
 use openraft_rt::Instant as _;
 
+use super::exemption;
 use super::group::RecordGroup;
 
 /// The request's code, which no [`Question`](super::Question) has.
@@ -200,6 +202,8 @@ impl Leasing {
         } else {
             // The leader may have failed, and a quiesced follower holds no election.
             self.group.quiescer.active(CONTROLLER, CoreInstant::now().get());
+            let this = Rc::clone(self);
+            self.group.shards.spawn(async move { this.renew_alone(lease).await });
             self.group.views.with(|view| view.controller.clone())
         };
         for node in nodes {
@@ -219,13 +223,24 @@ impl Leasing {
             self.ask(node, lease).await?
         };
         self.grantor.set(Some(node));
+        self.push(Grant { recoveries, until });
+        Some(())
+    }
+
+    async fn renew_alone(&self, lease: Duration) {
+        let until = current().since_boot() + lease;
+        if let Some(recoveries) = exemption::grant(&self.group).await {
+            self.push(Grant { recoveries, until });
+        }
+    }
+
+    fn push(&self, grant: Grant) {
         let mut pending = self.pending.borrow_mut();
         if pending.len() == MAX_PENDING {
             pending.pop_front();
         }
-        pending.push_back(Grant { recoveries, until });
+        pending.push_back(grant);
         self.group.wake();
-        Some(())
     }
 
     /// Asks another node for a lease, and returns its count of recreations.

@@ -24,7 +24,7 @@
 //! | [`Planner`] | the changes that the leader decides on, or is asked for | `settings`, `databases` |
 //! | [`Bootstrapper`] | bootstrap, join and recovery | |
 //! | [`Admin`] | requests of administrators and nodes | `access`, `sizing`, `addresses`, `refusal` |
-//! | [`Leasing`] | the leases under which the nodes of a cache serve | `rejoining` |
+//! | [`Leasing`] | the leases under which the nodes of a cache serve | `exemption`, `rejoining`, `lost_vote` |
 //!
 //! Not here: what to change (`generation_placement::cluster`), and moving replicas to where the records put them (`raft::joining`).
 
@@ -33,10 +33,12 @@ mod addresses;
 mod admin;
 mod databases;
 mod enforcement;
+mod exemption;
 mod founding;
 mod gossiping;
 mod group;
 mod leasing;
+mod lost_vote;
 mod memory;
 pub(crate) mod persisted;
 mod planning;
@@ -370,6 +372,8 @@ impl Controller {
         info.encode(&mut body);
         let this = Rc::clone(self);
         self.group.shards.spawn(async move {
+            let records = this.group.records.get().clone();
+            this.reclaim_vote(&records).await;
             if let Err((_, message)) = this
                 .admin
                 .ask_controller(Question::Cluster(Verb::Join), body.freeze())

@@ -16,6 +16,7 @@ use generation_proto::Status;
 use generation_proto::cluster::{
     DRY_RUN, NodeInfo, Progress, ShardSources, Verb, decode_nodes, decode_setting, decode_shards, encode_shards,
 };
+use generation_raft::replica::Replica;
 use generation_raft::runtime::{CoreInstant, yield_now};
 use generation_redis::KeyspaceEvents;
 use openraft_rt::Instant as _;
@@ -85,6 +86,10 @@ impl Planner {
         if self.group.records.get().config().is_none() || !self.begin_round(now) {
             return;
         }
+        if self.is_stranded() {
+            // Nodes that return have to report before their shards count as leaderless.
+            return self.survey.reset();
+        }
         let seen = self.observe(now).await;
         let planned = self.plan_in_steps(&seen).await;
         self.yield_if_large().await;
@@ -124,6 +129,13 @@ impl Planner {
                 return;
             }
         }
+    }
+
+    /// Whether this is a cache whose controller has no live majority. A recreation that stayed in its leader's log would end that node's
+    /// [exemption](super::exemption) from leases.
+    fn is_stranded(&self) -> bool {
+        let has_quorum = |replica: Replica| replica.has_quorum(|node| self.group.peers.is_alive(node));
+        self.group.own.cache_lease.is_some() && !self.group.replica().is_some_and(has_quorum)
     }
 
     /// What the nodes report, by the present records. With those of an earlier version, a shard could be recreated twice.

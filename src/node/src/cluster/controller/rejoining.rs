@@ -9,7 +9,7 @@
 //! - A node that the records do not list joins only a cache that is [open](admission). Its members refuse a node that was removed or
 //!   whose certificate is revoked, so such a node gets no records.
 //! - The node adopts only records that name its present process. They were written after its start, so it never serves under an older
-//!   access policy than it has enforced before.
+//!   access policy than it has enforced before. The exception is a [member of two](super::lost_vote).
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -150,6 +150,10 @@ impl Controller {
                 Ok(Some(Err((generation_proto::Status::InvalidArgument, message)))) => return Err(message),
                 _ => {}
             }
+        }
+        self.reclaim_vote(records).await;
+        if !self.awaits_records() {
+            return Ok(());
         }
         Err(
             "the controller has no leader: a majority of its members must be up, with their data directories"

@@ -48,6 +48,8 @@ pub(crate) struct Survey {
     leaderless: Stalls<u16, u32>,
     /// Live nodes that report outdated records, with the version.
     outdated: Stalls<u64, u64>,
+    /// The nodes of a cache that are shutting down.
+    stopping: Stalls<u64, ()>,
 }
 
 impl Survey {
@@ -67,6 +69,7 @@ impl Survey {
             storage: StorageFaults::default(),
             leaderless: Stalls::default(),
             outdated: Stalls::default(),
+            stopping: Stalls::default(),
         }
     }
 
@@ -74,6 +77,7 @@ impl Survey {
     pub(super) fn reset(&self) {
         self.leaderless.clear();
         self.outdated.clear();
+        self.stopping.clear();
         self.storage.clear();
     }
 
@@ -281,9 +285,14 @@ impl Survey {
         seen
     }
 
-    /// Adds to `seen` which nodes are stuck at outdated records, and for how long shards have had no leader.
+    /// Adds to `seen` which nodes are stuck at outdated records, and for how long nodes have been stopping and shards have had no leader.
     fn observe_stalls(&self, cluster: &Cluster, seen: &mut Observed, now: Instant) {
         for (id, node) in &mut seen.nodes {
+            if node.is_stopping {
+                node.stopping_for_ms = self.stopping.observe(*id, (), now).as_millis() as u64;
+            } else {
+                self.stopping.resolve(id);
+            }
             if !node.alive || node.records >= cluster.version() {
                 self.outdated.resolve(id);
             } else {

@@ -65,6 +65,14 @@ impl GroupContext {
         self.views.cache().is_some_and(has_ended) && !active(Mutant::CacheServesUnleased)
     }
 
+    /// Whether a majority of the controller's members seems alive. One of two holds a lease without that, but nothing can be reassigned.
+    pub(crate) fn reaches_controller(&self) -> bool {
+        self.views.with(|view| {
+            let is_alive = |node: &&u64| **node == self.node || self.transport.is_alive(**node);
+            2 * view.controller.iter().filter(is_alive).count() > view.controller.len()
+        })
+    }
+
     /// Whether a replica of a cache must not serve, because its shard may have been recreated on another node.
     #[inline]
     pub(crate) fn is_fenced(&self, replica: &Replica) -> bool {

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use crate::cluster::allowance::Allowance;
+use crate::cluster::departures;
 use crate::cluster::observed::{GroupSeen, NodeSeen, Observed};
 use crate::cluster::view::Cluster;
 
@@ -50,11 +51,11 @@ struct ShardOutline {
 impl Outline {
     /// `None` if some shard's report rules out an idle plan.
     fn of(cluster: &Cluster, seen: &Observed) -> Option<Self> {
-        let replace_after_ms = cluster.config()?.replace_after_ms;
-        // A node whose disk has a fault keeps the duration of that, so no round is skipped while it lasts.
+        let config = cluster.config()?;
+        // A node that is stopping, or whose disk has a fault, keeps the duration of that, so no round is skipped while it lasts.
         let node = |(id, node): (&u64, &NodeSeen)| {
             let outline = NodeSeen {
-                dead_for_ms: (node.dead_for_ms >= replace_after_ms).into(),
+                dead_for_ms: departures::delays_passed(config, node.dead_for_ms),
                 // The first budget of a node that is down is what it holds, if it holds anything.
                 used_bytes: node.used_bytes.min(1),
                 limit_bytes: 0,

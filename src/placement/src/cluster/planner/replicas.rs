@@ -7,12 +7,11 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use super::change::{Budget, Change, Group};
-use super::rules::{Need, Rules};
+use super::rules::{Need, Rules, is_lost};
 use super::{Moving, Plan, Reason};
 use crate::cluster::allowance::Allowance;
-use crate::cluster::cache;
+use crate::cluster::departures::{self, Voting};
 use crate::cluster::observed::{GroupSeen, Observed};
-use crate::cluster::placement::controller_size;
 use crate::cluster::preflight::form_again;
 use crate::cluster::records::{Cause, Config, Controller, Node, NodeState, Record, RecordKey, Recovery, Shard};
 use crate::cluster::splits::Splits;
@@ -46,7 +45,7 @@ enum Stage<'a> {
     Serving { is_sound: bool },
     /// Evens out what nodes hold.
     Balancing,
-    /// Declares those of the leaving nodes gone that hold nothing.
+    /// Declares those of the leaving nodes gone that hold nothing, and has a cache forget those that have departed.
     Parting(Vec<&'a Node>),
 }
 
@@ -74,9 +73,10 @@ impl<'a> Replicas<'a> {
     ) -> Self {
         let staying = cluster.nodes().filter(|node| node.state.keeps_replicas()).count();
         let mut budget = Budget::new(config);
-        let mut rules = Rules::new(cluster, seen, config, controller_size(staying), BTreeSet::new());
+        let voting = Voting::of(cluster, seen, config, |node| is_lost(seen, config, node));
+        let mut rules = Rules::new(cluster, seen, config, voting.size, voting.stopping);
         plan_controller(&mut rules, &mut budget, plan, allowance);
-        let (count, evacuating) = (cluster.shard_count(), cache::evacuating(cluster, seen));
+        let (count, evacuating) = (cluster.shard_count(), departures::evacuating(cluster, seen));
         allowance.spend(NODE_UNITS * staying);
         Self {
             rules: Rules::new(cluster, seen, config, usize::from(config.replication), evacuating),
@@ -274,22 +274,30 @@ impl<'a> Replicas<'a> {
     }
 
     fn begin_parting(&mut self) {
-        let nodes = self.rules.cluster.nodes();
-        let mut leaving: Vec<&Node> = nodes.filter(|node| node.state == NodeState::Leaving).collect();
+        let (cluster, seen) = (self.rules.cluster, self.rules.seen);
+        let parts =
+            |node: &&Node| node.state == NodeState::Leaving || departures::is_due_to_be_forgotten(cluster, seen, node);
+        let mut leaving: Vec<&Node> = cluster.nodes().filter(parts).collect();
         leaving.reverse();
         self.stage = Stage::Parting(leaving);
     }
 
     fn part(&self, node: &Node, plan: &mut Plan, allowance: &Allowance) {
         allowance.spend(2 * SHARD_UNITS * self.settled.len());
-        if self.rules.holds_nothing(node.id) {
-            let gone = Node {
-                state: NodeState::Gone,
-                ..node.clone()
-            };
-            let text = format!("node {} has left: it holds no more replicas", node.id);
-            plan.step(self.rules.cluster, &Record::Node(gone), text);
+        if !self.rules.holds_nothing(node.id) {
+            return;
         }
+        let (gone, how) = if node.state == NodeState::Leaving {
+            let state = NodeState::Gone;
+            (Node { state, ..node.clone() }, "has left: it holds no more replicas")
+        } else {
+            (node.forgotten(), "is forgotten: it has been down for too long")
+        };
+        plan.step(
+            self.rules.cluster,
+            &Record::Node(gone),
+            format!("node {} {how}", node.id),
+        );
     }
 }
 

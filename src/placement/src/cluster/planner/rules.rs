@@ -7,12 +7,12 @@ use generation_engine::mutants::{Mutant, active};
 use super::Reason;
 use super::change::{Budget, Change, Group};
 use crate::cluster::allowance::Allowance;
-use crate::cluster::memory;
 use crate::cluster::observed::{GroupSeen, Observed, Storage};
 use crate::cluster::placement::{Layout, SuccessorChoice, Successors, with, without};
 use crate::cluster::records::{Cause, Config, NodeState, RecordKey};
 use crate::cluster::splits::Splits;
 use crate::cluster::view::Cluster;
+use crate::cluster::{departures, memory};
 
 /// What a group needs, the most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -124,9 +124,11 @@ impl<'a> Rules<'a> {
             (None, Some(parting)) => format!("remove node {parting}"),
             (None, None) => "unchanged".to_owned(),
         };
+        let is_departed = |node: &u64| self.config.is_cache() && self.is_lost(*node);
         let why = match change.cause {
             Cause::FillUp => format!("{} of {} replicas", group.targets.len(), self.size),
             Cause::Dead => change.parting.map(|node| self.loss(node)).unwrap_or_default(),
+            Cause::Leaving | Cause::Surplus if let Some(node) = change.parting.filter(is_departed) => self.loss(node),
             Cause::Leaving if change.parting.is_some_and(|node| self.evacuating.contains(&node)) => {
                 "it is stopping or drained".to_owned()
             }
@@ -269,8 +271,9 @@ impl<'a> Rules<'a> {
     /// What a settled group needs most.
     pub(super) fn need(&self, group: &Group<'_>, report: &GroupSeen) -> Option<Need> {
         let targets = group.targets;
+        let evacuation = self.need_for_evacuation(group);
         // Nothing is copied for a group that has too many.
-        if targets.len() > self.size {
+        if evacuation.map_or(targets.len() > self.size, |need| need == Need::Surplus) {
             return Some(Need::Surplus);
         }
         // One that is lost and unconfirmed does not hide one that is confirmed.
@@ -286,6 +289,9 @@ impl<'a> Rules<'a> {
         if let Some(node) = confirmed {
             return Some(Need::Lost { alive: alive(), node });
         }
+        if evacuation.is_some() {
+            return evacuation;
+        }
         if targets.len() < self.layout.wanted() {
             return Some(Need::FillUp);
         }
@@ -296,6 +302,26 @@ impl<'a> Rules<'a> {
             return Some(Need::Lost { alive: alive(), node });
         }
         (self.layout.excess(targets) > 0).then_some(Need::Zones)
+    }
+
+    /// What a group of a cache needs if one of its nodes is evacuated. The group shrinks if no other node can take that replica, because
+    /// it would otherwise lose its majority to planned stops. That comes last, so that it never depends on stopping nodes alone.
+    fn need_for_evacuation(&self, group: &Group<'_>) -> Option<Need> {
+        let targets = group.targets;
+        let node = targets.iter().find(|target| self.evacuating.contains(target));
+        let node = *node.filter(|_| departures::are_followed(self.cluster))?;
+        let stays =
+            |target: &&u64| self.seen.is_alive(**target) && !self.is_leaving(**target) && !self.is_lost(**target);
+        let staying = targets.iter().filter(stays).count();
+        let has_candidate = self.usable.iter().any(|other| !targets.contains(other));
+        Some(if staying >= self.size || (staying > 0 && !has_candidate) {
+            Need::Surplus
+        } else if group.key == RecordKey::Controller && targets.len() == 1 {
+            // Nodes ask only the targets for their leases, so the leader must stay one until another can take over.
+            Need::FillUp
+        } else {
+            Need::Leaving(node)
+        })
     }
 
     /// The change that serves a settled group. `may_take` says whether a node may be given the replica; its second argument is
@@ -481,7 +507,8 @@ impl<'a> Rules<'a> {
     }
 }
 
-fn is_lost(seen: &Observed, config: &Config, node: u64) -> bool {
+/// Whether a node has been dead, or its disk broken, for too long.
+pub(super) fn is_lost(seen: &Observed, config: &Config, node: u64) -> bool {
     let seen = seen.nodes.get(&node);
     seen.is_some_and(|seen| match seen.storage {
         Storage::Broken { for_ms } => for_ms >= config.replace_after_ms && !active(Mutant::FailedDiskKeepsReplicas),

@@ -1,6 +1,7 @@
 //! Clusters that are caches: a failure may turn an entry into a miss, but never brings back an old value, and planned work loses nothing.
 
 mod joining;
+mod members;
 mod unlogged;
 
 use generation_node::Policy;
@@ -278,8 +279,6 @@ fn a_stop_moves_its_shards_although_half_of_the_nodes_have_stopped() {
         sim.kill(node, Kill::Process);
         sim.run_for(Duration::from_secs(2));
     }
-    // The controller needs a second member.
-    restart(&mut sim, &mut lanes, 1);
     assert_all(&mut sim, &lanes, 2);
 }
 
@@ -394,7 +393,7 @@ fn a_resting_cache_removes_expired_entries_as_fast_as_one_with_copies() {
 
 #[test]
 fn seeds_keep_the_promise() {
-    for name in ["cache-faults", "cache-planned"] {
+    for name in ["cache-faults", "cache-planned", "cache-scaled", "cache-scaled-faults"] {
         let (scenario, omission) = (Scenario::of_name(name).unwrap(), Omission::default());
         for seed in 1..4 {
             let run = run(scenario, seed, &omission);

@@ -191,6 +191,7 @@ impl World {
                 dead_for_ms,
                 clock_ok: !self.astray.contains(id),
                 is_stopping: false,
+                stopping_for_ms: 0,
                 has_failed: false,
                 storage: crate::cluster::Storage::Working,
                 used_bytes: self.used(*id),
