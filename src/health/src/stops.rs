@@ -193,6 +193,22 @@ mod tests {
     }
 
     #[test]
+    fn a_majority_of_a_cache_may_stop_once_its_groups_follow_stops() {
+        for (format, may_stop) in [(format::CACHES, false), (format::NEWEST, true)] {
+            let mut check = check("node.cache", 1);
+            let connections = (1..=3).map(|peer| (format!("core.0.peer.{peer}.connections"), 1));
+            let counters = [("node.cache".to_owned(), 1), ("node.format".to_owned(), format.into())];
+            let counters: BTreeMap<_, _> = connections.chain(counters).collect();
+            check.survey = Survey::of_nodes((1..=3).map(|node| (node, counters.clone())).collect());
+            for group in [Group::Shard(0), Group::Controller] {
+                check.groups[0].group = group;
+                assert_eq!(check.reasons_against(&[1, 2]).is_empty(), may_stop);
+                assert!(!check.reasons_against(&[1, 2, 3]).is_empty());
+            }
+        }
+    }
+
+    #[test]
     fn an_unfit_node_may_stop_and_no_other() {
         assert_eq!(check("node.clock_skew_ms", 900).reasons_against(&[2]), [""; 0]);
         for (counter, value, reason) in [

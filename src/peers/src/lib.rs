@@ -418,6 +418,14 @@ impl Peers {
         exchange.greeter.strangers.set_open(is_open);
     }
 
+    /// Sets the nodes that a cache has forgotten. They may ask to join as in an [open](Self::set_open) one.
+    pub fn set_forgotten(&self, nodes: BTreeSet<u64>) {
+        let mut exchange = self.shared.exchange.borrow_mut();
+        if exchange.monitor.has_detector() {
+            exchange.greeter.strangers.set_forgotten(nodes);
+        }
+    }
+
     /// Sets the nodes that have been removed from the cluster for good. They are told so when they dial.
     pub fn set_gone(&self, nodes: BTreeSet<u64>) {
         self.shared.exchange.borrow_mut().greeter.expulsion.set_gone(nodes);

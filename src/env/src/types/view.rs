@@ -329,6 +329,12 @@ impl View {
         gone.map(|node| node.id).collect()
     }
 
+    /// The nodes that a cache has forgotten, and that may join it again.
+    pub fn forgotten(&self) -> BTreeSet<u64> {
+        let nodes = self.cluster.iter().flat_map(|cluster| cluster.nodes());
+        nodes.filter(|node| node.is_forgotten()).map(|node| node.id).collect()
+    }
+
     /// The nodes that `node` monitors directly, in addition to its current replica peers: the targets of its shards and the controller
     /// members. `None` means all nodes, which applies to controller members and to clusters of up to `mesh` nodes.
     pub fn neighbours(&self, node: u64, mesh: usize) -> Option<BTreeSet<u64>> {

@@ -316,6 +316,7 @@ impl Control {
             self.set_neighbours(service);
             self.peers.set_nodes(&views.get().others(self.config.node));
             self.peers.set_gone(views.get().gone());
+            self.peers.set_forgotten(views.get().forgotten());
             self.peers.set_open(views.get().is_open());
             self.show_view(service);
             self.context.splitter.tick();

@@ -327,6 +327,7 @@ async fn known(
     }
     peers.set_nodes(&view.others(config.node));
     peers.set_gone(view.gone());
+    peers.set_forgotten(view.forgotten());
     peers.set_open(view.is_open());
     Ok((cluster, view))
 }

@@ -4,11 +4,12 @@
 //! only sign of that. While [asked to](Strangers::set_enabled), it reads a stranger's hello before it refuses the connection. A hello
 //! that names this node's data directory proves that its sender has the cluster's records, and the sender is reported.
 //!
-//! In a cache that [admits new nodes](Strangers::set_open), the same hello makes its sender a [guest](super::guests).
+//! In a cache that [admits new nodes](Strangers::set_open), the same hello makes its sender a [guest](super::guests). Any
+//! other cache does that for the nodes that it has forgotten.
 //!
 //! Nothing else is sent to a stranger, so a certificate alone does not reveal the directory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -53,6 +54,8 @@ pub(crate) struct Strangers {
     hello_timeout: Duration,
     is_enabled: bool,
     is_open: bool,
+    /// The strangers that become guests even if the cache is not open.
+    forgotten: BTreeSet<u64>,
     is_stopped: bool,
     /// The sender of the last hello, if it is to become a guest.
     applicant: Option<PeerNode>,
@@ -78,6 +81,7 @@ impl Strangers {
             hello_timeout: config.peers.limits.dial_timeout,
             is_enabled: false,
             is_open: false,
+            forgotten: BTreeSet::new(),
             is_stopped: false,
             applicant: None,
             waiting: Vec::new(),
@@ -103,6 +107,15 @@ impl Strangers {
     /// Sets whether strangers become guests.
     pub(crate) const fn set_open(&mut self, is_open: bool) {
         self.is_open = is_open;
+    }
+
+    /// Sets the nodes that the cache has forgotten.
+    pub(crate) fn set_forgotten(&mut self, nodes: BTreeSet<u64>) {
+        self.forgotten = nodes;
+    }
+
+    fn may_be_guest(&self, node: u64) -> bool {
+        self.is_open || self.forgotten.contains(&node)
     }
 
     /// Takes the stranger that the last event has qualified as a guest.
@@ -158,7 +171,7 @@ impl Strangers {
 
     /// Keeps the connection of `node` until its hello, if it is a stranger and hellos are read. Returns whether it did.
     fn await_hello(&mut self, now: Instant, driver: &mut Driver, key: ConnectionKey, node: u64) -> bool {
-        if !(self.is_enabled || self.is_open) || [0, self.own].contains(&node) || self.is_stopped {
+        if !(self.is_enabled || self.may_be_guest(node)) || [0, self.own].contains(&node) || self.is_stopped {
             return false;
         }
         if self.waiting.len() == MAX_STRANGERS {
@@ -227,7 +240,7 @@ impl Strangers {
             cores: hello.cores,
             directory: Some(hello.directory),
         };
-        self.applicant = self.is_open.then(|| stranger.clone());
+        self.applicant = self.may_be_guest(node).then(|| stranger.clone());
         let has_room = self.reported.len() < MAX_STRANGERS && self.reported.iter().all(|other| other.id != node);
         if self.is_enabled && has_room {
             self.reported.push(stranger);

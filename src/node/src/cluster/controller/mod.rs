@@ -24,7 +24,7 @@
 //! | [`Planner`] | the changes that the leader decides on, or is asked for | `settings`, `databases` |
 //! | [`Bootstrapper`] | bootstrap, join and recovery | |
 //! | [`Admin`] | requests of administrators and nodes | `access`, `sizing`, `addresses`, `refusal` |
-//! | [`Leasing`] | the leases under which the nodes of a cache serve | `exemption`, `rejoining`, `lost_vote` |
+//! | [`Leasing`] | the leases under which the nodes of a cache serve | `exemption`, `rejoining`, `returning`, `lost_vote` |
 //!
 //! Not here: what to change (`generation_placement::cluster`), and moving replicas to where the records put them (`raft::joining`).
 
@@ -50,6 +50,7 @@ mod rejoining;
 pub(crate) mod report;
 mod reporting;
 mod retry;
+mod returning;
 mod rollback;
 mod roster;
 mod settings;
@@ -130,6 +131,8 @@ pub(crate) struct Controller {
     splitting: Rc<Splitting>,
     /// Attempts to correct this node's record.
     own_record: Retry,
+    /// Attempts to fetch records from a node that this one does not list.
+    stranger_pull: Retry,
     names: Names,
     enforcement: Enforcement,
 }
@@ -283,6 +286,7 @@ impl Controller {
             } else {
                 Retry::after(now)
             },
+            stranger_pull: Retry::default(),
             names: Names::new(config.peers.addresses.clone()),
             enforcement: Enforcement::default(),
         }
@@ -312,6 +316,9 @@ impl Controller {
             && !is_planted
         {
             self.pull(now).await;
+            if is_behind {
+                self.pull_from_stranger(now);
+            }
         }
         self.group.persist_records().await;
         self.group.restart_group().await;

@@ -139,7 +139,13 @@ impl Rollback {
         let stranger = self.group.peers.take_stranger()?;
         let node = stranger.id;
         // A node that was removed has a record.
-        if !is_new(node) || self.group.records.get().node(node).is_some() {
+        let is_recorded = self
+            .group
+            .records
+            .get()
+            .node(node)
+            .is_some_and(|node| !node.is_forgotten());
+        if !is_new(node) || is_recorded {
             return None;
         }
         let records = self.puller.fetch_from_stranger(stranger).await?;

@@ -9,9 +9,13 @@ const STOPPED: Duration = Duration::from_secs(15);
 
 /// A cache of `count` nodes whose shards are spread, and whose controller is complete.
 fn cache_of(seed: u64, count: usize, cores: u16, copies: u8) -> (Sim, Vec<Lane>) {
-    let mut sim = Sim::new(seed, Weather::default());
+    cache_in(Sim::new(seed, Weather::default()), &of_cache(cores), count, copies)
+}
+
+/// The same, given the setup of the first node.
+pub(super) fn cache_in(mut sim: Sim, first: &NodeSetup, count: usize, copies: u8) -> (Sim, Vec<Lane>) {
     let mut lanes = Vec::new();
-    let first = sim.node(&of_cache(cores));
+    let first = sim.node(first);
     lanes.push(admin(&mut sim, first));
     let mut body = BytesMut::new();
     Founding {
@@ -27,20 +31,20 @@ fn cache_of(seed: u64, count: usize, cores: u16, copies: u8) -> (Sim, Vec<Lane>)
     (sim, lanes)
 }
 
-fn add(sim: &mut Sim, lanes: &mut Vec<Lane>, through: usize) {
+pub(super) fn add(sim: &mut Sim, lanes: &mut Vec<Lane>, through: usize) {
     let node = sim.node(&of_cache(sim.cores(through)));
     lanes.push(admin(sim, node));
     lanes[through] = admin(sim, through);
     join(sim, lanes[through], lanes[node]);
 }
 
-fn records_of(sim: &mut Sim, node: usize) -> Records {
+pub(super) fn records_of(sim: &mut Sim, node: usize) -> Records {
     let lane = admin(sim, node);
     Records::decode(&order(sim, lane, Verb::Records, &[])).unwrap()
 }
 
 /// Waits until a cache of `running` nodes has the controller that it should, each node leads a shard, and nothing moves.
-fn settle(sim: &mut Sim, at: usize, running: usize) {
+pub(super) fn settle(sim: &mut Sim, at: usize, running: usize) {
     let (lane, voters) = (admin(sim, at), [1, 2, 3, 3, 5][running.min(5) - 1]);
     eventually(sim, |sim| {
         sim.run_for(Duration::from_millis(200));
@@ -56,7 +60,7 @@ fn settle(sim: &mut Sim, at: usize, running: usize) {
 }
 
 /// Stops nodes at once, and returns how long that took.
-fn stop_all(sim: &mut Sim, nodes: &[usize]) -> Duration {
+pub(super) fn stop_all(sim: &mut Sim, nodes: &[usize]) -> Duration {
     let began = sim.now();
     nodes.iter().for_each(|node| sim.stop(*node));
     sim.until(|sim| nodes.iter().all(|node| sim.has_stopped(*node)).then_some(()));
@@ -65,7 +69,7 @@ fn stop_all(sim: &mut Sim, nodes: &[usize]) -> Duration {
 }
 
 /// Replaces the lanes of the running nodes, which time out while they are unused.
-fn reconnect(sim: &mut Sim, lanes: &mut [Lane]) {
+pub(super) fn reconnect(sim: &mut Sim, lanes: &mut [Lane]) {
     for (node, lane) in lanes.iter_mut().enumerate() {
         if sim.is_up(node) {
             *lane = admin(sim, node);
@@ -73,7 +77,7 @@ fn reconnect(sim: &mut Sim, lanes: &mut [Lane]) {
     }
 }
 
-fn assert_kept(sim: &mut Sim, lanes: &mut [Lane], at: usize) {
+pub(super) fn assert_kept(sim: &mut Sim, lanes: &mut [Lane], at: usize) {
     // A lease that nobody renews has ended by then.
     sim.run_for(Duration::from_secs(3));
     reconnect(sim, lanes);
