@@ -72,7 +72,7 @@ pub(crate) fn wide(initial: &ConnectionId) -> ConnectionId {
 }
 
 /// Whether an initial id is so marked.
-pub(crate) fn is_wide(initial: &ConnectionId) -> bool {
+pub(crate) fn is_wide(initial: &[u8]) -> bool {
     initial.get(INITIAL_LEN..) == Some(WIDE_SUFFIX)
 }
 

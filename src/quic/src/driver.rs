@@ -20,7 +20,7 @@ use crate::config::{self, DriverConfig, Limits, MAX_GSO_BATCH_BYTES, Profile, Un
 use crate::congestion::{FlightSignals, SHORT_PACKET_BYTES};
 use crate::error::{CloseReason, ConnectError, Misrouted, StreamError};
 use crate::gso::{GsoBatches, Transmit};
-use crate::handshakes::{Attempt, Backlog, Handshake, Handshakes};
+use crate::handshakes::{Attempt, Backlog, Handshake, Handshakes, Origin};
 use crate::steer;
 use crate::timers::Timers;
 use crate::tls::{ClientCrypto, ServerCrypto};
@@ -881,7 +881,11 @@ impl Driver {
     /// Decides about a connection attempt: accept it, ask for proof of the address, refuse or ignore it.
     fn admit(&mut self, now: Instant, incoming: Incoming, buffer: &mut Vec<u8>) {
         let limits: &Limits = &self.config.limits;
-        let (address, is_validated) = (incoming.remote_address().ip(), incoming.remote_address_validated());
+        let (is_peer, is_validated) = (
+            cid::is_wide(incoming.orig_dst_cid()),
+            incoming.remote_address_validated(),
+        );
+        let origin = Origin::new(incoming.remote_address().ip(), is_peer);
         if self.refusing || self.connections + self.backlog.waiting.len() >= limits.connections {
             self.stats.refused += 1;
             let transmit = self.endpoint.refuse(incoming, buffer);
@@ -892,12 +896,11 @@ impl Driver {
                 Ok(transmit) => self.respond(&transmit, buffer),
                 Err(error) => self.endpoint.ignore(error.into_incoming()),
             }
-        } else if !self.handshakes.has_room(address, limits) {
+        } else if !self.handshakes.has_room(origin, limits) {
             self.stats.ignored += 1;
             self.endpoint.ignore(incoming);
         } else {
-            let is_peer = cid::is_wide(incoming.orig_dst_cid());
-            let place = self.handshakes.begin(is_validated.then_some(address));
+            let place = self.handshakes.begin(is_validated.then_some(origin));
             let attempt = Attempt {
                 incoming,
                 place,

@@ -2,7 +2,8 @@
 //!
 //! Half of [`Limits::handshakes`] goes to whoever comes first. In the other half a host gets a place only while it holds fewer than a
 //! sixteenth of all, so one host that never finishes its handshakes keeps nobody else out. A handshake counts for a host only when its
-//! address was validated: otherwise forged packets could use up the share of another.
+//! address was validated: otherwise forged packets could use up the share of another. A host's wide connections have a share of their own,
+//! so the clients that a node relays do not keep that node out.
 //!
 //! Beginning a handshake costs a key exchange and a signature, so a turn begins [`PER_TURN`], and the others wait in a [`Backlog`].
 
@@ -29,14 +30,24 @@ pub fn host_of(address: IpAddr) -> IpAddr {
     }
 }
 
+/// Whom a handshake counts for: a host, and whether the connection is wide.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Origin(IpAddr, bool);
+
+impl Origin {
+    pub(crate) fn new(address: IpAddr, is_wide: bool) -> Self {
+        Self(host_of(address), is_wide)
+    }
+}
+
 /// The place of one handshake, to be given back with [`Handshakes::end`].
 #[derive(Debug)]
-pub(crate) struct Handshake(Option<IpAddr>);
+pub(crate) struct Handshake(Option<Origin>);
 
 #[derive(Debug, Default)]
 pub(crate) struct Handshakes {
     total: usize,
-    by_host: BTreeMap<IpAddr, usize>,
+    by_host: BTreeMap<Origin, usize>,
 }
 
 impl Handshakes {
@@ -45,16 +56,15 @@ impl Handshakes {
         self.total >= limits.retry_above.min(limits.handshakes.div_ceil(2))
     }
 
-    /// Whether another handshake from `address` may begin.
-    pub(crate) fn has_room(&self, address: IpAddr, limits: &Limits) -> bool {
-        let held = self.by_host.get(&host_of(address)).copied().unwrap_or(0);
+    /// Whether another handshake from `origin` may begin.
+    pub(crate) fn has_room(&self, origin: Origin, limits: &Limits) -> bool {
+        let held = self.by_host.get(&origin).copied().unwrap_or(0);
         let has_share = self.total < limits.handshakes / 2 || held < limits.handshakes.div_ceil(SHARES);
         self.total < limits.handshakes && has_share
     }
 
-    /// Counts a handshake, for the host of `validated` if its address was.
-    pub(crate) fn begin(&mut self, validated: Option<IpAddr>) -> Handshake {
-        let host = validated.map(host_of);
+    /// Counts a handshake, for its `host` if the address was validated.
+    pub(crate) fn begin(&mut self, host: Option<Origin>) -> Handshake {
         self.total += 1;
         if let Some(host) = host {
             *self.by_host.entry(host).or_default() += 1;
@@ -113,6 +123,16 @@ impl Backlog {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_clients_that_a_node_relays_leave_room_for_its_own_connections() {
+        let (limits, mut handshakes) = (Limits::default(), Handshakes::default());
+        let [client, node] = [false, true].map(|is_wide| Origin::new([192, 0, 2, 1].into(), is_wide));
+        while handshakes.has_room(client, &limits) {
+            handshakes.begin(Some(client));
+        }
+        assert!(handshakes.has_room(node, &limits));
+    }
 
     #[test]
     fn a_network_of_64_bits_counts_as_one_address() {

@@ -30,6 +30,13 @@ pub fn core_of(datagram: &[u8], cores: u16) -> Option<u16> {
     Some(u16::from(*datagram.get(at)?) % cores)
 }
 
+/// Whether a datagram asks for a [wide](crate::Driver::connect_wide) connection, as those between nodes are.
+pub fn begins_wide_connection(datagram: &[u8]) -> bool {
+    let is_long = datagram.first().is_some_and(|first| first & 0x80 != 0);
+    let id = || datagram.get(LONG_CID_AT..LONG_CID_AT + usize::from(*datagram.get(LONG_LEN_AT)?));
+    is_long && id().is_some_and(crate::cid::is_wide)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -40,6 +47,14 @@ mod tests {
         assert_eq!(core_of(&long, 4), Some(1));
         let short = [0x43, 7, 1, 2, 3];
         assert_eq!(core_of(&short, 4), Some(3));
+    }
+
+    #[test]
+    fn a_wide_connection_shows_in_its_first_datagram() {
+        let initial = quinn_proto::ConnectionId::new(&[7; crate::cid::INITIAL_LEN]);
+        let datagram = |id: &[u8]| [&[0xc3, 0, 0, 0, 1, id.len() as u8], id, b"peer"].concat();
+        assert!(begins_wide_connection(&datagram(&crate::cid::wide(&initial))));
+        assert!(!begins_wide_connection(&datagram(&initial)) && !begins_wide_connection(&[0xc3]));
     }
 
     #[test]
