@@ -49,6 +49,7 @@ pub mod submission;
 #[doc(hidden)]
 pub mod text_file;
 pub mod trace;
+pub mod tunnel;
 pub mod txn;
 pub mod usual_options;
 pub mod watch;

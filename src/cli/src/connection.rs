@@ -39,7 +39,8 @@ impl Connection {
     /// The configuration that the options select.
     pub fn config(&self) -> Result<ClientConfig, Failure> {
         let path = self.selection.find()?;
-        ClientConfig::load(&path).map_err(|error| {
+        let config = ClientConfig::load(&path).map(ClientConfig::with_seeds_from_env);
+        config.map_err(|error| {
             let remedy = if path.exists() {
                 ""
             } else {

@@ -29,6 +29,9 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     let status = block_on(async {
         let client = args.connection.connect().await?;
         let status = Status::of(&client).await?;
+        if let Some(relay) = client.detours().over_tcp.values().next().filter(|_| !globals.json) {
+            eprintln!("note: UDP does not get through, so the nodes are reached over TCP through {relay}");
+        }
         client.close().await;
         Ok(status)
     })?;

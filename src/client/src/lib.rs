@@ -108,8 +108,8 @@ pub use self::front::{
     Change, ChangeKind, Client, ClientBuilder, ClientConfig, ConfigError, Credential, Cursor, Delete, DeletePrefix,
     DeletePrefixError, Election, Get, Holder, Incr, Item, Listing, LoadCollection, Lock, LockGuard, LockLost,
     MultiDelete, MultiGet, MultiPut, Observer, ParseCursorError, Put, PutItem, ReadCollection, Refused, Resolve,
-    Resolving, Scan, ScanPage, ScanStream, Touch, Transact, Update, Watch, WatchEvent, WatchStream, crypto_provider,
-    probed_udp_payload,
+    Resolving, Scan, ScanPage, ScanStream, Touch, Transact, Transport, Update, Watch, WatchEvent, WatchStream,
+    crypto_provider, probed_udp_payload,
 };
 #[cfg(feature = "_front")]
 pub use self::front::{blocking, cache, cache::Cache, command, queue, queue::Queue};

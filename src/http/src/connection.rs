@@ -53,7 +53,7 @@ pub(crate) const MIN_PROGRESS_BYTES: usize = 256 << 10;
 const TICK: Duration = Duration::from_millis(500);
 
 /// How long a connection that is closing may take to finish.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What the requests of a connection share.
 pub(crate) struct Connection {

@@ -34,6 +34,7 @@ mod routing;
 mod server;
 mod state;
 mod trace;
+mod tunnel;
 mod values;
 mod watchers;
 
@@ -46,3 +47,4 @@ pub use generation_client::crypto_provider;
 pub use pipe::{Answer, Mailbox};
 pub use server::{Listener, Running, Server};
 pub use state::{AppState, Config, Counters, NodeInfo};
+pub use tunnel::TunnelConfig;

@@ -110,6 +110,14 @@ impl Scraper {
         }
         out.gauge("http_connections", "Open HTTP connections.")
             .set(&[], counters.connections.load(Relaxed));
+        out.gauge(
+            "tunnels",
+            "Open HTTP connections that carry a native client's datagrams.",
+        )
+        .set(&[], counters.tunnels.load(Relaxed));
+        let help = "Datagrams that a tunnel did not relay, because they were not between a client and a member.";
+        out.counter("tunnel_datagrams_refused", help)
+            .set(&[], counters.tunnel_datagrams_refused.load(Relaxed));
         out.gauge("http_buffered_bytes", "Bytes of HTTP bodies in transit.")
             .set(&[], self.state.buffered_bytes() as u64);
         let refusals = node::connection_refusals(out);

@@ -15,11 +15,12 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use crate::backend::Backend;
-use crate::connection::{Connection, FIRST_REQUEST_TIMEOUT, Peer};
+use crate::connection::{CLOSE_TIMEOUT, Connection, FIRST_REQUEST_TIMEOUT, Peer};
 use crate::permits::ConnectionPermits;
 use crate::pipe::{Deliveries, Exchange, Mailbox};
 use crate::routes;
 use crate::state::{AppState, Config, NodeInfo};
+use crate::tunnel::{TLS_HANDSHAKE, TunnelConfig, Tunnels, is_tunnel};
 
 /// Connections of the metrics listener. They are counted apart, so that probes pass while the API is full.
 const METRICS_CONNECTIONS: usize = 64;
@@ -45,6 +46,7 @@ pub struct Listener {
 struct Bound {
     socket: TcpListener,
     tls: Option<TlsAcceptor>,
+    tunnels: Option<Arc<Tunnels>>,
 }
 
 /// A server that does not serve yet. It may start before the cores do: requests wait for them, except health checks.
@@ -97,6 +99,13 @@ impl Server {
     pub fn bind_metrics(&mut self, listener: Listener) -> io::Result<SocketAddr> {
         let bound = self.bind(listener)?;
         self.metrics.insert(bound).socket.local_addr()
+    }
+
+    /// Lets the API's listener, if one is bound, relay the datagrams of native clients.
+    pub fn offer_tunnels(&mut self, config: TunnelConfig) {
+        if let Some(api) = &mut self.api {
+            api.tunnels = Some(Tunnels::new(config));
+        }
     }
 
     /// Where the cores deliver their messages.
@@ -173,6 +182,7 @@ impl Server {
         Ok(Bound {
             socket: socket.listen(BACKLOG)?,
             tls: listener.tls.map(TlsAcceptor::from),
+            tunnels: None,
         })
     }
 }
@@ -232,6 +242,7 @@ impl Acceptor {
                 exchange: Arc::clone(exchange),
                 router: router.clone(),
                 stop: self.stop.clone(),
+                tunnels: bound.tunnels.clone(),
                 peer,
             };
             let (tls, state) = (bound.tls.clone(), self.state.clone());
@@ -252,18 +263,20 @@ struct Client {
     exchange: Arc<Exchange>,
     router: Router,
     stop: watch::Receiver<bool>,
+    tunnels: Option<Arc<Tunnels>>,
     peer: Peer,
 }
 
 impl Client {
     async fn serve(mut self, stream: std::net::TcpStream, tls: Option<TlsAcceptor>) -> io::Result<()> {
         let stream = TcpStream::from_std(stream)?;
-        let Some(tls) = tls else {
+        let allowed = FIRST_REQUEST_TIMEOUT.min(self.state.config().io_timeout);
+        if tls.is_none() && !(self.tunnels.is_some() && self.begins_with_tls(&stream, allowed).await?) {
             let stream = self.state.backend().adopt(stream);
             let connection = Connection::new(self.state, self.exchange, self.peer);
             connection.serve(stream, self.router, self.stop).await;
             return Ok(());
-        };
+        }
         let handshake = async {
             let mut first = [0];
             stream.peek(&mut first).await?;
@@ -271,13 +284,38 @@ impl Client {
                 refuse_plaintext(stream).await?;
                 return Err(io::Error::other("plaintext request on a TLS listener"));
             }
-            tls.accept(self.state.backend().adopt(stream)).await
+            let stream = self.state.backend().adopt(stream);
+            match (&self.tunnels, &tls) {
+                (Some(tunnels), _) => tunnels.accept(stream, tls.as_ref()).await,
+                (None, Some(tls)) => tls.accept(stream).await,
+                (None, None) => unreachable!("invariant: such a connection was served without TLS"),
+            }
         };
-        let stream = timeout(FIRST_REQUEST_TIMEOUT.min(self.state.config().io_timeout), handshake).await??;
+        let stream = timeout(allowed, Box::pin(handshake)).await??;
         self.peer.certificates = stream.get_ref().1.peer_certificates().map(<[_]>::to_vec);
+        if let Some(tunnels) = self.tunnels.filter(|_| is_tunnel(&stream)) {
+            Box::pin(tunnels.serve(stream, (&self.state, &self.exchange), self.peer, self.stop)).await;
+            return Ok(());
+        }
         let connection = Connection::new(self.state, self.exchange, self.peer);
         connection.serve(stream, self.router, self.stop).await;
         Ok(())
+    }
+
+    /// Waits for the first byte on a plaintext listener, for as long as a silent connection may stay.
+    async fn begins_with_tls(&mut self, stream: &TcpStream, allowed: Duration) -> io::Result<bool> {
+        let (is_spare, mut first) = (self.peer.permit.is_spare(), [0]);
+        let allowed = if is_spare { allowed.min(CLOSE_TIMEOUT) } else { allowed };
+        tokio::select! {
+            peeked = timeout(allowed, stream.peek(&mut first)) => {
+                if peeked.is_err() && !is_spare {
+                    self.state.counters().connections_timed_out.fetch_add(1, Relaxed);
+                }
+                peeked??;
+            }
+            _ = self.stop.changed() => return Err(io::ErrorKind::Interrupted.into()),
+        }
+        Ok(first == [TLS_HANDSHAKE])
     }
 }
 

@@ -81,6 +81,10 @@ pub struct Counters {
     pub connections_refused: AtomicU64,
     /// Connections closed because the client was too slow.
     pub connections_timed_out: AtomicU64,
+    /// Open tunnels.
+    pub tunnels: AtomicU64,
+    /// Datagrams that a tunnel did not relay, because they were not between a client and a member.
+    pub tunnel_datagrams_refused: AtomicU64,
     /// By status code.
     responses: [AtomicU64; 600],
 }
@@ -168,6 +172,8 @@ impl AppState {
                 connections: AtomicU64::new(0),
                 connections_refused: AtomicU64::new(0),
                 connections_timed_out: AtomicU64::new(0),
+                tunnels: AtomicU64::new(0),
+                tunnel_datagrams_refused: AtomicU64::new(0),
                 responses: std::array::from_fn(|_| AtomicU64::new(0)),
             },
             is_stopping: AtomicBool::new(false),
@@ -304,7 +310,7 @@ impl AppState {
     }
 
     /// Counts a request and its connection for the client that has authenticated.
-    async fn assign_permit(&self, tenant: &Tenant, caller: &Caller) -> Result<(), ApiError> {
+    pub(crate) async fn assign_permit(&self, tenant: &Tenant, caller: &Caller) -> Result<(), ApiError> {
         let identity = tenant.identity.get_or_init(|| caller.holder());
         let permit = &tenant.permit;
         if permit.assign(identity, false) || (caller.is_administrator().await && permit.assign(identity, true)) {

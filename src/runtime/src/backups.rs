@@ -89,6 +89,7 @@ pub(crate) fn own_client(config: &Config, core: &CoreConfig, mut address: Socket
     Client::builder()
         .cluster(&core.cluster)
         .seed(address.to_string())
+        .transport(generation_client::Transport::Udp)
         .ca(files.ca)
         .certificate(files.certificate)
         .key(files.key)

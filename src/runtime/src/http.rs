@@ -14,7 +14,7 @@ use generation_host::preflight;
 use generation_host::tls::https::Https;
 use generation_host::tls::load::LoadError;
 use generation_http::backend::{self, Backend, Closed, FreeMemory, FromCore, Starting, Stream, ToCore};
-use generation_http::{Collector, Listener, Mailbox, NodeInfo, Running, Server};
+use generation_http::{Collector, Listener, Mailbox, NodeInfo, Running, Server, TunnelConfig};
 use generation_node::bridge::{self, Bridge, Inbound, Outbound};
 use generation_node::env::CoreId;
 use generation_node::{CoreConfig, Credentials, StartProgress};
@@ -107,6 +107,13 @@ impl Unstarted {
         }
         if let Some(address) = http.metrics_listen {
             urls.metrics = listen("http.metrics_listen", address, http.metrics_tls, Server::bind_metrics)?;
+        }
+        if http.tunnel {
+            server.offer_tunnels(TunnelConfig {
+                tls: https.tunnel_config().map_err(io::Error::other)?,
+                listen: address,
+                is_between_nodes: generation_quic::steer::begins_wide_connection,
+            });
         }
         let queues = Arc::new(Queues {
             inbound: (0..cores).map(|_| Mutex::default()).collect(),

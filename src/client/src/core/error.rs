@@ -315,7 +315,7 @@ pub enum ConnectError {
     },
     /// The connection attempt timed out.
     #[error(
-        "no answer from {peer} within {}: check that a node runs there and that UDP gets through",
+        "no answer from {peer} within {}: check that a node runs there and that UDP, or TCP to its HTTP port, gets through",
         Millis(.after)
     )]
     NoAnswer {

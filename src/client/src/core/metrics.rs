@@ -74,4 +74,8 @@ pub struct DetourMetrics {
     pub bypassed: Vec<u64>,
     /// The nodes that are reached at a seed's address instead of their own, with that address.
     pub through_seeds: BTreeMap<u64, SocketAddr>,
+    /// The nodes that are reached through a tunnel over TCP instead of UDP, each with the address of the node that relays.
+    pub over_tcp: BTreeMap<u64, SocketAddr>,
+    /// TCP connections that were opened for tunnels.
+    pub tunnels_opened: u64,
 }

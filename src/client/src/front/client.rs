@@ -25,6 +25,7 @@ use super::seeds::{Resolve, Resolver};
 use super::state::{FOREVER, Inner, Settings};
 use super::tls::Identity;
 use super::transaction::{Transact, Update};
+use super::tunnel::Transport;
 use super::watch::Watch;
 use crate::core::collection::CollectionItem;
 use crate::core::consistency::Consistency;
@@ -418,7 +419,7 @@ impl Client {
         }
     }
 
-    /// The metrics of requests that do not go straight to a node's own address, as behind a published port. It sends no request.
+    /// The metrics of requests that do not go straight to a node's own address, as behind a published port or over TCP. It sends no request.
     pub fn detours(&self) -> DetourMetrics {
         self.inner.detours()
     }
@@ -678,6 +679,7 @@ pub struct ClientBuilder {
     name: Option<String>,
     timeout: Option<Duration>,
     connect_timeout: Option<Duration>,
+    transport: Transport,
     retry: RetryPolicy,
     hedge: Option<HedgePolicy>,
     consistency: Consistency,
@@ -699,6 +701,7 @@ impl Default for ClientBuilder {
             name: None,
             timeout: None,
             connect_timeout: None,
+            transport: Transport::Auto,
             retry: RetryPolicy::default(),
             hedge: Some(HedgePolicy::default()),
             consistency: Consistency::default(),
@@ -805,6 +808,14 @@ impl ClientBuilder {
     #[must_use]
     pub const fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.connect_timeout = Some(timeout);
+        self
+    }
+
+    /// How the nodes are reached. By default the client uses UDP, falls back to a tunnel over TCP while no node answers there, and returns
+    /// to UDP when that works. [`Client::detours`] shows which is in use.
+    #[must_use]
+    pub const fn transport(mut self, transport: Transport) -> Self {
+        self.transport = transport;
         self
     }
 
@@ -938,6 +949,7 @@ impl ClientBuilder {
             name,
             timeout: self.timeout.unwrap_or(DEFAULT_TIMEOUT),
             connect_timeout: self.connect_timeout.unwrap_or(DEFAULT_CONNECT_TIMEOUT).min(FOREVER),
+            transport: self.transport,
             retry: self.retry,
             hedge: self.hedge,
             consistency: self.consistency,

@@ -72,11 +72,26 @@ pub enum ConfigError {
 
 impl ClientConfig {
     /// Reads the file that the command line would use: `$GENERATION_CONFIG`, or else `./.generation/client.toml`, or else
-    /// `~/.config/generation/client.toml`. If the variable names a missing file, that is an error.
+    /// `~/.config/generation/client.toml`. If the variable names a missing file, that is an error. `$GENERATION_SEEDS`, with addresses
+    /// separated by commas, replaces the file's seeds.
     pub fn from_env() -> Result<Self, ConfigError> {
         let (variable, home) = (std::env::var_os("GENERATION_CONFIG"), std::env::home_dir());
         let path = Self::locate(variable, home.as_deref(), Path::new(""));
-        Self::load(path.map_err(|searched| ConfigError::NotFound { searched })?)
+        Self::load(path.map_err(|searched| ConfigError::NotFound { searched })?).map(Self::with_seeds_from_env)
+    }
+
+    /// Replaces the seeds by those of `$GENERATION_SEEDS`, if it names any. It is for Generation's own tools, and is not part of the
+    /// stable interface.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_seeds_from_env(mut self) -> Self {
+        let variable = std::env::var("GENERATION_SEEDS").unwrap_or_default();
+        let seeds = variable.split(',').map(str::trim).filter(|seed| !seed.is_empty());
+        let seeds: Vec<String> = seeds.map(str::to_owned).collect();
+        if !seeds.is_empty() {
+            self.seeds = seeds;
+        }
+        self
     }
 
     /// The file for [`ClientConfig::from_env`], or the paths that were tried. It is for Generation's own tools, and is not part of the

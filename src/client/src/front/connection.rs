@@ -44,6 +44,7 @@ use super::mailbox::Mailbox;
 use super::pacer::Pacer;
 use super::probe::is_port_closed;
 use super::streams::{CancelOnDrop, Loss, code_name, describe};
+use super::tunnel::Tunnel;
 use super::watch_table::WatchTable;
 use crate::core::pending::Pending;
 use crate::core::silence::{Hearing, LOOK, Silence, is_lost};
@@ -94,6 +95,8 @@ pub(crate) struct Peer {
     pub(crate) limits: Limits,
     /// Longest frame payload it accepts, and so makes, in bytes.
     pub(crate) max_frame_len: usize,
+    /// The tunnel through which it is reached, unless that is UDP.
+    pub(crate) tunnel: Option<Arc<Tunnel>>,
 }
 
 impl Peer {
@@ -366,6 +369,11 @@ impl Connection {
     /// Permits that are taken: at least one for each request that is unanswered or not yet written.
     pub(crate) fn permits_taken(&self) -> usize {
         IN_FLIGHT - self.permits.available_permits()
+    }
+
+    /// Whether any request awaits its reply, also one that takes no permit.
+    pub(super) fn has_unanswered(&self) -> bool {
+        self.permits_taken() > 0 || !self.lock().pending.is_empty()
     }
 
     /// Whether so much is unanswered that a request of `len` bytes has to be paced.
@@ -824,7 +832,7 @@ async fn read_frames(connection: &Connection, recv: &mut RecvStream, decoder: &m
 
 /// Notes if the port of a node that has been silent since datagram number `heard` is closed.
 async fn probe_port(connection: Arc<Connection>, heard: u64) {
-    if is_port_closed(connection.quic.remote_address()).await {
+    if connection.peer.tunnel.is_none() && is_port_closed(connection.quic.remote_address()).await {
         connection.lock().refused_at = Some(heard);
         connection.sweeper.notify_one();
     }

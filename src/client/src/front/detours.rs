@@ -67,6 +67,8 @@ impl Inner {
             through_seeds: nodes()
                 .filter_map(|node| Some((node, self.pool.seed_routes.of(node)?)))
                 .collect(),
+            over_tcp: self.pool.tunneled(),
+            tunnels_opened: self.pool.tunnels_opened.load(Ordering::Relaxed),
         }
     }
 

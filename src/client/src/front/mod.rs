@@ -4,7 +4,7 @@
 //!
 //! | layer | files, in order |
 //! |---|---|
-//! | transport | [`lifetime`], [`tasks`], [`runtime_thread`], [`config`], [`tls`], [`mtu`], [`probe`], [`health`], [`mailbox`], [`streams`], [`idle`], [`socket`], [`quic`] |
+//! | transport | [`lifetime`], [`tasks`], [`runtime_thread`], [`config`], [`tls`], [`mtu`], [`probe`], [`health`], [`mailbox`], [`streams`], [`idle`], [`socket`], [`quic`], [`tunnel`] |
 //! | connections | [`watch_table`], [`connection`], [`seed_routes`], [`pool`], [`answer`], [`subscriptions`] |
 //! | cluster state | [`seeds`], [`sessions`], [`running`], [`command_keys`], [`outages`], [`own_changes`], [`invalidations`], [`queue_state`], [`first_map`], [`state`], [`leaders`], [`maps`], [`lazy`], [`announcements`], [`background`] |
 //! | requests | [`detours`], [`admission`], [`attempt`], [`targets`], [`hedging`], [`dispatch`], [`direct`], [`get`], [`once`], [`scatter`] |
@@ -86,6 +86,7 @@ mod targets;
 mod tasks;
 mod tls;
 mod transaction;
+mod tunnel;
 mod upload;
 mod watch;
 mod watch_table;
@@ -106,4 +107,5 @@ pub use scan::{Cursor, Listing, ParseCursorError, Scan, ScanPage, ScanStream};
 pub use seeds::{Resolve, Resolving};
 pub use tls::Refused;
 pub use transaction::{Transact, Update};
+pub use tunnel::Transport;
 pub use watch::{Watch, WatchStream};

@@ -7,9 +7,11 @@
 //!
 //! Each tokio runtime has its own sockets and connections, which end with it. So no request depends on a runtime other than its caller's.
 
+mod fallback;
+
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -29,11 +31,12 @@ use super::connection::{Connection, Peer};
 use super::health::Health;
 use super::lifetime::{OnDrop, Signal};
 use super::mailbox::Mailbox;
-use super::quic::{bind, explain, transport};
+use super::quic::{SERVER_NAME, bind, explain, transport, transport_in_tunnel};
 use super::seed_routes::SeedRoutes;
 use super::socket::SocketCounters;
 use super::streams::{NoFrame, next_frame};
 use super::tls::{Identity, Refused};
+use super::tunnel::{Transport, Tunnel, Tunnels, address_of};
 use crate::core::error::{ConnectError, Error, NotSent};
 use crate::core::retry::{RetryPolicy, backoff, jittered};
 use crate::core::routing::Target;
@@ -42,8 +45,6 @@ use crate::core::routing::Target;
 const CID_LEN: usize = 16;
 /// The reason with which a closing client ends its connections.
 const CLOSED: &str = "the client was closed";
-/// The name in TLS's server name indication. Nodes are known by their certificates' URI, so it carries no meaning.
-const SERVER_NAME: &str = "generation";
 
 /// A connection's place in the pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -62,11 +63,23 @@ impl Key {
     }
 }
 
+/// The way that a new connection takes.
+#[derive(Clone, Copy)]
+enum Path<'t> {
+    /// `is_repeated`: an earlier connection to the same place was lost or has failed.
+    Udp { is_repeated: bool },
+    /// Through a tunnel, to the member with this id.
+    Tunnel(&'t Arc<Tunnel>, u64),
+}
+
 pub(crate) struct Pool {
     pub(super) identity: Identity,
     cluster: String,
     name: String,
     connect_timeout: Duration,
+    transport: Transport,
+    /// TCP connections that a relay has accepted.
+    pub(super) tunnels_opened: AtomicU64,
     health: Arc<Health>,
     /// Where connections leave what nodes tell.
     mailbox: Arc<Mailbox>,
@@ -109,6 +122,7 @@ struct OfRuntime {
     links: FxHashMap<Key, Link>,
     /// By core, and whether for IPv6.
     endpoints: HashMap<(u16, bool), Endpoint>,
+    tunnels: Arc<Tunnels>,
     /// Every connection that is still in use, also those that were replaced in `links`.
     connections: Vec<Weak<Connection>>,
 }
@@ -164,6 +178,7 @@ impl Pool {
         cluster: String,
         name: String,
         connect_timeout: Duration,
+        transport: Transport,
         health: Arc<Health>,
         random: Box<dyn Fn() -> u64 + Send + Sync>,
     ) -> Self {
@@ -177,6 +192,8 @@ impl Pool {
             cluster,
             name,
             connect_timeout,
+            transport,
+            tunnels_opened: AtomicU64::new(0),
             health,
             mailbox: Arc::default(),
             pace,
@@ -302,13 +319,17 @@ impl Pool {
     }
 
     /// Puts a new connection in the place of `old`, which stays open for what is under way. Fails if none could be opened.
-    pub(super) async fn replace(&self, key: Key, old: &Arc<Connection>) -> Result<(), ConnectError> {
+    pub(super) async fn replace(self: &Arc<Self>, key: Key, old: &Arc<Connection>) -> Result<(), ConnectError> {
         let new = self.connect(key, Some(old.peer.node), false).await?;
+        self.exchange(key, old, new);
+        Ok(())
+    }
+
+    fn exchange(&self, key: Key, old: &Arc<Connection>, new: Arc<Connection>) {
         match self.lock().link(key) {
             Some(Link::Open(open)) if Arc::ptr_eq(open, old) => *open = new,
             _ => new.close("another connection is used"),
         }
-        Ok(())
     }
 
     /// Has the next request connect at once, whatever came of the last attempt.
@@ -355,6 +376,7 @@ impl Pool {
             id,
             links: FxHashMap::default(),
             endpoints: HashMap::new(),
+            tunnels: Arc::default(),
             connections: Vec::new(),
         });
         drop(state);
@@ -453,12 +475,20 @@ impl Pool {
     }
 
     /// Connects to a node at its own address, or at a seed that leads to it. The error is that of its own address.
-    async fn connect(&self, key: Key, node: Option<u64>, is_repeated: bool) -> Result<Arc<Connection>, ConnectError> {
+    async fn connect_over_udp(
+        &self,
+        key: Key,
+        node: Option<u64>,
+        is_repeated: bool,
+    ) -> Result<Arc<Connection>, ConnectError> {
         let dial = async |(addr, delay): (SocketAddr, Duration)| {
             if !delay.is_zero() {
                 sleep(delay).await;
             }
-            (addr, self.dial(Key { addr, ..key }, node, is_repeated).await)
+            (
+                addr,
+                self.dial(Key { addr, ..key }, node, Path::Udp { is_repeated }).await,
+            )
         };
         let mut attempts = FuturesUnordered::new();
         for candidate in self.seed_routes.candidates(node, key.addr) {
@@ -482,14 +512,14 @@ impl Pool {
         Err(failure)
     }
 
-    async fn dial(&self, key: Key, node: Option<u64>, is_repeated: bool) -> Result<Arc<Connection>, ConnectError> {
+    async fn dial(&self, key: Key, node: Option<u64>, path: Path<'_>) -> Result<Arc<Connection>, ConnectError> {
         let peer = key.addr.to_string();
         let no_answer = ConnectError::NoAnswer {
             peer: peer.clone(),
             after: self.connect_timeout,
         };
         let refused = Refused::default();
-        let opening = self.open(key, node, is_repeated, &peer, &refused);
+        let opening = self.open(key, node, path, &peer, &refused);
         let opened = timeout(self.connect_timeout, opening).await.unwrap_or(Err(no_answer));
         opened.map_err(
             |error| match refused.lock().unwrap_or_else(PoisonError::into_inner).take() {
@@ -503,23 +533,32 @@ impl Pool {
         &self,
         key: Key,
         node: Option<u64>,
-        is_repeated: bool,
+        path: Path<'_>,
         peer: &str,
         refused: &Refused,
     ) -> Result<Arc<Connection>, ConnectError> {
         let failed = |error: quinn::ConnectionError| explain(peer, &error);
-        let config = self.quic_config(key, node, refused.clone())?;
-        let connecting = self
-            .endpoint(key, is_repeated)
-            .map_err(|error| ConnectError::Unreachable {
-                peer: peer.to_owned(),
-                reason: error.to_string(),
-            })?
-            .connect_with(config, key.addr, SERVER_NAME)
-            .map_err(|error| ConnectError::Unreachable {
-                peer: peer.to_owned(),
-                reason: error.to_string(),
-            })?;
+        let unreachable = |reason: String| ConnectError::Unreachable {
+            peer: peer.to_owned(),
+            reason,
+        };
+        let (endpoint, addr, transport, tunnel) = match path {
+            Path::Udp { is_repeated } => {
+                let endpoint = self.endpoint(key, is_repeated);
+                let endpoint = endpoint.map_err(|error| unreachable(error.to_string()))?;
+                (endpoint, key.addr, transport(key.addr.ip().is_loopback()), None)
+            }
+            Path::Tunnel(tunnel, node) => (
+                tunnel.endpoint.clone(),
+                address_of(node),
+                transport_in_tunnel(),
+                Some(tunnel),
+            ),
+        };
+        let mut config = self.quic_config(key, node, refused.clone())?;
+        config.transport_config(Arc::new(transport));
+        let connecting = endpoint.connect_with(config, addr, SERVER_NAME);
+        let connecting = connecting.map_err(|error| unreachable(error.to_string()))?;
         let quic = connecting.await.map_err(failed)?;
         let (mut send, mut recv) = quic.open_bi().await.map_err(failed)?;
         let mut hello = BytesMut::new();
@@ -557,7 +596,10 @@ impl Pool {
         };
         let answer = self.read_hello(peer, &frame);
         let peer = match answer {
-            Ok(peer) => peer,
+            Ok(peer) => Peer {
+                tunnel: tunnel.cloned(),
+                ..peer
+            },
             Err(error) => {
                 quic.close(VarInt::from_u32(0), error.code().as_bytes());
                 return Err(error);
@@ -635,6 +677,7 @@ impl Pool {
             minor: hello.minor,
             limits,
             max_frame_len: hello.max_frame_len as usize,
+            tunnel: None,
         })
     }
 
@@ -647,7 +690,6 @@ impl Pool {
         cid[0] = key.core as u8;
         let mut config = quinn::ClientConfig::new(Arc::new(tls));
         config.initial_dst_cid_provider(Arc::new(move || ConnectionId::new(&cid)));
-        config.transport_config(Arc::new(transport(key.addr.ip().is_loopback())));
         Ok(config)
     }
 

@@ -5,13 +5,15 @@ use std::time::Duration;
 
 use generation_proto::close_code;
 use quinn::congestion::CubicConfig;
-use quinn::{Endpoint, EndpointConfig, MtuDiscoveryConfig, TokioRuntime, TransportConfig, VarInt};
+use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, MtuDiscoveryConfig, TokioRuntime, TransportConfig, VarInt};
 
 use super::idle::{IDLE_TIMEOUT, KEEP_ALIVE};
 use super::socket::{self, MAX_UDP_PAYLOAD, SocketCounters};
 use super::streams::describe;
 use crate::core::error::ConnectError;
 
+/// The name in TLS's server name indication. Nodes are known by their certificates' URI, so it carries no meaning.
+pub(super) const SERVER_NAME: &str = "generation";
 /// What a node may send ahead on one stream, in bytes: the largest page or value should not need many round trips.
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 /// What a node may send ahead on a connection, in bytes; bounds what a slow caller makes this process hold.
@@ -25,11 +27,15 @@ const INITIAL_WINDOW_PACKETS: u64 = 10;
 
 /// Opens an endpoint on a new socket, which the current runtime drives.
 pub(super) fn bind(is_ipv6: bool, counters: Arc<SocketCounters>) -> std::io::Result<Endpoint> {
+    endpoint_on(socket::open(is_ipv6, counters)?)
+}
+
+pub(super) fn endpoint_on(socket: Arc<dyn AsyncUdpSocket>) -> std::io::Result<Endpoint> {
     let mut config = EndpointConfig::default();
     config
         .max_udp_payload_size(MAX_UDP_PAYLOAD)
         .expect("invariant: QUIC allows payloads from 1,200 bytes");
-    Endpoint::new_with_abstract_socket(config, None, socket::open(is_ipv6, counters)?, Arc::new(TokioRuntime))
+    Endpoint::new_with_abstract_socket(config, None, socket, Arc::new(TokioRuntime))
 }
 
 pub(super) fn transport(loopback: bool) -> TransportConfig {
@@ -59,6 +65,13 @@ pub(super) fn transport(loopback: bool) -> TransportConfig {
         .max_idle_timeout(Some(
             IDLE_TIMEOUT.try_into().expect("invariant: 10 s fit a QUIC time-out"),
         ));
+    transport
+}
+
+/// The settings of a connection in a tunnel. Its datagrams have QUIC's least size, which fits the path behind any relay.
+pub(super) fn transport_in_tunnel() -> TransportConfig {
+    let mut transport = transport(false);
+    transport.mtu_discovery_config(None);
     transport
 }
 
@@ -124,7 +137,7 @@ fn is_code(close: &quinn::ApplicationClose, code: u32) -> bool {
     close.error_code == VarInt::from_u32(code)
 }
 
-fn client_certificate_alert(alert: u64) -> Option<&'static str> {
+pub(super) fn client_certificate_alert(alert: u64) -> Option<&'static str> {
     Some(match alert {
         42 => "it is not acceptable: create one with `generation certs client` for this cluster",
         43 => "its type is not supported by the node: create one with `generation certs client`",

@@ -54,7 +54,7 @@ pub(super) async fn follow(pool: Weak<Pool>) {
 }
 
 /// Gives the connection back if it must stay in use for the time being.
-async fn replace(pool: &Pool, key: Key, old: Arc<Connection>) -> Option<(Key, Arc<Connection>)> {
+async fn replace(pool: &Arc<Pool>, key: Key, old: Arc<Connection>) -> Option<(Key, Arc<Connection>)> {
     if let Err(error) = pool.replace(key, &old).await {
         tracing::warn!(addr = %key.addr, %error, "cannot connect with the renewed certificate");
         return Some((key, old));

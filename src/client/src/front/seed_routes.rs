@@ -45,6 +45,12 @@ impl SeedRoutes {
         self.lock().unlisted = addresses;
     }
 
+    /// The addresses of the seeds that the map does not have.
+    pub(super) fn addresses(&self) -> Vec<SocketAddr> {
+        let state = self.lock();
+        state.by_node.values().chain(&state.unlisted).copied().collect()
+    }
+
     /// The addresses at which to try a node whose own is `own`, each with the delay of its attempt.
     pub(super) fn candidates(&self, node: Option<u64>, own: SocketAddr) -> Vec<(SocketAddr, Duration)> {
         let (state, mut candidates) = (self.lock(), vec![(own, Duration::ZERO)]);

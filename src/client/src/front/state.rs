@@ -24,6 +24,7 @@ use super::running::Running;
 use super::seeds::{Resolver, Seeds};
 use super::sessions::Sessions;
 use super::tls::Identity;
+use super::tunnel::{Transport, Tunnel};
 use crate::core::consistency::Consistency;
 use crate::core::error::ConnectError;
 use crate::core::hedge::{HedgePolicy, Latencies};
@@ -53,6 +54,7 @@ pub(crate) struct Settings {
     pub(crate) name: String,
     pub(crate) timeout: Duration,
     pub(crate) connect_timeout: Duration,
+    pub(crate) transport: Transport,
     pub(crate) retry: RetryPolicy,
     pub(crate) hedge: Option<HedgePolicy>,
     pub(crate) consistency: Consistency,
@@ -167,6 +169,7 @@ impl Inner {
                 settings.cluster.clone(),
                 settings.name.clone(),
                 settings.connect_timeout,
+                settings.transport,
                 health.clone(),
                 Box::new(move || next_random(&random)),
             ))
@@ -332,6 +335,8 @@ impl Inner {
         let connections = self.pool.close();
         self.moved.notify_waiters();
         join_all(connections.iter().map(|connection| connection.close_sent())).await;
+        let tunnels = connections.iter().filter_map(|open| open.peer.tunnel.as_deref());
+        join_all(tunnels.map(Tunnel::close)).await;
     }
 
     /// A request's own timeout, or else the client's.

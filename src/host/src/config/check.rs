@@ -88,6 +88,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "hosts",
             "cors_origins",
             "trusted_proxies",
+            "tunnel",
             "metrics_listen",
             "metrics_tls",
             "threads",

@@ -13,6 +13,7 @@ use super::{ConfigError, duration, listener, wrong};
 /// `[http]`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[expect(clippy::struct_excessive_bools, reason = "independent settings")]
 pub struct Http {
     /// The listener of the API and the console.
     pub listen: Option<SocketAddr>,
@@ -30,6 +31,8 @@ pub struct Http {
     pub cors_origins: Vec<String>,
     /// Addresses and networks of the proxies whose `X-Forwarded-For` is believed.
     pub trusted_proxies: Vec<String>,
+    /// Whether native clients may send their QUIC datagrams through the API's listener.
+    pub tunnel: bool,
     /// A listener for metrics and health checks only.
     pub metrics_listen: Option<SocketAddr>,
     /// Whether that one uses TLS.
@@ -64,6 +67,7 @@ impl Default for Http {
             hosts: Vec::new(),
             cors_origins: Vec::new(),
             trusted_proxies: Vec::new(),
+            tunnel: true,
             metrics_listen: None,
             metrics_tls: true,
             threads: None,

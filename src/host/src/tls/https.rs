@@ -75,6 +75,11 @@ impl Https {
         config.send_tls13_tickets = 0;
         Ok(Arc::new(config))
     }
+
+    /// TLS of the listener's tunnels. It is QUIC's: the node shows its own certificate, and the client must show one.
+    pub fn tunnel_config(&self) -> Result<Arc<ServerConfig>, rustls::Error> {
+        self.node.server_config(&[generation_proto::tunnel::ALPN]).map(Arc::new)
+    }
 }
 
 impl ResolvesServerCert for Https {

@@ -35,4 +35,5 @@ mod shares;
 mod snapshots;
 mod splits;
 mod stops;
+mod tunnels;
 mod upgrades;

@@ -1,0 +1,87 @@
+//! A forwarded TCP port, as `ssh -L` and `kubectl port-forward` make one.
+
+use std::io;
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
+use std::thread;
+
+/// Forwards a port of its own to a node's, until it is dropped.
+pub(super) struct Forwarder {
+    pub(super) addr: SocketAddr,
+    shared: Arc<Shared>,
+}
+
+#[derive(Default)]
+struct Shared {
+    /// The clients' side of each connection.
+    accepted: Mutex<Vec<TcpStream>>,
+    resets: AtomicUsize,
+    is_dropped: AtomicBool,
+}
+
+impl Forwarder {
+    pub(super) fn to(node: SocketAddr) -> Self {
+        let listener = TcpListener::bind(("127.0.0.1", generation_testkit::ports::free_port())).unwrap();
+        let (addr, shared) = (listener.local_addr().unwrap(), Arc::<Shared>::default());
+        let state = Arc::clone(&shared);
+        thread::spawn(move || {
+            for client in listener
+                .incoming()
+                .flatten()
+                .take_while(|_| !state.is_dropped.load(SeqCst))
+            {
+                let Ok(server) = TcpStream::connect(node) else { continue };
+                state.accepted.lock().unwrap().push(client.try_clone().unwrap());
+                let (answers, answered) = (server.try_clone().unwrap(), client.try_clone().unwrap());
+                let state = Arc::clone(&state);
+                thread::spawn(move || copy(&client, &server));
+                thread::spawn(move || {
+                    let is_reset = copy(&answers, &answered) == Some(io::ErrorKind::ConnectionReset);
+                    state.resets.fetch_add(is_reset.into(), SeqCst);
+                });
+            }
+        });
+        Self { addr, shared }
+    }
+
+    /// Connections that it has forwarded.
+    pub(super) fn connections(&self) -> usize {
+        self.shared.accepted.lock().unwrap().len()
+    }
+
+    /// Connections that the node has reset, each of which would end `kubectl port-forward`.
+    pub(super) fn resets(&self) -> usize {
+        self.shared.resets.load(SeqCst)
+    }
+
+    /// Breaks the open connections.
+    pub(super) fn cut(&self) {
+        for client in &*self.shared.accepted.lock().unwrap() {
+            // It may have ended.
+            let _ = client.shutdown(Shutdown::Both);
+        }
+    }
+}
+
+impl Drop for Forwarder {
+    fn drop(&mut self) {
+        self.shared.is_dropped.store(true, SeqCst);
+        self.cut();
+        drop(TcpStream::connect(self.addr));
+    }
+}
+
+/// Copies until `from` ends, and returns the error of reading it. What `to` does not take is discarded.
+fn copy(mut from: &TcpStream, mut to: &TcpStream) -> Option<io::ErrorKind> {
+    let (mut buffer, _) = (vec![0; 64 << 10], to.set_nodelay(true));
+    loop {
+        match io::Read::read(&mut from, &mut buffer) {
+            Ok(len @ 1..) => drop(io::Write::write_all(&mut to, &buffer[..len])),
+            end => {
+                let _ = to.shutdown(Shutdown::Write);
+                return end.err().map(|error| error.kind());
+            }
+        }
+    }
+}
