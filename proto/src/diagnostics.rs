@@ -144,9 +144,8 @@ Reason {
 /// Gateways of every release compare this text, so it never changes.
 pub const NODE_REMOVED: &str = "this node was removed from the cluster: connect to one of its members";
 
-/// The message with which a cache refuses requests for a shard whose entries are lost, until that has started again.
-///
-/// Gateways compare this text and do not retry, so it never changes.
+/// The message with which a node of protocol 1.14 refuses requests for a cache's shard whose nodes are down. Later nodes report an
+/// [`Outage`](crate::outage::Outage).
 pub const SHARD_LOST: &str = "the shard's nodes are down: the cache will start it again empty";
 
 /// The name of an operation in counters, metrics and JSON, such as `multi_get`.

@@ -178,6 +178,8 @@ pub enum Feature {
     AutomaticJoins,
     /// Caches whose controller follows the live nodes, whose stops move all copies, and which forget departed nodes.
     LiveMembers,
+    /// The suspension of a cache's shard before it is recreated, in the shard's record.
+    Suspensions,
     /// Pinned collections, which need no expiry.
     PinnedCollections,
 }
@@ -248,6 +250,7 @@ impl Feature {
             | Self::RemoteChanges
             | Self::PooledQuotas
             | Self::AutomaticJoins
+            | Self::Suspensions
             | Self::PinnedCollections => PINS,
         }
     }

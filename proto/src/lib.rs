@@ -32,6 +32,7 @@ pub mod limits;
 pub mod map;
 mod opcode;
 pub mod options;
+pub mod outage;
 pub mod overload;
 pub mod peer;
 pub mod placement;

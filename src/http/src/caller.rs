@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use generation_proto::access::Verb;
-use generation_proto::diagnostics::SHARD_LOST;
+use generation_proto::outage::{OWNER_SILENT, Outage};
 use generation_proto::placement::{Placement, Routing};
 use generation_proto::reply::ReplyError;
 use generation_proto::request::Scope;
 use generation_proto::retry::Attempt;
 use generation_proto::shares::Holder;
 use generation_proto::trace::TraceContext;
-use generation_proto::{Consistency, Operation, Request, RequestOptions, Status, close_code};
+use generation_proto::{Condition, Consistency, Operation, Request, RequestOptions, Status, close_code};
 use http::request::Parts;
 use http::{HeaderMap, StatusCode, header};
 use serde_json::Value;
@@ -210,7 +210,10 @@ impl Caller {
                 continue;
             }
             let attempt = Attempt::of_status(reply.meta.status);
-            if !attempt.may_resend(is_write, options.session.is_some()) {
+            let may_run_twice = reply.options.message == Some(OWNER_SILENT)
+                && matches!(operation, Operation::Delete { .. })
+                && options.condition == Condition::None;
+            if !attempt.may_resend(is_write, options.session.is_some() || may_run_twice) {
                 return doubt.filter(|_| attempt != Attempt::Executed).map_or(Ok(answer), Err);
             }
             if is_write && attempt == Attempt::InDoubt {
@@ -222,7 +225,12 @@ impl Caller {
                 request.options.consistency = Consistency::Linearizable;
             }
             let mut error = ApiError::of_reply(&reply);
-            if error.code == "node_removed" || reply.options.message == Some(SHARD_LOST) {
+            let outage = Outage::of(&reply.meta);
+            // The caller decides whether it takes a miss.
+            if matches!(operation, Operation::Get { .. }) && outage.is_some_and(|outage| outage.is_miss) {
+                return Ok(answer);
+            }
+            if error.code == "node_removed" || outage.is_some_and(|outage| outage.is_lasting || !is_write) {
                 return Err(doubt.unwrap_or(error));
             }
             let wait = error.retry_after.unwrap_or_default().max(pause);

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use bytes::{Bytes, BytesMut};
+use generation_proto::outage::Outage;
 use generation_proto::placement::Routing;
 use generation_proto::trace::TraceContext;
 use generation_proto::{Decoder, Frame, Reply, Request, Side, Status};
@@ -50,6 +51,17 @@ impl Answer {
     /// Its body, without a copy.
     pub fn body(&self) -> Bytes {
         self.0.payload.slice_ref(self.reply().body)
+    }
+
+    /// Turns the refusal of a `Get` into `NotFound`, if that is a [failure miss](Outage::is_miss). Its consistency code still says so.
+    pub(crate) fn or_failure_miss(self) -> Self {
+        let mut reply = self.reply();
+        if !Outage::of(&reply.meta).is_some_and(|outage| outage.is_miss) {
+            return self;
+        }
+        reply.meta.status = Status::NotFound.code();
+        reply.options.message = Some("the key's shard has failed, so it counts as absent; its value may yet return");
+        Self::of(&reply)
     }
 
     /// Turns any status but `Ok` into an error.

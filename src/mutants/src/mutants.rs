@@ -388,6 +388,10 @@ mutants! {
     CacheServesUnleased = "cache-serves-unleased",
     /// A lost shard of a cache starts on its new node before the old node's lease has ended.
     SuccessorUnfenced = "successor-unfenced",
+    /// A delete of a cache's failed shard is acknowledged like a miss, while the old owner can return.
+    DeleteBeforeVerdict = "delete-before-verdict",
+    /// A node of a cache serves a shard although it knows that the shard is suspended.
+    SuspendedShardServes = "suspended-shard-serves",
     /// A node of a cache that returns keeps and serves its replica of a shard that was recreated meanwhile.
     LostShardKept = "lost-shard-kept",
     /// A lost shard of a cache starts at the same version every time.

@@ -30,7 +30,7 @@
 //! - A shard that has lost its majority for good restarts ([`seeding`]) when the records say so and on the disk they name, unless another
 //!   node says that it already has. Older replicas are discarded, except the one that the shard restarts from, and not before that has
 //!   succeeded. Replica ids say [how often that was](recoveries_of), and no id of another recovery is accepted.
-//! - In a cache, the founder first waits until the lost group can no longer serve.
+//! - In a cache, the founder starts only once the lost group can no longer serve.
 //!
 //! Not here: where replicas should be (`types::view`).
 

@@ -13,6 +13,7 @@ use generation_env::types::cache::fence;
 use generation_env::types::config::{Durability, Timing};
 use generation_env::types::view::{View, Views};
 use generation_placement::cluster::cache;
+use generation_placement::cluster::records::SuspensionState;
 
 use super::machine::MachineConfig;
 use super::runtime::{CoreInstant, current};
@@ -87,6 +88,12 @@ impl Placement {
         self.durability == Durability::Cache
     }
 
+    /// Whether a cache's shard had its recovery number `recoveries` after a suspension that outlasted every older lease.
+    fn was_fenced(&self, shard: u16, recoveries: u16) -> bool {
+        let state = |view: &View| Some(view.cluster.as_ref()?.shard(shard)?.suspension.state);
+        self.recoveries(shard) == recoveries && self.views.with(state) == Some(SuspensionState::Fenced)
+    }
+
     /// Whether the records of a cache name an earlier process of this node, which may have formed the groups that they ask for.
     fn is_unregistered(&self) -> bool {
         let recorded = || self.views.with(|view| view.members.get(&self.node)?.directory);
@@ -141,12 +148,15 @@ impl Placed {
     }
 
     /// Whether the groups from before recovery number `recoveries` have stopped serving. In a cache that takes the
-    /// [fence](generation_env::types::cache) from the first call on.
+    /// [fence](generation_env::types::cache) from the first call on, unless the controller has waited for it.
     pub(crate) fn is_predecessor_fenced(&self, recoveries: u16) -> bool {
         let lease = self.placement.views.with(|view| cache::lease(view.cluster.as_ref()?));
         let Some(lease) = lease.filter(|_| self.placement.is_cache() && recoveries > 0) else {
             return true;
         };
+        if self.placement.was_fenced(self.machine.shard as u16, recoveries) {
+            return true;
+        }
         let now = current().since_boot();
         let known = self.founding.get().filter(|(of, _)| *of == recoveries);
         let since = known.map_or(now, |(_, since)| since);

@@ -450,7 +450,10 @@ impl Gateway {
     fn end_call(&mut self, reply: &Reply<'_>) {
         let now = self.shared.now;
         let is_abandoned = |carrier, owner| match carrier {
-            Carrier::Redis(id) => self.connections[id].is_abandoned(reply, now),
+            Carrier::Redis(id) => {
+                let connection = &self.connections[id];
+                connection.is_abandoned(reply, now) || connection.ends_in_outage(owner, reply)
+            }
             Carrier::Native(_) => {
                 matches!(owner, Owner::Request(id) if self.direct[id].native.leaves_retry(reply, now))
             }
@@ -697,6 +700,11 @@ impl Gateway {
             };
             self.shared.config.shared_state.gauges().report(node.core, sample);
         }
+    }
+
+    /// Takes the number of failure misses that the node has not counted, because their requests were transactions.
+    pub fn take_failure_misses(&mut self) -> u64 {
+        std::mem::take(&mut self.shared.failure_misses)
     }
 
     /// This core's counters.

@@ -15,6 +15,7 @@
 //! # Invariants
 //! - On a replicated node, a write that the scheduler numbers is sent again when it is in doubt. From then on only a reply that it was
 //!   executed settles it, because a refusal says nothing about the earlier attempt.
+//! - Only the delete of a key whose only copy has failed is repeated in another session, because a cache may lose that key anyway.
 //! - A batch that is in doubt is repeated unchanged or not at all, so each member runs at most once.
 //! - No member of a batch waits for another's sake. Those that the batch has not run are sent again by themselves.
 
@@ -31,8 +32,8 @@ use std::collections::BinaryHeap;
 use std::time::{Duration, Instant};
 
 use generation_mutants::{Mutant, active};
-use generation_proto::diagnostics::SHARD_LOST;
 use generation_proto::map::SlotRange;
+use generation_proto::outage::{OWNER_SILENT, Outage};
 use generation_proto::retry::Attempt;
 use generation_proto::submission::{Chunks, OwnedProcedure, Submission};
 use generation_proto::{Map, Opcode, Operation, Reply, Request, RequestOptions, ShardSession, Status, overload};
@@ -263,6 +264,7 @@ impl Scheduler {
             ticket: None,
             attempts: 0,
             is_in_doubt: false,
+            may_run_twice: false,
             invocations: None,
             is_batch: false,
         });
@@ -381,6 +383,7 @@ impl Scheduler {
             ticket: Some(ticket),
             attempts: 0,
             is_in_doubt: false,
+            may_run_twice: false,
             invocations: None,
             is_batch: false,
             ..*ended
@@ -457,7 +460,7 @@ impl Scheduler {
         });
         let operation = match option {
             // The session that could tell has expired. A reply to anything ends the call.
-            _ if known.is_none() && call.is_in_doubt => Operation::Ping { payload: &[] },
+            _ if known.is_none() && call.is_in_doubt && !call.may_run_twice => Operation::Ping { payload: &[] },
             Some((session, true)) => {
                 let request = call.request.attempt(id, Some(&session), chunks);
                 return self.requests.push((call.carrier, request));
@@ -510,11 +513,13 @@ impl Scheduler {
             }
             (Status::SessionExpired, Some((sessions, (shard, ticket)))) => {
                 sessions.expired(shard, ticket);
-                !call.is_in_doubt
+                !call.is_in_doubt || call.may_run_twice
             }
             (_, session) => {
                 let attempt = Attempt::of_status(reply.meta.status);
                 let is_write = reply.opcode == call.request.opcode() && call.request.is_write();
+                call.may_run_twice |= message == OWNER_SILENT
+                    && matches!(&call.request, Submission::Plain(plain) if plain.opcode() == Opcode::Delete);
                 if is_write
                     && attempt == Attempt::InDoubt
                     && !std::mem::replace(&mut call.is_in_doubt, true)
@@ -528,8 +533,7 @@ impl Scheduler {
         };
         // The reason for refusing a batch may concern only one member, so each goes on by itself.
         let may_retry = may_retry && (call.is_in_doubt || !call.is_batch);
-        // A cache fails at once instead, because the replies behind this one would wait for seconds.
-        let may_retry = may_retry && message != SHARD_LOST;
+        let may_retry = may_retry && !Outage::of(&reply.meta).is_some_and(|outage| outage.is_lasting);
         if is_transient && may_retry && now < call.deadline {
             let backoff = (FIRST_PAUSE * (1 << call.attempts.min(10))).min(LONGEST_PAUSE);
             let asked = Duration::from_millis(reply.options.retry_after_ms.unwrap_or(0).into());

@@ -233,7 +233,12 @@ type ReadBack = Vec<(Write, Result<GetReply, Error>)>;
 
 fn read<'c>(client: &'c Client, ledger: &Ledger, writes: Vec<Write>) -> impl Future<Output = ReadBack> + use<'c> {
     let keys: Vec<String> = writes.iter().map(|write| ledger.key(*write)).collect();
-    async move { writes.into_iter().zip(client.multi_get(&keys).await).collect() }
+    async move {
+        writes
+            .into_iter()
+            .zip(client.multi_get(&keys).no_failure_miss().await)
+            .collect()
+    }
 }
 
 /// Enters what was read into the ledger. The error names a key that could not be read.

@@ -150,6 +150,9 @@ impl Op {
     }
 }
 
+/// The code with which a history refuses a read that its client takes as a miss, because the only copy of its shard has failed.
+pub const FAILURE_MISS: &str = "failure_miss";
+
 /// How a history names a key of another database than 0.
 pub fn in_database(database: u8, key: &str) -> String {
     format!("@{database}/{key}")

@@ -56,6 +56,8 @@ fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
         Mutant::GivenReplicaKept => MOVING,
         Mutant::CacheServesUnleased
         | Mutant::SuccessorUnfenced
+        | Mutant::DeleteBeforeVerdict
+        | Mutant::SuspendedShardServes
         | Mutant::LostShardKept
         | Mutant::CacheVersionsRestart => &["cache-faults"],
         Mutant::StopUnevacuated => &["cache-planned"],

@@ -179,7 +179,13 @@ impl<'a> Printer<'a> {
                 Err(Stop::Failure(failure)) if failure.code == Error::from(Rejected::WrongType).code() => {}
                 Err(stop) => return Err(stop),
             }
-            match self.client.get(key).consistency(self.consistency.clone()).await {
+            match self
+                .client
+                .get(key)
+                .no_failure_miss()
+                .consistency(self.consistency.clone())
+                .await
+            {
                 Err(Error::Rejected(Rejected::WrongType)) => {}
                 reply => return Ok(Found::Other(reply?)),
             }

@@ -81,7 +81,8 @@ pub enum NotSent {
     /// The shard has no quorum.
     #[error(
         "shard {shard} has no quorum and rejects writes and linearizable reads; see `generation status` for the \
-         nodes that are down (stale reads still work where a replica is left, and a cache recreates the shard by itself)"
+         nodes that are down (stale reads still work where a replica is left; a cache recreates the shard by itself, and until \
+         then the old value may remain)"
     )]
     NoQuorum {
         /// The shard.

@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use generation_proto::Consistency as WireConsistency;
+use generation_proto::outage::Outage;
 
 use super::session::SessionToken;
 
@@ -84,6 +85,11 @@ impl GetReply {
     /// Whether the key exists.
     pub const fn is_found(&self) -> bool {
         self.entry.is_some()
+    }
+
+    /// Whether the key counts as absent only because the one copy of its shard in a cache has failed. Its value may yet return.
+    pub const fn is_failure_miss(&self) -> bool {
+        Outage::from_code(self.meta.consistency_code).is_some()
     }
 
     /// The value, if the key exists.

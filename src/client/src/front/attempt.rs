@@ -381,7 +381,11 @@ impl Inner {
                 redirected = self.moved(shard, target.node, reply);
             }
             // The node may be cut off from a majority that has another leader.
-            (Some(Status::NoQuorum), _) => self.refresh_soon(Reason::Leader, None),
+            (Some(Status::NoQuorum), _) => {
+                let shard = to.shard().unwrap_or(reply.meta.shard);
+                self.failed_shards.note(shard, reply.meta.consistency);
+                self.refresh_soon(Reason::Leader, None);
+            }
             (Some(Status::ShuttingDown), _) => {
                 self.pool.retire(connection);
                 self.unreachable(target);

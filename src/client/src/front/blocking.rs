@@ -404,6 +404,9 @@ macro_rules! send_all {
 
 impl<K: AsRef<[u8]>> Request<'_, Get<'_, K>> {
     read_options!(Get);
+    options! { Get:
+        no_failure_miss();
+    }
     send!(GetReply);
 }
 
@@ -465,6 +468,7 @@ impl<K: AsRef<[u8]>> Request<'_, Touch<'_, K>> {
 impl<K: AsRef<[u8]> + Sync> Request<'_, MultiGet<'_, K>> {
     read_options!(MultiGet);
     options! { MultiGet:
+        no_failure_miss();
         database(database: u8);
     }
     send_all!(GetReply);

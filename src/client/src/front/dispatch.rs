@@ -129,6 +129,7 @@ impl Inner {
             };
             doubt.note(&failure.error);
             let fell_back = is_any_replicas && Turn::of_attempt(number) == Turn::Replica && falls_back(&failure.error);
+            let has_ended = self.ends_in_outage(&failure.error, operation.opcode().is_write());
             let delay = attempts.after(
                 &failure.error,
                 failure.redirected || fell_back,
@@ -137,7 +138,7 @@ impl Inner {
                 &self.budget,
                 self.random(),
             );
-            let Some(delay) = delay.filter(|_| !self.is_lost(&failure.error)) else {
+            let Some(delay) = delay.filter(|_| !has_ended) else {
                 return Err(doubt.outweighs(causes.explain(failure.error)));
             };
             tracing::debug!(error = %failure.error, ?delay, "trying again");

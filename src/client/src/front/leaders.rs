@@ -48,12 +48,22 @@ impl Inner {
         leader.is_some_and(|leader| leader.node != target.node && !self.health.of(leader.node).is_in_trouble())
     }
 
-    /// Whether an error is about a shard that a cache has lost. It is not retried: the caller can load the data sooner than the shard starts.
-    pub(super) fn is_lost(&self, error: &Error) -> bool {
-        let Error::NotSent(NotSent::NoQuorum { shard }) = error else {
-            return false;
-        };
-        self.pool.is_cache() && self.read_routes().leader(*shard).is_none()
+    /// Whether a request ends with this error because its shard is of a cache, and has failed.
+    ///
+    /// A read does, because the caller can load the data sooner than the shard starts. A write goes on while the shard can be recreated, or
+    /// the old value would stay if the shard returned. Its attempts then cost no retry budget, because they reach no node that is in trouble.
+    pub(super) fn ends_in_outage(&self, error: &Error, is_write: bool) -> bool {
+        match (self.failed_shards.cause_of(error), error) {
+            (Some((_, outage)), _) if is_write && !outage.is_lasting => {
+                self.budget.grant();
+                false
+            }
+            (Some(_), _) => true,
+            (None, Error::NotSent(NotSent::NoQuorum { shard })) => {
+                !is_write && self.pool.is_cache() && self.read_routes().leader(*shard).is_none()
+            }
+            (None, _) => false,
+        }
     }
 
     /// Connects to the target of a request. `None`: it led `shard`, and another node does by now.

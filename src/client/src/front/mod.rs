@@ -6,7 +6,7 @@
 //! |---|---|
 //! | transport | [`lifetime`], [`tasks`], [`runtime_thread`], [`config`], [`tls`], [`mtu`], [`probe`], [`health`], [`mailbox`], [`streams`], [`idle`], [`socket`], [`quic`], [`tunnel`] |
 //! | connections | [`watch_table`], [`connection`], [`seed_routes`], [`pool`], [`answer`], [`subscriptions`] |
-//! | cluster state | [`seeds`], [`sessions`], [`running`], [`command_keys`], [`outages`], [`own_changes`], [`invalidations`], [`queue_state`], [`first_map`], [`state`], [`leaders`], [`maps`], [`lazy`], [`announcements`], [`background`] |
+//! | cluster state | [`seeds`], [`sessions`], [`running`], [`command_keys`], [`outages`], [`failed_shards`], [`own_changes`], [`invalidations`], [`queue_state`], [`first_map`], [`state`], [`leaders`], [`maps`], [`lazy`], [`announcements`], [`background`] |
 //! | requests | [`detours`], [`admission`], [`attempt`], [`targets`], [`hedging`], [`dispatch`], [`direct`], [`get`], [`once`], [`scatter`] |
 //! | listing and watching | [`options`], [`scan`], [`events`], [`outbox`], [`feeds`], [`watch`], [`near`], [`flight`], [`hints`] |
 //! | operations | [`handle`], [`transaction`], [`staging`], [`collection`], [`long`], [`ops`], [`multi`], [`prefix`] |
@@ -32,6 +32,7 @@ mod direct;
 mod dispatch;
 mod due_times;
 mod events;
+mod failed_shards;
 mod feeds;
 mod first_map;
 mod flight;

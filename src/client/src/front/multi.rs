@@ -7,7 +7,7 @@ use bytes::Bytes;
 use generation_proto::{Condition, Opcode, request};
 
 use super::handle::Client;
-use super::options::{Sending, common_options, database_option, read_options, ttl_ms};
+use super::options::{Sending, common_options, database_option, miss_option, read_options, ttl_ms};
 use super::scatter::{PerKey, Scatter, Source};
 use crate::core::consistency::Consistency;
 use crate::core::error::Error;
@@ -98,6 +98,7 @@ pub struct MultiGet<'c, K> {
     consistency: Option<Consistency>,
     timeout: Option<Duration>,
     database: u8,
+    takes_failure_miss: bool,
 }
 
 impl<'c, K: AsRef<[u8]>> MultiGet<'c, K> {
@@ -107,6 +108,7 @@ impl<'c, K: AsRef<[u8]>> MultiGet<'c, K> {
             keys,
             consistency: None,
             timeout: None,
+            takes_failure_miss: true,
             database: client.database,
         }
     }
@@ -114,6 +116,7 @@ impl<'c, K: AsRef<[u8]>> MultiGet<'c, K> {
     common_options!();
     database_option!();
     read_options!();
+    miss_option!();
 
     pub(super) const fn len(&self) -> usize {
         self.keys.len()
@@ -136,7 +139,11 @@ impl<'c, K: AsRef<[u8]>> MultiGet<'c, K> {
             self.timeout,
         );
         let results = scatter.in_database(self.database).run().await;
-        results.into_iter().map(|result| result.map(PerKey::into_get)).collect()
+        let reply = |result: Result<PerKey, Error>| match result {
+            Err(error) if self.takes_failure_miss => inner.failed_shards.miss_or(error),
+            result => result.map(PerKey::into_get),
+        };
+        results.into_iter().map(reply).collect()
     }
 }
 

@@ -191,6 +191,8 @@ impl Inner {
                 }
                 doubt.note(&failure.error);
             }
+            // A write that is in doubt goes on, because its shard may return and tell.
+            let has_ended = self.ends_in_outage(&failure.error, true) && doubt.is_none() && partial.is_none();
             let delay = attempts.after(
                 &failure.error,
                 failure.redirected,
@@ -199,7 +201,7 @@ impl Inner {
                 &self.budget,
                 self.random(),
             );
-            let Some(delay) = delay else {
+            let Some(delay) = delay.filter(|_| !has_ended) else {
                 let error = doubt.outweighs(causes.explain(failure.error));
                 return Err(Unanswered { error, partial });
             };

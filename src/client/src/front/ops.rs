@@ -11,7 +11,7 @@ use super::answer::Answer;
 use super::dispatch::check_key;
 use super::handle::Client;
 use super::long;
-use super::options::{Sending, common_options, read_options, ttl_ms};
+use super::options::{Sending, common_options, miss_option, read_options, ttl_ms};
 use super::pieces::is_too_long;
 use super::placement::Route;
 use super::transaction::{self, execute_alone};
@@ -32,6 +32,7 @@ pub struct Get<'c, K> {
     key: K,
     consistency: Option<Consistency>,
     timeout: Option<Duration>,
+    takes_failure_miss: bool,
 }
 
 impl<'c, K: AsRef<[u8]>> Get<'c, K> {
@@ -41,11 +42,13 @@ impl<'c, K: AsRef<[u8]>> Get<'c, K> {
             key,
             consistency: None,
             timeout: None,
+            takes_failure_miss: true,
         }
     }
 
     common_options!();
     read_options!();
+    miss_option!();
 
     /// Sends the request.
     pub async fn send(self) -> Result<GetReply, Error> {
@@ -65,6 +68,8 @@ impl<'c, K: AsRef<[u8]>> Get<'c, K> {
         };
         match inner.routed((database, key), self.timeout, get).await {
             Err(error) if is_too_long(&error) => {}
+            // The near cache has seen only the error, so it keeps nothing.
+            Err(error) if self.takes_failure_miss => return inner.failed_shards.miss_or(error),
             result => return result,
         }
         read_long(self.client, key, self.timeout).await

@@ -60,6 +60,17 @@ macro_rules! read_options {
     };
 }
 
+/// The option of plain reads.
+macro_rules! miss_option {
+    () => {
+        /// In a cache, the read fails with `no_quorum` where it would be a [failure miss](crate::GetReply::is_failure_miss).
+        pub const fn no_failure_miss(mut self) -> Self {
+            self.takes_failure_miss = false;
+            self
+        }
+    };
+}
+
 /// The option of requests that can name a numbered database.
 macro_rules! database_option {
     () => {
@@ -71,4 +82,4 @@ macro_rules! database_option {
     };
 }
 
-pub(super) use {common_options, database_option, read_options};
+pub(super) use {common_options, database_option, miss_option, read_options};

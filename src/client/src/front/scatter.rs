@@ -367,7 +367,7 @@ impl<'s> Scatter<'s> {
                     // One decision for a batch: its keys fail together, and together they cost one retry.
                     if let Err(error) = &result
                         && matches!(error, Error::NotSent(_))
-                        && !self.inner.is_lost(error)
+                        && !self.inner.ends_in_outage(error, !self.is_read())
                         && let Some(again) = *wait.get_or_insert_with(|| self.again(&mut attempts, round, error))
                     {
                         delay = delay.max(Some(again));
@@ -603,6 +603,7 @@ impl ReplyReader {
 
     fn refused(&self, result: &MultiResult<'_>, answer: &Answer) -> Error {
         if result.status == Status::NoQuorum.code() {
+            self.inner.failed_shards.note(result.shard, result.consistency);
             self.inner.refresh_soon(Reason::Leader, None);
         }
         // The results of a batch carry no messages.

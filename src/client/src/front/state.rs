@@ -12,6 +12,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, timeout};
 
 use super::command_keys::CommandKeys;
+use super::failed_shards::FailedShards;
 use super::first_map::FirstMap;
 use super::health::Health;
 use super::invalidations::Invalidations;
@@ -97,6 +98,7 @@ pub(crate) struct Inner {
     pub(super) queues: QueueState,
     /// The requests of its typed caches that are known to fail.
     pub(super) outages: Arc<Outages>,
+    pub(super) failed_shards: FailedShards,
     /// Permits for [`NEAR_STREAMS`].
     pub(super) near_streams: Semaphore,
     pub(super) background: Restartable,
@@ -206,6 +208,7 @@ impl Inner {
             invalidations: Invalidations::default(),
             queues: QueueState::default(),
             outages: Arc::default(),
+            failed_shards: FailedShards::default(),
             near_streams: Semaphore::new(NEAR_STREAMS),
             background: Restartable::default(),
             closing: Signal::default(),

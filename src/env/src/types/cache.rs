@@ -1,14 +1,14 @@
 //! A node's identity in a cache, and the lease under which it serves.
 //!
 //! A node of a cache serves only while it holds a *lease*: for a fixed time after it has asked the controller's leader, provided that it
-//! knows of every shard that had been recreated by the time of the answer. The founder of a recreated shard waits for the [`fence`] after
-//! it has seen the record. Every lease that is ignorant of that record was requested before, so all have ended when the new group starts.
+//! knows of every shard that had been suspended or recreated by the time of the answer. Every lease that is ignorant of such a record was
+//! requested before it was committed, so all have ended a [`fence`] after any node has seen it. A recreated shard starts no sooner.
 //!
 //! Leases are measured in time since boot, which goes on while a process is paused or its machine is suspended.
 
 use std::time::Duration;
 
-pub use generation_placement::cluster::cache::MUST_EVICT;
+pub use generation_placement::cluster::cache::{MUST_EVICT, fence};
 
 use crate::types::config::Timing;
 
@@ -18,11 +18,6 @@ const MIN_LEASE: Duration = Duration::from_secs(2);
 /// The lease of a new cache: twenty heartbeats, and at least two seconds.
 pub fn lease_for(timing: &Timing) -> Duration {
     (timing.heartbeat * 20).max(MIN_LEASE)
-}
-
-/// How long it takes until a lease has certainly ended. Its holder's clock may be a fifth slower.
-pub fn fence(lease: Duration) -> Duration {
-    lease * 5 / 4
 }
 
 /// The identity that a node of a cache shows its peers in place of its data directory's, so that they accept it with any directory.

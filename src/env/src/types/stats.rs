@@ -144,6 +144,8 @@ NodeStats {
     reads_by_lease,
     /// Reads that a round trip to other replicas has confirmed.
     reads_by_round,
+    /// Plain reads of a cache that were misses because the only copy of their shard had failed. No shard counts them.
+    failure_misses,
     /// Commands applied for requests.
     writes,
     /// Log entries applied on this core's shards.

@@ -75,6 +75,8 @@ pub struct View {
     pub renewed: BTreeSet<u64>,
     /// The shards that were recovered and accept no write yet, so that a founder that fails can be replaced without a loss.
     pub forming: BTreeSet<u16>,
+    /// The shards of a cache that no replica may serve, because they may be recreated without further notice.
+    pub suspended: BTreeSet<u16>,
     /// The splits. [`View::targets`] includes a child that is not published.
     pub splits: SplitView,
 }
@@ -133,6 +135,7 @@ impl View {
             moved: BTreeSet::new(),
             renewed: BTreeSet::new(),
             forming: BTreeSet::new(),
+            suspended: BTreeSet::new(),
             splits: SplitView::default(),
         }
     }
@@ -177,6 +180,9 @@ impl View {
             if (shard.is_forming() || shard.is_restoring()) && !is_cache {
                 view.forming.insert(shard.number);
             }
+            if shard.suspension.is_active() {
+                view.suspended.insert(shard.number);
+            }
         }
         let splits = Splits::of(cluster);
         if splits.attempts > 0 {
@@ -193,6 +199,10 @@ impl View {
             view.targets.push(pending.targets.clone());
             // Its group starts from a part of the parent, and never empty.
             view.moved.insert(pending.child);
+            // Its slots are still in the parent's record.
+            if view.suspended.contains(&pending.parent) {
+                view.suspended.insert(pending.child);
+            }
         }
         if let Some(controller) = cluster.controller() {
             view.controller.clone_from(&controller.targets);

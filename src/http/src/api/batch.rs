@@ -487,6 +487,9 @@ impl Run<'_> {
         };
         if step.verb == Verb::Get {
             self.hold(answer.reply().body.len())?;
+            if step.extended.is_none() {
+                return Ok(answer.or_failure_miss());
+            }
         } else if step.returns_value() && answer.clone().ok().is_ok() {
             // The write was executed, so its error must not say otherwise.
             self.hold(answer.reply().body.len())

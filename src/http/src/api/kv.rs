@@ -7,6 +7,7 @@ use axum::extract::{Request, State};
 use axum::response::{IntoResponse as _, Response};
 use bytes::BytesMut;
 use generation_client::{Op, Rejected};
+use generation_proto::outage::Outage;
 use generation_proto::txn::TxnReply;
 use generation_proto::{Opcode, Operation, Reply, RequestOptions, Status};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
@@ -140,7 +141,9 @@ struct Octets(#[expect(dead_code, reason = "the type only describes a body")] Ve
         ("Generation-Session-Token" = String, description = "For later reads with `consistency=session`."),
     )),
     (status = 304, description = "The entry has a version that `If-None-Match` names."),
-    (status = 404, description = "The key does not exist.", body = ErrorBody),
+    (status = 404, description = "The key does not exist.", body = ErrorBody, headers(
+        ("Generation-Failure-Miss" = Option<bool>, description = "In a cache: the key's shard has failed, and its value may yet return."),
+    )),
     (status = 409, description = "The key holds a collection, and the request needs a value.", body = ErrorBody),
     (status = 412, description = "The condition does not hold.", body = ErrorBody),
 ))]
@@ -161,7 +164,11 @@ pub(super) async fn get(State(state): State<AppState>, caller: Caller, request: 
         consistency: consistency.on_wire(shard, routes.as_deref()),
         ..options
     };
-    let answer = caller.call(Operation::Get { key: &key }, options).await?;
+    let mut answer = caller.call(Operation::Get { key: &key }, options).await?;
+    // `HEAD` asks whether the key exists, which a failure does not tell.
+    if parts.method != Method::HEAD {
+        answer = answer.or_failure_miss();
+    }
     let reply = answer.reply();
     let mut response = if answer.status() != Some(Status::Ok) {
         ApiError::of_reply(&reply).into_response()
@@ -187,6 +194,10 @@ pub(super) async fn get(State(state): State<AppState>, caller: Caller, request: 
     if answer.status() == Some(Status::Ok) {
         let achieved = HeaderValue::from_static(row::consistency(&reply.meta));
         headers.insert(const { HeaderName::from_static("generation-consistency") }, achieved);
+    } else if answer.status() == Some(Status::NotFound) && Outage::from_code(reply.meta.consistency).is_some() {
+        let name = const { HeaderName::from_static("generation-failure-miss") };
+        headers.insert(name, HeaderValue::from_static("true"));
+        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     }
     Ok(response)
 }

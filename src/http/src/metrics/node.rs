@@ -19,6 +19,7 @@ const PLAIN: &[(&str, u64, MetricType, &str, &str)] = &[
     ("transfers_to_clients", 1, Counter, "transfers_to_clients", "Leadership transfers that this node started, to the node through which a shard's requests arrive."),
     ("slow_requests", 1, Counter, "slow_requests", "Entries added to the slow-request log."),
     ("requests_to_other_nodes", 1, Counter, "forwarded_requests", "Attempts to execute a request on another node."),
+    ("failure_misses", 1, Counter, "failure_misses", "Plain reads of a cache that were misses because the only copy of their shard had failed."),
     ("requests_shed", 1, Counter, "overload_refusals", "Requests that were refused because their shard, or the link to it, was overloaded."),
     ("overloaded_ms", 1_000, Counter, "overloaded_seconds", "Time for which cores refused requests for overload or did not keep up with their input, summed."),
     ("overloaded_cores", 1, Gauge, "overloaded_cores", "Cores that are offered more than their CPU, disk or links can carry."),

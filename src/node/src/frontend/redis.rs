@@ -759,6 +759,16 @@ impl Host for NodeHost<'_> {
         self.service.sender(self.peers.client_of(carrier)?.0, database)
     }
 
+    fn has_outage(&self, shard: u16) -> bool {
+        self.service.groups().is_some_and(|groups| {
+            let (now, view) = (self.cluster.now, groups.views.get());
+            groups
+                .outage(now, shard)
+                .or(groups.outages.without_lease(now, &view))
+                .is_some()
+        })
+    }
+
     fn authority(&self) -> Authority {
         let of = |view: &View| match view.members.len() {
             _ if view.managed => Authority::Controller,

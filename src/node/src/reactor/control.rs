@@ -203,6 +203,7 @@ impl Control {
         self.set_neighbours(service);
         self.report_failure(service);
         self.exchange_leaders(service);
+        self.context.track_outages(now, self.peers.liveness_version());
         if let Some(controller) = &self.context.controller {
             service.set_policy_age(controller.survey.policy_age(now));
             if let Some(cluster) = controller.poll_policy(now) {

@@ -38,7 +38,10 @@ use generation_engine::mutants::{Mutant, active};
 use generation_env::types::memory::Room;
 use generation_env::types::origin::{ChannelRef, Origin};
 use generation_env::types::stats::NodeStats;
+use generation_env::types::view::View;
 use generation_peers::{Answer, Kind, PeerError, PeerId, Peers, Request};
+use generation_placement::cluster::cache;
+use generation_proto::outage::OWNER_SILENT;
 use generation_proto::overload::{self, REQUEST_BYTES, Sample, latest_start};
 use generation_proto::{Decoder, Frame, Limits, Opcode, OpcodeKind, Operation, Reply, Side, Status, reply};
 use generation_redis::procedure::parcel_bytes;
@@ -485,10 +488,11 @@ impl Forwarder {
         let node = candidates.find(|&node| node != 0 && !ticket.nodes.contains(&node) && is_live(node));
         let Some(node) = node.filter(|_| ticket.nodes.len() < MAX_ATTEMPTS) else {
             let is_cut_off = !shard.replicas.is_empty() && !replicas().any(is_live);
-            let refused = match (is_cut_off, self.context.views.cache().is_some()) {
-                (true, true) => Refused::Lost,
-                (true, false) => Refused::NoQuorum,
-                (false, _) => Refused::Leaderless,
+            // The outage of a cache's shard is reported by an attempt on this node, once it has lasted.
+            let refused = if is_cut_off && self.context.views.cache().is_none() {
+                Refused::NoQuorum
+            } else {
+                Refused::Leaderless
             };
             return self.end(cx, key, |replies, shard, origin| {
                 replies.not_executed(shard, origin, refused);
@@ -684,10 +688,15 @@ impl Forwarder {
 
     /// Handles an attempt that may have been executed.
     fn unanswered(&mut self, cx: &mut Context<'_>, key: usize) {
-        if self.tickets[key].is_write() && !active(Mutant::ForwardedTwice) {
-            self.end(cx, key, Replies::in_doubt);
-        } else {
+        let has_one_copy = |view: &View| view.cluster.as_deref().is_some_and(cache::has_one_copy);
+        if !self.tickets[key].is_write() || active(Mutant::ForwardedTwice) {
             self.attempt(cx, key, 0);
+        } else if self.context.views.with(has_one_copy) {
+            self.end(cx, key, |replies, shard, origin| {
+                replies.fail(shard, origin, Status::InDoubt, OWNER_SILENT);
+            });
+        } else {
+            self.end(cx, key, Replies::in_doubt);
         }
     }
 

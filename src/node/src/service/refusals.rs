@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use generation_engine::mutants::{Mutant, active};
 use generation_env::types::origin::Origin;
-use generation_proto::diagnostics::{NODE_REMOVED, SHARD_LOST};
+use generation_proto::diagnostics::NODE_REMOVED;
+use generation_proto::outage::Outage;
 use generation_proto::overload::OVERLOADED;
-use generation_proto::{ReplyOptions, Status};
+use generation_proto::{Opcode, ReplyMeta, ReplyOptions, Status};
 
 use super::replies::Replies;
 use crate::shard::group::Refused;
@@ -47,7 +49,7 @@ impl Replies {
     /// Answers for a shard that cannot take the request.
     pub(super) fn not_executed(&mut self, shard: u16, origin: Origin, refused: Refused) {
         let (status, message) = match refused {
-            Refused::Leaderless | Refused::NoQuorum | Refused::Lost if self.is_removed() => {
+            Refused::Leaderless | Refused::NoQuorum | Refused::Failed(_) if self.is_removed() => {
                 (Status::NoQuorum, NODE_REMOVED)
             }
             Refused::Moved(moved) => {
@@ -87,10 +89,24 @@ impl Replies {
                 Status::NoQuorum,
                 "the shard has no quorum: a majority of its replicas is unreachable",
             ),
-            Refused::Lost => (Status::NoQuorum, SHARD_LOST),
+            Refused::Failed(outage) => return self.report_outage(shard, origin, outage),
             Refused::ReadOnly => (Status::ReadOnly, DISK_FULL),
         };
         self.fail(shard, origin, status, message);
+    }
+
+    #[cold]
+    fn report_outage(&mut self, shard: u16, origin: Origin, outage: Outage) {
+        let is_delete = matches!(origin, Origin::Channel { opcode, .. } if opcode == Opcode::Delete.code());
+        if is_delete && active(Mutant::DeleteBeforeVerdict) {
+            return self.fail(shard, origin, Status::NotFound, "");
+        }
+        let meta = ReplyMeta {
+            shard,
+            consistency: outage.code(),
+            ..self.meta(Status::NoQuorum)
+        };
+        self.reply(origin, &meta, &ReplyOptions::message(outage.message()), &[]);
     }
 
     /// Answers with an error about a shard.
@@ -193,4 +209,13 @@ impl Replies {
         };
         self.refuse_with(origin, shard, Status::Busy, options);
     }
+}
+
+/// Whether the refusal of a read is a failure miss: that of a `Get`, or of a key of a `MultiGet`.
+pub(super) fn is_failure_miss(origin: Origin, refused: Refused) -> bool {
+    let is_plain = match origin {
+        Origin::Channel { opcode, .. } | Origin::Mesh { opcode, .. } => opcode == Opcode::Get.code(),
+        Origin::Gather { .. } | Origin::MeshGather { .. } => true,
+    };
+    is_plain && matches!(refused, Refused::Failed(outage) if outage.is_miss)
 }

@@ -22,6 +22,7 @@
 //! | `context` | state shared by the groups of a core |
 //! | `ready` | the set of shards with work for the reactor |
 //! | `redirect` | redirects and refusals when this replica cannot serve |
+//! | `outages` | whether a cache's shard has failed, and whether requests wait for it |
 //! | `read_queue`, `reads`, `withheld` | waiting reads, and when each may be served |
 //! | `transfer` | leadership transfer, and draining before a move to another core |
 //! | `watching` | history for watchers, shared with the other replicas |
@@ -33,6 +34,7 @@
 
 mod budget;
 mod context;
+mod outages;
 mod read_queue;
 mod reads;
 mod ready;
@@ -53,6 +55,7 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 
 use self::budget::TermAllotment;
 pub(crate) use self::context::GroupContext;
+pub(crate) use self::outages::Outages;
 pub(crate) use self::read_queue::{Executed, Outcome, PageKind, Read, What};
 use self::read_queue::{PostponedReads, ReadQueue};
 pub(crate) use self::reads::Readiness;
@@ -248,7 +251,7 @@ impl Group {
             return Err(self.not_here(now));
         };
         if self.is_fenced(&replica) {
-            return Err(self.redirector.fenced());
+            return Err(self.redirector.fenced(now, &replica));
         }
         if !replica.leads() {
             return Err(self.not_leading(now, &replica));

@@ -3,16 +3,21 @@
 //! In a cache, [`Node::directory`](super::records::Node::directory) names a node's *process*, because a replica ends with it. So a
 //! node's record changes at every start.
 //!
-//! The planner recreates a lost shard empty, and never from a surviving replica, which may have values that were replaced since. A
-//! wrong verdict costs entries but is safe: the new group does not start until the old one has been fenced by its nodes' leases.
+//! The planner first [suspends](Suspension) a shard that seems lost, and resumes it if its leader reports again. Once the suspension has
+//! outlasted every lease that is ignorant of it, the planner recreates the shard empty, and never from a surviving replica, which may have
+//! values that were replaced since. A wrong verdict costs entries but is safe.
 //!
 //! Not here: the leases (`generation_env::types::cache`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use generation_engine::format::Feature;
+use generation_engine::mutants::{Mutant, active};
+
 use super::observed::{Observed, Storage};
-use super::records::{Config, RecordKey, Shard};
+use super::records::{Config, Record, RecordKey, Shard, Suspension, SuspensionState};
+use super::step::Step;
 use super::view::Cluster;
 
 /// The default of [`Config::replace_after_ms`] in a cache.
@@ -29,6 +34,11 @@ pub fn lease(cluster: &Cluster) -> Option<Duration> {
     Some(Duration::from_millis(cluster.config()?.cache_lease_ms?.into()))
 }
 
+/// How long it takes until a lease has certainly ended. Its holder's clock may be a fifth slower.
+pub fn fence(lease: Duration) -> Duration {
+    lease * 5 / 4
+}
+
 /// Whether the cluster is a cache with one copy of each shard, so that a node must move its shards away before it stops.
 pub fn has_one_copy(cluster: &Cluster) -> bool {
     cluster
@@ -36,10 +46,23 @@ pub fn has_one_copy(cluster: &Cluster) -> bool {
         .is_some_and(|config| config.is_cache() && config.replication == 1)
 }
 
-/// How often shards were recreated, in all. Of two copies of the records, one with as high a count knows every recreation of the other.
+/// How often shards were suspended or recreated, in all. Of two copies of the records, one with as high a count knows every suspension and
+/// recreation of the other.
 pub fn recoveries(cluster: &Cluster) -> u64 {
-    let recoveries = cluster.shards().filter_map(|shard| shard.recovery);
-    recoveries.map(|recovery| u64::from(recovery.times)).sum()
+    cluster.shards().map(recoveries_of).sum()
+}
+
+/// One shard's part of [`recoveries`].
+pub fn recoveries_of(shard: &Shard) -> u64 {
+    u64::from(shard.suspension.times) + shard.recovery.map_or(0, |recovery| u64::from(recovery.times))
+}
+
+/// For how much longer than `replace_after` a node with a stuck core or a broken disk keeps its replicas, in milliseconds.
+///
+/// Moving the only copies of a cache makes the other nodes evict, so such a node has as long to recover as one that is silent.
+pub(super) fn stall_grace_ms(config: &Config) -> u64 {
+    let lease_ms = config.cache_lease_ms.filter(|_| config.replication == 1);
+    lease_ms.map_or(0, |ms| fence(Duration::from_millis(ms.into())).as_millis() as u64)
 }
 
 /// The dead nodes that do not count when the planner looks for a majority of the nodes. A store has none.
@@ -58,8 +81,67 @@ pub(super) fn unawaited(cluster: &Cluster, seen: &Observed) -> BTreeSet<u64> {
         .collect()
 }
 
+/// The step that suspends a shard which seems lost.
+pub(super) fn suspend(cluster: &Cluster, seen: &Observed, shard: &Shard) -> Option<Step> {
+    let reason = loss(cluster, seen, shard).filter(|_| !shard.suspension.is_active())?;
+    let suspension = Suspension {
+        times: shard.suspension.times.checked_add(1)?,
+        state: SuspensionState::Active,
+    };
+    let text = format!("suspending shard {}: {reason}", shard.number);
+    set_suspension(cluster, shard, suspension, text)
+}
+
+/// The steps that resume the suspended shards whose leaders are back.
+pub(super) fn resume(cluster: &Cluster, seen: &Observed) -> Vec<Step> {
+    let step = |shard: &Shard| {
+        let (leader, report) = seen.report(seen.shards.get(&shard.number))?;
+        // An older report may be that of a process which has ended.
+        let is_recent = report.record >= cluster.version_of(RecordKey::Shard(shard.number));
+        if !is_recent || loss(cluster, seen, shard).is_some() {
+            return None;
+        }
+        let text = format!(
+            "resuming shard {} with its entries: node {leader} is back",
+            shard.number
+        );
+        set_suspension(cluster, shard, shard.suspension.with(SuspensionState::Inactive), text)
+    };
+    let suspended = cluster.shards().filter(|shard| shard.suspension.is_active());
+    suspended.filter_map(step).collect()
+}
+
+fn set_suspension(cluster: &Cluster, shard: &Shard, suspension: Suspension, text: String) -> Option<Step> {
+    let next = Shard {
+        suspension,
+        ..shard.clone()
+    };
+    Step::new(cluster, &Record::Shard(next), text).ok()
+}
+
+/// Whether a shard is suspended, and every lease that is ignorant of that has ended.
+pub(super) fn is_fenced(cluster: &Cluster, seen: &Observed, shard: &Shard) -> bool {
+    let lasted_ms = seen.suspended_ms.get(&(shard.number, shard.suspension.times));
+    let has_outlasted =
+        |(ms, lease): (&u64, Duration)| Duration::from_millis(*ms) >= fence(lease) || active(Mutant::SuccessorUnfenced);
+    shard.suspension.is_active() && lasted_ms.zip(lease(cluster)).is_some_and(has_outlasted)
+}
+
 /// Why a shard is to be recreated now, if it is.
-pub(super) fn loss(cluster: &Cluster, seen: &Observed, shard: &Shard) -> Option<&'static str> {
+pub(super) fn verdict(cluster: &Cluster, seen: &Observed, shard: &Shard) -> Option<&'static str> {
+    if !cluster.supports(Feature::Suspensions) {
+        // The founder waits for the leases instead.
+        return loss(cluster, seen, shard);
+    }
+    if !is_fenced(cluster, seen, shard) {
+        return None;
+    }
+    let is_leaderless = seen.report(seen.shards.get(&shard.number)).is_none();
+    loss(cluster, seen, shard).or(is_leaderless.then_some("no replica leads it"))
+}
+
+/// Why a shard seems lost, if it does.
+fn loss(cluster: &Cluster, seen: &Observed, shard: &Shard) -> Option<&'static str> {
     let config = cluster.config()?;
     let lease_ms = u64::from(config.cache_lease_ms?);
     if let Some((leader, report)) = seen.report(seen.shards.get(&shard.number)) {
@@ -81,7 +163,7 @@ pub(super) fn loss(cluster: &Cluster, seen: &Observed, shard: &Shard) -> Option<
     if let Some(recovery) = shard.recovery.filter(|_| shard.is_forming()) {
         let founder = cluster.nodes().find(|node| node.directory == recovery.founder);
         let has_failed = founder.is_none_or(|node| is_dead(config, seen, node.id));
-        // The founder first waits for the old leases to end.
+        // The founder may first have to wait for the old leases to end.
         return (has_failed || leaderless_ms >= 3 * lease_ms).then_some("its founder has failed");
     }
     if leaderless_ms >= lease_ms / 4 && has_restarted(cluster, seen, shard) {
@@ -110,7 +192,7 @@ mod tests {
     use super::*;
     use crate::cluster::observed::{GroupSeen, NodeSeen};
     use crate::cluster::planner::plan;
-    use crate::cluster::records::{Cause, Node, Record, key_of};
+    use crate::cluster::records::{Cause, Node, key_of};
     use crate::cluster::{databases, memory, placement, preflight};
 
     fn put(cluster: &mut Cluster, record: &Record) {
@@ -190,6 +272,60 @@ mod tests {
             assert_eq!(next.is_some(), is_recreated);
             assert!(next.is_none_or(|next| next.is_forming() && next.epoch == 2 && !next.targets.contains(&owner)));
         }
+    }
+
+    /// A cache of format 11 whose shard 0 is suspended, and that shard's dead owner.
+    fn suspended() -> (Cluster, Observed, u64) {
+        let (mut cluster, mut seen) = settled(Some(2_000));
+        let config = Config {
+            format: format::PINS,
+            ..cluster.config().unwrap().clone()
+        };
+        put(&mut cluster, &Record::Config(config));
+        let owner = cluster.shard(0).unwrap().targets[0];
+        let node = seen.nodes.get_mut(&owner).unwrap();
+        (node.alive, node.dead_for_ms) = (false, 1_000);
+        let (next, count) = (next(&cluster, &seen).unwrap(), recoveries(&cluster));
+        assert!(next.suspension.is_active() && next.epoch == 1 && next.targets == [owner]);
+        put(&mut cluster, &Record::Shard(next));
+        assert_eq!(recoveries(&cluster), count + 1);
+        (cluster, seen, owner)
+    }
+
+    #[test]
+    fn a_shard_is_recreated_only_when_its_present_suspension_has_outlasted_the_leases() {
+        let (cluster, mut seen, owner) = suspended();
+        seen.suspended_ms = [((0, 0), 60_000), ((0, 1), 2_499)].into();
+        assert_eq!(next(&cluster, &seen), None);
+        seen.suspended_ms.insert((0, 1), 2_500);
+        let next = next(&cluster, &seen).unwrap();
+        assert!(next.is_forming() && next.epoch == 2 && !next.targets.contains(&owner));
+        assert_eq!(next.suspension.state, SuspensionState::Fenced);
+    }
+
+    #[test]
+    fn a_shard_is_resumed_when_its_leader_reports_again() {
+        let (cluster, mut seen, owner) = suspended();
+        seen.suspended_ms.insert((0, 1), 2_500);
+        // The others are no majority.
+        seen.nodes.iter_mut().for_each(|(id, node)| node.alive = *id == owner);
+        assert_eq!(next(&cluster, &seen), None);
+        seen.shards.get_mut(&0).unwrap().record = cluster.version();
+        let next = next(&cluster, &seen).unwrap();
+        assert!(!next.suspension.is_active() && next.suspension.times == 1 && next.epoch == 1);
+    }
+
+    #[test]
+    fn the_only_copies_of_a_stalled_node_move_no_sooner_than_a_silent_one_loses_them() {
+        let (cluster, mut seen) = settled(Some(2_000));
+        let owner = cluster.shard(0).unwrap().targets[0];
+        let causes = [3_499, 3_500].map(|for_ms| {
+            seen.nodes.get_mut(&owner).unwrap().storage = Storage::Broken { for_ms };
+            next(&cluster, &seen)
+                .filter(|next| next.targets != [owner])
+                .map(|next| next.cause)
+        });
+        assert_eq!(causes, [None, Some(Cause::Dead)]);
     }
 
     #[test]

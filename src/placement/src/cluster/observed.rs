@@ -15,6 +15,8 @@ pub struct Observed {
     pub shards: BTreeMap<u16, GroupSeen>,
     /// By number: for how many milliseconds nobody has been seen to lead a shard.
     pub leaderless_ms: BTreeMap<u16, u64>,
+    /// By a shard's number and the count of its suspensions: for how many milliseconds that suspension has been known to be committed.
+    pub suspended_ms: BTreeMap<(u16, u32), u64>,
     /// Group 0.
     pub controller: GroupSeen,
 }

@@ -20,7 +20,8 @@
 //! node/ID      u8 version, u8 state, u8 4 | 6, IPv4 (4 bytes) | IPv6 (16 bytes), u16 port, text zone, u16 cores,
 //!              u128 directory, u64 generation
 //! shard/N      u8 version, u32 epoch, u8 cause, u8 load, u64 home (0: none), ids targets,
-//!              u16 times it was recovered, u128 founder: left out at the end of a record of a shard that never was
+//!              u16 times it was recovered, u128 founder: left out at the end of a record of a shard that never was,
+//!              from format 11 on, u32 times it was suspended, u8 state: left out at the end of a record of a shard that never was
 //! ```
 //! What follows is of a later release that only added: it is kept as it is ([`Later`]) and written back, so that a node of this
 //! release that changes a record loses nothing of it. A change that old releases must not pass over takes a new version.
@@ -31,10 +32,12 @@
 //! - What could not be read is not written: encoding checks what decoding does.
 
 mod key;
+mod suspension;
 #[cfg(test)]
 pub(super) mod tests;
 
 pub use key::{KeyError, RecordKey, key_of, parse_key};
+pub use suspension::{Suspension, SuspensionState};
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -549,6 +552,8 @@ pub struct Shard {
     pub epoch: u32,
     /// How that came about last; `None`: it is as it was founded.
     pub recovery: Option<Recovery>,
+    /// In a cache: whether it is about to be recreated.
+    pub suspension: Suspension,
     /// The nodes that are to have a replica, ascending. What its leader makes of that is no record.
     pub targets: Vec<u64>,
     /// Why the targets were changed last.
@@ -568,6 +573,7 @@ impl Shard {
             number,
             epoch,
             recovery: None,
+            suspension: Suspension::default(),
             targets: ascending(targets),
             cause: Cause::Founded,
             load: 0,
@@ -601,12 +607,16 @@ impl Shard {
         if self.recovery.is_some_and(|recovery| recovery.times == 0) {
             return wrong("recovery", "has a count of 0");
         }
-        if self.recovery.is_some() || !self.later.0.is_empty() {
+        let has_more = self.suspension != Suspension::default() || !self.later.0.is_empty();
+        if self.recovery.is_some() || has_more {
             let (times, founder) = self
                 .recovery
                 .map_or((0, 0), |recovery| (recovery.times, recovery.founder));
             out.extend(times.to_le_bytes());
             out.extend(founder.to_le_bytes());
+        }
+        if has_more {
+            self.suspension.encode(&mut out);
         }
         put_later(&mut out, &self.later)?;
         Ok(out)
@@ -623,6 +633,7 @@ impl Shard {
             home: Some(fields.need("home", Reader::u64)?).filter(|home| *home != 0),
             targets: fields.ids()?,
             recovery: fields.recovery()?,
+            suspension: Suspension::decode(&mut fields)?,
             later: fields.later()?,
         })
     }

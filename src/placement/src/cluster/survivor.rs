@@ -14,7 +14,9 @@ use generation_engine::Version;
 
 use super::observed::Observed;
 use super::preflight::LOST_AFTER_MS;
-use super::records::{Cause, Config, Controller, Node, NodeState, Record, RecordKey, Recovery, Shard, key_of};
+use super::records::{
+    Cause, Config, Controller, Node, NodeState, Record, RecordKey, Recovery, Shard, SuspensionState, key_of,
+};
 use super::view::{ApplyError, Cluster};
 
 /// Entries of the old controller's log that the survivor may have missed. The map's epoch is an index of that log.
@@ -135,6 +137,7 @@ pub fn recover(cluster: &Cluster, survivor: u64, known_index: u64) -> Result<Clu
             }),
             cause,
             home: Some(survivor),
+            suspension: shard.suspension.with(SuspensionState::Inactive),
             later: shard.later.clone(),
             ..Shard::new(shard.number, epoch, [survivor])
         }));

@@ -7,6 +7,7 @@ mod libraries;
 mod long_commands;
 mod memory;
 mod messages;
+mod misses;
 mod moving;
 mod native;
 mod reads;
@@ -766,7 +767,10 @@ impl Connection {
             .then(|| entry.render.reply(reply))
             .flatten()
         else {
-            return self.fail(seq, ending, shared);
+            if !self.finish_as_miss(seq, &request, reply, shared) {
+                self.fail(seq, ending, shared);
+            }
+            return;
         };
         if let Render::Watch(keys) = &entry.render
             && let Ok(txn) = transaction(reply)

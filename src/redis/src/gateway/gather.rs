@@ -110,6 +110,11 @@ impl Gathers {
         self.bytes
     }
 
+    /// Whether one of them is a `MULTI` block.
+    pub(super) fn has_block(&self) -> bool {
+        self.queue.iter().any(|gather| gather.is_block)
+    }
+
     /// Whether some parts are not in the pipeline yet.
     pub(super) fn has_unsent_parts(&self) -> bool {
         self.queue.back().is_some_and(|last| !last.parts.is_empty())
@@ -210,6 +215,7 @@ pub(super) struct Gather {
     longest_bytes: usize,
     /// Some command writes.
     writes: bool,
+    is_block: bool,
 }
 
 impl Gather {
@@ -218,6 +224,7 @@ impl Gather {
         let mut gather = Self::default();
         if let Some(len) = block_len {
             put_length(&mut gather.reply, b'*', len);
+            gather.is_block = true;
         }
         gather
     }

@@ -36,6 +36,11 @@ pub trait Host {
     /// Whether this node cannot reach a majority of most shards.
     fn is_cut_off(&mut self) -> bool;
 
+    /// Whether a shard is of a cache, and does not serve because of a failure.
+    fn has_outage(&self, _shard: u16) -> bool {
+        false
+    }
+
     /// The other nodes of the cluster, unless this one has yet to learn of them.
     fn other_nodes(&self) -> Option<Vec<u64>> {
         Some(Vec::new())

@@ -18,6 +18,7 @@
 use std::time::{Duration, Instant};
 
 use generation_proto::command::{Outcome, Program};
+use generation_proto::outage::Outage;
 use generation_proto::{Idempotency, Reply, ReplyMeta, RequestOptions, Session, Status, overload};
 
 use crate::procedure::numbered::NUMBER_USED;
@@ -174,6 +175,11 @@ impl Native {
             return;
         }
         self.meta = reply.meta;
+        if let Some(outage) = Outage::of(&reply.meta).filter(|_| self.effect == Some(Effect::Reads)) {
+            // Its client cannot tell that it only reads, and would wait for the shard as for a write.
+            let is_lasting = true;
+            self.meta.consistency = Outage { is_lasting, ..outage }.code();
+        }
         let is_for_client = match ending {
             Ending::Executed | Ending::InDoubt => false,
             Ending::TimedOut(_) | Ending::Stopping => true,

@@ -103,6 +103,8 @@ pub(super) struct Shared {
     pub(super) context: Context,
     pub(super) now: Instant,
     pub(super) counters: Counters,
+    /// The failure misses that the node has yet to count.
+    pub(super) failure_misses: u64,
     pub(super) pressure: Pressure,
     /// The connection that may hold a long command or reply.
     pub(super) long_turn: Option<ConnectionId>,
@@ -143,6 +145,7 @@ impl Shared {
             frames: Frames::default(),
             functions: Functions::default(),
             waits: Vec::new(),
+            failure_misses: 0,
             last_name: (node.seed >> 64) as u64,
             messages: Messages::new(&config, &node),
             discovery: Discovery::new(node.id, config.endpoints.clone()),

@@ -78,6 +78,8 @@ pub(crate) struct Call {
     pub(super) ticket: Option<Ticket>,
     pub(super) attempts: u8,
     pub(super) is_in_doubt: bool,
+    /// Whether it is sent again even if no session can tell what became of an earlier attempt.
+    pub(super) may_run_twice: bool,
     /// The key under which the scheduler keeps the invocations that it carries, if it carries any.
     pub(super) invocations: Option<u32>,
     /// Whether it carries several invocations. Its carrier and owner are then those of the first.

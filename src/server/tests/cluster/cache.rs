@@ -78,7 +78,8 @@ impl Cache {
 
     /// How many keys have `value`. All others must be missing.
     fn count(&self, value: &str) -> usize {
-        let found = self.for_each_key(async |client, key| Some(client.get(key).await.ok()?.into_value()));
+        let read = async |client: &Client, key: &str| Some(client.get(key).no_failure_miss().await.ok()?.into_value());
+        let found = self.for_each_key(read);
         found
             .iter()
             .flatten()
@@ -291,7 +292,7 @@ fn near_caches_watches_tracking_clients_and_loads_learn_of_a_loss() {
         cluster.kill(&[owner]);
         let event = tokio::time::timeout(WAIT_TIMEOUT, watch.try_next()).await.unwrap();
         assert_eq!(event.unwrap(), Some(WatchEvent::Compacted { shard: 0 }));
-        until(async || (!client.get("near").stale(HOUR).await.ok()?.is_found()).then_some(())).await;
+        until(async || (!client.get("near").stale(HOUR).no_failure_miss().await.ok()?.is_found()).then_some(())).await;
         // An invalidation of its key may have been lost with the shard.
         finish.send(()).unwrap();
         load.await.unwrap().unwrap();
@@ -334,14 +335,31 @@ fn an_exactly_once_write_that_may_have_reached_a_lost_shard_is_in_doubt_and_not_
         });
         let result = client.put("key", "second").timeout(WAIT_TIMEOUT).await;
         assert!(matches!(result, Err(Error::InDoubt(_))), "{result:?}");
-        assert_eq!(until(async || client.get("key").await.ok()).await.into_value(), None);
+        assert_eq!(
+            until(async || client.get("key").no_failure_miss().await.ok())
+                .await
+                .into_value(),
+            None
+        );
     });
     cluster.kill(&[owner]);
 }
 
-/// The shard stays lost, so a request that is retried outlasts the test's own timeout, which is shorter than the request's.
+/// The response to an HTTP request that may take a minute.
+fn request(cluster: &Cluster, node: usize, (method, path): (&str, &str), body: &str) -> String {
+    let mut http = TcpStream::connect(cluster.http(node).trim_start_matches("http://")).unwrap();
+    http.set_read_timeout(Some(Duration::from_secs(50))).unwrap();
+    let (token, len, mut response) = (cluster.token(), body.len(), String::new());
+    let head =
+        format!("Host: localhost\r\nAuthorization: Bearer {token}\r\nConnection: close\r\nContent-Length: {len}");
+    write!(http, "{method} {path}?timeout=1m HTTP/1.1\r\n{head}\r\n\r\n{body}").unwrap();
+    http.read_to_string(&mut response).unwrap();
+    response
+}
+
+/// The shard is not recreated, so a request that is retried outlasts the test's own timeout, which is shorter than the request's.
 #[test]
-fn requests_for_a_lost_shard_fail_without_waiting_for_their_timeout() {
+fn plain_reads_of_a_failed_shard_miss_and_nothing_waits_if_it_cannot_be_recreated() {
     let cluster = Cluster::start(&["--as-cache", "--nodes", "3", "--shards", "1"]);
     // Until this is set, a stall of the owner moves the shard.
     administer(&cluster, "cluster config set replace_after 1h");
@@ -353,7 +371,7 @@ fn requests_for_a_lost_shard_fail_without_waiting_for_their_timeout() {
     // A node that has not noticed the loss yet forwards a write, which is then in doubt.
     for id in (1..=3).filter(|id| *id != owner) {
         wait_until("the loss to be noticed", || {
-            let read = |mut redis| redis::cmd("GET").arg("key").exec(&mut redis);
+            let read = |mut redis| redis::cmd("EXISTS").arg("key").exec(&mut redis);
             let reply = redis_of(id).get_connection().and_then(read);
             reply.is_err_and(|error| error.code() == Some("CLUSTERDOWN"))
         });
@@ -361,40 +379,70 @@ fn requests_for_a_lost_shard_fail_without_waiting_for_their_timeout() {
     block_on(async {
         let client = until(async || {
             let builder = Client::builder().config(ClientConfig::load(cluster.config()).unwrap());
-            builder.timeout(HOUR).connect().await.ok()
+            builder.timeout(HOUR).near_cache("key", 1 << 20).connect().await.ok()
         })
         .await;
-        let failures = async {
+        let requests = async {
+            let misses = [
+                client.get("key").await,
+                client.get("key").stale(HOUR).await,
+                client.multi_get(["key"]).await.remove(0),
+            ];
+            for miss in misses.map(Result::unwrap) {
+                assert!(miss.is_failure_miss() && !miss.is_found(), "{miss:?}");
+            }
+            assert_eq!(client.metrics().near.unwrap().entries, 0);
+            let typed = client.cache::<Utf8>("typed:").timeout(HOUR).get("key").await;
+            assert!(typed.unwrap_err().to_string().contains("no quorum"));
             [
-                client.get("key").await.unwrap_err(),
+                client.get("key").no_failure_miss().await.unwrap_err(),
+                client.multi_get(["key"]).no_failure_miss().await.remove(0).unwrap_err(),
                 client.put("key", "value").await.unwrap_err(),
-                client.multi_get(["key"]).await.remove(0).unwrap_err(),
+                client.exactly_once().delete("key").await.unwrap_err(),
             ]
         };
-        for error in tokio::time::timeout(WAIT_TIMEOUT, failures).await.unwrap() {
+        for error in tokio::time::timeout(WAIT_TIMEOUT, requests).await.unwrap() {
             assert_eq!(error.code(), "no_quorum", "{error}");
+            assert!(error.to_string().contains("the old value may remain"), "{error}");
         }
     });
     let mut redis = redis_of(other).get_connection().unwrap();
     redis.set_read_timeout(Some(Duration::from_secs(9))).unwrap();
-    for command in [
-        &["GET", "key"][..],
-        &["SET", "key", "value"],
-        &["HSET", "key", "field", "1"],
-    ] {
+    assert_eq!(redis.get::<_, Option<String>>("key").unwrap(), None);
+    for command in [&["SET", "key", "value"][..], &["HSET", "key", "field", "1"]] {
         let error = redis::cmd(command[0]).arg(&command[1..]).exec(&mut redis).unwrap_err();
         assert_eq!(error.code(), Some("CLUSTERDOWN"), "{error}");
     }
-    let mut http = TcpStream::connect(cluster.http(other).trim_start_matches("http://")).unwrap();
-    http.set_read_timeout(Some(Duration::from_secs(50))).unwrap();
-    let (token, mut reply) = (cluster.token(), String::new());
-    let head = format!("Host: localhost\r\nAuthorization: Bearer {token}\r\nConnection: close");
-    write!(http, "GET /v1/kv/key?timeout=1m HTTP/1.1\r\n{head}\r\n\r\n").unwrap();
-    http.read_to_string(&mut reply).unwrap();
-    assert!(
-        reply.starts_with("HTTP/1.1 503") && reply.contains("no_quorum"),
-        "{reply}"
-    );
+    let batch = r#"{"operations": [{"op": "get", "key": "key"}]}"#;
+    for (target, body, status, text) in [
+        (("GET", "/v1/kv/key"), "", "404", "generation-failure-miss: true"),
+        (("POST", "/v1/batch"), batch, "200", r#""found":false"#),
+        (("HEAD", "/v1/kv/key"), "", "503", ""),
+        (("DELETE", "/v1/kv/key"), "", "503", "the old value may remain"),
+    ] {
+        let response = request(&cluster, other, target, body);
+        assert!(
+            response[9..].starts_with(status) && response.contains(text),
+            "{response}"
+        );
+    }
+}
+
+#[test]
+fn native_and_http_deletes_wait_for_the_recreation_of_their_shard() {
+    let (cluster, owner) = one_shard(&[]);
+    cluster.kill(&[owner]);
+    std::thread::scope(|scope| {
+        let http = scope.spawn(|| request(&cluster, owner % 3 + 1, ("DELETE", "/v1/kv/key"), ""));
+        block_on(async {
+            let client = connect(&cluster.config()).await;
+            // From here on, the delete is not sent to the dead node, which would leave it in doubt.
+            until(async || client.get("key").await.ok()).await;
+            assert!(!client.delete("key").timeout(WAIT_TIMEOUT).await.unwrap().found);
+        });
+        let response = http.join().unwrap();
+        assert!(!response[9..].starts_with('5'), "{response}");
+    });
 }
 
 #[test]

@@ -2,11 +2,14 @@
 //! versions keep rising.
 //!
 //! Only linearizable reads and plain writes are judged. No two writes have the same value, so a read names its write.
+//!
+//! A failure miss shows nothing of its key, so the value may return after it. Only a plain read may get one, and only in a run that may lose
+//! entries. An acknowledged delete does show that the key is gone, whatever state its shard was in.
 
 use std::collections::BTreeMap;
 
 use super::Report;
-use crate::history::{Freshness, History, Op, Operation};
+use crate::history::{FAILURE_MISS, Freshness, History, Op, Operation, Outcome};
 
 /// An answered operation that shows what a key held at some moment while it ran.
 struct Sighting<'a> {
@@ -49,6 +52,15 @@ pub(super) fn check(history: &History, report: &mut Report) {
     let operations = history.operations();
     let mut by_key: BTreeMap<&str, Vec<Sighting<'_>>> = BTreeMap::new();
     for operation in &operations {
+        if matches!(&operation.returned, Some((_, Outcome::Refused { code })) if code == FAILURE_MISS) {
+            report.judged();
+            if !history.header.pressure || !matches!(operation.op, Op::Get { .. }) {
+                let id = operation.id;
+                report.violation(format!(
+                    "operation {id} got a failure miss, but nothing has failed or it is no plain read"
+                ));
+            }
+        }
         if let (Some(key), Some(sighting)) = (operation.op.key(), Sighting::of(operation)) {
             by_key.entry(key).or_default().push(sighting);
         }

@@ -10,6 +10,7 @@ use generation_client::core::retry::{Attempts, Doubt};
 use generation_client::core::routing::{Routes, Target};
 use generation_client::core::session::WriteSession;
 use generation_client::core::silence::{Hearing, LOOK, Silence};
+use generation_proto::outage::Outage;
 use generation_proto::reply::Page;
 use generation_proto::request::Scan;
 use generation_proto::status::Class;
@@ -20,7 +21,7 @@ use super::endpoint::{Endpoint, Way};
 use super::{Log, WorkloadSetup, txns};
 use crate::client::Response;
 use crate::dice::Dice;
-use crate::history::{Freshness, Op, Outcome, Reply};
+use crate::history::{FAILURE_MISS, Freshness, Op, Outcome, Reply};
 use crate::sim::Sim;
 
 /// After the first attempt and each so many more another node is asked for a map.
@@ -113,7 +114,7 @@ pub(super) struct Agent {
 
 /// What came of an attempt.
 enum Attempt {
-    Done(Reply),
+    Ended(Outcome),
     /// It failed; where the node named another leader, whether that was new.
     Failed(Error, bool),
     /// There is more to ask: another page of a scan, or the write itself once its session is open.
@@ -214,7 +215,7 @@ impl Agent {
                 // The next page is asked for with the next turn, which is at once.
                 sim.wake_at(now);
             }
-            Some(Attempt::Done(reply)) => self.finish(sim, log, &current, Outcome::Done(reply)),
+            Some(Attempt::Ended(outcome)) => self.finish(sim, log, &current, outcome),
             Some(Attempt::Failed(error, redirected)) => {
                 tracing::debug!(operation = current.id, %error, redirected, "an attempt has failed");
                 current.tries += 1;
@@ -553,7 +554,7 @@ impl Agent {
             if let Op::Txn(txn) = &current.op {
                 txns::read_reply(txn, &response.body, &mut reply);
             }
-            return Attempt::Done(reply);
+            return Attempt::Ended(Outcome::Done(reply));
         }
         assert!(
             !setup.any_node || status != Some(Status::Moved),
@@ -565,6 +566,11 @@ impl Agent {
                 "shard {} lacks a session from before the splits",
                 meta.shard
             );
+        }
+        if matches!(current.op, Op::Get { .. }) && Outage::of(meta).is_some_and(|outage| outage.is_miss) {
+            endpoint.renew_map();
+            let code = FAILURE_MISS.to_owned();
+            return Attempt::Ended(Outcome::Refused { code });
         }
         let mut redirected = false;
         if let Some(moved) = &response.moved {
@@ -626,12 +632,12 @@ impl Agent {
 /// Takes a page of a scan.
 fn page(current: &mut Current, response: &Response) -> Attempt {
     if response.meta.status() != Some(Status::Ok) {
-        return Attempt::Done(Reply {
+        return Attempt::Ended(Outcome::Done(Reply {
             status: "not_found".to_owned(),
             shard: response.meta.shard,
             epoch: response.meta.map_epoch,
             ..Reply::default()
-        });
+        }));
     }
     let (page, entries) = Page::decode(&response.body).expect("a node's page can be read");
     for entry in entries {
@@ -642,12 +648,12 @@ fn page(current: &mut Current, response: &Response) -> Attempt {
     if !page.done {
         return Attempt::More;
     }
-    Attempt::Done(Reply {
+    Attempt::Ended(Outcome::Done(Reply {
         shard: response.meta.shard,
         epoch: response.meta.map_epoch,
         keys: std::mem::take(&mut current.found),
         ..Reply::default()
-    })
+    }))
 }
 
 /// An operation on the wire.

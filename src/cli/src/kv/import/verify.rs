@@ -176,7 +176,10 @@ impl Verifier {
         }
         let (collections, strings): (Vec<_>, Vec<_>) =
             chunk.entries.iter().partition(|(entry, _)| entry.collection.is_some());
-        let replies = client.multi_get(strings.iter().map(|(entry, _)| &entry.key)).await;
+        let replies = client
+            .multi_get(strings.iter().map(|(entry, _)| &entry.key))
+            .no_failure_miss()
+            .await;
         for ((entry, read_at), reply) in strings.into_iter().zip(replies) {
             let is_long = |error: &Error| matches!(error, Error::Rejected(Rejected::Other { status, .. }) if status == Status::ValueTooLarge.name());
             if reply.as_ref().is_err_and(is_long) {
@@ -291,7 +294,7 @@ fn difference(
 /// Compares a string that no reply holds.
 async fn look_up_long(client: &Client, key: &[u8], theirs: &[u8]) -> Result<Found, Error> {
     Ok(match client.collection(key).string().await? {
-        None => Found::Nothing(client.get(key).await?.meta),
+        None => Found::Nothing(client.get(key).no_failure_miss().await?.meta),
         Some((ours, expires_at_ms, meta)) if ours == theirs => Found::Same(meta, expires_at_ms),
         Some(_) => Found::OtherValue,
     })
@@ -313,7 +316,7 @@ async fn look_up(
         Ok::<_, Error>(())
     };
     Ok(match client.collection(key).for_each_page(add).await? {
-        None => Found::Nothing(client.get(key).await?.meta),
+        None => Found::Nothing(client.get(key).no_failure_miss().await?.meta),
         Some(last) if last.kind != kind => Found::OtherType,
         Some(last) if ours == *theirs => Found::Same(last.meta, last.expires_at_ms),
         Some(_) => Found::OtherValue,

@@ -123,7 +123,7 @@ async fn probe_until_available(inner: Weak<Inner>, scope: Scope, probe: Probe) {
         };
         let error = match &scope.access {
             Access::Read(consistency) => {
-                let get = client.get(&key).consistency(consistency.clone());
+                let get = client.get(&key).no_failure_miss().consistency(consistency.clone());
                 get.timeout(scope.timeout).await.err()
             }
             Access::Write => {

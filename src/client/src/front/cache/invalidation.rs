@@ -85,7 +85,7 @@ async fn delete_if_kept(client: &Client, key: &[u8], timeout: Duration) -> Resul
         ..client.clone()
     };
     for _ in 0..MAX_ATTEMPTS {
-        let read = plain.get(key).linearizable().timeout(timeout).await?;
+        let read = plain.get(key).no_failure_miss().linearizable().timeout(timeout).await?;
         if client.inner.invalidations.of_key(client.database, key).is_none() {
             return Ok(());
         }

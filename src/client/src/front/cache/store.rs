@@ -182,7 +182,7 @@ impl Store {
     }
 
     async fn get(&self, key: &[u8], consistency: &Consistency) -> Result<GetReply, Error> {
-        let get = self.client.get(key).timeout(self.timeout);
+        let get = self.client.get(key).no_failure_miss().timeout(self.timeout);
         get.consistency(consistency.clone()).send().await
     }
 

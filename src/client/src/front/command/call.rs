@@ -269,10 +269,12 @@ impl<'c> Call<'c> {
         retries.attempts.set_in_doubt(retries.doubt.is_some());
         let Failure { error, redirected } = failure;
         let (policy, random) = (&inner.settings.retry, inner.random());
+        // Only the node knows whether the command writes. It reports a lasting outage to one that does not.
+        let has_ended = inner.ends_in_outage(&error, true) && retries.doubt.is_none();
         let Some(delay) = retries
             .attempts
             .after(&error, redirected, elapsed, policy, &inner.budget, random)
-            .filter(|_| self.number.is_some() || !inner.is_lost(&error))
+            .filter(|_| !has_ended)
         else {
             if may_pass(&error)
                 && self

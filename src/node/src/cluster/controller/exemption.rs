@@ -1,7 +1,7 @@
 //! The lease that a member of a cache's controller grants itself, if nothing can be reassigned without its vote.
 //!
-//! Its log then has every recreation of a shard that is committed, and any later one is committed after the lease has begun. That is all
-//! that a leader's grant says, so the founder of a recreated shard waits out such a lease like any other. It ends by itself once the
+//! Its log then has every suspension and recreation that is committed, and any later one is committed after the lease has begun. That is
+//! all that a leader's grant says, so a recreation waits out such a lease like any other. It ends by itself once the
 //! member has accepted a change of the members, because it is not renewed.
 
 use generation_engine::batch::Batch;
@@ -26,9 +26,8 @@ pub(super) async fn grant(group: &RecordGroup) -> Option<u64> {
     (is_complete && (!is_in_doubt || active(Mutant::UnappliedRecreationIgnored))).then(|| cache::recoveries(&records))
 }
 
-/// Whether a log entry, if it is committed, recreates a shard beyond what `records` say.
+/// Whether a log entry, if it is committed, suspends or recreates a shard beyond what `records` say.
 fn may_recreate(records: &Cluster, entry: &[u8]) -> bool {
-    let times = |shard: &Shard| shard.recovery.map_or(0, |recovery| recovery.times);
     let recreates = |command: &Command<'_>| {
         let Command::Put { key, value, .. } = command else {
             return false;
@@ -36,8 +35,8 @@ fn may_recreate(records: &Cluster, entry: &[u8]) -> bool {
         let Ok(RecordKey::Shard(number)) = parse_key(key) else {
             return false;
         };
-        let known = records.shard(number).map_or(0, times);
-        Shard::decode(number, value).map_or(true, |shard| times(&shard) > known)
+        let known = records.shard(number).map_or(0, cache::recoveries_of);
+        Shard::decode(number, value).map_or(true, |shard| cache::recoveries_of(&shard) > known)
     };
     Batch::parse(entry).map_or(true, |batch| {
         let mut commands = batch.as_slice().iter().filter_map(|operation| operation.command());

@@ -61,6 +61,7 @@ mod splits;
 mod stalls;
 mod storage;
 mod survey;
+mod suspensions;
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -74,7 +74,10 @@ impl Planner {
     fn begin_round(&self, now: Instant) -> bool {
         let last = self.planned_at.get();
         // The shards of a cache's lost node serve nothing until a round has recreated them.
-        let is_due = now.saturating_duration_since(last) >= PLAN_INTERVAL || self.survey.has_lost_node(last, now);
+        let (elapsed, suspensions) = (now.saturating_duration_since(last), &self.survey.suspensions);
+        let is_due = elapsed >= PLAN_INTERVAL
+            || self.survey.has_lost_node(last, now)
+            || suspensions.has_just_elapsed(&self.group.records.get(), elapsed);
         if is_due {
             self.planned_at.set(now);
         }
@@ -114,6 +117,7 @@ impl Planner {
             || self.survey.own_report(),
             now,
         );
+        let has_steps = !planned.steps.is_empty();
         for step in planned.steps.into_iter().chain(upgrade).chain(settled) {
             if !self
                 .survey
@@ -128,6 +132,11 @@ impl Planner {
             if self.group.write_records(vec![step]).await.is_err() {
                 return;
             }
+        }
+        if has_steps {
+            // Writes wait for a suspended shard, so its timer does not wait for the next round.
+            let records = self.group.records.get();
+            self.survey.suspensions.observe(&records, &mut Observed::default());
         }
     }
 

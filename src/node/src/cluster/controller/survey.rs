@@ -25,6 +25,7 @@ use super::silence::Silence;
 use super::spare::SpareMeter;
 use super::stalls::Stalls;
 use super::storage::StorageFaults;
+use super::suspensions::SuspensionTimers;
 use crate::cluster::budgets::CoordinatorCell;
 
 /// How long a live node may report the same outdated records before that is shown as a problem.
@@ -50,6 +51,7 @@ pub(crate) struct Survey {
     outdated: Stalls<u64, u64>,
     /// The nodes of a cache that are shutting down.
     stopping: Stalls<u64, ()>,
+    pub(super) suspensions: SuspensionTimers,
 }
 
 impl Survey {
@@ -70,6 +72,7 @@ impl Survey {
             leaderless: Stalls::default(),
             outdated: Stalls::default(),
             stopping: Stalls::default(),
+            suspensions: SuspensionTimers::default(),
         }
     }
 
@@ -79,6 +82,7 @@ impl Survey {
         self.outdated.clear();
         self.stopping.clear();
         self.storage.clear();
+        self.suspensions.clear();
     }
 
     /// Sets the shards that this node leads.
@@ -281,6 +285,9 @@ impl Survey {
         // Counted per group and not per report, because a former leader's report may list the shard too.
         seen.count_used_bytes();
         self.observe_stalls(&cluster, &mut seen, now);
+        if self.group.own.cache_lease.is_some() {
+            self.suspensions.observe(&cluster, &mut seen);
+        }
         self.storage.observe(own, &self.fitness.borrow(), &mut seen, now);
         seen
     }

@@ -26,6 +26,7 @@ impl Listener for RefCell<Gateway> {
     }
 
     fn count(&self, stats: &mut NodeStats) {
+        stats.failure_misses += self.borrow_mut().take_failure_misses();
         let counters = self.borrow().counters();
         stats.redis_connections = counters.connections;
         stats.redis_blocked_clients = counters.blocked;

@@ -33,6 +33,7 @@ use super::Executor;
 use super::lookups::Freshness;
 use crate::service::batcher::{Batch, Reader, recycle};
 use crate::service::inbox::{Incoming, PAGE_WORK, WORK};
+use crate::service::refusals::is_failure_miss;
 use crate::shard::group::withheld::{self, Bypass};
 use crate::shard::group::{self, Executed, Group, Read, Readiness, Refused, Token, What};
 
@@ -96,7 +97,7 @@ impl Executor<'_> {
                     self.stats.reads_by_lease += 1;
                     ready.push(read);
                 }
-                Readiness::Never(origin, refused) => self.replies.not_executed(shard, origin, refused),
+                Readiness::Never(origin, refused) => self.refuse_read(shard, origin, refused),
                 Readiness::Later => {}
             }
         }
@@ -278,7 +279,13 @@ impl Executor<'_> {
             (_, None) => group.not_here(now),
             (ReadError::NoQuorum | ReadError::Stopped, Some(_)) => Refused::NoQuorum,
         };
-        self.replies.not_executed(shard, read.origin, refused);
+        self.refuse_read(shard, read.origin, refused);
+    }
+
+    #[cold]
+    fn refuse_read(&mut self, shard: u16, origin: Origin, refused: Refused) {
+        self.stats.failure_misses += u64::from(is_failure_miss(origin, refused));
+        self.replies.not_executed(shard, origin, refused);
     }
 
     /// Looks up reads for which the replica is fresh enough.
@@ -286,7 +293,7 @@ impl Executor<'_> {
         let Some(replica) = group.replica().filter(|replica| !replica.machine().is_emptied()) else {
             for read in reads {
                 let refused = group.not_here(self.moment.now);
-                self.replies.not_executed(shard, read.origin, refused);
+                self.refuse_read(shard, read.origin, refused);
             }
             return;
         };

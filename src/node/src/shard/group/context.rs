@@ -3,11 +3,13 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use generation_engine::mutants::{Mutant, active};
 use generation_env::types::cache::CacheMember;
-use generation_env::types::view::Views;
+use generation_env::types::view::{View, Views};
+use generation_placement::cluster::records::Shard;
+use generation_proto::outage::Outage;
 use generation_raft::history::Histories;
 use generation_raft::replica::Replica;
 use generation_raft::runtime::current;
@@ -15,6 +17,7 @@ use generation_raft::shards::Shards;
 use generation_raft::transport::Transport;
 use generation_raft::types::recoveries_of;
 
+use super::outages::Outages;
 use super::ready::ReadySet;
 use crate::cluster::agreement::Agreement;
 use crate::cluster::controller::Controller;
@@ -55,6 +58,7 @@ pub(crate) struct GroupContext {
     pub(crate) relocator: Rc<Relocator>,
     pub(crate) splitter: Rc<Splitter>,
     pub(crate) bundled: Bundled,
+    pub(crate) outages: Outages,
 }
 
 impl GroupContext {
@@ -76,11 +80,31 @@ impl GroupContext {
     /// Whether a replica of a cache must not serve, because its shard may have been recreated on another node.
     #[inline]
     pub(crate) fn is_fenced(&self, replica: &Replica) -> bool {
-        let is_superseded = || {
-            let (config, view) = (replica.config(), self.views.get());
-            recoveries_of(config.id) < view.recoveries(config.machine.shard as u16) && !active(Mutant::LostShardKept)
+        let is_barred = |view: &View| {
+            let is_suspended = view.suspended.contains(&(replica.config().machine.shard as u16));
+            is_superseded(view, replica) || is_suspended && !active(Mutant::SuspendedShardServes)
         };
-        self.views.cache().is_some() && (self.has_lost_lease() || is_superseded())
+        self.views.cache().is_some() && (self.has_lost_lease() || self.views.with(is_barred))
+    }
+
+    /// Keeps [`Self::outage`] up to date in a cache. `liveness_version` changes whenever a node comes or goes.
+    pub(crate) fn track_outages(&self, now: Instant, liveness_version: u64) {
+        if self.views.cache().is_some() {
+            let liveness = (liveness_version, |node| {
+                node == self.node || self.transport.is_alive(node)
+            });
+            let is_leased = !self.has_lost_lease();
+            self.views
+                .with(|view| self.outages.tick(now, view, is_leased, liveness));
+        }
+    }
+
+    /// The outage of a cache's shard that has no replica here and no known leader that is alive, if it has one.
+    pub(crate) fn outage(&self, now: Instant, shard: u16) -> Option<Outage> {
+        let view = self.views.get();
+        let record = view.cluster.as_ref().and_then(|cluster| cluster.shard(shard));
+        let is_replaced = view.suspended.contains(&shard) || record.is_some_and(Shard::is_forming);
+        self.outages.of(now, &view, view.targets(shard), is_replaced)
     }
 
     /// The core of `node` that has `shard`, or 0 if that is unknown.
@@ -90,4 +114,11 @@ impl GroupContext {
         }
         self.transport.at(node, shard).map_or(0, |peer| peer.core)
     }
+}
+
+/// Whether a replica is of a group that the records have given up.
+#[inline]
+pub(super) fn is_superseded(view: &View, replica: &Replica) -> bool {
+    let config = replica.config();
+    recoveries_of(config.id) < view.recoveries(config.machine.shard as u16) && !active(Mutant::LostShardKept)
 }

@@ -40,7 +40,7 @@ impl Group {
             return Readiness::Never(read.origin, self.not_here(now));
         };
         if self.is_fenced(&replica) {
-            return Readiness::Never(read.origin, self.redirector.fenced());
+            return Readiness::Never(read.origin, self.redirector.fenced(now, &replica));
         }
         if !replica.is_sound() {
             return Readiness::Never(read.origin, self.redirector.to_other_replicas(&replica));

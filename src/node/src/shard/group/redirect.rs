@@ -6,9 +6,10 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use generation_proto::options::Moved;
+use generation_proto::outage::Outage;
 use generation_raft::replica::Replica;
 
-use super::context::GroupContext;
+use super::context::{GroupContext, is_superseded};
 
 /// Why a request cannot be proposed here now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,8 +20,8 @@ pub(crate) enum Refused {
     /// Leadership is being transferred, which takes a few round trips.
     Transferring,
     NoQuorum,
-    /// The shard is of a cache, and its nodes are down or its successor has not started yet.
-    Lost,
+    /// The shard is of a cache, and has failed.
+    Failed(Outage),
     /// The shard is the child of a split, and about to serve.
     Splitting,
     Busy,
@@ -70,7 +71,9 @@ impl Redirector {
                 })
             }
             _ if replica.is_changing_leader() => Refused::Transferring,
-            _ => self.leaderless(now),
+            _ => self
+                .outage_of_voters(now, replica)
+                .map_or_else(|| self.leaderless(now), Refused::Failed),
         }
     }
 
@@ -92,8 +95,8 @@ impl Redirector {
         if let Some(moved) = self.hinted() {
             return Refused::Moved(moved);
         }
-        if self.is_lost_in_cache() {
-            return Refused::Lost;
+        if let Some(outage) = self.context.outage(now, self.shard) {
+            return Refused::Failed(outage);
         }
         let elsewhere = self
             .context
@@ -111,17 +114,27 @@ impl Redirector {
     }
 
     /// The refusal for a replica of a cache that is fenced: a redirect if the shard is known to be led elsewhere.
-    pub(super) fn fenced(&self) -> Refused {
-        self.hinted().map_or(Refused::NoQuorum, Refused::Moved)
+    pub(super) fn fenced(&mut self, now: Instant, replica: &Replica) -> Refused {
+        let view = self.context.views.get();
+        if is_superseded(&view, replica) {
+            return self.not_here(now);
+        }
+        if let Some(moved) = self.hinted() {
+            return Refused::Moved(moved);
+        }
+        // Without an outage, the lease is about to be renewed, or the shard to be resumed.
+        let outage = self.context.outages.without_lease(now, &view);
+        let outage = outage.or_else(|| self.outage_of_voters(now, replica));
+        outage.map_or(Refused::Leaderless, Refused::Failed)
     }
 
-    /// Whether this is a cache, and the shard is known to be lost: its nodes are down, or its successor waits for the fence.
-    fn is_lost_in_cache(&self) -> bool {
-        let (context, view) = (&self.context, self.context.views.get());
-        let record = view.cluster.as_ref().and_then(|cluster| cluster.shard(self.shard));
-        let is_down = |node: &u64| *node != context.node && !context.transport.is_alive(*node);
-        context.views.cache().is_some()
-            && record.is_some_and(|record| record.is_forming() || record.targets.iter().all(is_down))
+    /// The outage of a cache's shard whose group needs nodes that are down, as when the source of a move has failed.
+    fn outage_of_voters(&self, now: Instant, replica: &Replica) -> Option<Outage> {
+        self.context.views.cache()?;
+        let members = replica.members();
+        let voters = members.voters.iter().filter_map(|id| members.all.get(id));
+        let nodes: Vec<u64> = voters.map(|place| place.node).collect();
+        self.context.outages.of(now, &self.context.views.get(), &nodes, false)
     }
 
     /// The refusal while no leader is known.

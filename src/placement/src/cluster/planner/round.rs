@@ -194,6 +194,10 @@ fn check<'c>(cluster: &'c Cluster, seen: &Observed, plan: &mut Plan) -> Option<&
         plan.stuck(RecordKey::Config, Reason::NotBootstrapped);
         return None;
     };
+    if config.is_cache() {
+        // It loses nothing, so it needs no majority of the nodes.
+        plan.steps = cache::resume(cluster, seen);
+    }
     let members: Vec<&Node> = cluster.nodes().filter(|node| node.state != NodeState::Gone).collect();
     let alive = members.iter().filter(|node| seen.is_alive(node.id)).count();
     let nodes = members.len();
@@ -207,7 +211,7 @@ fn check<'c>(cluster: &'c Cluster, seen: &Observed, plan: &mut Plan) -> Option<&
     }
     if config.is_cache() {
         // Everything else depends on where the recreated shards are, so it waits for a later round.
-        plan.steps = heal(cluster, seen);
+        plan.steps.extend(heal(cluster, seen));
     }
     if plan.steps.is_empty() {
         // The placement of replicas depends on the budgets, so they are recorded first.

@@ -12,7 +12,7 @@ use crate::cluster::placement::{Layout, SuccessorChoice, Successors, with, witho
 use crate::cluster::records::{Cause, Config, NodeState, RecordKey};
 use crate::cluster::splits::Splits;
 use crate::cluster::view::Cluster;
-use crate::cluster::{departures, memory};
+use crate::cluster::{cache, departures, memory};
 
 /// What a group needs, the most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -509,9 +509,10 @@ impl<'a> Rules<'a> {
 
 /// Whether a node has been dead, or its disk broken, for too long.
 pub(super) fn is_lost(seen: &Observed, config: &Config, node: u64) -> bool {
+    let broken_limit_ms = config.replace_after_ms.saturating_add(cache::stall_grace_ms(config));
     let seen = seen.nodes.get(&node);
     seen.is_some_and(|seen| match seen.storage {
-        Storage::Broken { for_ms } => for_ms >= config.replace_after_ms && !active(Mutant::FailedDiskKeepsReplicas),
+        Storage::Broken { for_ms } => for_ms >= broken_limit_ms && !active(Mutant::FailedDiskKeepsReplicas),
         Storage::Working | Storage::Full { .. } => !seen.alive && seen.dead_for_ms >= config.replace_after_ms,
     })
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{Refusal, config};
 use crate::cluster::observed::Observed;
-use crate::cluster::records::{Cause, Node, NodeState, Record, Recovery, Shard};
+use crate::cluster::records::{Cause, Node, NodeState, Record, Recovery, Shard, SuspensionState};
 use crate::cluster::step::Step;
 use crate::cluster::view::Cluster;
 use crate::cluster::{cache, leaders};
@@ -91,15 +91,17 @@ pub(in crate::cluster) fn form_again(cluster: &Cluster, seen: &Observed, shard: 
         .ok()
 }
 
-/// Recreates the [lost](cache::loss) shards of a cache.
+/// Suspends the shards of a cache that seem lost, and recreates those that [are](cache::verdict).
 pub(in crate::cluster) fn heal(cluster: &Cluster, seen: &Observed) -> Vec<Step> {
     let mut founders = None;
-    let recreate = |shard| {
-        let reason = cache::loss(cluster, seen, shard)?;
+    let step = |shard| {
+        let Some(reason) = cache::verdict(cluster, seen, shard) else {
+            return cache::suspend(cluster, seen, shard);
+        };
         let founders = founders.get_or_insert_with(|| Founders::new(cluster, seen));
         founders.recreate(shard, reason).ok()
     };
-    cluster.shards().filter_map(recreate).collect()
+    cluster.shards().filter_map(step).collect()
 }
 
 /// Chooses the nodes that form the groups of recreated shards.
@@ -162,6 +164,11 @@ impl<'a> Founders<'a> {
             targets.push(founder.id);
         }
         let times = shard.recovery.map_or(0, |recovery| recovery.times);
+        let state = if cache::is_fenced(cluster, self.seen, shard) {
+            SuspensionState::Fenced
+        } else {
+            SuspensionState::Inactive
+        };
         let next = Shard {
             recovery: Some(Recovery {
                 times: times.checked_add(1).ok_or(Refusal::TooOften { shard: number })?,
@@ -169,6 +176,7 @@ impl<'a> Founders<'a> {
             }),
             cause,
             home: Some(founder.id),
+            suspension: shard.suspension.with(state),
             later: shard.later.clone(),
             ..Shard::new(number, shard.epoch.saturating_add(1), targets)
         };

@@ -78,26 +78,36 @@ pub(in crate::cluster) fn record() -> impl Strategy<Value = Record> {
     );
     let home = prop::option::of(1..=u64::MAX);
     let recovery = (1..=u16::MAX, any::<u128>()).prop_map(|(times, founder)| Recovery { times, founder });
+    let states = vec![
+        SuspensionState::Inactive,
+        SuspensionState::Active,
+        SuspensionState::Fenced,
+    ];
+    let suspension =
+        (1..=u32::MAX, prop::sample::select(states)).prop_map(|(times, state)| Suspension { times, state });
     let shard = (
         0..MAX_SHARDS,
         any::<u32>(),
-        prop::option::of(recovery),
+        (prop::option::of(recovery), prop::option::of(suspension)),
         targets(),
         cause(),
         any::<u8>(),
         home,
         later(),
     );
-    let shard = shard.prop_map(|(number, epoch, recovery, targets, cause, load, home, later)| Shard {
-        number,
-        epoch,
-        recovery,
-        targets,
-        cause,
-        load,
-        home,
-        later,
-    });
+    let shard = shard.prop_map(
+        |(number, epoch, (recovery, suspension), targets, cause, load, home, later)| Shard {
+            number,
+            epoch,
+            recovery,
+            suspension: suspension.unwrap_or_default(),
+            targets,
+            cause,
+            load,
+            home,
+            later,
+        },
+    );
     let controller = (targets(), cause(), later());
     let controller = controller.prop_map(|(targets, cause, later)| Controller { targets, cause, later });
     prop_oneof![
@@ -137,7 +147,9 @@ proptest! {
             Record::Config(config) => 1 + 1 + config.name.len() + 16 + 2 + 1 + 8 + 2 + 2,
             _ => value.len(),
         };
-        for len in (0..own_len(&record)).filter(|len| *len != earlier) {
+        // Here ends a shard's record of format 10.
+        let unsuspended = matches!(record, Record::Shard(_)).then_some(earlier + 2 + 16);
+        for len in (0..own_len(&record)).filter(|len| *len != earlier && Some(*len) != unsuspended) {
             let found = Record::decode(record.key(), &value[..len]);
             prop_assert!(matches!(found, Err(RecordError::Short(_))), "{} of {} bytes: {:?}", len, value.len(), found);
         }

@@ -192,9 +192,9 @@ impl Dispatcher<'_> {
                 .scheduler
                 .shard_of(shared.context.routing.placement.slot_of(database, key));
             match (self.host.feed(database, shard, origin), mode) {
-                (Feed::Starting, _) => return false,
+                (Feed::Starting, _) if !self.host.has_outage(shard) => return false,
                 (Feed::Ready, Mode::Broadcast) if databases >> database & 1 == 1 => {}
-                (Feed::Unavailable, _) | (_, Mode::Broadcast) => {
+                (Feed::Starting | Feed::Unavailable, _) | (_, Mode::Broadcast) => {
                     shared.messages.tracking_mut().refuse(id, database, key);
                 }
                 (Feed::Ready, _) => shared.messages.tracking_mut().track(id, (database, shard), key),

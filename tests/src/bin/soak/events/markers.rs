@@ -83,7 +83,9 @@ impl<'a> Markers<'a> {
 
     /// The number of those that still have their first value.
     fn count_unchanged(&self) -> Result<usize, LoadError> {
-        let read = self.in_batches(0..COUNT, async |client, keys| client.multi_get(keys).await)?;
+        let read = self.in_batches(0..COUNT, async |client, keys| {
+            client.multi_get(keys).no_failure_miss().await
+        })?;
         let values = read.iter().filter_map(GetReply::value);
         Ok(values.filter(|value| **value == self.value).count())
     }

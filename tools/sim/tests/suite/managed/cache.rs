@@ -3,6 +3,7 @@
 mod forgetting;
 mod joining;
 mod members;
+mod outages;
 mod unlogged;
 
 use generation_node::Policy;
@@ -25,8 +26,12 @@ fn of_cache(cores: u16) -> NodeSetup {
 
 /// Three nodes, each of which leads two shards.
 fn cache(seed: u64, cores: u16, replication_factor: u8) -> (Sim, Vec<Lane>) {
+    cache_of(seed, &of_cache(cores), replication_factor)
+}
+
+fn cache_of(seed: u64, setup: &NodeSetup, replication_factor: u8) -> (Sim, Vec<Lane>) {
     let mut sim = Sim::new(seed, Weather::default());
-    let nodes: Vec<usize> = (0..3).map(|_| sim.node(&of_cache(cores))).collect();
+    let nodes: Vec<usize> = (0..3).map(|_| sim.node(setup)).collect();
     let lanes: Vec<Lane> = nodes.iter().map(|node| admin(&mut sim, *node)).collect();
     let mut body = BytesMut::new();
     Founding {
@@ -95,22 +100,6 @@ fn a_lost_nodes_shards_start_empty_elsewhere_and_the_others_serve_on() {
             assert!(write_among(&mut sim, &lanes, &key, b"new") > old);
         }
     });
-}
-
-#[test]
-fn requests_for_a_lost_shard_fail_at_once() {
-    let (mut sim, lanes) = cache(2, 1, 1);
-    let key = key_on(&mut sim, lanes[0], 2);
-    sim.kill(2, Kill::Power);
-    for _ in 0..3 {
-        sim.run_for(Duration::from_secs(1));
-        for lane in &lanes[..2] {
-            assert_eq!(
-                status(&call(&mut sim, *lane, Operation::Get { key: &key })),
-                Status::NoQuorum
-            );
-        }
-    }
 }
 
 #[test]

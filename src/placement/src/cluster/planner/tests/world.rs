@@ -209,6 +209,7 @@ impl World {
         Observed {
             nodes: nodes.collect(),
             leaderless_ms: leaderless.map(|(number, _)| (*number, self.leaderless_ms)).collect(),
+            suspended_ms: BTreeMap::new(),
             shards,
             controller: self.group(RecordKey::Controller),
         }

@@ -285,7 +285,7 @@ fn a_member_of_two_stops_serving_if_its_log_may_have_recreated_a_shard() {
         eventually(&mut sim, |sim| {
             (describe(sim, lanes[follower]).records > old).then_some(())
         });
-        // It acknowledges each further entry, and is left in doubt about the one that recreates its shard.
+        // It acknowledges each further entry, and is left in doubt about the one that suspends its shard.
         let replica = sim.controller(follower).unwrap();
         loop {
             let before = replica.last_log_id();
