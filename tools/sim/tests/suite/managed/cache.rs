@@ -26,10 +26,10 @@ fn of_cache(cores: u16) -> NodeSetup {
 
 /// Three nodes, each of which leads two shards.
 fn cache(seed: u64, cores: u16, replication_factor: u8) -> (Sim, Vec<Lane>) {
-    cache_of(seed, &of_cache(cores), replication_factor)
+    cache_with(seed, &of_cache(cores), replication_factor)
 }
 
-fn cache_of(seed: u64, setup: &NodeSetup, replication_factor: u8) -> (Sim, Vec<Lane>) {
+fn cache_with(seed: u64, setup: &NodeSetup, replication_factor: u8) -> (Sim, Vec<Lane>) {
     let mut sim = Sim::new(seed, Weather::default());
     let nodes: Vec<usize> = (0..3).map(|_| sim.node(setup)).collect();
     let lanes: Vec<Lane> = nodes.iter().map(|node| admin(&mut sim, *node)).collect();

@@ -26,7 +26,7 @@ fn with_redis(cores: u16) -> NodeSetup {
 
 /// A cache with Redis listeners, and a key of a node, whose value is `old`.
 fn with_key_on(node: usize, copies: u8) -> (Sim, Vec<Lane>, String) {
-    let (mut sim, lanes) = cache_of(20, &with_redis(1), copies);
+    let (mut sim, lanes) = cache_with(20, &with_redis(1), copies);
     let key = key_on(&mut sim, lanes[0], node);
     put(&mut sim, lanes[node], &key, b"old");
     (sim, lanes, String::from_utf8(key).unwrap())
@@ -272,7 +272,7 @@ fn a_cache_of_format_10_recreates_a_shard_without_a_suspension() {
             old_release: Some(OldRelease { format, until }),
             ..of_cache(1)
         };
-        let (mut sim, lanes) = cache_of(24, &setup, 1);
+        let (mut sim, lanes) = cache_with(24, &setup, 1);
         let key = key_on(&mut sim, lanes[0], 2);
         put(&mut sim, lanes[2], &key, b"old");
         sim.partition(&[Host::Node(2)], &[Host::Node(0), Host::Node(1)]);
