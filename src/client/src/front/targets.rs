@@ -164,8 +164,9 @@ impl Inner {
         match down {
             Some(down) => {
                 let detour = self.detour(routes, shard, number);
+                // Any node of a cache can tell that the shard has failed.
                 detour
-                    .filter(|detour| self.is_detour(routes, shard, *detour))
+                    .filter(|detour| self.is_detour(routes, shard, *detour) || self.pool.is_cache())
                     .ok_or_else(|| down.into())
             }
             // A shard without replicas in the map: whoever there is may know better.

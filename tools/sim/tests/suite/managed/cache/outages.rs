@@ -172,8 +172,8 @@ fn plain_reads_of_a_failed_shard_miss_and_other_reads_wait() {
     }
     assert_eq!(failure_misses(&mut sim, &lanes[..2]), 6);
 
-    let watched = at_once(&mut sim, watcher, &format!("GET {key}"));
-    assert!(matches!(watched, Resp::Error(_)), "{watched:?}");
+    let refused = at_once(&mut sim, watcher, &format!("GET {key}"));
+    assert!(matches!(refused, Resp::Error(_)), "{refused:?}");
     let commands = [
         "MULTI".to_owned(),
         format!("GET {key}"),
