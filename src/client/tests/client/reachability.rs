@@ -124,3 +124,26 @@ async fn a_source_port_that_gets_no_answer_is_left() {
         .unwrap();
     client.ping_node(2).await.unwrap();
 }
+
+#[tokio::test]
+async fn the_error_says_why_the_http_port_of_a_silent_seed_is_no_way_in() {
+    use tokio::io::AsyncWriteExt as _;
+
+    let (listener, _silent) = loop {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        if let Ok(silent) = UdpSocket::bind(listener.local_addr().unwrap()) {
+            break (listener, silent);
+        }
+    };
+    let builder = Authority::new().builder(&[]);
+    let connecting = builder.seed(listener.local_addr().unwrap().to_string()).connect();
+    // What the plaintext listener of an older release answers to TLS.
+    let answering = async {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.unwrap();
+        stream
+    };
+    let (refused, _stream) = tokio::join!(connecting, answering);
+    let refused = refused.unwrap_err().to_string();
+    assert!(refused.contains("the node's release is older"), "{refused}");
+}

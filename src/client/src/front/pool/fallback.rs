@@ -80,9 +80,12 @@ impl Pool {
             }
             Either::Left((Err(error), _))
             | Either::Right((Err(Some(error @ ConnectError::ClientCertificate { .. })), _)) => return Err(error),
-            Either::Right((Err(tcp_error), udp)) => match udp.await {
-                Ok(connection) => return Ok(connection),
-                Err(error) => (error, tcp_error),
+            Either::Right((Err(None), udp)) => return udp.await,
+            // Callers give up at the deadline, and would not learn why the relay has refused.
+            Either::Right((Err(refusal), udp)) => match timeout_at(deadline - self.connect_timeout / 10, udp).await {
+                Ok(Ok(connection)) => return Ok(connection),
+                Ok(Err(error)) => (error, refusal),
+                Err(_) => (no_answer(), refusal),
             },
         };
         Err(tcp_error.filter(|_| is_unanswered(&udp_error)).unwrap_or(udp_error))
