@@ -287,8 +287,11 @@ fn keyspace_events_and_default_leases_come_back_before_later_additions() {
 #[test]
 fn a_newer_version_is_refused_and_additions_are_kept() {
     let mut value = Shard::new(0, 1, [1]).encode().unwrap();
-    value.extend([0; 18]);
-    assert!(Shard::decode(0, &value).is_err(), "it ends before what says nothing");
+    // An empty recovery, and an empty suspension.
+    for len in [18, 5] {
+        value.extend(vec![0; len]);
+        assert!(Shard::decode(0, &value).is_err(), "it ends before what says nothing");
+    }
     value.extend(b"more");
     let mut shard = Shard::decode(0, &value).unwrap();
     shard.targets = vec![2];
