@@ -59,6 +59,10 @@ const MOST_SPARES: usize = 32;
 /// Free blocks that are left alone in any case, in units.
 const EVACUATE_FROM_UNITS: u64 = 32;
 
+/// The share of the live bytes, as a divisor, that may be free cells, and again free blocks. The second applies while memory is short.
+const HOLE_SHARE: u64 = 25;
+const TIGHT_HOLE_SHARE: u64 = 128;
+
 /// Of so many of the emptiest chunks one is emptied, if the pages of any find places elsewhere.
 const CANDIDATES: usize = 8;
 
@@ -323,9 +327,10 @@ impl Arena {
 
     /// The cell whose entry should move next, if memory is spread too thinly; `None` if all is well, or nothing is found within
     /// the work of one call (then another call goes on). The caller moves the entry to a cell of the same class and releases this one.
-    pub(crate) fn next_to_move(&mut self) -> Option<Ref> {
+    /// If it `is_tight`, fewer holes are left.
+    pub(crate) fn next_to_move(&mut self, is_tight: bool) -> Option<Ref> {
         if self.emptying.is_none() {
-            self.choose();
+            self.choose(is_tight);
         }
         let Emptying { page, cell } = self.emptying?;
         let Page { fresh, class, .. } = *self.page(page);
@@ -543,18 +548,23 @@ impl Arena {
     }
 
     /// Looks for a page worth emptying: one of the class with the most free cells, or one of the chunk with the fewest pages.
-    fn choose(&mut self) {
+    fn choose(&mut self, is_tight: bool) {
         self.settle();
-        // A 25th of the live bytes may be free cells, and a 25th free blocks; small shards get a little more.
-        let allowed = self.live_bytes / 25 + (128 << 10);
-        if self.page_bytes - self.live_bytes > allowed
+        // Only an empty chunk returns memory, so that comes first when memory is short.
+        if is_tight && self.evacuating.is_none() {
+            self.choose_chunk(TIGHT_HOLE_SHARE);
+        }
+        // Small shards get a little more.
+        let allowed = self.live_bytes / if is_tight { TIGHT_HOLE_SHARE } else { HOLE_SHARE } + (128 << 10);
+        if !(is_tight && self.evacuating.is_some())
+            && self.page_bytes - self.live_bytes > allowed
             && let Some(page) = self.sparse_page()
         {
             self.start_emptying(page);
             return;
         }
-        if self.evacuating.is_none() {
-            self.choose_chunk();
+        if !is_tight && self.evacuating.is_none() {
+            self.choose_chunk(HOLE_SHARE);
         }
         if let Some(number) = self.evacuating {
             let first = self.page_from(number * UNITS_PER_CHUNK as u32);
@@ -600,10 +610,10 @@ impl Arena {
     }
 
     /// Starts emptying the emptiest chunk for whose pages enough blocks are free in the others.
-    fn choose_chunk(&mut self) {
+    fn choose_chunk(&mut self, hole_share: u64) {
         let held = self.touched;
         let used = self.page_bytes / UNIT_BYTES as u64;
-        if held - used <= used / 25 + EVACUATE_FROM_UNITS {
+        if held - used <= used / hole_share + EVACUATE_FROM_UNITS {
             return;
         }
         let mut chunks: Vec<_> = (0u32..)

@@ -18,9 +18,9 @@ pub(crate) const MIN_STRIDE: usize = 32;
 /// Page orders in use: 8, 32 and 128 KiB.
 const ORDERS: usize = 3;
 
-/// The finest spacing of neighbouring strides, per order, as a divisor: larger pages have fewer classes, because each class may
+/// The finest spacing of neighbouring strides, per order, as a divisor: the largest pages have fewer classes, because each class may
 /// hold a page that is half empty.
-const SPACING: [usize; ORDERS] = [usize::MAX, 24, 16];
+const SPACING: [usize; ORDERS] = [usize::MAX, usize::MAX, 16];
 
 /// How many classes there are.
 pub(crate) const CLASSES: usize = build().1;

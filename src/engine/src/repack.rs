@@ -20,6 +20,7 @@ pub struct Repack {
     is_sparse: IsSparse,
     work_left: usize,
     moved: usize,
+    is_tight: bool,
 }
 
 impl Repack {
@@ -29,7 +30,18 @@ impl Repack {
             is_sparse,
             work_left: work,
             moved: 0,
+            is_tight: false,
         }
+    }
+
+    /// Sets whether the step also packs the few holes that an arena usually keeps, because their memory is needed.
+    #[must_use]
+    pub const fn tight(self, is_tight: bool) -> Self {
+        Self { is_tight, ..self }
+    }
+
+    pub(crate) const fn is_tight(&self) -> bool {
+        self.is_tight
     }
 
     /// Whether it has done its work.

@@ -34,7 +34,7 @@ impl Store {
     /// Continues a round of repacking until `step` is spent. It first finishes the packing that writes would otherwise
     /// do. All references are stale afterwards.
     pub(crate) fn repack(&mut self, step: &mut Repack) -> Progress {
-        while self.move_entry() {
+        while self.move_entry(step.is_tight()) {
             step.note_move(MOVE_BYTES);
             if step.is_spent() {
                 return Progress::More;
@@ -46,15 +46,15 @@ impl Store {
     #[cold]
     fn pack(&mut self) {
         for _ in 0..MOVES_PER_WRITE {
-            if !self.move_entry() {
+            if !self.move_entry(false) {
                 return;
             }
         }
     }
 
     /// Moves one entry out of a sparse page, or frees it if it is flushed. Returns `false` if the arena suggests none.
-    fn move_entry(&mut self) -> bool {
-        let Some(from) = self.entries.arena.next_to_move() else {
+    fn move_entry(&mut self, is_tight: bool) -> bool {
+        let Some(from) = self.entries.arena.next_to_move(is_tight) else {
             return false;
         };
         if self.free_if_flushed(from) {

@@ -630,3 +630,30 @@ fn dropped_entries_are_freed_in_steps_of_a_few_megabytes() {
         assert!((8..20).contains(&steps), "{steps} steps for values of {len} bytes");
     }
 }
+
+/// A cache that has evicted a little for lack of memory needs that memory back.
+#[test]
+fn tight_packing_returns_the_holes_that_usual_packing_leaves() {
+    let mut leader = Leader::new(ShardConfig {
+        budget_bytes: 256 << 20,
+        ..ShardConfig::default()
+    });
+    let keys = (0..100_000_u64).map(u64::to_le_bytes);
+    for key in keys.clone() {
+        assert!(matches!(leader.put(&key, &[7; 1_000], 0), Outcome::Applied { .. }));
+    }
+    for key in keys.step_by(16) {
+        leader.delete(&key);
+    }
+    let mut packed_bytes = |is_tight| {
+        while leader
+            .shard
+            .repack(&mut crate::Repack::new(|_| false, 1_024).tight(is_tight))
+            == Progress::More
+        {}
+        leader.shard.check();
+        leader.shard.stats().resident_bytes
+    };
+    let (usual, tight) = (packed_bytes(false), packed_bytes(true));
+    assert!(tight + (1 << 20) < usual, "{usual} bytes, and then {tight}");
+}
