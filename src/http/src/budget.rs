@@ -1,5 +1,6 @@
 //! The bound on the bytes of request and response bodies that are in memory, and each client's [share](generation_proto::shares) of it.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -26,24 +27,57 @@ enum Purpose {
     Watches,
 }
 
+/// The bodies' part of the node's memory. The server publishes what they hold, and the node what they may hold.
+#[derive(Debug)]
+pub(crate) struct NodeShare {
+    held_bytes: AtomicUsize,
+    limit_bytes: AtomicUsize,
+}
+
+impl Default for NodeShare {
+    fn default() -> Self {
+        Self {
+            held_bytes: AtomicUsize::new(0),
+            limit_bytes: AtomicUsize::new(usize::MAX),
+        }
+    }
+}
+
+impl NodeShare {
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.held_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_limit(&self, bytes: usize) {
+        self.limit_bytes.store(bytes, Ordering::Relaxed);
+    }
+}
+
 /// The shares of both purposes. Watches get at most half of the limit, so that unread ones leave room for requests.
 #[derive(Debug)]
 struct Accounts {
     limit: usize,
     bodies: Shares,
     watches: Shares,
+    node: Arc<NodeShare>,
 }
 
 impl Accounts {
-    /// The shares of one purpose, limited to what the other leaves and to `most_bytes`.
-    fn of(&mut self, purpose: Purpose, most_bytes: usize) -> &mut Shares {
+    /// Changes the shares of one purpose, which are limited to what the other leaves, to `most_bytes`, and to what the node has free.
+    fn change<T>(&mut self, purpose: Purpose, most_bytes: usize, change: impl FnOnce(&mut Shares) -> T) -> T {
         let half = self.limit / 2;
         let (taken, shares) = match purpose {
             Purpose::Bodies => (self.watches.used().min(half), &mut self.bodies),
             Purpose::Watches => (self.bodies.used().max(half), &mut self.watches),
         };
-        shares.set_limit(self.limit.saturating_sub(taken).min(most_bytes));
-        shares
+        let fitting = match purpose {
+            Purpose::Bodies => self.node.limit_bytes.load(Ordering::Relaxed),
+            Purpose::Watches => usize::MAX,
+        };
+        shares.set_limit(self.limit.saturating_sub(taken).min(fitting).min(most_bytes));
+        let result = change(shares);
+        self.node.held_bytes.store(self.bodies.used(), Ordering::Relaxed);
+        result
     }
 }
 
@@ -78,11 +112,17 @@ pub(crate) struct Upload {
 
 impl Pool {
     pub(crate) fn new(limit: usize) -> Arc<Self> {
+        Self::within(Arc::default(), limit)
+    }
+
+    /// A pool whose bodies also follow the node's free memory.
+    pub(crate) fn within(node: Arc<NodeShare>, limit: usize) -> Arc<Self> {
         Arc::new(Self {
             accounts: Mutex::new(Accounts {
                 limit,
                 bodies: Shares::new(limit),
                 watches: Shares::new(limit),
+                node,
             }),
             overdraft: Arc::new(Semaphore::new(1)),
         })
@@ -125,9 +165,7 @@ impl Budget {
         if len < CHUNK_BYTES {
             return self.try_charge(len).unwrap_or_default();
         }
-        lock(&self.pool.accounts)
-            .of(self.purpose, self.most_bytes)
-            .take(&self.holder, len);
+        lock(&self.pool.accounts).change(self.purpose, self.most_bytes, |shares| shares.take(&self.holder, len));
         Charge(Some((self.clone(), len)))
     }
 
@@ -136,10 +174,9 @@ impl Budget {
         if len < SMALL_BYTES {
             return Ok(Charge::default());
         }
-        if lock(&self.pool.accounts)
-            .of(self.purpose, self.most_bytes)
-            .try_take(&self.holder, len)
-        {
+        if lock(&self.pool.accounts).change(self.purpose, self.most_bytes, |shares| {
+            shares.try_take(&self.holder, len)
+        }) {
             return Ok(Charge(Some((self.clone(), len))));
         }
         let message =
@@ -176,9 +213,9 @@ impl Upload {
 impl Drop for Charge {
     fn drop(&mut self) {
         if let Some((budget, len)) = &self.0 {
-            lock(&budget.pool.accounts)
-                .of(budget.purpose, budget.most_bytes)
-                .give_back(&budget.holder, *len);
+            lock(&budget.pool.accounts).change(budget.purpose, budget.most_bytes, |shares| {
+                shares.give_back(&budget.holder, *len)
+            });
         }
     }
 }
@@ -223,5 +260,17 @@ mod tests {
         };
         futures_util::future::join_all((0..8).map(upload)).await;
         assert_eq!(budget.pool.used(), 0);
+    }
+
+    #[test]
+    fn bodies_follow_the_free_memory_of_the_node_and_one_always_passes() {
+        let node = Arc::<NodeShare>::default();
+        let budget = of(&Pool::within(Arc::clone(&node), 32 << 20), "a");
+        node.set_limit(1 << 20);
+        let first = budget.try_charge(2 << 20).unwrap();
+        assert_eq!(node.held_bytes(), 2 << 20);
+        assert!(budget.try_charge(1 << 20).is_err());
+        drop(first);
+        assert_eq!(node.held_bytes(), 0);
     }
 }

@@ -15,6 +15,7 @@ use generation_proto::{Decoder, Frame, Reply, Request, Side, Status};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
 use crate::backend::{Backend, CONSUMED_STEP_BYTES, Closed, Credentials, FromCore, MAX_PENDING, ToCore};
+use crate::budget::NodeShare;
 use crate::error::ApiError;
 use crate::routing::SharedRouting;
 
@@ -78,6 +79,7 @@ impl Answer {
 pub struct Mailbox {
     threads: Vec<mpsc::UnboundedSender<Vec<FromCore>>>,
     routing: Arc<SharedRouting>,
+    pub(crate) memory: Arc<NodeShare>,
 }
 
 /// One thread's end of the [`Mailbox`].
@@ -90,6 +92,7 @@ impl Mailbox {
             Self {
                 threads,
                 routing: Arc::default(),
+                memory: Arc::default(),
             },
             receivers,
         )
@@ -98,6 +101,16 @@ impl Mailbox {
     /// Tells the server how the node treats the databases. It never blocks.
     pub fn set_routing(&self, routing: &Routing) {
         self.routing.set(routing);
+    }
+
+    /// The bytes of the bodies that the server holds.
+    pub fn buffered_bytes(&self) -> usize {
+        self.memory.held_bytes()
+    }
+
+    /// Tells the server how many it may hold for the node's free memory. It never blocks.
+    pub fn limit_buffers(&self, bytes: usize) {
+        self.memory.set_limit(bytes);
     }
 
     /// Delivers the messages of one turn. It never blocks.

@@ -123,7 +123,13 @@ impl Server {
         };
         let handles: Vec<_> = self.threads.iter().enumerate().map(exchange).collect();
         let (first, max_connections) = (handles[0].0.clone(), self.config.max_connections);
-        let state = AppState::new(self.config, node, Arc::clone(backend), Arc::clone(&handles[0].1));
+        let state = AppState::new(
+            self.config,
+            node,
+            Arc::clone(backend),
+            Arc::clone(&handles[0].1),
+            &self.mailbox,
+        );
         let (stop, stopped) = watch::channel(false);
         let acceptor = Acceptor {
             state: state.clone(),

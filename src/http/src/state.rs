@@ -22,7 +22,7 @@ use crate::caller::Caller;
 use crate::collector::Collector;
 use crate::error::ApiError;
 use crate::permits::Tenant;
-use crate::pipe::{Exchange, Pipe, lock};
+use crate::pipe::{Exchange, Mailbox, Pipe, lock};
 use crate::watchers::{Lease, Watchers};
 
 /// How long a copy of the cluster map is used while no reply shows that it is outdated.
@@ -159,9 +159,15 @@ struct Shared {
 }
 
 impl AppState {
-    pub(crate) fn new(config: Config, node: NodeInfo, backend: Arc<dyn Backend>, exchange: Arc<Exchange>) -> Self {
+    pub(crate) fn new(
+        config: Config,
+        node: NodeInfo,
+        backend: Arc<dyn Backend>,
+        exchange: Arc<Exchange>,
+        mailbox: &Mailbox,
+    ) -> Self {
         Self(Arc::new(Shared {
-            budget: Pool::new(config.buffer_bytes),
+            budget: Pool::within(Arc::clone(&mailbox.memory), config.buffer_bytes),
             public_budget: Pool::new(config.buffer_bytes),
             watchers: Watchers::new(),
             config,

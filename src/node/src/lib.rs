@@ -34,7 +34,7 @@ pub use generation_env::types::config::{
 pub use generation_env::types::databases::{DatabasesConfig, Standing};
 pub use generation_env::types::fitness::{DiskFault, DiskState, Fitness};
 pub use generation_env::types::identity::{Authorize, Credentials, Identity, Role};
-pub use generation_env::types::memory::{MemoryBound, MemoryProbe};
+pub use generation_env::types::memory::{MemoryBound, MemoryProbe, Reserve};
 pub use generation_env::types::mesh::{Agreed, Led};
 pub use generation_env::types::paths::{CONTROLLER_DIRECTORY, RECORDS_FILE, REMOVED_CORE_PREFIX};
 pub use generation_env::types::progress::{StartProgress, Work};

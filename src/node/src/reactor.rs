@@ -619,6 +619,7 @@ impl Core {
             return;
         };
         let held = self.connections.buffered_bytes() + self.redis.as_deref().map_or(0, RedisFrontend::buffered_bytes);
+        let held = held + self.pipes.as_ref().map_or(0, Pipes::buffered_bytes);
         // The kernel's buffers drain like the front ends' own. One core counts them for the node.
         let probe = caps.memory_probe.filter(|_| self.env.core() == 0);
         let held = held + probe.map_or(0, |probe| (probe.socket_bytes)() as usize);

@@ -57,6 +57,7 @@ mod tasks;
 mod tests;
 mod transfer;
 mod uploads;
+mod waiters;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;

@@ -266,6 +266,14 @@ impl Bridge for Queues {
         self.possible_bytes.store(possible_bytes, Ordering::Relaxed);
         self.wanted_bytes.swap(0, Ordering::Relaxed)
     }
+
+    fn buffered_bytes(&self) -> usize {
+        self.mailbox.buffered_bytes()
+    }
+
+    fn limit_buffers(&self, bytes: usize) {
+        self.mailbox.limit_buffers(bytes);
+    }
 }
 
 /// The HTTP server's side.

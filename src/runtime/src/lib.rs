@@ -15,4 +15,5 @@ pub mod layout;
 mod memory_thread;
 pub mod net;
 pub mod node;
+mod program_pages;
 pub mod redis;

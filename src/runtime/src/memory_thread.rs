@@ -36,6 +36,7 @@ enum Request {
     /// Purges at once, and then drops the sender.
     Purge(SyncSender<()>),
     Collapse(PlainChunk),
+    UnmapProgram,
 }
 
 /// Starts the thread, unless it runs. The caller must not be pinned, because the thread inherits its processors.
@@ -63,6 +64,11 @@ pub(crate) fn note_activity() {
 /// Has a chunk collapsed, unless too many wait.
 pub(crate) fn collapse(chunk: PlainChunk) {
     send(Request::Collapse(chunk));
+}
+
+/// Has the [pages of the program](crate::program_pages) unmapped.
+pub(crate) fn unmap_program() {
+    send(Request::UnmapProgram);
 }
 
 /// Has free memory returned to the system at once, and waits briefly for that.
@@ -104,6 +110,11 @@ fn run(requests: &Receiver<Request>) {
                 drop(done);
             }
             Some(Request::Collapse(chunk)) => chunk.collapse(),
+            Some(Request::UnmapProgram) => {
+                if let Err(error) = crate::program_pages::unmap() {
+                    tracing::debug!(%error, "cannot unmap the unused pages of the program");
+                }
+            }
         }
     }
 }

@@ -760,6 +760,7 @@ fn node_limits(config: &Config, cores: u16) -> NodeLimits {
             resident_bytes: generation_host::process::resident_bytes,
             socket_bytes: crate::net::buffers::held_bytes,
             release: crate::memory_thread::release,
+            unmap_program: crate::memory_thread::unmap_program,
         }),
         ..config.memory_limits(cores)
     }

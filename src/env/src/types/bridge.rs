@@ -100,4 +100,12 @@ pub trait Bridge: Send + Sync {
     fn follow_pool(&self, _free_bytes: usize, _possible_bytes: usize) -> usize {
         0
     }
+
+    /// The bytes of requests and replies that the front end holds.
+    fn buffered_bytes(&self) -> usize {
+        0
+    }
+
+    /// Sets how many it may hold for the node's free memory. Core 0 calls it at each reading of its pool.
+    fn limit_buffers(&self, _bytes: usize) {}
 }

@@ -2,16 +2,20 @@
 
 mod claims;
 mod limit;
+mod lines;
 mod loan;
 mod pool;
+mod signals;
 
 use std::cell::Cell;
 use std::rc::Rc;
 
 pub use self::claims::{Claim, Claims, Holding, SnapshotLoad, StartingCore};
 pub use self::limit::{Footprint, MemoryBound};
+pub use self::lines::Reserve;
 pub use self::loan::Lender;
-pub use self::pool::{Holdings, MemoryProbe, Pool, PoolSignals, Room};
+pub use self::pool::{Holdings, MemoryProbe, Pool, Room, WriteRoom};
+pub use self::signals::PoolSignals;
 
 /// The sum of the [`Charge`]s on it. Clones are the same gauge.
 #[derive(Debug, Clone, Default)]

@@ -96,6 +96,7 @@ impl Config {
         Footprint {
             cores,
             has_logs_in_memory: self.durability == Durability::Memory && self.is_replicated(),
+            is_cache: self.is_cache(),
         }
     }
 
@@ -200,7 +201,7 @@ impl Config {
             )
         } else {
             let unit = if cores == 1 { "core" } else { "cores" };
-            (self.footprint(cores).needed_bytes(16 * MIB), format!("{cores} {unit}"))
+            (self.footprint(cores).least_limit_bytes(), format!("{cores} {unit}"))
         };
         if limit < least {
             return wrong(
@@ -324,6 +325,22 @@ mod tests {
             [4, 4, 2]
         );
         assert_eq!(mib("memory.limit = '256MiB'\nnetwork.socket_buffer = '8MiB'"), 8);
+    }
+
+    #[test]
+    fn a_cache_takes_a_lower_limit_than_a_store() {
+        let node = |durability, mib| {
+            let mut config = parse(&format!("cores = 1\nmemory.limit = '{mib}MiB'"));
+            config.durability = durability;
+            config.validate_limit(1).ok()?;
+            assert_eq!(config.memory_warning(1, u64::MAX), None);
+            Some(config.budget_bytes(1) / MIB)
+        };
+        let limits = [127, 128, 216, 217, 512];
+        let of_cache = limits.map(|mib| node(Durability::Cache, mib));
+        assert_eq!(of_cache, [None, Some(16), Some(16), Some(16), Some(210)]);
+        let of_store = limits.map(|mib| node(Durability::Sync, mib));
+        assert_eq!(of_store, [None, None, None, Some(16), Some(210)]);
     }
 
     #[test]

@@ -15,7 +15,7 @@ use crate::error::ApiError;
 use crate::state::AppState;
 
 /// How long a body waits for memory.
-const MEMORY_WAIT: Duration = Duration::from_secs(2);
+pub(super) const MEMORY_WAIT: Duration = Duration::from_secs(2);
 
 /// The most by which a body's room grows at once, and so is ahead of the bytes that have arrived.
 const STEP_BYTES: usize = 1 << 20;

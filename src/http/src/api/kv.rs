@@ -20,6 +20,7 @@ use super::params::{
     self, BASE64, CONSISTENCY, DATABASE, KEY, KEY_B64, Kind, Param, Query, SESSION_TOKEN, TIMEOUT, TTL,
 };
 use super::row::{self, Row};
+use crate::budget::SMALL_BYTES;
 use crate::caller::Caller;
 use crate::error::{ApiError, ErrorBody};
 use crate::pipe::Answer;
@@ -165,6 +166,14 @@ pub(super) async fn get(State(state): State<AppState>, caller: Caller, request: 
         ..options
     };
     let mut answer = caller.call(Operation::Get { key: &key }, options).await?;
+    let (len, mut reserved) = (answer.reply().body.len(), None);
+    if len >= SMALL_BYTES && parts.method != Method::HEAD && state.budget(&caller).try_charge(len).is_err() {
+        // The value is not held while it waits for room.
+        drop(answer);
+        let deadline = tokio::time::Instant::now() + body::MEMORY_WAIT;
+        reserved = Some(state.budget(&caller).reserve(len, deadline).await?);
+        answer = caller.call(Operation::Get { key: &key }, options).await?;
+    }
     // `HEAD` asks whether the key exists, which a failure does not tell.
     if parts.method != Method::HEAD {
         answer = answer.or_failure_miss();
@@ -178,10 +187,8 @@ pub(super) async fn get(State(state): State<AppState>, caller: Caller, request: 
     } else if preconditions.excludes(reply.meta.version) {
         StatusCode::NOT_MODIFIED.into_response()
     } else {
-        if parts.method != Method::HEAD {
-            // The connection counts the value from here on.
-            state.budget(&caller).try_charge(reply.body.len())?;
-        }
+        // The connection counts the value from here on.
+        drop(reserved);
         answer.body().into_response()
     };
     let headers = response.headers_mut();

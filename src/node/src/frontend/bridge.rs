@@ -27,6 +27,9 @@ const MESSAGES_PER_TURN: usize = 512;
 /// The most requests that one pipe submits before the next pipe is served.
 const REQUESTS_PER_PIPE: usize = 16;
 
+/// The bytes that the threads may hold however empty the pool is.
+const LEAST_BUFFER_BYTES: usize = 4 << 20;
+
 #[derive(Debug)]
 struct Pipe {
     client: ClientId,
@@ -106,10 +109,24 @@ impl Pipes {
         }
     }
 
+    /// The bytes that the threads hold, which count in the pool of core 0.
+    pub(crate) fn buffered_bytes(&self) -> usize {
+        if self.core == 0 {
+            self.bridge.buffered_bytes()
+        } else {
+            0
+        }
+    }
+
     /// Passes a reading of the pool on to the threads, and tells the pool if one of their requests lacks memory.
     pub(crate) fn follow_pool(&self, room: &Room, pool: &mut Pool) {
-        if self.bridge.follow_pool(room.node_bytes, room.possible_bytes) > 0 {
-            pool.note_shortage();
+        pool.note_demand(self.bridge.follow_pool(room.node_bytes, room.possible_bytes) as u64);
+        if self.core == 0 {
+            let held_bytes = self.bridge.buffered_bytes();
+            let fitting = room.admits(held_bytes, LEAST_BUFFER_BYTES, usize::MAX);
+            // They serve all cores, so they get half of what the node has free.
+            let of_node = (room.free_bytes > 0).then(|| held_bytes + room.node_bytes / 2);
+            self.bridge.limit_buffers(fitting.max(of_node.unwrap_or(0)));
         }
     }
 

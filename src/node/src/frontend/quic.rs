@@ -479,7 +479,8 @@ impl Connections {
     /// Frees memory when incomplete requests exceed their limit and this stream has a long one.
     ///
     /// The identity that holds the most bytes loses one long request, which is answered `Busy`. If this stream belongs to that identity,
-    /// its own request is dropped. Otherwise the identity's longest request is.
+    /// its own request is dropped, unless that has come furthest: then the next longest is, so that one of them always completes. If the
+    /// stream belongs to another identity, the longest request is dropped.
     #[cold]
     fn shed(&mut self, cx: &mut Context<'_>, channel: ChannelRef) {
         let Some(own) = stream(&mut self.streams, channel).filter(|stream| stream.unfinished >= LONG_BYTES) else {
@@ -496,11 +497,13 @@ impl Connections {
             return;
         };
         let connections = || heaviest.connections.iter().map(|(_, connection)| connection);
-        let longest = connections()
+        let longest_other = connections()
             .flat_map(|connection| connection.streams.iter().copied())
+            .filter(|other| *other != channel && unfinished(other) >= LONG_BYTES)
             .max_by_key(unfinished);
         let is_own = connections().any(|connection| connection.key == key);
-        let Some(channel) = longest.map(|longest| if is_own { channel } else { longest }) else {
+        let victim = longest_other.filter(|other| !is_own || unfinished(other) < unfinished(&channel));
+        let Some(channel) = victim.or(is_own.then_some(channel)) else {
             return;
         };
         let long = stream(&mut self.streams, channel).filter(|stream| stream.unfinished >= LONG_BYTES);

@@ -294,6 +294,7 @@ impl RedisFrontend {
         if gateway.take_shortage() {
             pool.note_shortage();
         }
+        pool.note_demand(gateway.take_demand() as u64);
         permits.set_limit(room.count_limit(
             permits.used(),
             CONNECTION_BYTES,

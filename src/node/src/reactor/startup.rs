@@ -369,7 +369,11 @@ async fn read_back(
 fn spare_memory(config: &CoreConfig) -> Box<dyn Fn() -> bool> {
     let limits = config.node_limits.clone();
     Box::new(move || {
-        let spare_until = || limits.memory_bound.spare_until_bytes(limits.claims.budget_bytes());
+        let spare_until = || {
+            limits
+                .memory_bound
+                .spare_until_bytes(limits.claims.budget_bytes(), limits.pool_signals.reserve())
+        };
         limits
             .memory_probe
             .is_none_or(|probe| (probe.resident_bytes)() < spare_until())

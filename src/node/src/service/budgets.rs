@@ -7,6 +7,7 @@
 //! passes on the coordinator's terms, and has the writes released.
 
 mod account;
+mod write_gate;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -18,6 +19,7 @@ use generation_env::types::origin::Origin;
 use generation_placement::budget::{COORDINATOR_TIMEOUT_MS, Notice, Usage};
 
 use self::account::Account;
+use self::write_gate::WriteGate;
 use super::batcher::Batch;
 use super::inbox::Moment;
 use super::replies::Replies;
@@ -43,6 +45,7 @@ pub(crate) struct Budgets {
     pub(super) released: Vec<(u16, Held)>,
     /// Until when the coordinator's last notice that replicas are being moved counts.
     rebalancing_until: Option<Instant>,
+    pub(super) write_gate: WriteGate,
 }
 
 impl Budgets {
@@ -103,7 +106,14 @@ impl Budgets {
             return;
         }
         let Some(room) = member.room() else { return };
-        let demand = waiting::demand(batch);
+        let mut demand = waiting::demand(batch);
+        if self.write_gate.checks(demand.largest_bytes) {
+            self.write_gate.screen(shard, batch, replies, now);
+            if batch.operations.is_empty() {
+                return;
+            }
+            demand = waiting::demand(batch);
+        }
         if room.used_bytes + demand.bytes <= room.budget_bytes && self.borrowing.is_empty() {
             return;
         }

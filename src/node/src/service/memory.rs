@@ -56,15 +56,15 @@ impl Service {
         let context = self.shards.context();
         let (logs, copies) = context.map_or((0, 0), |context| context.shards.memory_bytes());
         let history = self.watches.histories().used();
-        let passing = frontend_bytes + self.replies.buffered_bytes() + logs + copies + history;
+        let buffers = frontend_bytes + self.replies.buffered_bytes() + logs + copies;
         let budget_bytes = self.shards.node_budget();
-        let mut room = pool.read(now, budget_bytes, || {
+        let mut room = pool.read(now, budget_bytes, buffers as u64, || {
             caps.claims.set_budget(self.shards.budget_with_spare());
             let members = self.shards.members_mut().iter_mut();
             let stats = members.filter_map(|member| member.with(|shard| shard.stats()));
             Holdings {
                 entry_bytes: stats.map(|held| held.resident_bytes - held.snapshot_bytes).sum(),
-                passing_bytes: passing as u64,
+                passing_bytes: (buffers + history) as u64,
             }
         });
         room.node_bytes = available_bytes(&room, history, usize::from(self.router.cores()));
@@ -87,7 +87,10 @@ impl Service {
             _ => caps.key_bytes,
         };
         self.clients.openings.follow_pool(&room);
-        self.replies.follow_pool(&room, caps);
+        self.replies.follow_pool(&room, caps, now);
+        self.budgets.write_gate.follow_pool(room.writes);
+        pool.note_demand(self.budgets.write_gate.take_demand());
+        self.packer.set_tight(room.is_reclaiming);
         self.watches.follow_pool(&room, caps);
         self.procedures.follow_pool(&room);
         if self.procedures.runner().take_shortage() {
@@ -102,6 +105,8 @@ impl Service {
 
 #[cfg(test)]
 mod tests {
+    use generation_env::types::memory::WriteRoom;
+
     use super::*;
 
     /// A reading of one of two cores, each of which may overdraw 22 MiB.
@@ -112,6 +117,8 @@ mod tests {
             lasting_bytes: 0,
             node_bytes: 2 * usize::try_from(free_mib << 20).unwrap_or(0),
             possible_bytes: 0,
+            writes: WriteRoom::Unchecked,
+            is_reclaiming: false,
         }
     }
 

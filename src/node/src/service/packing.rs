@@ -29,6 +29,8 @@ pub(super) struct Packer {
     /// The round under way: how it asks the allocator, and the shard that it has reached.
     round: Option<(IsSparse, usize)>,
     is_due: bool,
+    /// Memory is short, so the rounds leave fewer holes.
+    is_tight: bool,
     /// The last tick's steps have not been enough.
     is_behind: bool,
     /// The steps that this tick has taken, and has left.
@@ -75,6 +77,12 @@ impl Packer {
         }
     }
 
+    /// Sets whether memory is short. A round follows when it becomes so.
+    pub(super) const fn set_tight(&mut self, is_tight: bool) {
+        self.is_due |= is_tight && !self.is_tight;
+        self.is_tight = is_tight;
+    }
+
     /// Whether this tick allows another step.
     #[inline]
     pub(super) const fn has_work(&self) -> bool {
@@ -118,7 +126,7 @@ impl Packer {
             self.steps_left = 0;
             return;
         };
-        let mut step = Repack::new(*is_sparse, STEP_WORK);
+        let mut step = Repack::new(*is_sparse, STEP_WORK).tight(self.is_tight);
         while !step.is_spent()
             && let Some(member) = shards.members_mut().get_mut(*place)
         {

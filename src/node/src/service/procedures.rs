@@ -472,7 +472,11 @@ impl Procedures {
             spare: &mut self.spare,
             work: self.turn_work,
             basis: Basis::new(member.leading_term(), member.mishaps()),
-            throttled: member.group().and_then(|group| group.refuses_bulk(now)),
+            throttled: if cx.budgets.write_gate.is_closed() {
+                Some(Refused::Evicting)
+            } else {
+                member.group().and_then(|group| group.refuses_bulk(now))
+            },
         };
         member.with_page(|page| {
             turn.tools.terms.max_bytes = page.max_bytes;

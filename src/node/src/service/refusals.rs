@@ -75,6 +75,10 @@ impl Replies {
                 let message = "writes fill the journal faster than snapshots free it, or than a replica catches up: retry, or give the journal more disk space (`journal.size`)";
                 return self.retry_after(shard, origin, wait, message);
             }
+            Refused::Evicting => {
+                let message = "the node is evicting entries to stay within `memory.limit`: retry";
+                return self.retry_after(shard, origin, MEMORY_RETRY, message);
+            }
             Refused::Memory => {
                 let message = "writes arrive faster than the log is replicated and snapshotted: retry, or give it more memory (`limits.log`)";
                 return self.retry_after(shard, origin, MEMORY_RETRY, message);

@@ -15,6 +15,7 @@
 //! - A ticket exists from when a request is sent to another core until its last reply arrives. The other core always sends that reply.
 //! - A multi-key request is answered when its last result has arrived, with the results in the order of its keys.
 
+mod overdraft;
 mod paged;
 
 use std::collections::VecDeque;
@@ -35,6 +36,7 @@ use generation_proto::{Frame, Opcode, Reply, ReplyMeta, ReplyOptions, Status, sh
 use generation_redis::Submission;
 use slab::Slab;
 
+use self::overdraft::Overdraft;
 use super::accounts::{Account, Claim, Load};
 use super::channels::{Channels, Room, Size};
 use super::outcome;
@@ -118,6 +120,7 @@ pub(super) struct Replies {
     /// The limit on unread replies, which all identities share. Below `uncontended_bytes`, no read is refused.
     waiting_bytes: usize,
     uncontended_bytes: usize,
+    overdraft: Overdraft,
     retry_after_ms: u32,
     /// Requests that one other core may be executing for this one.
     forward_limit: usize,
@@ -153,12 +156,15 @@ impl Replies {
     }
 
     /// Adjusts the limits to a new measurement of free memory. An identity without unread replies can get one even if no memory is free.
-    pub(super) fn follow_pool(&mut self, room: &memory::Room, caps: &NodeLimits) {
+    pub(super) fn follow_pool(&mut self, room: &memory::Room, caps: &NodeLimits, now: Instant) {
         const LEAST_BYTES: usize = 1 << 20;
         let held = self.channels.unread() + self.gathered;
         let cap = (2 * caps.unread_bytes).max(self.reply_bytes + FRAME_OVERHEAD);
         self.waiting_bytes = room.admits(held, held + LEAST_BYTES, cap);
         self.uncontended_bytes = shares::uncontended(self.waiting_bytes);
+        // Above two frames, the front end closes the connections that do not read.
+        let is_open = held <= 2 * (self.reply_bytes + FRAME_OVERHEAD) && self.waiting_bytes < cap;
+        self.overdraft.renew(is_open, &self.channels, now);
         self.forward_limit_bytes = room.admits(self.forwarded_bytes, LEAST_BYTES, caps.forwarded_bytes);
     }
 
@@ -176,6 +182,7 @@ impl Replies {
             forwarded_reply_bytes: limits.forwarded_reply_bytes,
             waiting_bytes: limits.unread_bytes * 2,
             uncontended_bytes: shares::uncontended(limits.unread_bytes * 2),
+            overdraft: Overdraft::default(),
             retry_after_ms: u32::try_from(limits.retry_after.as_millis()).unwrap_or(u32::MAX),
             ticket_bytes: Vec::new(),
             forwarded_bytes: 0,
@@ -333,7 +340,10 @@ impl Replies {
         let (limit, used) = (self.waiting_bytes, self.channels.unread() + self.gathered);
         match long {
             0 => held == 0 || shares::admits(limit + limit / 8, used, held, 0),
-            _ => shares::admits(limit, used, held, long),
+            _ => {
+                shares::admits(limit, used, held, long)
+                    || (gathered == 0 && channel.is_some_and(|channel| self.overdraft.take(channel, &self.channels)))
+            }
         }
     }
 

@@ -42,6 +42,7 @@ use super::requests::overtakers::Overtakers;
 use super::route::legacy::Split;
 use super::shared::{LegacyProcedure, Shared};
 use super::tasks::Advance;
+use super::waiters::Need;
 use crate::parser::{ParseLimits, Parser, Remainder};
 use crate::procedure::query::is_long;
 use crate::scheduler::{Call, Carrier, ConnectionId, Ending, Numbering, Owner, Target};
@@ -450,6 +451,10 @@ impl Connection {
         }
         if self.is_broken {
             self.pipeline.output = Vec::new();
+            // Its client has gone, and must not keep others waiting.
+            if self.awaits_memory {
+                self.end();
+            }
         }
         self.pipeline.compact();
         let first = self.pipeline.seqs().start;
@@ -457,7 +462,9 @@ impl Connection {
             Some(State::Lost) => self.end(),
             Some(State::Parts(_)) if self.is_broken => self.end(),
             Some(State::Parts(_)) => self.advance_parts(first, shared),
-            Some(State::Held(_)) if !self.awaits_memory && self.unsent() <= shared.pressure.output_bytes => {
+            Some(State::Held(_) | State::HeldProcedure(_))
+                if !self.awaits_memory && self.unsent() <= shared.pressure.output_bytes =>
+            {
                 self.start(first, shared);
             }
             _ => {}
@@ -623,7 +630,7 @@ impl Connection {
         self.pipeline.len() == 0 && self.pending == 0
     }
 
-    fn unsent(&self) -> usize {
+    pub(super) fn unsent(&self) -> usize {
         self.pipeline.output.len() + self.sending + self.backlog.as_ref().map_or(0, |backlog| backlog.len())
     }
 
@@ -732,8 +739,8 @@ impl Connection {
                 return self.repeat(seq, request, has_room, shared);
             }
             let len = reply.body.len();
-            if len >= LONG_REPLY_BYTES && !shared.pressure.admits_reply(self.client.identity.as_deref(), len) {
-                self.await_memory(len, shared);
+            if len >= LONG_REPLY_BYTES && !self.admits_reply(len, shared) {
+                self.await_memory(Need::Reply, len, shared);
                 return self.repeat(seq, request, false, shared);
             }
             if self.pipeline.blocker(entry).is_some() {

@@ -71,7 +71,7 @@ impl Intake {
         }
         let checked = check_memory(len_bytes, needed_bytes, shared.pressure.node_free_bytes);
         if checked.is_err() && needed_bytes <= shared.pressure.node_possible_bytes {
-            shared.pressure.has_refused = true;
+            shared.pressure.note_demand(needed_bytes);
             // A connection that already had the turn may hold more than one without it may.
             if is_new && shared.now < since + MEMORY_WAIT {
                 shared.long_turn.take_if(|holder| *holder == id);

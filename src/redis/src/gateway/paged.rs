@@ -11,11 +11,25 @@ impl Gateway {
     /// Like [`Gateway::replied`], for a reply whose body is `value`.
     pub fn replied_paged(&mut self, head: &Reply<'_>, value: &dyn LongString) {
         let len = value.len_bytes();
-        if !self.take_value(head, len, |out| put_long_bulk(out, value)) {
+        if !self.take_value(head, len, |out| put_long_bulk(out, value)) && !self.drop_value(head, len) {
             let mut body = Vec::new();
             value.read(0..len, &mut body);
             self.end_call(&Reply { body: &body, ..*head });
         }
+    }
+
+    /// Has a read repeated later without copying its string of `len` bytes, if there is no room for that. Returns whether it has.
+    fn drop_value(&mut self, head: &Reply<'_>, len: usize) -> bool {
+        if (head.opcode, head.meta.status) == (Opcode::Get.code(), Status::Ok.code())
+            && let (Carrier::Redis(id), Owner::Entry(seq)) = self.shared.scheduler.owner_of(head)
+            && self.connections[id].drops_value(seq, head, &self.shared)
+        {
+            let call = self.shared.scheduler.end_read(head);
+            self.connections[id].drop_value(seq, call.request, len, &mut self.shared);
+            self.touch(id);
+            return true;
+        }
+        false
     }
 
     /// Answers an entry with the string of `len` bytes that `put` appends, if that is all there is to do for a reply.

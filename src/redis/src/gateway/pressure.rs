@@ -3,19 +3,20 @@
 //! | the pool | what happens |
 //! |---|---|
 //! | shrinks | Each connection's limits for unread replies and unanswered commands shrink with it, so those that hold the most wait. |
-//! | is empty | The identity that holds the most waits with its long replies, and sends one long command at a time. |
+//! | is empty | Long replies [wait](super::waiters), and the identity that holds the most sends one long command at a time. |
 //! | keeps one waiting | Connections that hold memory and make no progress are closed. |
 //! | is overdrawn | That identity loses its largest connections. |
 //!
-//! The connections also have a cap. From half of it, long commands [wait for their turn](super::uploads). Commands that make progress
+//! The connections also have a cap. From half of it, or of what the pool admits, long commands [wait for their turn](super::uploads). Commands that make progress
 //! may exceed it as far as the pool allows, because each connection is read from once before its command is known.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::Gateway;
 use super::uploads::Uploads;
+use super::waiters::{Need, ReplyRoom, Waiters};
 use crate::rows::{COPIES, LEAST_ROOM_BYTES};
 use crate::scheduler::ConnectionId;
 
@@ -64,15 +65,6 @@ pub struct Memory {
     pub node_possible_bytes: usize,
 }
 
-/// A connection that waits for room.
-#[derive(Debug)]
-struct Waiter {
-    id: ConnectionId,
-    /// What it will take, in bytes.
-    len: usize,
-    since: Instant,
-}
-
 /// The memory limits of a core's connections, and their shared pool.
 #[derive(Debug)]
 pub(super) struct Pressure {
@@ -102,15 +94,17 @@ pub(super) struct Pressure {
     pub(super) node_free_bytes: usize,
     /// The most that it could free.
     pub(super) node_possible_bytes: usize,
-    /// A command has been refused or held back for lack of free memory.
+    /// Work of unknown size has been refused for lack of free memory.
     pub(super) has_refused: bool,
-    /// What long replies may take until the next reading.
-    room_bytes: usize,
+    /// The most free memory that a command has waited for, in bytes.
+    demand_bytes: usize,
+    /// Bytes of all connections from which they are congested.
+    congested_bytes: usize,
     /// While the pool is empty: a ranking of the identities.
     shortage: Option<Shortage>,
     /// The connection that goes on with its long command meanwhile.
     uploader: Option<ConnectionId>,
-    waiters: VecDeque<Waiter>,
+    pub(super) waiters: Waiters,
     next_ranking: Option<Instant>,
 }
 
@@ -138,10 +132,11 @@ impl Pressure {
             node_free_bytes: usize::MAX,
             node_possible_bytes: 0,
             has_refused: false,
-            room_bytes: usize::MAX,
+            demand_bytes: 0,
+            congested_bytes: usize::MAX,
             shortage: None,
             uploader: None,
-            waiters: VecDeque::new(),
+            waiters: Waiters::default(),
             next_ranking: None,
         }
     }
@@ -151,7 +146,7 @@ impl Pressure {
     #[inline]
     pub(super) fn follow_buffers(&mut self, buffered_bytes: usize) {
         self.output_bytes = self.pooled_output_bytes;
-        self.is_congested = buffered_bytes > self.tolerated_bytes / 2;
+        self.is_congested = buffered_bytes > self.congested_bytes.min(self.tolerated_bytes / 2);
         if self.is_congested {
             (self.output_bytes, self.paces_uploads) = (self.output_bytes.min(CONGESTED_OUTPUT_BYTES), true);
         }
@@ -187,11 +182,10 @@ impl Pressure {
         self.shortage.is_some()
     }
 
-    /// Takes room for a long reply. The last one that fits may be of any length.
-    pub(super) fn admits_reply(&mut self, identity: Option<&str>, len: usize) -> bool {
-        let has_room = self.room_bytes > 0 || (self.is_short() && !self.is_heaviest(identity));
-        self.room_bytes = self.room_bytes.saturating_sub(len);
-        has_room
+    /// Takes room for a long reply, if there is any.
+    pub(super) fn admits_reply(&mut self, identity: Option<&str>, id: ConnectionId, len: usize) -> bool {
+        let is_light = self.is_light(identity);
+        self.waiters.admits(id, len, is_light)
     }
 
     /// Whether a connection may go on with a long command.
@@ -204,24 +198,27 @@ impl Pressure {
         self.uploader.take_if(|uploader| *uploader == id);
     }
 
-    /// Puts a connection in line for `len` bytes.
-    pub(super) fn wait(&mut self, id: ConnectionId, len: usize, since: Instant) {
-        self.waiters.push_back(Waiter { id, len, since });
-    }
-
     /// Forgets a connection that was `waiting` or not.
     pub(super) fn forget(&mut self, id: ConnectionId, is_waiting: bool) {
         self.end_upload(id);
         self.uploads.remove(id);
-        if is_waiting {
-            self.waiters.retain(|waiter| waiter.id != id);
-        }
+        self.waiters.remove(id, is_waiting);
     }
 
     /// When the core should read its pool again, at the latest.
     #[inline]
     pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
-        (!self.waiters.is_empty()).then(|| now + RETRY)
+        self.waiters.oldest().map(|_| now + RETRY)
+    }
+
+    /// Notes that a command waits for so many bytes of free memory.
+    pub(super) fn note_demand(&mut self, bytes: usize) {
+        self.demand_bytes = self.demand_bytes.max(bytes);
+    }
+
+    /// Whether the pool is short because of another identity.
+    fn is_light(&self, identity: Option<&str>) -> bool {
+        self.is_short() && !self.is_heaviest(identity)
     }
 
     fn is_heaviest(&self, identity: Option<&str>) -> bool {
@@ -236,7 +233,12 @@ impl Gateway {
         self.buffered
     }
 
-    /// Whether a command has been refused or held back for lack of free memory since the last call.
+    /// The most free memory that a command has waited for since the last call, in bytes.
+    pub const fn take_demand(&mut self) -> usize {
+        std::mem::replace(&mut self.shared.pressure.demand_bytes, 0)
+    }
+
+    /// Whether work of unknown size has been refused for lack of free memory since the last call.
     pub const fn take_shortage(&mut self) -> bool {
         std::mem::replace(&mut self.shared.pressure.has_refused, false)
     }
@@ -244,7 +246,8 @@ impl Gateway {
     /// Follows a reading of the core's pool. A gateway that gets none has only its configured limits.
     pub fn follow_pool(&mut self, memory: Memory) {
         let (now, pressure) = (self.shared.now, &mut self.shared.pressure);
-        let room = memory.admitted_bytes.max(LEAST_BYTES).saturating_sub(self.buffered);
+        let admitted = memory.admitted_bytes.max(LEAST_BYTES);
+        let room = admitted.saturating_sub(self.buffered);
         let each = (room / 2).max(LEAST_CONNECTION_BYTES);
         pressure.pooled_output_bytes = each.min(self.shared.config.max_output_bytes);
         pressure.arguments = (memory.node_free_bytes / ARGUMENT_BYTES).clamp(LEAST_ARGUMENTS, MAX_ARGUMENTS);
@@ -255,16 +258,14 @@ impl Gateway {
         pressure.pool_bytes = memory.tolerated_bytes.max(least);
         pressure.tolerated_bytes = pressure.pool_bytes.min(self.shared.node.buffer_bytes);
         pressure.closing_bytes = pressure.tolerated_bytes;
-        (pressure.room_bytes, pressure.node_free_bytes) = (room, memory.node_free_bytes);
+        (pressure.congested_bytes, pressure.node_free_bytes) = (admitted / 2, memory.node_free_bytes);
         pressure.node_possible_bytes = memory.node_possible_bytes;
         pressure.follow_buffers(self.buffered);
 
         let is_ranking_due = pressure.next_ranking.is_none_or(|next| next <= now);
-        let is_overdue = pressure
-            .waiters
-            .front()
-            .is_some_and(|first| first.since + STALL_TIMEOUT <= now);
-        if room > 0 {
+        let oldest = pressure.waiters.oldest();
+        let is_overdue = oldest.is_some_and(|oldest| oldest.since + STALL_TIMEOUT <= now);
+        if room >= oldest.map_or(1, |oldest| oldest.len_bytes) {
             (pressure.shortage, pressure.uploader) = (None, None);
         } else if is_ranking_due || !pressure.is_short() {
             let heaviest = self
@@ -279,7 +280,16 @@ impl Gateway {
                 self.close_stalled();
             }
         }
-        self.resume_waiters(room);
+        let tolerated = memory.tolerated_bytes.max(admitted + LEAST_BYTES / 2);
+        self.resume_waiters(ReplyRoom {
+            common: room,
+            preferred: admitted.midpoint(tolerated).saturating_sub(self.buffered),
+            overdraft: if self.buffered <= LEAST_BYTES {
+                usize::MAX
+            } else {
+                tolerated.saturating_sub(self.buffered)
+            },
+        });
     }
 
     /// Gives the grants of long commands that make no progress to the next ones.
@@ -306,27 +316,40 @@ impl Gateway {
         if self.buffered > pressure.closing_bytes
             && let Some(id) = self.heaviest()
         {
+            // Each connection is read from once before its command is known, so these commands could not be made to wait.
+            if passing > self.shared.pressure.pool_bytes / 2 {
+                self.shared.pressure.note_demand(passing);
+            }
             self.connections[id].abort();
             self.shared.counters.overloading += 1;
             self.touch(id);
         }
     }
 
-    /// Lets the first in line go on as far as the room lasts, and all those whom the shortage does not concern.
-    fn resume_waiters(&mut self, mut room: usize) {
+    /// Lets the oldest waiters go on as far as the room lasts, and those whom the shortage does not concern.
+    fn resume_waiters(&mut self, room: ReplyRoom) {
+        let (now, mut upload_bytes) = (self.shared.now, room.common);
         let mut is_upload_taken = self.shared.pressure.uploader.is_some();
-        for waiter in std::mem::take(&mut self.shared.pressure.waiters) {
+        let has_unsent = |id: ConnectionId| self.connections[id].unsent() > 0;
+        for waiter in self.shared.pressure.waiters.renew(room, now, has_unsent) {
             let (connection, pressure) = (&mut self.connections[waiter.id], &mut self.shared.pressure);
-            let is_spared = pressure.is_short() && !pressure.is_heaviest(connection.client.identity.as_deref());
-            let is_next_upload = !is_upload_taken && connection.is_uploading();
-            if room == 0 && !is_spared && !is_next_upload {
-                pressure.waiters.push_back(waiter);
-                continue;
+            let is_light = pressure.is_light(connection.client.identity.as_deref());
+            let goes_on = if connection.is_ended() {
+                true
+            } else if waiter.need == Need::Upload {
+                let fits = waiter.len_bytes <= upload_bytes;
+                upload_bytes = upload_bytes.saturating_sub(waiter.len_bytes);
+                fits || is_light || !std::mem::replace(&mut is_upload_taken, true)
+            } else {
+                // A connection with unread replies waits for its client, and could not use a grant.
+                connection.unsent() > pressure.output_bytes || pressure.waiters.grant(waiter, is_light, now)
+            };
+            if goes_on {
+                connection.resume(now);
+                self.touch(waiter.id);
+            } else {
+                pressure.waiters.push(waiter);
             }
-            room = room.saturating_sub(waiter.len);
-            is_upload_taken |= is_next_upload;
-            connection.resume(self.shared.now);
-            self.touch(waiter.id);
         }
     }
 

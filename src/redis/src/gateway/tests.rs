@@ -624,7 +624,7 @@ fn a_command_waits_a_while_for_memory_that_the_node_can_free() {
         core.gateway.follow_pool(memory(20 << 20));
         core.turn();
         assert_eq!(core.gateway.state(0), State::Full);
-        assert!(core.gateway.take_shortage());
+        assert_eq!(core.gateway.take_demand() / 1_000_000, 27);
         core.gateway
             .follow_pool(memory(if is_freed { 30 << 20 } else { 20 << 20 }));
         core.moment.now += Duration::from_secs(3);

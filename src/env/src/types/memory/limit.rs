@@ -14,6 +14,10 @@ const WORKING_BYTES: u64 = 256 * MIB;
 /// The least limit that follows from a budget. Scripts and replies do not become smaller with the data.
 const LEAST_DERIVED_BYTES: u64 = 1024 * MIB;
 
+/// The least budget, and what a cache needs with it beside its cores. Its entries get the rest of the memory as a loan.
+const LEAST_BUDGET_BYTES: u64 = 16 * MIB;
+const LEAST_CACHE_BYTES: u64 = 48 * MIB;
+
 /// What a node needs beside its budget depends on.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Footprint {
@@ -21,16 +25,26 @@ pub struct Footprint {
     pub cores: u16,
     /// Its logs stay in memory until a snapshot covers them.
     pub has_logs_in_memory: bool,
+    /// It is a node of a cache.
+    pub is_cache: bool,
 }
 
 impl Footprint {
     /// The least limit at which a node with this budget has a pool that serves ordinary loads.
     pub fn needed_bytes(self, budget_bytes: u64) -> u64 {
+        if self.is_cache && budget_bytes <= LEAST_BUDGET_BYTES {
+            return LEAST_CACHE_BYTES + CORE_BYTES * u64::from(self.cores);
+        }
         let logs = if self.has_logs_in_memory { budget_bytes / 4 } else { 0 };
         let pool = (budget_bytes / 4).min(WORKING_BYTES) + budget_bytes / 50 + logs;
         MemoryBound::entries_bytes(budget_bytes)
             .saturating_add(pool)
             .saturating_add(PROCESS_BYTES + CORE_BYTES * u64::from(self.cores))
+    }
+
+    /// The least limit from which a budget can be derived.
+    pub fn least_limit_bytes(self) -> u64 {
+        self.needed_bytes(LEAST_BUDGET_BYTES)
     }
 
     /// The largest budget of whole MiB that fits a limit, or 0.
@@ -91,7 +105,8 @@ impl MemoryBound {
 
     /// What the kernel may hold for the node's sockets before stalled connections are reset.
     pub fn socket_cap_bytes(&self) -> u64 {
-        (self.total_bytes() / 16).max(16 * MIB)
+        // The entries of a cache leave less free.
+        (self.total_bytes() / if self.lends { 64 } else { 16 }).max(16 * MIB)
     }
 
     /// The cap of each part within a limit. That of the entries follows the budget in force.
@@ -117,6 +132,7 @@ mod tests {
         Footprint {
             cores,
             has_logs_in_memory: false,
+            is_cache: false,
         }
     }
 

@@ -4,57 +4,45 @@
 //! limit unused. A cache can evict any entry, so its node *lends* that memory to the entries, and takes it back when the pool needs it.
 //! The loan is added to the node's budget by the coordinator of budgets, which also orders the evictions when it falls.
 //!
-//! ```text
-//! resident   0 ─────────────────────────── target ────────── cut ────────── empty ───── limit
-//!              the loan covers what is free     it stays as it is   it falls
-//!                                             └────────── headroom ──────────┘
-//! ```
+//! The loan covers what is free below the target, and falls when the memory *without the buffers* passes the cut line. See
+//! [`lines`](super::lines).
 //!
 //! # Invariants
 //! - The loan is never negative, so the entries always have the configured budget.
-//! - Until the resident size passes the cut line, the budget covers all entries, so a measurement alone evicts nothing.
+//! - Requests and replies evict nothing. Only work that waits for a stated amount of memory does, once and by that amount.
+//! - Until the cut line is passed, the budget covers all entries, so a measurement alone evicts nothing.
 
 use std::time::{Duration, Instant};
 
-use super::pool::reserve_bytes;
-use super::{Claims, MemoryBound, MemoryProbe, PoolSignals};
-
-const MIB: u64 = 1 << 20;
-
-/// The least headroom for each core.
-const CORE_HEADROOM_BYTES: u64 = 16 * MIB;
+use super::lines::Lines;
+use super::signals::{LoanState, Sum};
+use super::{Claims, MemoryBound, MemoryProbe, PoolSignals, Reserve};
 
 /// The time for an eviction to show in the resident size. Sparse pages must be packed and returned first.
 const SETTLING: Duration = Duration::from_secs(1);
 
-/// For how long the headroom stays raised after a command was refused for lack of free memory.
+/// For how long the headroom stays raised after work has lacked free memory.
 const RAISED_FOR: Duration = Duration::from_mins(1);
 
+/// The least by which work of unknown size raises the headroom.
+const LEAST_RAISE_BYTES: u64 = 32 << 20;
+
 /// The smallest change of the loan, as a divisor of the limit. Each change is a report to the controller.
-const STEP_SHARE: u64 = 256;
+const STEP_SHARE: u64 = 512;
 
-fn headroom_bytes(limit_bytes: u64, cores: u64) -> u64 {
-    let share_bytes = (limit_bytes / 16).min(256 * MIB + limit_bytes / 50);
-    share_bytes.max(cores * CORE_HEADROOM_BYTES)
-}
-
-impl MemoryBound {
-    /// The resident size up to which background work may take memory for a while, with the budget in force. It leaves buffers to
-    /// clients, and stays below the line at which a cache evicts.
-    pub fn spare_until_bytes(&self, budget_bytes: u64) -> u64 {
-        // The budget of a cache includes its loan.
-        let limit = self.limit_bytes(if self.lends { self.budget_bytes } else { budget_bytes });
-        let cores = u64::from(self.footprint.cores.max(1));
-        (limit - reserve_bytes(limit, cores)).saturating_sub(headroom_bytes(limit, cores) / 8 * 5)
-    }
-}
-
-/// Headroom that was raised for commands which need much memory.
+/// Additional headroom for work that needs much memory.
 #[derive(Debug, Clone, Copy)]
 struct Raised {
     bytes: u64,
-    doubled_at: Instant,
+    grown_at: Instant,
     until: Instant,
+}
+
+/// A cut of the loan, with the size of the entries before it.
+#[derive(Debug, Clone, Copy)]
+struct Cut {
+    at: Instant,
+    used_bytes: u64,
 }
 
 /// Decides how much a node lends. See the module.
@@ -63,104 +51,135 @@ pub struct Lender {
     probe: MemoryProbe,
     claims: Claims,
     signals: PoolSignals,
+    limit_bytes: u64,
+    cores: u16,
     /// The configured budget.
     base_bytes: u64,
-    /// The resident size at which the pool is empty.
-    empty_bytes: u64,
-    /// The part of the pool that entries leave free.
-    headroom_bytes: u64,
-    step_bytes: u64,
     /// The budget with the loan.
     budget_bytes: u64,
     /// The most entries that have recently fitted. Those that expire leave holes, which are resident but can be filled again.
     peak_bytes: u64,
-    /// The time of the last cut, and the resident size then.
-    last_cut: Option<(Instant, u64)>,
+    /// The cut whose memory may not have been returned yet.
+    settling: Option<Cut>,
     raised: Option<Raised>,
+    /// The entries have been near the target.
+    has_filled: bool,
 }
 
 impl Lender {
     /// `None` unless the node [lends](MemoryBound::lends).
     pub fn new(probe: MemoryProbe, bound: &MemoryBound, claims: Claims, signals: PoolSignals) -> Option<Self> {
-        let (limit, cores) = (bound.total_bytes(), u64::from(bound.footprint.cores.max(1)));
         bound.lends.then(|| Self {
             probe,
             claims,
             signals,
+            limit_bytes: bound.total_bytes(),
+            cores: bound.footprint.cores,
             base_bytes: bound.budget_bytes,
-            empty_bytes: limit - reserve_bytes(limit, cores),
-            headroom_bytes: headroom_bytes(limit, cores),
-            step_bytes: limit / STEP_SHARE,
             budget_bytes: bound.budget_bytes,
             peak_bytes: 0,
-            last_cut: None,
+            settling: None,
             raised: None,
+            has_filled: false,
         })
     }
 
-    /// The loan by the last measurement, in the units of the budget.
-    pub const fn loan_bytes(&self) -> u64 {
-        self.budget_bytes.saturating_sub(self.base_bytes)
-    }
-
-    /// Measures the free memory, and sets the loan. Call it about ten times a second.
-    pub fn measure(&mut self, now: Instant) {
-        let target = self.empty_bytes.saturating_sub(self.headroom(now));
-        let cut_line = target + self.headroom_bytes / 2;
-        let mut resident = (self.probe.resident_bytes)();
-        if resident > cut_line && self.may_cut(now, resident) {
-            (self.probe.release)();
-            resident = (self.probe.resident_bytes)();
-        }
-        let used = self.claims.total_bytes();
-        // A system that does not say what is resident gets no loan.
-        if resident == 0 {
-            self.budget_bytes = self.base_bytes;
-        } else if resident <= cut_line {
-            self.cover(used, target.saturating_sub(resident));
-        } else if self.may_cut(now, resident) {
-            let fitting = used.saturating_sub(resident - target);
-            self.budget_bytes = self.budget_bytes.min(fitting).max(self.base_bytes);
-            (self.peak_bytes, self.last_cut) = (0, Some((now, resident)));
-        }
-    }
-
-    /// The headroom in force. It doubles, at most once a second, while commands are refused for lack of free memory.
-    fn headroom(&mut self, now: Instant) -> u64 {
-        self.raised.take_if(|raised| raised.until <= now);
-        let bytes = self.raised.map_or(self.headroom_bytes, |raised| raised.bytes);
-        if !self.signals.take_shortage() {
-            return bytes;
-        }
-        let until = now + RAISED_FOR;
-        let raised = match self.raised {
-            Some(raised) if now < raised.doubled_at + SETTLING => Raised { until, ..raised },
-            _ => Raised {
-                bytes: (2 * bytes).min(self.empty_bytes),
-                doubled_at: now,
-                until,
-            },
+    /// Measures the free memory beside the `reserve` that the node needs, and returns the loan in the units of the budget. That is 0 if
+    /// the node's budget `is_exact`. Call it about ten times a second.
+    pub fn measure(&mut self, now: Instant, reserve: Reserve, is_exact: bool) -> u64 {
+        let lines = Lines::new(self.limit_bytes, self.cores, reserve);
+        self.settling.take_if(|cut| cut.at + SETTLING <= now);
+        let is_demanded = self.raise(&lines, now);
+        let target = lines
+            .target
+            .saturating_sub(self.raised.map_or(0, |raised| raised.bytes));
+        // The work that the headroom was raised for may use it without another cut.
+        let cut_line = lines.cut - if is_demanded { lines.target - target } else { 0 };
+        let buffer_bytes = self.signals.sum(Sum::Buffers);
+        let excess = |resident| {
+            let unbuffered = lines.without_buffers(resident, buffer_bytes);
+            // The allowance for what buffers waste may hide entries, so work that waits gets its memory from the counted size.
+            let held = if is_demanded {
+                resident.saturating_sub(buffer_bytes)
+            } else {
+                unbuffered
+            };
+            (held > cut_line).then(|| held - target)
         };
-        self.raised.insert(raised).bytes
+        let mut resident = self.probe.charged_bytes();
+        if !is_exact && excess(resident).is_some() {
+            (self.probe.release)();
+            resident = self.probe.charged_bytes();
+        }
+        // By then the node has started and joined, with code that it will not need again.
+        if !is_exact && resident + lines.headroom_bytes() > target && !std::mem::replace(&mut self.has_filled, true) {
+            (self.probe.unmap_program)();
+        }
+        let used_bytes = self.claims.total_bytes();
+        // A system that does not say what is resident gets no loan.
+        if resident == 0 || is_exact {
+            self.budget_bytes = self.base_bytes;
+        } else if let Some(excess_bytes) = excess(resident) {
+            // Until a cut has settled, the resident size includes the entries that it has evicted.
+            let cut = self.settling.get_or_insert(Cut { at: now, used_bytes });
+            cut.used_bytes = cut.used_bytes.max(used_bytes);
+            let fitting = cut.used_bytes.saturating_sub(excess_bytes);
+            (self.budget_bytes, self.peak_bytes) = (self.budget_bytes.min(fitting).max(self.base_bytes), 0);
+        } else if self.settling.is_none() {
+            self.cover(
+                used_bytes,
+                target.saturating_sub(resident),
+                self.limit_bytes - lines.target,
+            );
+        }
+        // A pool whose reserve grew before the entries have made room would be overdrawn, and close connections.
+        let has_loan = self.budget_bytes > self.base_bytes;
+        let is_making_room = reserve == Reserve::Full && resident > lines.empty && used_bytes > self.base_bytes;
+        self.signals.set_loan_state(LoanState {
+            reserve: if is_making_room {
+                self.signals.reserve()
+            } else {
+                reserve
+            },
+            has_loan,
+            is_reclaiming: self.settling.is_some_and(|cut| used_bytes < cut.used_bytes),
+        });
+        self.budget_bytes - self.base_bytes
     }
 
-    /// Whether the last cut has had its time, or the resident size has risen in spite of it.
-    fn may_cut(&self, now: Instant, resident: u64) -> bool {
-        self.last_cut
-            .is_none_or(|(at, before)| at + SETTLING <= now || resident > before + self.headroom_bytes / 2)
+    /// Raises the headroom if work has lacked memory since the last call, and returns whether it has. For work of unknown size the
+    /// headroom doubles, at most once a second.
+    fn raise(&mut self, lines: &Lines, now: Instant) -> bool {
+        self.raised.take_if(|raised| raised.until <= now);
+        let (is_short, demand_bytes) = (self.signals.take_shortage(), self.signals.take_demand());
+        if !is_short && demand_bytes == 0 {
+            return false;
+        }
+        let (before, grown_at) = self.raised.map(|raised| (raised.bytes, raised.grown_at)).unzip();
+        let before = before.unwrap_or(0);
+        let doubles = is_short && grown_at.is_none_or(|at| at + SETTLING <= now);
+        let next_bytes = 2 * before + lines.headroom_bytes().max(LEAST_RAISE_BYTES);
+        let bytes = demand_bytes.max(if doubles { next_bytes } else { before });
+        self.raised = Some(Raised {
+            bytes: bytes.min(lines.target),
+            grown_at: grown_at.filter(|_| bytes == before).unwrap_or(now),
+            until: now + RAISED_FOR,
+        });
+        true
     }
 
-    /// Sets the budget to the entries and the free memory.
-    fn cover(&mut self, used: u64, free: u64) {
+    /// Sets the budget to the entries and the free memory. `margin` is the distance from the target to the limit.
+    fn cover(&mut self, used: u64, free: u64, margin: u64) {
         if !(self.peak_bytes - self.peak_bytes / 8..=self.peak_bytes).contains(&used) {
             self.peak_bytes = used;
         }
         // Small entries take seven eighths of what they count. If others come, the budget falls as they fill the free memory. Assuming
         // the worst instead would make an empty node evict on the other nodes of its shards.
-        let budget = (used + free + free / 7).max(self.peak_bytes).max(self.base_bytes);
+        let fitting = used + free + free.saturating_sub(margin) / 7;
+        let budget = fitting.max(self.peak_bytes).max(self.base_bytes);
         // A snapshot is claimed whole before its memory is taken, so it would count as stored and as free.
         let may_change = budget < self.budget_bytes || !self.claims.is_loading();
-        if may_change && budget.abs_diff(self.budget_bytes) >= self.step_bytes {
+        if may_change && budget.abs_diff(self.budget_bytes) >= self.limit_bytes / STEP_SHARE {
             self.budget_bytes = budget;
         }
     }
@@ -174,6 +193,8 @@ mod tests {
     use crate::types::memory::{Claim, Footprint, Holding};
     use crate::types::time::test_origin;
 
+    const MIB: u64 = 1 << 20;
+
     thread_local! {
         static RESIDENT: Cell<u64> = const { Cell::new(0) };
     }
@@ -185,8 +206,9 @@ mod tests {
         now: Instant,
         /// The resident bytes of entries that count 100.
         percent: u64,
-        /// The memory of buffers, and of holes between entries.
+        /// The memory of connections, and of holes between entries.
         other_bytes: u64,
+        reserve: Reserve,
     }
 
     impl Node {
@@ -194,6 +216,7 @@ mod tests {
             let footprint = Footprint {
                 cores: 1,
                 has_logs_in_memory: false,
+                is_cache: true,
             };
             let bound = MemoryBound {
                 footprint,
@@ -206,6 +229,7 @@ mod tests {
                 resident_bytes: || RESIDENT.get(),
                 socket_bytes: || 0,
                 release: || (),
+                unmap_program: || (),
             };
             let claims = Claims::default();
             Self {
@@ -214,7 +238,12 @@ mod tests {
                 now: test_origin(),
                 percent,
                 other_bytes: 0,
+                reserve: Reserve::Full,
             }
+        }
+
+        fn lines(&self) -> Lines {
+            Lines::new(self.lender.limit_bytes, 1, self.reserve)
         }
 
         fn used(&self) -> u64 {
@@ -226,7 +255,7 @@ mod tests {
             self.claim.advance(Holding { bytes, time_ms: 1 }, self.now);
             RESIDENT.set(25 * MIB + self.other_bytes + bytes * self.percent / 100);
             self.now += Duration::from_millis(100);
-            self.lender.measure(self.now);
+            self.lender.measure(self.now, self.reserve, false);
         }
 
         /// Writes 100 MiB a second, and evicts at the budget. Returns the highest resident size.
@@ -244,21 +273,21 @@ mod tests {
         for (limit_mib, least_percent) in [(256, 58), (1_024, 82), (4_096, 89)] {
             for percent in [90, 100, 125] {
                 let mut node = Node::new(limit_mib, percent);
-                assert!(node.write(60) < node.lender.empty_bytes, "{limit_mib}, {percent}");
+                assert!(node.write(60) < node.lines().empty, "{limit_mib}, {percent}");
                 let held = node.used() * percent / 100;
                 assert!(
                     held * 100 >= limit_mib * MIB * least_percent,
                     "{limit_mib}, {percent}: {held}"
                 );
-                let settled = node.lender.loan_bytes();
+                let settled = node.lender.budget_bytes;
                 node.write(10);
-                assert_eq!(node.lender.loan_bytes(), settled);
+                assert_eq!(node.lender.budget_bytes, settled);
             }
         }
     }
 
     #[test]
-    fn the_loan_is_returned_to_buffers_and_taken_again() {
+    fn the_loan_is_returned_to_connections_and_taken_again() {
         let mut node = Node::new(1_024, 100);
         node.write(20);
         let full = node.used();
@@ -267,10 +296,54 @@ mod tests {
         assert!((full - 105 * MIB..full - 95 * MIB).contains(&node.used()));
         node.other_bytes = 600 * MIB;
         node.write(5);
-        assert_eq!((node.lender.loan_bytes(), node.used()), (0, node.lender.base_bytes));
+        assert_eq!(node.used(), node.lender.base_bytes);
         node.other_bytes = 0;
         node.write(10);
         assert!(node.used().abs_diff(full) < 10 * MIB);
+    }
+
+    #[test]
+    fn buffers_evict_nothing() {
+        for reserve in [Reserve::Full, Reserve::Small] {
+            let mut node = Node::new(256, 100);
+            node.reserve = reserve;
+            node.write(20);
+            let (full, lines) = (node.used(), node.lines());
+            node.other_bytes = lines.overdrawn - lines.target;
+            node.lender
+                .signals
+                .replace(Sum::Buffers, &mut 0, node.other_bytes / 3 * 2);
+            node.write(10);
+            assert_eq!(node.used(), full);
+        }
+    }
+
+    #[test]
+    fn a_demand_evicts_once_and_by_its_size() {
+        let mut node = Node::new(1_024, 100);
+        node.write(20);
+        let full = node.used();
+        for _ in 0..3 {
+            node.lender.signals.note_demand(100 * MIB);
+            node.write(1);
+        }
+        node.other_bytes = 100 * MIB;
+        node.write(5);
+        assert!(node.used().abs_diff(full - 100 * MIB) < 10 * MIB);
+    }
+
+    #[test]
+    fn a_small_reserve_grows_only_once_the_entries_have_made_room() {
+        let mut node = Node::new(256, 100);
+        node.reserve = Reserve::Small;
+        assert!(node.write(20) < node.lines().cut);
+        assert!(node.used() > 200 * MIB);
+        node.reserve = Reserve::Full;
+        node.hold(node.used());
+        assert_eq!(node.lender.signals.reserve(), Reserve::Small);
+        node.write(1);
+        assert_eq!(node.lender.signals.reserve(), Reserve::Full);
+        assert!(RESIDENT.get() <= node.lines().target);
     }
 
     #[test]
@@ -301,7 +374,7 @@ mod tests {
     fn refused_commands_double_the_headroom_for_a_minute() {
         let mut node = Node::new(1_024, 100);
         node.write(20);
-        let free_mib = |node: &Node| (node.lender.empty_bytes - RESIDENT.get()) / MIB;
+        let free_mib = |node: &Node| (node.lines().empty - RESIDENT.get()) / MIB;
         for least_mib in [120, 250] {
             node.lender.signals.note_shortage();
             node.write(2);
@@ -319,10 +392,10 @@ mod tests {
     fn a_snapshot_that_is_being_loaded_does_not_raise_the_loan() {
         let mut node = Node::new(1_024, 100);
         node.hold(0);
-        let loan = node.lender.loan_bytes();
+        let loan = node.lender.budget_bytes;
         let _load = node.lender.claims.begin_load();
         node.percent = 1;
         node.hold(400 * MIB);
-        assert_eq!(node.lender.loan_bytes(), loan);
+        assert_eq!(node.lender.budget_bytes, loan);
     }
 }

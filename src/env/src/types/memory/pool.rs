@@ -15,17 +15,13 @@
 //! - Readings follow each other faster than memory can be written, so that the free part is not used up between two of them.
 //! - What cannot be taken back, such as connections and idempotency keys, never gets the memory that entries will need.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use super::MemoryBound;
+use super::lines::Lines;
+use super::signals::Sum;
+use super::{MemoryBound, PoolSignals, Reserve};
 
 const MIB: u64 = 1 << 20;
-
-/// The reserve is this much for the node and for each core, and a 64th of the limit.
-const RESERVE_BYTES: u64 = 32 * MIB;
-const CORE_RESERVE_BYTES: u64 = 24 * MIB;
 
 /// What lasting uses leave for the buffers of each core.
 const CORE_BUFFER_BYTES: u64 = 32 * MIB;
@@ -44,6 +40,9 @@ const RELEASE_INTERVAL: Duration = Duration::from_millis(20);
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 const SHORT_COUNT_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The time within which the allocator returns what a buffer has freed.
+const PEAK_INTERVAL: Duration = Duration::from_millis(500);
+
 /// How a core learns of the process's memory.
 #[derive(Debug, Clone, Copy)]
 pub struct MemoryProbe {
@@ -53,12 +52,17 @@ pub struct MemoryProbe {
     pub socket_bytes: fn() -> u64,
     /// Has the allocator return to the system what the calling thread has freed.
     pub release: fn(),
+    /// Takes the pages of the program out of the resident size, until they are used again.
+    pub unmap_program: fn(),
 }
 
 impl MemoryProbe {
-    /// What a control group charges the process for: its resident size and its sockets.
+    /// What a control group charges the process for: its resident size and its sockets. It is 0 if the system does not say.
     pub fn charged_bytes(&self) -> u64 {
-        (self.resident_bytes)() + (self.socket_bytes)()
+        match (self.resident_bytes)() {
+            0 => 0,
+            resident_bytes => resident_bytes + (self.socket_bytes)(),
+        }
     }
 }
 
@@ -71,32 +75,33 @@ pub struct Holdings {
     pub passing_bytes: u64,
 }
 
-/// The state that the pools of a node share. Clones are the same state.
-#[derive(Debug, Clone, Default)]
-pub struct PoolSignals(Arc<Signals>);
-
-#[derive(Debug, Default)]
-struct Signals {
-    /// The sums of all cores' [`Holdings`].
-    sums: [AtomicU64; 2],
-    is_short: AtomicBool,
+/// The memory that writes may take before the next reading.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WriteRoom {
+    /// Only the budget limits them, because the reserve covers what it does not allow for.
+    Unchecked,
+    /// Large writes may take so many bytes together.
+    Free(u64),
+    /// The entries have passed their share of the limit, and their loan is being cut.
+    Exhausted,
 }
 
-impl PoolSignals {
-    /// Notes that work was refused or stopped for lack of free memory.
-    pub(super) fn note_shortage(&self) {
-        self.0.is_short.store(true, Ordering::Relaxed);
-    }
-
-    /// Whether that has happened since the last call.
-    pub(super) fn take_shortage(&self) -> bool {
-        self.0.is_short.swap(false, Ordering::Relaxed)
-    }
+/// The most that a core's buffers have held in the last one or two [`PEAK_INTERVAL`]s.
+#[derive(Debug)]
+struct RecentPeak {
+    bytes: [u64; 2],
+    until: Instant,
 }
 
-/// The part of a node's limit that clients cannot use.
-pub(super) fn reserve_bytes(limit_bytes: u64, cores: u64) -> u64 {
-    (RESERVE_BYTES + cores * CORE_RESERVE_BYTES + limit_bytes / 64).min(limit_bytes / 4)
+impl RecentPeak {
+    fn update(&mut self, bytes: u64, now: Instant) -> u64 {
+        if self.until <= now {
+            let is_recent = now < self.until + PEAK_INTERVAL;
+            (self.bytes, self.until) = ([if is_recent { self.bytes[1] } else { 0 }, 0], now + PEAK_INTERVAL);
+        }
+        self.bytes[1] = self.bytes[1].max(bytes);
+        self.bytes[0].max(self.bytes[1])
+    }
 }
 
 /// A reading of a core's pool.
@@ -112,6 +117,10 @@ pub struct Room {
     pub node_bytes: usize,
     /// The most that the node could have free: if all buffers drained, and the entries returned their [loan](super::Lender).
     pub possible_bytes: usize,
+    /// The core's room for writes.
+    pub writes: WriteRoom,
+    /// A cache has just evicted for lack of memory, so the holes between its entries are to be returned.
+    pub is_reclaiming: bool,
 }
 
 impl Room {
@@ -143,8 +152,10 @@ pub struct Pool {
     probe: MemoryProbe,
     bound: MemoryBound,
     signals: PoolSignals,
-    /// This core's part of the signals.
+    /// This core's parts of the node's sums.
     published: Holdings,
+    published_buffer_bytes: u64,
+    buffers: RecentPeak,
     lasting_bytes: usize,
     possible_bytes: usize,
     /// Work has lacked memory since the last release.
@@ -165,6 +176,11 @@ impl Pool {
             bound,
             signals,
             published: Holdings::default(),
+            published_buffer_bytes: 0,
+            buffers: RecentPeak {
+                bytes: [0; 2],
+                until: now,
+            },
             lasting_bytes: 0,
             possible_bytes: 0,
             is_short: false,
@@ -187,25 +203,41 @@ impl Pool {
         self.empty_time
     }
 
-    /// Notes that work has lacked free memory. The next reading has the allocator return what it keeps, and a cache returns some of its loan.
+    /// Notes that work of unknown size has lacked free memory. The next reading has the allocator return what it keeps, and a cache returns some of its loan.
     pub fn note_shortage(&mut self) {
         self.is_short = true;
         self.signals.note_shortage();
     }
 
-    /// Measures what is free with the budget in force. `count` is called now and then.
-    pub fn read(&mut self, now: Instant, budget_bytes: u64, count: impl FnOnce() -> Holdings) -> Room {
-        let cores = u64::from(self.bound.footprint.cores.max(1));
+    /// Notes that work waits for so many bytes of free memory, unless that is 0. A cache evicts by that much.
+    pub fn note_demand(&mut self, bytes: u64) {
+        if bytes > 0 {
+            self.is_short = true;
+            self.signals.note_demand(bytes);
+        }
+    }
+
+    /// Measures what is free with the budget in force. The core's buffers and logs hold `buffer_bytes`. `count` is called now and then.
+    pub fn read(
+        &mut self,
+        now: Instant,
+        budget_bytes: u64,
+        buffer_bytes: u64,
+        count: impl FnOnce() -> Holdings,
+    ) -> Room {
+        let (cores, loan) = (u64::from(self.bound.footprint.cores.max(1)), self.signals.loan_state());
         let limit = self.bound.limit_bytes(budget_bytes);
-        let reserve = reserve_bytes(limit, cores);
-        let empty_at = limit - reserve;
+        let lines = Lines::new(limit, self.bound.footprint.cores, loan.reserve);
+        let empty_at = lines.empty;
         let mut resident = self.probe.charged_bytes();
-        if (self.is_short || resident + reserve / 4 > empty_at) && self.next_release <= now {
+        if (self.is_short || resident + (limit - empty_at) / 4 > empty_at) && self.next_release <= now {
             (self.is_short, self.next_release) = (false, now + RELEASE_INTERVAL);
             (self.probe.release)();
             resident = self.probe.charged_bytes();
         }
-        if resident > empty_at + reserve / 2 {
+        let (peak, part) = (self.buffers.update(buffer_bytes, now), &mut self.published_buffer_bytes);
+        let unbuffered = lines.without_buffers(resident, self.signals.replace(Sum::Buffers, part, peak));
+        if unbuffered > lines.overdrawn {
             self.signals.note_shortage();
         }
         if self.next_count <= now {
@@ -237,26 +269,39 @@ impl Pool {
             let share = (i128::from(line) - i128::from(resident)) / i128::from(cores);
             i64::try_from(share).unwrap_or(i64::MAX)
         };
+        let (mut lasting_bytes, mut writes) = (self.lasting_bytes, WriteRoom::Unchecked);
+        if loan.has_loan && loan.reserve == Reserve::Small {
+            // The reserve does not cover what arrives until a cut of the loan has freed memory.
+            let left = lines.overdrawn.saturating_sub(unbuffered) / cores;
+            lasting_bytes = lasting_bytes.min(usize::try_from(left).unwrap_or(usize::MAX));
+            writes = if unbuffered
+                > if resident > lines.overdrawn {
+                    lines.cut
+                } else {
+                    empty_at
+                } {
+                WriteRoom::Exhausted
+            } else {
+                WriteRoom::Free(lines.overdrawn.saturating_sub(resident) / cores)
+            };
+        }
         Room {
             free_bytes: share(empty_at),
-            tolerated_bytes: share(empty_at + reserve / 2),
-            lasting_bytes: self.lasting_bytes,
+            tolerated_bytes: share(lines.overdrawn),
+            lasting_bytes,
             node_bytes: usize::try_from(free).unwrap_or(usize::MAX),
             possible_bytes: self.possible_bytes,
+            writes,
+            is_reclaiming: loan.is_reclaiming,
         }
     }
 
     /// Replaces this core's part of the node's sums, and returns those.
     fn publish(&mut self, own: Holdings) -> Holdings {
-        let before = std::mem::replace(&mut self.published, own);
-        let change = |place: usize, before: u64, after: u64| {
-            let difference = after.wrapping_sub(before);
-            let sum = self.signals.0.sums[place].fetch_add(difference, Ordering::Relaxed);
-            sum.wrapping_add(difference)
-        };
+        let (signals, parts) = (&self.signals, &mut self.published);
         Holdings {
-            entry_bytes: change(0, before.entry_bytes, own.entry_bytes),
-            passing_bytes: change(1, before.passing_bytes, own.passing_bytes),
+            entry_bytes: signals.replace(Sum::Entries, &mut parts.entry_bytes, own.entry_bytes),
+            passing_bytes: signals.replace(Sum::Passing, &mut parts.passing_bytes, own.passing_bytes),
         }
     }
 }
@@ -267,6 +312,7 @@ mod tests {
 
     use super::*;
     use crate::types::memory::Footprint;
+    use crate::types::memory::signals::LoanState;
 
     thread_local! {
         /// The resident size, and the part of it that the allocator would return, in MiB.
@@ -281,11 +327,12 @@ mod tests {
             resident_bytes: || PROCESS.get().0 * MIB,
             socket_bytes: || 0,
             release: || PROCESS.set((PROCESS.get().0 - PROCESS.get().1, 0)),
+            unmap_program: || (),
         };
         let bound = MemoryBound {
             footprint: Footprint {
                 cores: CORES as u16,
-                has_logs_in_memory: false,
+                ..Footprint::default()
             },
             configured_bytes: Some(512 * MIB),
             ..MemoryBound::default()
@@ -301,7 +348,7 @@ mod tests {
         let ([mut pool], now) = pools();
         let mut limits = |resident| {
             PROCESS.set((resident, 0));
-            let room = pool.read(now, BUDGET, Holdings::default);
+            let room = pool.read(now, BUDGET, 0, Holdings::default);
             let (held, least, cap) = (50 << 20, 4 << 20, 128 << 20);
             (
                 room.admits(held, least, cap) >> 20,
@@ -319,11 +366,11 @@ mod tests {
     fn memory_that_was_freed_is_returned_before_it_counts_and_readings_come_sooner_when_little_is_free() {
         let ([mut pool], now) = pools();
         PROCESS.set((500, 116));
-        assert_eq!(pool.read(now, BUDGET, Holdings::default).free_bytes, 64 << 20);
+        assert_eq!(pool.read(now, BUDGET, 0, Holdings::default).free_bytes, 64 << 20);
         assert!(!pool.is_due(now + Duration::from_millis(8)) && pool.is_due(now + Duration::from_millis(9)));
         PROCESS.set((450, 0));
         for passed in [10, 40] {
-            pool.read(now + Duration::from_millis(passed), BUDGET, Holdings::default);
+            pool.read(now + Duration::from_millis(passed), BUDGET, 0, Holdings::default);
             assert!(pool.is_due(now + Duration::from_millis(passed + 1)));
         }
         assert_eq!(pool.empty_time(), Duration::from_millis(30));
@@ -339,8 +386,31 @@ mod tests {
                 entry_bytes: entries * MIB,
                 passing_bytes: passing * MIB,
             };
-            first.read(now, BUDGET, each);
-            assert_eq!(second.read(now, BUDGET, each).lasting_bytes, 35 << 20);
+            first.read(now, BUDGET, 0, each);
+            assert_eq!(second.read(now, BUDGET, 0, each).lasting_bytes, 35 << 20);
         }
+    }
+
+    #[test]
+    fn with_a_small_reserve_writes_wait_for_a_cut_but_not_for_buffers() {
+        let ([mut pool], mut now) = pools();
+        let lines = Lines::new(512 * MIB, 1, Reserve::Small);
+        let mut writes = |has_loan, resident_bytes: u64, buffer_mib: u64| {
+            pool.signals.set_loan_state(LoanState {
+                reserve: Reserve::Small,
+                has_loan,
+                is_reclaiming: false,
+            });
+            PROCESS.set((resident_bytes / MIB, 0));
+            now += 2 * PEAK_INTERVAL;
+            let room = pool.read(now, BUDGET, buffer_mib * MIB, Holdings::default);
+            (room.writes, pool.signals.take_shortage())
+        };
+        let (free, over) = (WriteRoom::Free(lines.overdrawn - lines.target), lines.overdrawn + MIB);
+        assert_eq!(writes(true, lines.target, 0), (free, false));
+        assert_eq!(writes(true, lines.empty + MIB, 0), (WriteRoom::Exhausted, false));
+        assert_eq!(writes(true, over, 15), (WriteRoom::Free(0), false));
+        assert_eq!(writes(true, over, 0), (WriteRoom::Exhausted, true));
+        assert_eq!(writes(false, over, 0).0, WriteRoom::Unchecked);
     }
 }

@@ -5,8 +5,8 @@ use std::cell::{Cell, RefCell};
 use std::time::Instant;
 
 use generation_env::types::config::NodeLimits;
-use generation_env::types::memory::Lender;
-use generation_placement::cluster::memory;
+use generation_env::types::memory::{Lender, Reserve};
+use generation_placement::cluster::{cache, memory};
 
 use super::group::RecordGroup;
 
@@ -41,10 +41,15 @@ impl SpareMeter {
     /// Measures the spare memory. There is none if an administrator has set the node's budget.
     pub(super) fn measure(&self, group: &RecordGroup, now: Instant) {
         let Some(lender) = &self.lender else { return };
-        let mut lender = lender.borrow_mut();
-        lender.measure(now);
-        let recorded = memory::budget_of(&group.records.get(), group.own.info.node);
+        let cluster = group.records.get();
+        let recorded = memory::budget_of(&cluster, group.own.info.node);
         let is_derived = recorded.is_none_or(|bytes| bytes.abs_diff(group.agreement.file_budget()) < ROUNDING_BYTES);
-        self.spare_bytes.set(if is_derived { lender.loan_bytes() } else { 0 });
+        let reserve = if cache::has_one_copy(&cluster) {
+            Reserve::Small
+        } else {
+            Reserve::Full
+        };
+        self.spare_bytes
+            .set(lender.borrow_mut().measure(now, reserve, !is_derived));
     }
 }

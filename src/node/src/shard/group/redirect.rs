@@ -31,6 +31,8 @@ pub(crate) enum Refused {
     Throttled(Duration),
     /// Logs or snapshots have reached their limit of memory.
     Memory,
+    /// The node of a cache is evicting entries to free memory.
+    Evicting,
     ReadOnly,
     /// This replica cannot become as fresh as requested.
     TooStale,

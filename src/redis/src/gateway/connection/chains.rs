@@ -13,6 +13,7 @@ use crate::gateway::chain;
 use crate::gateway::oversized::unit_of;
 use crate::gateway::pipeline::{Class, Entry, State};
 use crate::gateway::shared::Shared;
+use crate::gateway::waiters::Need;
 use crate::plan::{Place, is_too_large};
 use crate::procedure::BRIEF_REPLY_BYTES;
 use crate::procedure::program::{Unit, UnitResult};
@@ -184,8 +185,9 @@ impl Connection {
                         }
                         _ => false,
                     };
+                    let has_failed = !has_advanced && !self.awaits_memory;
                     entry.resends +=
-                        u8::from(!has_advanced && (this == first || matches!(outcome, UnitOutcome::Result(_))));
+                        u8::from(has_failed && (this == first || matches!(outcome, UnitOutcome::Result(_))));
                     entry.state = held;
                     rest.add((this, entry), (place, count));
                     continue;
@@ -213,24 +215,28 @@ impl Connection {
                 None => self.fail(this, Ending::InDoubt, shared),
             }
         }
-        if let Some(seq) = rest.first {
+        // A connection that waits for room starts them when they are first.
+        if let Some(seq) = rest.first.filter(|_| !self.awaits_memory) {
             self.start(seq, shared);
         }
     }
 
     /// Drops a long reply of a read if there is no room for it. Its chain has ended with it and has written nothing, so it can be repeated.
     #[inline]
-    fn unless_over_limit<'r>(&self, seq: u64, outcome: UnitOutcome<'r>, shared: &mut Shared) -> UnitOutcome<'r> {
+    fn unless_over_limit<'r>(&mut self, seq: u64, outcome: UnitOutcome<'r>, shared: &mut Shared) -> UnitOutcome<'r> {
         let UnitOutcome::Result(UnitResult::Reply(bytes) | UnitResult::Transaction(bytes)) = outcome else {
             return outcome;
         };
-        let is_kept = bytes.len() <= BRIEF_REPLY_BYTES
-            || self.pipeline.get(seq).is_none_or(|entry| entry.class == Class::Write)
-            || (self.has_room_for_read(seq, shared)
-                && shared
-                    .pressure
-                    .admits_reply(self.client.identity.as_deref(), bytes.len()));
-        if is_kept { outcome } else { UnitOutcome::NotRun }
+        if bytes.len() <= BRIEF_REPLY_BYTES || self.pipeline.get(seq).is_none_or(|entry| entry.class == Class::Write) {
+            return outcome;
+        }
+        if self.has_room_for_read(seq, shared) {
+            if self.admits_reply(bytes.len(), shared) {
+                return outcome;
+            }
+            self.await_memory(Need::Reply, bytes.len(), shared);
+        }
+        UnitOutcome::NotRun
     }
 }
 

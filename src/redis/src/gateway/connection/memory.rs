@@ -7,6 +7,7 @@ use crate::gateway::intake::Intake;
 use crate::gateway::pressure::{LONG_COMMAND_BYTES, STALL_TIMEOUT};
 use crate::gateway::shared::Shared;
 use crate::gateway::uploads::Upload;
+use crate::gateway::waiters::{Need, Waiter};
 
 /// A command that lacks no more than this goes on. It soon frees what it holds, and must not wait behind clients that have stalled.
 const SHORT_REST_BYTES: usize = 512 << 10;
@@ -24,7 +25,7 @@ impl Connection {
         if !self.is_uploading() {
             shared.pressure.end_upload(id);
         } else if lacking > SHORT_REST_BYTES && !self.awaits_memory && !shared.pressure.admits_upload(identity, id) {
-            self.await_memory(lacking, shared);
+            self.await_memory(Need::Upload, lacking, shared);
         }
     }
 
@@ -83,15 +84,27 @@ impl Connection {
         is_silent || (self.sending > 0 && self.sent_at + STALL_TIMEOUT <= now)
     }
 
+    /// Takes room for a long reply, if there is any.
+    pub(super) fn admits_reply(&self, len: usize, shared: &mut Shared) -> bool {
+        shared
+            .pressure
+            .admits_reply(self.client.identity.as_deref(), self.client.id, len)
+    }
+
     /// Ends its wait for memory.
     pub(in crate::gateway) fn resume(&mut self, now: Instant) {
         (self.awaits_memory, self.received_at) = (false, now);
     }
 
     /// Joins the line for `len` bytes.
-    pub(super) fn await_memory(&mut self, len: usize, shared: &mut Shared) {
+    pub(super) fn await_memory(&mut self, need: Need, len: usize, shared: &mut Shared) {
         if !std::mem::replace(&mut self.awaits_memory, true) {
-            shared.pressure.wait(self.client.id, len, shared.now);
+            shared.pressure.waiters.push(Waiter {
+                id: self.client.id,
+                need,
+                len_bytes: len,
+                since: shared.now,
+            });
         }
     }
 }

@@ -8,6 +8,7 @@ use crate::gateway::pipeline::{Class, State};
 use crate::gateway::pressure::LONG_REPLY_BYTES;
 use crate::gateway::render::Render;
 use crate::gateway::shared::Shared;
+use crate::gateway::waiters::Need;
 use crate::plan::Shape;
 use crate::scheduler::{Ending, Owner};
 
@@ -30,15 +31,38 @@ impl Connection {
     #[expect(clippy::inline_always, reason = "every GET passes here")]
     #[inline(always)]
     pub(in crate::gateway) fn admits_value(&self, seq: u64, head: &Reply<'_>, len: usize, shared: &mut Shared) -> bool {
-        let Some(entry) = self.pipeline.get(seq) else {
-            return false;
-        };
-        entry.class == Class::Read
-            && matches!(entry.render, Render::Command(Shape::Value | Shape::ValueOrNil))
-            && head.meta.index >= entry.min_index
-            && self.pipeline.blocker(entry).is_none()
+        self.is_answered_by_value(seq, head)
             && self.has_room_for_read(seq, shared)
-            && (len < LONG_REPLY_BYTES || shared.pressure.admits_reply(self.client.identity.as_deref(), len))
+            && (len < LONG_REPLY_BYTES || self.admits_reply(len, shared))
+    }
+
+    /// Whether a string is all that an entry waits for, apart from room.
+    #[expect(clippy::inline_always, reason = "every GET passes here")]
+    #[inline(always)]
+    fn is_answered_by_value(&self, seq: u64, head: &Reply<'_>) -> bool {
+        self.pipeline.get(seq).is_some_and(|entry| {
+            entry.class == Class::Read
+                && matches!(entry.render, Render::Command(Shape::Value | Shape::ValueOrNil))
+                && head.meta.index >= entry.min_index
+                && self.pipeline.blocker(entry).is_none()
+        })
+    }
+
+    /// Whether a string that it has not [admitted](Self::admits_value) would only be dropped for lack of room.
+    pub(in crate::gateway) fn drops_value(&self, seq: u64, head: &Reply<'_>, shared: &Shared) -> bool {
+        let is_read = self.pipeline.get(seq).is_some_and(|entry| entry.class == Class::Read);
+        self.client.native.is_none()
+            && is_read
+            && (!self.has_room_for_read(seq, shared) || self.awaits_memory || self.is_answered_by_value(seq, head))
+    }
+
+    /// Ends the call of an entry whose string of `len` bytes it [drops](Self::drops_value).
+    pub(in crate::gateway) fn drop_value(&mut self, seq: u64, request: Submission, len: usize, shared: &mut Shared) {
+        self.pending -= 1;
+        if self.has_room_for_read(seq, shared) {
+            self.await_memory(Need::Reply, len, shared);
+        }
+        self.repeat(seq, request, false, shared);
     }
 
     /// Ends the call of an entry with a string that it has [admitted](Self::admits_value).

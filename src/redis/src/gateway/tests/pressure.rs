@@ -68,6 +68,8 @@ fn wait_for_long_replies(mut core: Core) {
         open(&mut core, "greedy", b"GET k\n"),
         open(&mut core, "modest", b"GET k\n"),
     );
+    // The first waiter gets the overdraft, and stalls too.
+    let later = open(&mut core, "greedy", b"GET k\n");
     serve_without_sending(&mut core);
     assert_eq!((&*core.outputs[late], &*core.outputs[other]), ("", "#"));
     core.gateway.sent(other, 0);
@@ -81,9 +83,48 @@ fn wait_for_long_replies(mut core: Core) {
         core.gateway.sent(hogs[7], MIB);
         read_pool(&mut core, 0);
     }
-    assert_eq!(core.outputs[late], "#");
+    assert_eq!((&*core.outputs[late], &*core.outputs[later]), ("#", "#"));
     assert!(hogs.iter().any(|id| core.gateway.state(*id) == State::Closed));
     assert_eq!([hogs[7], other].map(|id| core.gateway.state(id)), [State::Reading; 2]);
+}
+
+#[test]
+fn the_oldest_waiter_proceeds_even_if_the_waiters_hold_all_the_room() {
+    for is_paged in [false, true] {
+        let mut core = Core { is_paged, ..core() };
+        // A connection that waits for a reply is not read from, so its incomplete command keeps its memory.
+        let input = "GET k\n".repeat(2) + "*2\r\n$4\r\nECHO\r\n$600000\r\n" + &"v".repeat(550_000);
+        read_pool(&mut core, 0);
+        let ids: Vec<_> = (0..12).map(|_| open(&mut core, "readers", input.as_bytes())).collect();
+        // Less than the timeout of stalled clients passes.
+        for _ in 0..60 {
+            core.moment.now += Duration::from_millis(5);
+            serve_without_sending(&mut core);
+            for id in &ids {
+                core.gateway.sent(*id, 0);
+            }
+            serve_without_sending(&mut core);
+            read_pool(&mut core, 0);
+        }
+        assert!(core.gateway.buffered_bytes() > 4 * MIB);
+        assert!(ids.iter().all(|id| core.outputs[*id] == "##"), "{:?}", core.outputs);
+    }
+}
+
+#[test]
+fn a_client_that_has_gone_waits_no_longer() {
+    let mut core = core();
+    for _ in 0..8 {
+        open(&mut core, "readers", b"GET k\n");
+    }
+    serve_without_sending(&mut core);
+    read_pool(&mut core, 0);
+    let gone = open(&mut core, "readers", b"GET k\n");
+    serve_without_sending(&mut core);
+    assert_eq!(core.gateway.state(gone), State::Full);
+    core.gateway.ended(gone, true);
+    serve_without_sending(&mut core);
+    assert_eq!(core.gateway.state(gone), State::Closed);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! The real peak of full nodes with nothing but `memory.limit`, under all kinds of pressure at once.
 
+mod bursts;
 mod sockets;
 
 use std::io::Write as _;

@@ -7,7 +7,7 @@ use generation_node::failpoints::{
 use generation_node::raft::replica::Replica;
 use generation_node::records::growth::REQUEST_SETTING;
 use generation_node::records::splits::Splits;
-use generation_node::{MemoryBound, MemoryProbe};
+use generation_node::{MemoryBound, MemoryProbe, Reserve};
 use generation_proto::reply::{Page, Stat};
 use generation_proto::request::Scan;
 use generation_sim::{Ambush, Host, Strike};
@@ -54,8 +54,9 @@ fn large_bound() -> MemoryBound {
 fn full_probe() -> MemoryProbe {
     MemoryProbe {
         socket_bytes: || 0,
-        resident_bytes: || large_bound().spare_until_bytes(0),
+        resident_bytes: || large_bound().spare_until_bytes(0, Reserve::Full),
         release: || (),
+        unmap_program: || (),
     }
 }
 

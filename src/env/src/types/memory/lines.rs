@@ -1,0 +1,90 @@
+//! The resident sizes at which a node changes how it uses memory.
+//!
+//! ```text
+//! resident   0 ────────── target ────── cut ────── empty ────── overdrawn ────── limit
+//!              entries grow  └──────── headroom ──────┘└────────── reserve ─────────┘
+//! ```
+//!
+//! Entries of a cache grow up to the target. The headroom is for requests and replies, which wait when it is used up.
+
+use super::MemoryBound;
+
+const MIB: u64 = 1 << 20;
+
+/// The full reserve is this much for the node and for each core, and a 64th of the limit.
+const RESERVE_BYTES: u64 = 32 * MIB;
+const CORE_RESERVE_BYTES: u64 = 24 * MIB;
+
+/// The least headroom for each core beside the full reserve.
+const CORE_HEADROOM_BYTES: u64 = 16 * MIB;
+
+/// The small reserve and its headroom together: this much for each core, or this share of the limit, as a divisor, if that is more.
+const SMALL_CORE_BYTES: u64 = 24 * MIB;
+const SMALL_SHARE: u64 = 48;
+
+/// How much of its limit a node keeps from its entries and its clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reserve {
+    /// Room for snapshots, retained logs and replicas that catch up.
+    Full,
+    /// Room for one turn, one longest value and the chunks of a moving shard. It suffices for a cache with one copy of each shard.
+    Small,
+}
+
+/// Resident sizes in bytes. See the module.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Lines {
+    pub(super) target: u64,
+    /// A cache evicts if its memory without the buffers is above this.
+    pub(super) cut: u64,
+    pub(super) empty: u64,
+    pub(super) overdrawn: u64,
+}
+
+impl Lines {
+    pub(super) fn new(limit_bytes: u64, cores: u16, reserve: Reserve) -> Self {
+        let cores = u64::from(cores.max(1));
+        let (reserve_bytes, headroom_bytes, cut_share) = match reserve {
+            Reserve::Full => (
+                (RESERVE_BYTES + cores * CORE_RESERVE_BYTES + limit_bytes / 64).min(limit_bytes / 4),
+                (limit_bytes / 16)
+                    .min(256 * MIB + limit_bytes / 50)
+                    .max(cores * CORE_HEADROOM_BYTES),
+                2,
+            ),
+            Reserve::Small => {
+                let half = (cores * SMALL_CORE_BYTES).max(limit_bytes / SMALL_SHARE) / 2;
+                (half.min(limit_bytes / 4), half, 3)
+            }
+        };
+        let empty = limit_bytes - reserve_bytes;
+        let target = empty.saturating_sub(headroom_bytes);
+        Self {
+            target,
+            cut: target + headroom_bytes / cut_share,
+            empty,
+            overdrawn: empty + reserve_bytes / 2,
+        }
+    }
+
+    pub(super) const fn headroom_bytes(&self) -> u64 {
+        self.empty - self.target
+    }
+
+    /// The resident size without buffers that count `buffer_bytes`. They take more than they count: the unused capacity of vectors,
+    /// the sent part of a reply, and what the allocator has yet to return.
+    pub(super) fn without_buffers(&self, resident_bytes: u64, buffer_bytes: u64) -> u64 {
+        resident_bytes.saturating_sub(buffer_bytes + buffer_bytes.min(self.headroom_bytes()))
+    }
+}
+
+impl MemoryBound {
+    /// The resident size up to which background work may take memory for a while, with the budget in force. It leaves buffers to
+    /// clients, and stays below the line at which a cache evicts.
+    pub fn spare_until_bytes(&self, budget_bytes: u64, reserve: Reserve) -> u64 {
+        // The budget of a cache includes its loan.
+        let limit = self.limit_bytes(if self.lends { self.budget_bytes } else { budget_bytes });
+        let lines = Lines::new(limit, self.footprint.cores, reserve);
+        lines.target + (lines.cut - lines.target) / 4 * 3
+    }
+}
