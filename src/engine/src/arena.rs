@@ -552,6 +552,9 @@ impl Arena {
         self.settle();
         // Only an empty chunk returns memory, so that comes first when memory is short.
         if is_tight && self.evacuating.is_none() {
+            while let Some(spare) = self.free[ORDERS - 1].pop_first() {
+                self.drop_chunk(chunk_of(spare));
+            }
             self.choose_chunk(TIGHT_HOLE_SHARE);
         }
         // Small shards get a little more.

@@ -330,7 +330,10 @@ impl Gateway {
     fn resume_waiters(&mut self, room: ReplyRoom) {
         let (now, mut upload_bytes) = (self.shared.now, room.common);
         let mut is_upload_taken = self.shared.pressure.uploader.is_some();
-        let has_unsent = |id: ConnectionId| self.connections[id].unsent() > 0;
+        let has_unsent = |id: ConnectionId| {
+            let connection = &self.connections[id];
+            connection.unsent() > 0 || !connection.client.gathers.is_empty()
+        };
         for waiter in self.shared.pressure.waiters.renew(room, now, has_unsent) {
             let (connection, pressure) = (&mut self.connections[waiter.id], &mut self.shared.pressure);
             let is_light = pressure.is_light(connection.client.identity.as_deref());

@@ -116,8 +116,13 @@ impl Waiters {
         fits
     }
 
+    /// Whether a connection has the overdraft.
+    pub(super) fn has_overdraft(&self, id: ConnectionId) -> bool {
+        self.overdraft.is_some_and(|(holder, _)| holder == id)
+    }
+
     /// Begins a reading with new room. Returns the waiters, oldest first, of which the caller pushes back those that go on waiting.
-    /// `has_unsent` says whether a connection has replies to send.
+    /// `has_unsent` says whether a connection has replies to gather or to send.
     pub(super) fn renew(
         &mut self,
         room: ReplyRoom,

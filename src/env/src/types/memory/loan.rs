@@ -62,8 +62,8 @@ pub struct Lender {
     /// The cut whose memory may not have been returned yet.
     settling: Option<Cut>,
     raised: Option<Raised>,
-    /// The entries have been near the target.
-    has_filled: bool,
+    /// The pages of the program have been unmapped, which happens once.
+    has_unmapped: bool,
 }
 
 impl Lender {
@@ -80,7 +80,7 @@ impl Lender {
             peak_bytes: 0,
             settling: None,
             raised: None,
-            has_filled: false,
+            has_unmapped: false,
         })
     }
 
@@ -111,11 +111,11 @@ impl Lender {
             (self.probe.release)();
             resident = self.probe.charged_bytes();
         }
+        let used_bytes = self.claims.total_bytes();
         // By then the node has started and joined, with code that it will not need again.
-        if !is_exact && resident + lines.headroom_bytes() > target && !std::mem::replace(&mut self.has_filled, true) {
+        if !is_exact && used_bytes > lines.target / 8 && !std::mem::replace(&mut self.has_unmapped, true) {
             (self.probe.unmap_program)();
         }
-        let used_bytes = self.claims.total_bytes();
         // A system that does not say what is resident gets no loan.
         if resident == 0 || is_exact {
             self.budget_bytes = self.base_bytes;

@@ -15,10 +15,10 @@ use generation_env::types::origin::Origin;
 use crate::service::batcher::Batch;
 use crate::service::replies::Replies;
 
-/// The cost from which a write needs free memory of its own size.
+/// The cost from which a write needs free memory in proportion to its size.
 const LARGE_BYTES: u64 = 2 << 20;
 
-/// A large write is in memory twice: as its request, and as its entry.
+/// A large write needs room for its entry, and for the next request, which is always read.
 const COPIES: u64 = 2;
 
 const MOST_DELAY: Duration = Duration::from_secs(1);
@@ -95,13 +95,14 @@ impl WriteGate {
         }
         let recent = self.delayed.filter(|(_, last)| now < *last + MOST_DELAY);
         let since = recent.map_or(now, |(first, _)| first);
-        let is_admitted = cost_bytes <= self.room_bytes || since + MOST_DELAY <= now;
+        let needed_bytes = COPIES * cost_bytes;
+        let is_admitted = needed_bytes <= self.room_bytes || since + MOST_DELAY <= now;
         if is_admitted {
             (self.room_bytes, self.delayed) = (self.room_bytes.saturating_sub(cost_bytes), None);
         } else {
             self.delayed = Some((since, now));
             if cost_bytes >= LARGE_BYTES {
-                self.demand_bytes = self.demand_bytes.max(COPIES * cost_bytes);
+                self.demand_bytes = self.demand_bytes.max(needed_bytes);
             }
         }
         is_admitted
@@ -120,7 +121,7 @@ mod tests {
     fn large_writes_share_the_free_memory_and_ask_for_what_they_lack() {
         let (mut gate, now) = (WriteGate::default(), test_origin());
         assert!(gate.admits(100 * MIB, now));
-        gate.follow_pool(WriteRoom::Free(10 * MIB));
+        gate.follow_pool(WriteRoom::Free(20 * MIB));
         assert_eq!([8, 8, 1].map(|mib| gate.admits(mib * MIB, now)), [true, false, true]);
         assert_eq!((gate.take_demand(), gate.take_demand()), (16 * MIB, 0));
     }

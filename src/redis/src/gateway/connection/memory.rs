@@ -16,6 +16,10 @@ impl Connection {
     /// Stops reading a long command, unless it is this connection's turn.
     #[cold]
     pub(super) fn pace_upload(&mut self, shared: &mut Shared) {
+        if self.input.is_empty() {
+            // The buffers that connections keep between commands are not counted.
+            self.input.shrink();
+        }
         self.queue_upload(shared);
         if !shared.pressure.is_short() || self.awaits_grant {
             return;
@@ -84,11 +88,11 @@ impl Connection {
         is_silent || (self.sending > 0 && self.sent_at + STALL_TIMEOUT <= now)
     }
 
-    /// Takes room for a long reply, if there is any.
+    /// Takes room for a long reply, if there is any. An overdraft covers all parts of a gathered reply, which frees nothing until it is whole.
     pub(super) fn admits_reply(&self, len: usize, shared: &mut Shared) -> bool {
-        shared
-            .pressure
-            .admits_reply(self.client.identity.as_deref(), self.client.id, len)
+        let (id, pressure) = (self.client.id, &mut shared.pressure);
+        pressure.admits_reply(self.client.identity.as_deref(), id, len)
+            || (!self.client.gathers.is_empty() && pressure.waiters.has_overdraft(id))
     }
 
     /// Ends its wait for memory.
