@@ -214,7 +214,7 @@ impl Drop for Charge {
     fn drop(&mut self) {
         if let Some((budget, len)) = &self.0 {
             lock(&budget.pool.accounts).change(budget.purpose, budget.most_bytes, |shares| {
-                shares.give_back(&budget.holder, *len)
+                shares.give_back(&budget.holder, *len);
             });
         }
     }

@@ -59,6 +59,8 @@ pub struct Lender {
     budget_bytes: u64,
     /// The most entries that have recently fitted. Those that expire leave holes, which are resident but can be filled again.
     peak_bytes: u64,
+    /// The size of the entries at the last measurement.
+    used_bytes: u64,
     /// The cut whose memory may not have been returned yet.
     settling: Option<Cut>,
     raised: Option<Raised>,
@@ -78,6 +80,7 @@ impl Lender {
             base_bytes: bound.budget_bytes,
             budget_bytes: bound.budget_bytes,
             peak_bytes: 0,
+            used_bytes: 0,
             settling: None,
             raised: None,
             has_unmapped: false,
@@ -112,6 +115,7 @@ impl Lender {
             resident = self.probe.charged_bytes();
         }
         let used_bytes = self.claims.total_bytes();
+        let grown_bytes = used_bytes.saturating_sub(std::mem::replace(&mut self.used_bytes, used_bytes));
         // By then the node has started and joined, with code that it will not need again.
         if !is_exact && used_bytes > lines.target / 8 && !std::mem::replace(&mut self.has_unmapped, true) {
             (self.probe.unmap_program)();
@@ -126,8 +130,11 @@ impl Lender {
             let fitting = cut.used_bytes.saturating_sub(excess_bytes);
             (self.budget_bytes, self.peak_bytes) = (self.budget_bytes.min(fitting).max(self.base_bytes), 0);
         } else if self.settling.is_none() {
+            // Claims lag by up to a tick. Only the small reserve comes with a gate that stops writes if this assumes too much.
+            let unclaimed_bytes = if reserve == Reserve::Small { grown_bytes } else { 0 };
             self.cover(
                 used_bytes,
+                unclaimed_bytes,
                 target.saturating_sub(resident),
                 self.limit_bytes - lines.target,
             );
@@ -168,14 +175,16 @@ impl Lender {
         true
     }
 
-    /// Sets the budget to the entries and the free memory. `margin` is the distance from the target to the limit.
-    fn cover(&mut self, used: u64, free: u64, margin: u64) {
+    /// Sets the budget to the entries and the free memory. `margin` is the distance from the target to the limit. Entries of up to
+    /// `unclaimed` bytes may be resident and not part of `used`.
+    fn cover(&mut self, used: u64, unclaimed: u64, free: u64, margin: u64) {
         if !(self.peak_bytes - self.peak_bytes / 8..=self.peak_bytes).contains(&used) {
             self.peak_bytes = used;
         }
         // Small entries take seven eighths of what they count. If others come, the budget falls as they fill the free memory. Assuming
         // the worst instead would make an empty node evict on the other nodes of its shards.
         let fitting = used + free + free.saturating_sub(margin) / 7;
+        let fitting = self.budget_bytes.clamp(fitting, fitting + unclaimed.min(margin));
         let budget = fitting.max(self.peak_bytes).max(self.base_bytes);
         // A snapshot is claimed whole before its memory is taken, so it would count as stored and as free.
         let may_change = budget < self.budget_bytes || !self.claims.is_loading();
@@ -336,7 +345,7 @@ mod tests {
     fn a_small_reserve_grows_only_once_the_entries_have_made_room() {
         let mut node = Node::new(256, 100);
         node.reserve = Reserve::Small;
-        assert!(node.write(20) < node.lines().cut);
+        assert!(node.write(20) < node.lines().overdrawn);
         assert!(node.used() > 200 * MIB);
         node.reserve = Reserve::Full;
         node.hold(node.used());
@@ -344,6 +353,18 @@ mod tests {
         node.write(1);
         assert_eq!(node.lender.signals.reserve(), Reserve::Full);
         assert!(RESIDENT.get() <= node.lines().target);
+    }
+
+    #[test]
+    fn entries_that_are_not_claimed_yet_do_not_lower_the_budget_below_what_fits() {
+        let mut node = Node::new(256, 100);
+        node.reserve = Reserve::Small;
+        node.hold(0);
+        node.other_bytes = 20 * MIB;
+        for claimed_mib in (20..=180).step_by(20) {
+            node.hold(claimed_mib * MIB);
+            assert!(node.lender.budget_bytes >= node.lines().target - 25 * MIB);
+        }
     }
 
     #[test]
