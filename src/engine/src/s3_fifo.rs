@@ -21,6 +21,50 @@ pub(crate) const fn has_small_share(small_bytes: u64, all_bytes: u64) -> bool {
     small_bytes * SMALL_SHARE >= all_bytes
 }
 
+/// Makes the main queue advance although nothing is promoted to it, so that entries which nobody reads leave it at last.
+///
+/// Each victim of the small queue adds to a debt, and each entry that leaves the main queue's old end pays some off. While the debt
+/// exceeds its allowance, the main queue supplies the victims, and the small queue grows into its room.
+#[derive(Debug, Default, Clone, Copy)]
+pub(crate) struct Aging {
+    debt: u64,
+}
+
+impl Aging {
+    /// The debt of a victim that was used, for which a longer small queue might have had more hits. As many of them as the cache has
+    /// entries cost one round of the main queue. An unused victim adds 1, so that a scan or a long loop takes little of that queue.
+    const USED_VICTIM: u64 = 32;
+
+    /// The allowed debt for each entry: a quarter of the cache in used victims, or eight times the cache in unused ones.
+    const ALLOWANCE: u64 = 8;
+
+    /// Whether the main queue must supply the next victim of a cache with so many entries. The debt of an empty one is cancelled, or
+    /// it would lose its next entries at once.
+    #[inline]
+    pub(crate) const fn is_due(&mut self, records: u64, has_main: bool) -> bool {
+        let is_due = self.debt > records * Self::ALLOWANCE;
+        if is_due && !has_main {
+            self.debt = 0;
+        }
+        is_due && has_main
+    }
+
+    /// Counts a victim of the small queue, which had so many `uses`.
+    #[inline]
+    pub(crate) const fn count_victim(&mut self, uses: u8) {
+        self.debt += if uses == 0 { 1 } else { Self::USED_VICTIM };
+    }
+
+    /// Counts a step of the main queue. It pays more the shorter that queue is, so that a round takes equally long.
+    #[inline]
+    pub(crate) fn count_step(&mut self, small_bytes: u64, main_bytes: u64) {
+        if self.debt > 0 {
+            let paid = Self::USED_VICTIM * (small_bytes + main_bytes) / main_bytes.max(1);
+            self.debt = self.debt.saturating_sub(paid);
+        }
+    }
+}
+
 /// An entry's cost relative to the average. A large entry must earn its room with more uses than a small one.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Weight(u64);

@@ -86,7 +86,7 @@ use crate::index::{Entries as _, Group, Index};
 use crate::list::List;
 use crate::memo::HashMemo;
 use crate::memory::PlainChunk;
-use crate::s3_fifo::MAX_USES;
+use crate::s3_fifo::{Aging, MAX_USES};
 use crate::snapshot::{Part, SLICE_BYTES, Shared, Snapshot, SnapshotBusy, SnapshotEntry};
 use crate::version::Version;
 
@@ -203,6 +203,8 @@ pub(crate) struct Store {
     /// S3-FIFO: whether the last new key that was found in the ghost queue went straight to the main queue. Every
     /// second one does.
     readmits: bool,
+    /// S3-FIFO: how far the main queues have fallen behind the small ones.
+    aging: [Aging; victims::SCOPES],
     /// S3-FIFO: total cost of the kept entries when a victim was last chosen.
     full_bytes: u64,
     /// S3-FIFO: the remainder that is carried over when an entry's *weight*, its cost relative to the average entry's,
@@ -259,6 +261,7 @@ impl Store {
             records: [0; 4],
             ghost: Ghost::default(),
             readmits: false,
+            aging: Default::default(),
             full_bytes: 0,
             rounding: 0,
             ages: Ages::default(),
@@ -314,6 +317,7 @@ impl Store {
         self.policy = policy;
         self.ghost = Ghost::default();
         self.readmits = false;
+        self.aging.fill(Aging::default());
         self.full_bytes = 0;
         self.age = Age {
             count: self.age.count,

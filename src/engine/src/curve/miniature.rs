@@ -9,7 +9,7 @@ use std::ops::{Index, IndexMut, Range};
 use super::SIZES;
 use crate::config::Policy;
 use crate::ghost::Ghost;
-use crate::s3_fifo::{self, MAX_PASSED_OVER, MAX_USES, Weight};
+use crate::s3_fifo::{self, Aging, MAX_PASSED_OVER, MAX_USES, Weight};
 
 /// The most keys in the table.
 pub(super) const MAX_KEYS: usize = 4_096;
@@ -173,6 +173,7 @@ pub(super) struct Miniature {
     max_records: u64,
     ghost: Ghost,
     readmits: bool,
+    aging: Aging,
     has_evicted: bool,
     rounding: u8,
 }
@@ -192,6 +193,7 @@ impl Miniature {
             max_records: 0,
             ghost: Ghost::default(),
             readmits: false,
+            aging: Aging::default(),
             has_evicted: false,
             rounding: 0,
         }
@@ -273,7 +275,15 @@ impl Miniature {
     fn evict(&mut self, keys: &mut Keys, lacks_bytes: bool) {
         self.has_evicted = true;
         for passed_over in 0.. {
-            let queue = if self.has_small_share() { SMALL } else { MAIN };
+            let has_main = self.queues[MAIN as usize].oldest != NONE;
+            let is_small = self.has_small_share() && !self.aging.is_due(self.records, has_main);
+            let queue = if is_small {
+                SMALL
+            } else {
+                let [small, main] = self.queues;
+                self.aging.count_step(small.bytes, main.bytes);
+                MAIN
+            };
             let slot = self.queues[usize::from(queue)].oldest;
             let weight = if lacks_bytes && self.is_s3_fifo {
                 Weight::new(keys[slot].cost.into(), self.bytes(), self.records)
@@ -291,6 +301,7 @@ impl Miniature {
                 continue;
             }
             if self.is_s3_fifo && queue == SMALL {
+                self.aging.count_victim(*uses);
                 self.ghost.insert(keys[slot].hash, self.records);
             }
             return keys.release_if_unused(slot);

@@ -4,7 +4,7 @@
 //! total of all small queues with that of all main queues to choose a kind of queue. Among the lists of that kind, the
 //! one with the oldest entry supplies the victim.
 
-use super::{FIRST, OWN, PINS, SECOND, Store, own_queues};
+use super::{FIRST, LISTS, OWN, PINS, SECOND, Store, own_queues};
 use crate::arena::NIL;
 use crate::config::Policy;
 use crate::entry::MAIN;
@@ -13,6 +13,11 @@ use crate::version::Version;
 
 /// Number of pages to migrate to their new lists when no victim is found, before one more attempt.
 const PAGES_PER_SEARCH: usize = 256;
+
+/// The *scopes* that [age](s3_fifo::Aging) apart: the whole shard, and then each database at its quota. So the writes to one
+/// database do not age the entries of another.
+pub(super) const SCOPES: usize = 1 + (LISTS - OWN) / 2;
+const SHARD: usize = 0;
 
 /// The limit that makes an eviction necessary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,33 +76,45 @@ impl Store {
     }
 
     /// Returns the queue whose oldest entry is S3-FIFO's next victim (algorithm 1 of the paper): the small queue while
-    /// it is above its share, and otherwise the main queue. Entries with enough uses are requeued on the way.
+    /// it is above its share and no aging is due, and otherwise the main queue. Entries with enough uses are requeued on the way.
     fn choose_s3_fifo(&mut self, shortage: Shortage) -> usize {
         for passed_over in 0.. {
-            let from_small = self.has_small_share(FIRST) || self.kept[SECOND] == NIL;
-            let list = if from_small { FIRST } else { SECOND };
+            let (has_main, records) = (self.kept[SECOND] != NIL, self.kept_records());
+            let from_small = self.has_small_share(FIRST) && !self.aging[SHARD].is_due(records, has_main) || !has_main;
+            let list = if from_small {
+                FIRST
+            } else {
+                self.aging[SHARD].count_step(self.bytes[FIRST], self.bytes[SECOND]);
+                SECOND
+            };
             self.catch_up(list);
-            if self.kept[list] == NIL || passed_over >= MAX_PASSED_OVER || !self.pass_over(list, shortage) {
+            if self.kept[list] == NIL || passed_over >= MAX_PASSED_OVER || !self.pass_over(list, SHARD, shortage) {
                 return list;
             }
         }
         unreachable!("an entry is taken regardless after so many")
     }
 
+    /// Returns the number of entries that are not offered, including flushed ones.
+    #[inline]
+    const fn kept_records(&self) -> u64 {
+        self.records[FIRST] + self.records[SECOND] + self.records[PINS]
+    }
+
     /// S3-FIFO: requeues the oldest kept entry of `list` in the main queue, if it has enough uses for its size. Returns
     /// whether it did.
     #[inline]
-    fn pass_over(&mut self, list: usize, shortage: Shortage) -> bool {
+    fn pass_over(&mut self, list: usize, scope: usize, shortage: Shortage) -> bool {
         let entry = self.kept[list];
         let weight = match shortage {
-            Shortage::Bytes => {
-                let records = self.records[FIRST] + self.records[SECOND] + self.records[PINS];
-                Weight::new(self.entries.cost(entry), self.listed_bytes(), records)
-            }
+            Shortage::Bytes => Weight::new(self.entries.cost(entry), self.listed_bytes(), self.kept_records()),
             Shortage::Records => Weight::EQUAL,
         };
         let header = self.entries.header(entry);
         let uses = weight.spare(header.has(MAIN), header.uses(), &mut self.rounding);
+        if uses.is_none() && !header.has(MAIN) {
+            self.aging[scope].count_victim(header.uses());
+        }
         uses.map(|uses| self.spare(entry, uses)).is_some()
     }
 
@@ -106,31 +123,38 @@ impl Store {
     #[inline(never)]
     fn choose_governed(&mut self, database: Option<u8>, shortage: Shortage) -> Option<usize> {
         let firsts = database.map_or_else(|| self.evicting_queues(), |database| 1 << own_queues(database));
+        let scope = database.map_or(SHARD, |database| 1 + usize::from(database));
         self.move_entries(1);
-        let mut chosen = self.choose_among(firsts, shortage);
+        let mut chosen = self.choose_among(firsts, scope, shortage);
         if chosen.is_none() && self.own.is_moving() {
             self.move_entries(PAGES_PER_SEARCH);
-            chosen = self.choose_among(firsts, shortage);
+            chosen = self.choose_among(firsts, scope, shortage);
         }
         chosen
     }
 
     /// Returns the list with the next victim. `firsts` is a mask of list numbers, with the first list of each pair to
     /// consider. Under S3-FIFO that is a small queue, and the next number is its main queue.
-    fn choose_among(&mut self, firsts: u64, shortage: Shortage) -> Option<usize> {
+    fn choose_among(&mut self, firsts: u64, scope: usize, shortage: Shortage) -> Option<usize> {
         for passed_over in 0.. {
             let bytes = |mask| lists_in(mask).map(|list| self.queue_bytes(list)).sum::<u64>();
             let (small_bytes, main_bytes) = (bytes(firsts), bytes(firsts << 1));
-            let [preferred, other] = if s3_fifo::has_small_share(small_bytes, small_bytes + main_bytes) {
+            // The entries of these lists are not counted, so their number is estimated from their bytes.
+            let records = (small_bytes + main_bytes) / (self.listed_bytes() / self.kept_records().max(1)).max(1);
+            let is_small = s3_fifo::has_small_share(small_bytes, small_bytes + main_bytes)
+                && !self.aging[scope].is_due(records, main_bytes > 0);
+            let [preferred, other] = if is_small {
                 [firsts, firsts << 1]
             } else {
+                self.aging[scope].count_step(small_bytes, main_bytes);
                 [firsts << 1, firsts]
             };
             let list = self.oldest_among(preferred).or_else(|| self.oldest_among(other))?;
             if list < PINS {
                 self.catch_up(list);
             }
-            if self.policy != Policy::S3Fifo || passed_over >= MAX_PASSED_OVER || !self.pass_over(list, shortage) {
+            if self.policy != Policy::S3Fifo || passed_over >= MAX_PASSED_OVER || !self.pass_over(list, scope, shortage)
+            {
                 return Some(list);
             }
         }

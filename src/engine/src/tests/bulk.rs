@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::cache::Cache;
 use crate::{Command, Condition, Cursor, Outcome, Policy, Progress, Shard, ShardConfig, SweepBudget, Victim};
 
 /// A small generator with a fixed sequence (Steele et al., `SplitMix`, OOPSLA '14).
@@ -203,6 +204,39 @@ fn s3_fifo_remembers_what_it_has_evicted_and_readmits_half_of_it() {
     flood(&mut leader, 30_000..30_500);
     let readmitted = kept(&mut leader, candidates);
     assert!((60..=140).contains(&readmitted), "{readmitted} of 200 were readmitted");
+}
+
+#[test]
+fn s3_fifo_gives_the_room_of_entries_that_nobody_reads_to_batches_that_are_read_once() {
+    for (earlier_reads, rounds) in [(0, 6), (1, 16), (3, 16)] {
+        for (entries, quota) in [(RECORDS, 0), (RECORDS, 9 * RECORDS), (9 * RECORDS, RECORDS)] {
+            let mut cache = Cache::new(Policy::S3Fifo, entries);
+            cache.set_quota(1, quota * crate::cost(8, 100));
+            let read = |cache: &mut Cache, keys: std::ops::Range<u64>| keys.filter(|key| cache.get((1, *key))).count();
+            cache.fill(1, 0..RECORDS);
+            (0..earlier_reads).for_each(|_| _ = read(&mut cache, 0..RECORDS));
+            let round = |round: u64| {
+                let batch = round * RECORDS..round * RECORDS + RECORDS / 4;
+                cache.fill(1, batch.clone());
+                read(&mut cache, batch)
+            };
+            let hits: Vec<_> = (1..=rounds).map(round).collect();
+            assert!(hits.last() > Some(&245), "{earlier_reads}, {quota}: {hits:?}");
+        }
+    }
+}
+
+#[test]
+fn s3_fifo_keeps_part_of_a_long_loop_but_not_entries_that_are_never_read() {
+    let mut cache = Cache::new(Policy::S3Fifo, RECORDS);
+    let mut pass = || (0..6 * RECORDS).filter(|key| cache.load((0, *key), 100, 0)).count();
+    let hits: Vec<_> = (0..6).map(|_| pass()).collect();
+    assert!(hits[5] > 800, "{hits:?}");
+
+    let mut cache = Cache::new(Policy::S3Fifo, RECORDS);
+    cache.fill(0, 0..45 * RECORDS);
+    let kept = cache.kept(0, 0..RECORDS);
+    assert!(kept < 400, "{kept} of the first entries are left");
 }
 
 #[test]
