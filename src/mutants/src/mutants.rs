@@ -396,6 +396,10 @@ mutants! {
     LostShardKept = "lost-shard-kept",
     /// A lost shard of a cache starts at the same version every time.
     CacheVersionsRestart = "cache-versions-restart",
+    /// While clocks disagree without a majority, the earliest one dates the versions of a recreated shard.
+    EarliestClockDatesRecovery = "earliest-clock-dates-recovery",
+    /// A recreated shard starts with its share from before the splits, which is more than the coordinator has reserved.
+    RecreatedShareUnsplit = "recreated-share-unsplit",
     /// The only voter of a cache's shard writes without a log while a new replica joins.
     UnloggedDuringMove = "unlogged-during-move",
     /// The index of a cache's shard overtakes the clock, so that a loss of the shard would repeat its versions.

@@ -107,6 +107,16 @@ impl Reading {
         }
     }
 
+    /// The latest time that may be right, in Unix milliseconds, if this node's wall clock is `skew_ms` ahead of the others. Until a
+    /// majority confirms a time, that is the latest known clock's, but at most a minute after the node's time.
+    pub fn latest_ms(&self, skew_ms: i64) -> u64 {
+        if self.trust == Trust::Confirmed {
+            return self.wall_ms;
+        }
+        let latest_ms = self.system_ms.saturating_add(skew_ms.min(0).unsigned_abs());
+        latest_ms.clamp(self.wall_ms, self.wall_ms.saturating_add_signed(HOLD_MS))
+    }
+
     /// The [base](Verdict) of a clock that is `offset_ms` ahead of this wall clock.
     pub fn base_of(&self, offset_ms: i64) -> i64 {
         let time_ms = self.system_ms.cast_signed().saturating_add(offset_ms);

@@ -415,6 +415,8 @@ struct Known {
     cores: RefCell<BTreeMap<(u64, u16), CoreId>>,
     /// The wall clock at the core's last turn, in Unix milliseconds.
     unix_ms: Cell<Option<u64>>,
+    /// The latest time that may have been right at the core's last tick.
+    latest_ms: Cell<u64>,
     /// Set on a node of a cache.
     cache: Cell<Option<CacheMember>>,
 }
@@ -426,6 +428,7 @@ impl Views {
             view: RefCell::new(Arc::new(view)),
             cores: RefCell::default(),
             unix_ms: Cell::new(None),
+            latest_ms: Cell::new(0),
             cache: Cell::new(None),
         }))
     }
@@ -475,7 +478,7 @@ impl Views {
         self.0.cache.update(|member| member.map(extended));
     }
 
-    /// The wall clock at the core's last turn, which dates a recovery. `None` before the first turn.
+    /// The wall clock at the core's last turn. `None` before the first turn.
     pub fn unix_ms(&self) -> Option<u64> {
         self.0.unix_ms.get()
     }
@@ -483,6 +486,17 @@ impl Views {
     /// Records the wall clock of this turn.
     pub fn set_unix_ms(&self, unix_ms: u64) {
         self.0.unix_ms.set(Some(unix_ms));
+    }
+
+    /// The time that dates a recovery, in Unix milliseconds. Expiry must follow the earliest time that may be right, but versions rise
+    /// only by the latest. `None` before the first turn.
+    pub fn recovery_ms(&self) -> Option<u64> {
+        Some(self.unix_ms()?.max(self.0.latest_ms.get()))
+    }
+
+    /// Records the [latest time that may be right](super::time::Reading::latest_ms).
+    pub fn set_latest_ms(&self, latest_ms: u64) {
+        self.0.latest_ms.set(latest_ms);
     }
 
     /// The last known core of a shard on another node. If it is wrong, that node corrects it on the next request.

@@ -280,7 +280,11 @@ impl Control {
         };
         self.yielding.compare_clocks(nodes, now, reading);
         self.poll_fitness(service, now);
-        self.context.leadership.fitness().clocks.verdict
+        let clocks = &self.context.leadership.fitness().clocks;
+        if !active(Mutant::EarliestClockDatesRecovery) {
+            self.context.views.set_latest_ms(reading.latest_ms(clocks.skew_ms));
+        }
+        clocks.verdict
     }
 
     /// Announces a stop, and advances the transfer of every leadership. Returns whether nothing is left to wait for.

@@ -94,7 +94,7 @@ pub fn topology(cluster: &Cluster) -> Option<Topology> {
 }
 
 /// How a shard starts that is being recreated: with the minimum share.
-fn start_of(cluster: &Cluster, shard: &Shard) -> Option<Start> {
+pub fn start_of(cluster: &Cluster, shard: &Shard) -> Option<Start> {
     let largest = shard
         .targets
         .iter()

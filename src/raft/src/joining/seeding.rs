@@ -320,7 +320,7 @@ fn empty(config: &MachineConfig) -> Box<Machine> {
 
 async fn recovery_index(placement: &Placement, known_index: u64) -> u64 {
     loop {
-        if let Some(unix_ms) = placement.views.unix_ms() {
+        if let Some(unix_ms) = placement.views.recovery_ms() {
             return Version::recovery_index(unix_ms, known_index);
         }
         Runtime::sleep(PAUSE).await;

@@ -4,9 +4,11 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use generation_engine::Shard;
+use generation_engine::mutants::{Mutant, active};
 use generation_engine::settings::Key;
 use generation_engine::split::Attempt;
 use generation_placement::budget::{MIN_SHARE, Usage};
+use generation_placement::cluster::memory;
 use generation_raft::types::ReplicaId;
 
 use super::{Group, Replica};
@@ -124,7 +126,17 @@ impl Group {
         let is_recreated = self.context.views.with(|view| view.recoveries(self.shard) > 0);
         // The others may have borrowed the share of a shard that was lost.
         if is_recreated && self.context.agreement.shares_budgets() {
-            even_share.div_ceil(MIN_SHARE)
+            // The setting is the share of a founding shard, and the coordinator reserves by the present number of shards.
+            let reserved = self.context.views.with(|view| {
+                let cluster = view
+                    .cluster
+                    .as_ref()
+                    .filter(|_| !active(Mutant::RecreatedShareUnsplit))?;
+                memory::start_of(cluster, cluster.shard(self.shard)?)
+            });
+            even_share
+                .div_ceil(MIN_SHARE)
+                .min(reserved.map_or(u64::MAX, |start| start.budget_bytes))
         } else {
             even_share
         }

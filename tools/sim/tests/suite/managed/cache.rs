@@ -4,6 +4,7 @@ mod forgetting;
 mod joining;
 mod members;
 mod outages;
+mod recreation;
 mod unlogged;
 
 use generation_node::Policy;

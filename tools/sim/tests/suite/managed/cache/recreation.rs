@@ -1,0 +1,50 @@
+//! The versions and the budget that a recreated shard starts with.
+
+use generation_node::records::growth::REQUEST_SETTING;
+
+use super::*;
+use crate::managed::growth::configure;
+
+#[test]
+fn versions_rise_although_one_of_two_known_clocks_is_behind() {
+    guards_against(Mutant::EarliestClockDatesRecovery, || {
+        // The node that restarts has the right clock, and then the wrong one.
+        for behind in [1, 0] {
+            let (mut sim, mut lanes) = cache(21, 1, 1);
+            let keys = [0, 2].map(|node| key_on(&mut sim, lanes[0], node));
+            let old = keys.each_ref().map(|key| write_among(&mut sim, &lanes, key, b"old"));
+            sim.kill(0, Kill::Process);
+            sim.kill(2, Kill::Power);
+            sim.step_clock(behind, -50_000);
+            restart(&mut sim, &mut lanes, 0);
+            for (key, old) in keys.iter().zip(old) {
+                assert!(write_among(&mut sim, &lanes[..2], key, b"new") > old, "node {behind}");
+            }
+        }
+    });
+}
+
+#[test]
+fn a_shard_that_is_recreated_after_a_split_starts_within_the_room_that_is_kept_for_it() {
+    guards_against(Mutant::RecreatedShareUnsplit, || {
+        let (mut sim, lanes) = cache(22, 1, 1);
+        let shards = usize::from(SHARDS) + 1;
+        configure(&mut sim, lanes[0], REQUEST_SETTING, &format!("to {shards}"));
+        until(&mut sim, lanes[0], |map| {
+            map.shards.len() == shards && map.shards.iter().all(|shard| shard.leader != 0)
+        });
+        sim.run_for(HEALED);
+        let map = map_of(&mut sim, lanes[0]);
+        let lost = map.shards.iter().position(|shard| shard.leader == 3).unwrap() as u16;
+        sim.kill(2, Kill::Power);
+        write_among(&mut sim, &lanes[..2], &key_of(&map, lost), b"new");
+
+        let cores = (0..2).flat_map(|node| sim.replicas(node));
+        let mut replicas = cores.flat_map(|core| core.replicas());
+        let (_, replica) = replicas.find(|(shard, _)| *shard == lost).unwrap();
+        drop(replicas);
+        let budget_bytes = replica.machine().with(|machine| machine.shard().config().budget_bytes);
+        let node_bytes = stat(&mut sim, lanes[0], "node.memory_budget_bytes");
+        assert_eq!(budget_bytes, (node_bytes / shards as u64).div_ceil(16));
+    });
+}
