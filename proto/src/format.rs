@@ -180,6 +180,8 @@ pub enum Feature {
     LiveMembers,
     /// The suspension of a cache's shard before it is recreated, in the shard's record.
     Suspensions,
+    /// Caches whose settings and access policy come from the nodes' files, and the peer messages that compare those.
+    DeclaredCaches,
     /// Pinned collections, which need no expiry.
     PinnedCollections,
 }
@@ -251,6 +253,7 @@ impl Feature {
             | Self::PooledQuotas
             | Self::AutomaticJoins
             | Self::Suspensions
+            | Self::DeclaredCaches
             | Self::PinnedCollections => PINS,
         }
     }

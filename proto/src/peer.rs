@@ -399,13 +399,22 @@ impl<'a> PeerHello<'a> {
     /// # Panics
     /// As [`PeerHello::encode`].
     pub fn encode_to(&self, addressee: Option<u128>, out: &mut BytesMut) {
-        let addressee = addressee.map(u128::to_le_bytes);
+        self.encode_with_history(addressee, 0, out);
+    }
+
+    /// Appends the message with its [addressee](Self::addressee), and with its [history](Self::history) unless that is 0.
+    ///
+    /// # Panics
+    /// As [`PeerHello::encode`].
+    pub fn encode_with_history(&self, addressee: Option<u128>, history: u64, out: &mut BytesMut) {
+        let addressee = addressee.or((history != 0).then_some(0)).map(u128::to_le_bytes);
+        let history = &history.to_le_bytes()[..if history == 0 { 0 } else { 8 }];
         let addressee = addressee.as_ref().map_or(&[][..], |bytes| bytes);
         assert!(
             self.cluster.len() <= MAX_NAME_LEN,
             "a cluster's name of at most 255 bytes"
         );
-        let len = Self::FIXED_LEN + self.cluster.len() + addressee.len();
+        let len = Self::FIXED_LEN + self.cluster.len() + addressee.len() + history.len();
         out.extend_from_slice(&Message::header(Class::Control, control::HELLO, 0, 0, len));
         let head = HelloHead {
             version: U16::new(self.version),
@@ -419,6 +428,14 @@ impl<'a> PeerHello<'a> {
         out.extend_from_slice(head.as_bytes());
         out.extend_from_slice(self.cluster.as_bytes());
         out.extend_from_slice(addressee);
+        out.extend_from_slice(history);
+    }
+
+    /// The identity of the bootstrap that the sender's records descend from, in a cache that admits new nodes; otherwise 0.
+    pub fn history(payload: &[u8]) -> u64 {
+        let at = PeerHello::decode(payload).map(|hello| Self::FIXED_LEN + hello.cluster.len() + size_of::<u128>());
+        let bytes = at.and_then(|at| payload.get(at..)?.first_chunk());
+        bytes.map_or(0, |bytes| u64::from_le_bytes(*bytes))
     }
 
     /// The data directory that the sender of a hello expects the dialled node to have, if the payload says.

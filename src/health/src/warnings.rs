@@ -79,6 +79,12 @@ pub fn of_node(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
             names.join(", ")
         ));
     }
+    if get("node.files_differ").is_some() {
+        warnings.push(
+            "its files declare other settings or another access policy than are in force; they apply once all nodes have the same files"
+                .to_owned(),
+        );
+    }
     let format_of = |node| survey.get(node, "node.newest_format").unwrap_or(0);
     if survey.responds(node) && survey.nodes().any(|other| format_of(other) > format_of(node)) {
         warnings.push(

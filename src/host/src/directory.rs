@@ -295,6 +295,15 @@ impl DataDirectory {
         self.keep(&self.path.join("layout"), &format!("{shards} {epoch}"))
     }
 
+    /// Removes the stored layout.
+    pub fn forget_layout(&self) -> Result<(), DirectoryError> {
+        let path = self.path.join("layout");
+        match fs::remove_file(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(DirectoryError::NotWritable { path, error }),
+            _ => Ok(()),
+        }
+    }
+
     /// The address that the node's advertised name last resolved to.
     pub fn last_address(&self) -> Option<SocketAddr> {
         read(&self.path.join("address")).ok()??.parse().ok()

@@ -408,6 +408,10 @@ mutants! {
     UnloggedUnwatched = "unlogged-unwatched",
     /// A node of a cache stops without moving its shards to other nodes.
     StopUnevacuated = "stop-unevacuated",
+    /// An empty node of a declared cache takes silent nodes for empty, and bootstraps a second cache during a partition.
+    SecondCacheBootstrapped = "second-cache-bootstrapped",
+    /// Nodes of two bootstraps of one cache accept each other as peers.
+    HistoriesMixed = "histories-mixed",
     /// A node that was removed from a cache joins it again by itself.
     RemovedNodeRejoins = "removed-node-rejoins",
     /// A node of a cache stops without handing over its vote in the controller.

@@ -23,6 +23,7 @@ mod service;
 mod shard;
 
 pub use frontend::redis::RedisListener;
+pub use generation_access as policy;
 pub use generation_engine::session::keys::RECORD_BYTES as KEY_RECORD_BYTES;
 pub use generation_engine::{MAX_VALUE_BYTES, Policy, ShardConfig};
 pub use generation_engine::{databases, format, settings};

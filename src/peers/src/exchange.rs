@@ -8,7 +8,7 @@
 //! | [`Pool`] | `pool`, `nodes`, `links`, `connections`, `timers`, `reporting` | tables and calls |
 //! | | `connecting`, `locating` | dialling and closing |
 //! | | `writing`, `linger`, `datagrams` | output |
-//! | [`Greeter`] | `greeting`, `certificates`, `strangers`, `expulsion` | authentication, hellos, unlisted nodes |
+//! | [`Greeter`] | `greeting`, `certificates`, `strangers`, `expulsion`, `history` | authentication, hellos, unlisted nodes |
 //! | [`Monitor`] | `monitor`, `clock_sync` | failure detection, round trips, clock offsets |
 //! | [`Relays`] | `relay`, `routes` | connections through a third node |
 //! | [`Renewal`] | `renewal` | certificate renewal |
@@ -22,6 +22,7 @@ mod datagrams;
 mod expulsion;
 mod greeting;
 mod guests;
+mod history;
 mod linger;
 mod links;
 mod locating;
@@ -302,6 +303,7 @@ impl Exchange {
         self.greeter
             .expulsion
             .note_closed(self.pool.now, &self.pool.nodes, id, reason);
+        self.pool.history.note_closed(self.pool.now, reason);
         match code {
             Some(close_code::WRONG_NODE) => {
                 tracing::warn!(node = id, %reason, "a peer reports an identity mismatch with this node");

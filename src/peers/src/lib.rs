@@ -411,6 +411,17 @@ impl Peers {
             .set_enabled(is_enabled);
     }
 
+    /// Sets the bootstrap that this node's records descend from, in a cache that admits new nodes. Nodes of another one are refused. 0 changes nothing.
+    pub fn set_history(&self, history: u64) {
+        self.shared.exchange.borrow_mut().set_history(history);
+        self.wake();
+    }
+
+    /// When this core last met a node of another [history](Peers::set_history).
+    pub fn history_conflict_at(&self) -> Option<Instant> {
+        self.shared.exchange.borrow().pool.history.conflict_at
+    }
+
     /// Sets whether unlisted nodes of this cache become peers of core 0 when they dial it, so that they can ask to join.
     pub fn set_open(&self, is_open: bool) {
         let mut exchange = self.shared.exchange.borrow_mut();

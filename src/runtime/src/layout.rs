@@ -10,9 +10,9 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use generation_host::config::{Config, ConfigError, EXPECTED_NODES};
 use generation_host::directory::{self, DataDirectory, DirectoryError};
-use generation_node::RECORDS_FILE;
 use generation_node::host::{Layout, Restarter};
 use generation_node::raft::journal::Identity;
+use generation_node::{RECORDS_FILE, REMOVED_CORE_PREFIX};
 use generation_proto::cluster::Sizing;
 
 use crate::env::Shared;
@@ -79,6 +79,8 @@ fn journal_identity(data: &Path) -> Option<Identity> {
 enum Reason {
     Layout(Layout),
     Address,
+    /// Its cache is lost, and it starts without its records.
+    Empty,
 }
 
 /// A node's request to be stopped and started again.
@@ -122,8 +124,10 @@ impl Restart {
     /// Prepares the directory for the next start, after the cores have ended. After a crash at any point, the node starts empty with
     /// the old count or the new one.
     pub(crate) fn finish(&self, directory: &DataDirectory) -> Result<(), DirectoryError> {
-        let Some(Reason::Layout(layout)) = self.reason() else {
-            return Ok(());
+        let layout = match self.reason() {
+            Some(Reason::Layout(layout)) => layout,
+            Some(Reason::Empty) => return discard_cores(directory),
+            Some(Reason::Address) | None => return Ok(()),
         };
         if journal_identity(directory.path()).is_some_and(|journal| journal.shards != layout.shards) {
             for core in 0..256 {
@@ -184,6 +188,25 @@ impl Restarter for Restart {
     fn restart(&self, layout: Layout) {
         self.request(Reason::Layout(layout));
     }
+
+    fn restart_empty(&self) {
+        self.request(Reason::Empty);
+    }
+}
+
+/// Removes all that the cores keep, and then the layout. Core 0 is the last, because its records decide whether the node is empty.
+fn discard_cores(directory: &DataDirectory) -> Result<(), DirectoryError> {
+    directory.delete_removed_cores();
+    for core in (0..256).rev() {
+        let path = core_directory(directory.path(), core);
+        if path.exists() {
+            let removed = directory.path().join(format!("{REMOVED_CORE_PREFIX}{core}"));
+            let renamed = fs::rename(&path, removed).and_then(|()| fs::File::open(directory.path())?.sync_all());
+            renamed.map_err(|error| DirectoryError::NotWritable { path, error })?;
+        }
+    }
+    directory.delete_removed_cores();
+    directory.forget_layout()
 }
 
 /// Removes a core's journal atomically.

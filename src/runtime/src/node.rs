@@ -714,6 +714,7 @@ fn core_config(
         },
         gossip: None,
         restarter: None,
+        declared: config.declared()?,
         software: concat!("generation ", env!("CARGO_PKG_VERSION")).to_owned(),
         uses_io_uring: start.backend == Backend::IoUring,
         backup_schedule: None,

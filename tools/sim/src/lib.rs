@@ -34,6 +34,7 @@ mod remedies;
 mod removals;
 mod replica_state;
 mod resp;
+mod restarts;
 pub mod runner;
 pub mod scenario;
 pub mod shifts;

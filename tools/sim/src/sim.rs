@@ -39,6 +39,7 @@ use crate::gossip::{GossipModel, GossipSetup, Gossips};
 use crate::network::{Host, Weather};
 use crate::pki::{self, Authority, ClientIdentity};
 use crate::replica_state::ReplicaState;
+use crate::restarts::{FixedPolicy, Request, Requests};
 use crate::storage::rot::Rot;
 use crate::storage::{DiskWeather, Storage};
 use crate::tcp::SimTcp;
@@ -97,6 +98,10 @@ pub struct NodeSetup {
     pub clock_read_cost: Duration,
     /// The older release that it poses as at first, if any.
     pub old_release: Option<OldRelease>,
+    /// What its files declare of its cache, if anything.
+    pub declared: Option<generation_node::records::declared::Files>,
+    /// The contents of its policy file, if it has one.
+    pub policy: Option<generation_node::policy::Policy>,
 }
 
 /// A node announces an older format, which holds its cluster at that format.
@@ -134,6 +139,8 @@ impl Default for NodeSetup {
             databases: generation_node::databases::Databases::default(),
             clock_read_cost: Duration::ZERO,
             old_release: None,
+            declared: None,
+            policy: None,
         }
     }
 }
@@ -158,6 +165,10 @@ pub struct Sim {
     setups: Vec<Option<NodeSetup>>,
     /// How often each node was given a new data directory.
     renewals: BTreeMap<usize, u64>,
+    /// The restarts that the nodes of a declared cache ask for.
+    restarts: BTreeMap<usize, Arc<Requests>>,
+    /// The epochs that their directories hold.
+    epochs: BTreeMap<usize, u32>,
     /// By node, then by core; none of a node that is down, or bare. Not in the world, which they hold.
     peers: Vec<Vec<Peers>>,
     /// The replicas of each node, as far as its cores have started. Not in the world either.
@@ -198,6 +209,8 @@ impl Sim {
             executor: Executor::default(),
             setups: Vec::new(),
             renewals: BTreeMap::new(),
+            restarts: BTreeMap::new(),
+            epochs: BTreeMap::new(),
             peers: Vec::new(),
             replicas: Rc::default(),
             controllers: Rc::default(),
@@ -301,6 +314,11 @@ impl Sim {
             state.clock.set_read_cost(setup.clock_read_cost);
         }
         let mut config = self.config(node, incarnation, &setup);
+        if setup.declared.is_some() {
+            let requests = Requests::new(setup.shards);
+            config.restarter = Some(Arc::clone(&requests) as _);
+            self.restarts.insert(node, requests);
+        }
         self.begin_gossip(node, &mut config);
         let redis = setup.redis_timeout.map(|request_timeout| RedisConfig {
             request_timeout,
@@ -345,6 +363,27 @@ impl Sim {
             let task = self.env(node, core).on_core(Box::pin(task));
             self.executor.spawn(node, task);
         }
+    }
+
+    /// Restarts the running nodes that have asked for it, as their processes would.
+    pub fn restart_as_requested(&mut self) {
+        for (node, requests) in self.restarts.clone() {
+            let is_up = self.world.borrow().nodes[node].up;
+            let Some(request) = requests.replace(None).filter(|_| is_up) else {
+                continue;
+            };
+            self.kill(node, Kill::Process);
+            match request {
+                Request::Layout(layout) => drop(self.epochs.insert(node, layout.epoch)),
+                Request::Empty => self.renew_directory(node),
+            }
+            self.start(node);
+        }
+    }
+
+    /// Replaces a node's files, from its next start on.
+    pub fn reconfigure(&mut self, node: usize, setup: &NodeSetup) {
+        self.setups[node] = Some(setup.clone());
     }
 
     /// Has a node that starts take part in the gossip, if there is any: it tells where it is, and what its cores have to tell.
@@ -410,6 +449,7 @@ impl Sim {
             secret: self.world.borrow().nodes[node].secret,
             authorize: Arc::new(|certificates| pki::identity(certificates, "sim")),
             access: AccessConfig {
+                file: setup.policy.as_ref().map(FixedPolicy::file),
                 bootstrap_token: setup.redis_timeout.and_then(|_| TOKEN_HASH.to_owned().try_into().ok()),
                 ..AccessConfig::default()
             },
@@ -426,6 +466,7 @@ impl Sim {
             },
             gossip: None,
             restarter: None,
+            declared: setup.declared.clone(),
             software: "generation-sim".to_owned(),
             uses_io_uring: false,
             backup_schedule: None,
@@ -709,7 +750,11 @@ impl Sim {
         let is_replicated = self.setups[node]
             .as_ref()
             .is_some_and(|setup| setup.replication.is_some());
-        if is_replicated { 1 } else { self.starts(node) }
+        if is_replicated {
+            self.epochs.get(&node).copied().unwrap_or(1)
+        } else {
+            self.starts(node)
+        }
     }
 
     /// Whether a node is frozen.
@@ -879,6 +924,7 @@ impl Sim {
     /// Gives a node that is down an empty data directory with a new identity. [`Sim::replace_disk`] keeps the identity.
     pub fn renew_directory(&mut self, node: usize) {
         self.replace_disk(node, DiskImage::default());
+        self.epochs.remove(&node);
         *self.renewals.entry(node).or_default() += 1;
     }
 

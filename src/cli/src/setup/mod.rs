@@ -156,6 +156,8 @@ struct Node {
     role: Option<Host>,
     memory: memory::Sizes,
     is_cache: bool,
+    /// The ids of `cluster.bootstrap_nodes`.
+    bootstrap_nodes: Vec<u64>,
 }
 
 /// Runs `generation setup`.
@@ -181,6 +183,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         nodes[0].redis.as_ref(),
         nodes[0].is_cache,
     )?;
+    check_declared(&nodes[0], &record, &application)?;
     let own_certificate: Vec<_> = application
         .certificate
         .iter()
@@ -453,6 +456,23 @@ fn plan(args: &Args, record: &mut Record) -> Result<Vec<Node>, Failure> {
     nodes.collect()
 }
 
+/// Refuses what a declared cache could never start with.
+fn check_declared(node: &Node, record: &Record, application: &Application<'_>) -> Result<(), Failure> {
+    let count = record.nodes.len() as u64;
+    if let Some(id) = node.bootstrap_nodes.iter().find(|id| **id > count) {
+        return Err(Failure::usage(format!(
+            "cluster.bootstrap_nodes: there is no node {id}; the nodes have the ids 1 to {count}"
+        )));
+    }
+    if !node.bootstrap_nodes.is_empty() && application.preset().password_sha256.is_some() {
+        return Err(Failure::usage(
+            "--password-file: with `cluster.bootstrap_nodes`, tokens come from `access.policy_file`; create one there with \
+             `generation access token create --file`",
+        ));
+    }
+    Ok(())
+}
+
 fn check_hosts(args: &Args, record: &Record) -> Result<(), Failure> {
     let (hosts, zones) = (&args.hosts, &args.zones);
     if !zones.is_empty() && zones.len() != hosts.len() {
@@ -554,6 +574,7 @@ fn plan_node(
         role: config.redis.role_listen.map(|listen| host.at(listen.port())),
         memory,
         is_cache: config.is_cache(),
+        bootstrap_nodes: config.cluster.bootstrap_nodes.clone(),
     })
 }
 
@@ -630,6 +651,15 @@ fn next_steps(out: &Path, nodes: &[Node], application: &Application<'_>, is_addi
     }
     text.push('\n');
     let admin = quoted(out.join("admin/client.toml"));
+    if let ids @ [_, ..] = &nodes[0].bootstrap_nodes[..] {
+        let _ = writeln!(
+            text,
+            "2. The cache starts by itself once nodes {ids:?} run, and other nodes join it.\n\n   \
+             generation status --config {admin}\n\n   \
+             Its tokens and revocations are those of `access.policy_file`, which `generation access --file FILE` edits."
+        );
+        return text;
+    }
     let _ = if is_addition {
         let hosts: Vec<String> = nodes.iter().map(|node| node.host.to_string()).collect();
         let hosts = hosts.join(" ");

@@ -9,6 +9,7 @@
 use std::time::Duration;
 
 pub use generation_placement::cluster::cache::{MUST_EVICT, fence};
+pub use generation_placement::cluster::declared;
 
 use crate::types::config::Timing;
 

@@ -342,6 +342,8 @@ pub struct CoreConfig {
     pub gossip: Option<Arc<dyn Gossip>>,
     /// Restarts the node with another shard count. Without it the node joins only clusters that have its count.
     pub restarter: Option<Arc<dyn Restarter>>,
+    /// What the files say, if they declare the cache's settings. The node fills in the fingerprint of its access control.
+    pub declared: Option<generation_placement::cluster::declared::Files>,
     /// Name and version of the software, for the reply to `Hello`.
     pub software: String,
     /// Whether the cores reach files and TCP through io_uring, for `Stats`.

@@ -28,7 +28,7 @@ pub struct Layout {
     pub epoch: u32,
 }
 
-/// Restarts a node that belongs to no cluster yet. No method blocks.
+/// Restarts a node that belongs to no cluster yet, or to one that is lost. No method blocks.
 pub trait Restarter: Debug + Send + Sync {
     /// The shard count for `sizing`, or why the node's configuration rules it out.
     fn shards_for(&self, sizing: &Sizing) -> Result<u16, String>;
@@ -38,4 +38,7 @@ pub trait Restarter: Debug + Send + Sync {
 
     /// Stops the node gracefully and starts it with `layout`. If the shard count changes, the shards' journals are discarded.
     fn restart(&self, layout: Layout);
+
+    /// Stops a node of a cache gracefully, discards its records and its layout, and starts it again.
+    fn restart_empty(&self);
 }

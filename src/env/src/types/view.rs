@@ -327,6 +327,11 @@ impl View {
         others.collect()
     }
 
+    /// See [`admission::history`].
+    pub fn history(&self) -> u64 {
+        self.cluster.as_deref().map_or(0, admission::history)
+    }
+
     /// Whether new nodes may join without an administrator.
     pub fn is_open(&self) -> bool {
         self.cluster.as_deref().is_some_and(admission::is_open)

@@ -21,6 +21,7 @@ impl Config {
         if self.limits.evacuation > Duration::from_hours(24) {
             return wrong("limits.evacuation", "must be at most \"24h\"");
         }
+        self.declared()?;
         if !self.is_cache() {
             return Ok(());
         }

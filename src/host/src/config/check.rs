@@ -47,6 +47,8 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "lease_reads",
             "leaders_follow_clients",
             "max_format",
+            "bootstrap_nodes",
+            "settings",
             "epoch",
             "nodes",
         ],

@@ -57,6 +57,10 @@ pub struct Cluster {
     pub leaders_follow_clients: bool,
     /// The newest format to which this node lets its cluster switch; `None` = the newest of its release.
     pub max_format: Option<u8>,
+    /// The nodes that bootstrap a cache when all of them are empty. With any, its settings and access policy come from the files.
+    pub bootstrap_nodes: Vec<u64>,
+    /// The settings of such a cache that have no key of their own, as `NAME=VALUE`.
+    pub settings: Vec<String>,
 }
 
 /// A node of the cluster.
@@ -105,6 +109,8 @@ impl Default for Cluster {
             lease_reads: None,
             leaders_follow_clients: true,
             max_format: None,
+            bootstrap_nodes: Vec::new(),
+            settings: Vec::new(),
         }
     }
 }
@@ -175,6 +181,8 @@ impl Cluster {
             lease_reads: _,
             leaders_follow_clients: _,
             max_format,
+            bootstrap_nodes: _,
+            settings: _,
         } = self;
         // A format of a later release is valid, so that a file still serves after a rollback.
         if *max_format == Some(0) {

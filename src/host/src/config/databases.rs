@@ -73,7 +73,7 @@ impl Config {
     /// The settings of all databases by the file.
     pub fn database_settings(&self) -> Result<Databases, ConfigError> {
         if self.cluster.is_managed() && !self.databases.is_empty() {
-            let message = "this cluster has a controller, which keeps these settings; remove them, and run `generation database set`";
+            let message = "this cluster has a controller, which keeps these settings; remove them, and run `generation database set`, or in a declared cache use `cluster.settings`";
             return wrong("databases", message);
         }
         let mut all = Databases::default();

@@ -10,6 +10,7 @@ mod cache;
 mod check;
 mod cluster;
 mod databases;
+mod declared;
 mod files;
 mod gossip;
 mod http;

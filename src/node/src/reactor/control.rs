@@ -323,6 +323,7 @@ impl Control {
             self.peers.set_gone(views.get().gone());
             self.peers.set_forgotten(views.get().forgotten());
             self.peers.set_open(views.get().is_open());
+            self.peers.set_history(views.get().history());
             self.show_view(service);
             self.context.splitter.tick();
         }

@@ -330,6 +330,7 @@ async fn known(
     peers.set_gone(view.gone());
     peers.set_forgotten(view.forgotten());
     peers.set_open(view.is_open());
+    peers.set_history(view.history());
     Ok((cluster, view))
 }
 

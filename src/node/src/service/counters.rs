@@ -191,6 +191,13 @@ impl Counters {
                     stats::encode_of_node("cache_fenced", context.has_lost_lease().into(), out);
                 }
                 stats::encode_of_node("differing_settings", context.agreement.differing(), out);
+                if let Some(differ) = context
+                    .controller
+                    .as_ref()
+                    .and_then(|controller| controller.admin.files_differ())
+                {
+                    stats::encode_of_node("files_differ", differ.into(), out);
+                }
             }
         }
         for (number, member) in (0..).zip(members) {

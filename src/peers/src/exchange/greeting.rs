@@ -165,7 +165,7 @@ fn open_lane(pool: &mut Pool, index: usize, lane: usize, stream: StreamId) {
         incarnation: pool.config.incarnation,
         cluster: &pool.local.cluster,
     }
-    .encode_to(addressee, &mut hello);
+    .encode_with_history(addressee, pool.history.own(), &mut hello);
     opened.output.append(&hello.freeze());
     pool.connections[index].lanes[lane] = Some(opened);
     if lane == PROMPT {
@@ -200,6 +200,9 @@ pub(super) fn read_hello(
     let Some(hello) = PeerHello::decode(payload) else {
         return Err((close_code::PROTOCOL, "malformed hello".to_owned()));
     };
+    pool.history
+        .check(pool.now, PeerHello::history(payload))
+        .map_err(wrong)?;
     let connection = &pool.connections[index];
     let node = &pool.nodes[connection.node];
     if hello.version != PEER_VERSION {

@@ -227,6 +227,11 @@ impl NodeTable {
         Some(changed)
     }
 
+    /// Has the connections of all nodes closed.
+    pub(super) fn disconnect_all(&mut self) {
+        self.disconnects.extend(self.by_id.values());
+    }
+
     pub(super) const fn has_disconnects(&self) -> bool {
         !self.disconnects.is_empty()
     }

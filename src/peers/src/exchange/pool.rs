@@ -16,6 +16,7 @@ use generation_quic::{ConnectionKey, Driver};
 
 use super::connections::ConnectionTable;
 use super::datagrams::Datagrams;
+use super::history::History;
 use super::linger::Linger;
 use super::links::LinkTable;
 use super::nodes::NodeTable;
@@ -48,6 +49,7 @@ pub(super) struct Retired {
 pub(crate) struct Pool {
     pub(super) local: Local,
     pub(super) config: PeersConfig,
+    pub(crate) history: History,
     pub(super) nodes: NodeTable,
     pub(super) links: LinkTable,
     pub(super) connections: ConnectionTable,
@@ -83,6 +85,7 @@ impl Pool {
                 nodes: Vec::new(),
                 ..config.peers.clone()
             },
+            history: History::default(),
             nodes: NodeTable::default(),
             links: LinkTable::default(),
             connections: ConnectionTable::default(),

@@ -1,7 +1,9 @@
-//! The record that lets new nodes join a cache without an administrator, from format 11. Its value is a version byte.
+//! The record that lets new nodes join a cache without an administrator, from format 11: u8 version, u64 [history].
 //!
-//! It is written only at the bootstrap. An upgraded cache has none, because its operator may have issued certificates on the assumption
-//! that they give no access before `cluster join`.
+//! It is written at the bootstrap. An upgraded cache has none unless it becomes [declared](super::declared), because its operator may have
+//! issued certificates on the assumption that they give no access before `cluster join`.
+
+use generation_engine::codec::Reader;
 
 use super::records::RECORD_VERSION;
 use super::step::Step;
@@ -11,15 +13,23 @@ const KEY: &[u8] = b"admission";
 
 /// Whether every node with a valid certificate may join, unless it was removed.
 pub fn is_open(cluster: &Cluster) -> bool {
-    cluster.config().is_some() && cluster.raw_record(KEY).is_some()
+    cluster.config().is_some() && history(cluster) != 0
 }
 
-/// The step that opens a cache which is being bootstrapped.
-pub fn open(cluster: &Cluster) -> Step {
-    Step {
+/// The random identity of the bootstrap that these records descend from; 0 unless the cache is open. A node that is admitted without an
+/// administrator may have the records of an earlier cache with the same id.
+pub fn history(cluster: &Cluster) -> u64 {
+    let record = cluster.raw_record(KEY);
+    let fields = record.and_then(|(value, _)| value.strip_prefix(&[RECORD_VERSION]));
+    fields.and_then(|fields| Reader::new(fields).u64()).unwrap_or(0)
+}
+
+/// The step that opens a cache, unless it is open. `random` becomes its history.
+pub fn open(cluster: &Cluster, random: u64) -> Option<Step> {
+    cluster.raw_record(KEY).is_none().then(|| Step {
         key: KEY.to_vec(),
-        expected_version: cluster.raw_record(KEY).map_or(0, |(_, version)| version),
-        value: vec![RECORD_VERSION],
+        expected_version: 0,
+        value: [&[RECORD_VERSION][..], &random.max(1).to_le_bytes()].concat(),
         text: "new nodes join by themselves".to_owned(),
-    }
+    })
 }

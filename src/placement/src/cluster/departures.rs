@@ -10,11 +10,11 @@ use std::collections::BTreeSet;
 
 use generation_engine::format::Feature;
 
-use super::cache;
 use super::observed::{NodeSeen, Observed, Storage};
 use super::placement::controller_size;
 use super::records::{Config, Node, NodeState};
 use super::view::Cluster;
+use super::{cache, declared};
 
 /// For how long a node is dead before it is forgotten, unless [`Config::replace_after_ms`] is longer.
 pub const FORGET_AFTER_MS: u64 = 5 * 60 * 1_000;
@@ -76,26 +76,32 @@ fn third_member_wait_ms(config: &Config) -> u64 {
 pub(super) struct Voting {
     /// The number of members.
     pub(super) size: usize,
-    /// The stopping nodes, which must give up their votes.
+    /// The nodes that must give up their votes and get none: the stopping ones, and those that [may not vote](declared::may_vote).
     pub(super) stopping: BTreeSet<u64>,
 }
 
 impl Voting {
     /// `is_lost` says whether a node has been dead, or its disk broken, for too long.
     pub(super) fn of(cluster: &Cluster, seen: &Observed, config: &Config, is_lost: impl Fn(u64) -> bool) -> Self {
-        let nodes = || cluster.nodes().filter(|node| node.state.keeps_replicas());
+        let may_vote = declared::may_vote(cluster);
+        let nodes = || {
+            cluster
+                .nodes()
+                .filter(|node| node.state.keeps_replicas() && may_vote(node.id))
+        };
         let Some(controller) = cluster.controller().filter(|_| are_followed(cluster)) else {
             return Self {
                 size: controller_size(nodes().count()),
                 stopping: BTreeSet::new(),
             };
         };
-        let has_successor = !seen.fit(cluster).is_empty();
+        let has_successor = seen.fit(cluster).into_iter().any(&may_vote);
         let stopping = seen
             .nodes
             .iter()
             .filter(|(id, node)| has_successor && seen.is_stopping(**id) && node.stopping_for_ms >= STOP_NOTICE_MS);
-        let stopping: BTreeSet<u64> = stopping.map(|(id, _)| *id).collect();
+        let unlisted = cluster.nodes().map(|node| node.id).filter(|id| !may_vote(*id));
+        let stopping: BTreeSet<u64> = stopping.map(|(id, _)| *id).chain(unlisted).collect();
         let is_member = |node: &Node| controller.targets.contains(&node.id);
         let can_vote = |node: &&Node| {
             if is_member(node) {

@@ -138,6 +138,13 @@ pub(super) fn record(cluster: &Cluster, seen: &Observed) -> Option<Step> {
             .and_then(|seen| seen.ceiling_bytes)
             .unwrap_or(u64::MAX);
         let budget = match next.get(&node.id) {
+            // No command can lower a budget in a declared cache.
+            Some(&(budget, _)) if file > 0 && super::declared::version(cluster) > 0 => {
+                if file == budget {
+                    continue;
+                }
+                file
+            }
             Some(&(budget, largest)) if file < largest && ceiling < budget => ceiling,
             Some(&(_, largest)) if file <= largest => continue,
             Some(&(budget, 0)) => budget,

@@ -30,3 +30,45 @@ impl Step {
         })
     }
 }
+
+/// Steps that build on each other, merged into one for each record.
+#[derive(Debug)]
+pub struct Draft {
+    cluster: Cluster,
+    steps: Vec<Step>,
+}
+
+impl Draft {
+    /// One without steps.
+    pub fn new(cluster: &Cluster) -> Self {
+        Self {
+            cluster: cluster.clone(),
+            steps: Vec::new(),
+        }
+    }
+
+    /// The records as the steps so far leave them.
+    pub const fn cluster(&self) -> &Cluster {
+        &self.cluster
+    }
+
+    /// Adds steps that were made for [`Draft::cluster`]. The error says why one is no valid record.
+    pub fn extend(&mut self, steps: impl IntoIterator<Item = Step>) -> Result<(), String> {
+        for step in steps {
+            let applied = self.cluster.apply(&step.key, &step.value, self.cluster.version() + 1);
+            applied.map_err(|error| error.to_string())?;
+            match self.steps.iter_mut().find(|earlier| earlier.key == step.key) {
+                Some(earlier) => {
+                    (earlier.value, earlier.text) = (step.value, format!("{}; {}", earlier.text, step.text));
+                }
+                None => self.steps.push(step),
+            }
+        }
+        Ok(())
+    }
+
+    /// The steps, in the order in which their records were first changed.
+    pub fn finish(self) -> Vec<Step> {
+        self.steps
+    }
+}

@@ -152,6 +152,46 @@ fn a_spare_directory_joins_by_itself_unless_it_is_revoked() {
 }
 
 #[test]
+fn a_declared_cache_starts_again_without_its_directories_and_follows_its_policy_file() {
+    let site = Site::in_directory(scratch_directory(), "prod/admin/client.toml");
+    site.run("access role set reader --grant read --file policy.toml");
+    site.run(&format!(
+        "setup --cluster prod --as-cache --no-redis --memory 64MiB --set data_dir=data --set cores=2 --set pin=false \
+         --set cluster.heartbeat=200ms --set limits.peer_timeout=3s --set cluster.bootstrap_nodes=1,2,3 \
+         --set cluster.settings=moves_total=7 --set access.policy_file=../../policy.toml {}",
+        hosts::<3>().join(" ")
+    ));
+    let nodes = (1..=3).map(|id| serve(&site, id)).collect();
+    let mut cache = Cache { nodes, site };
+    cache.settle();
+    let first = cache.write_all("first");
+    for change in ["cluster config set moves_total 8", "access revoke client/app"] {
+        let refusal = String::from_utf8(cache.site.output(change).stderr).unwrap();
+        assert!(refusal.contains("from the nodes' files"), "{change}: {refusal}");
+    }
+
+    // The third node discards its records by itself.
+    cache.nodes[..2].iter_mut().for_each(Process::kill);
+    for id in 1..=2 {
+        cache.wipe(id);
+        cache.start_again(id);
+    }
+    wait_until("the restart of node 3", || {
+        cache.site.read("3.log").contains("restarting empty")
+    });
+    cache.settle();
+    assert_eq!(cache.count("first"), 0);
+    let second = cache.write_all("second");
+    assert!(first.iter().zip(&second).all(|(first, second)| first < second));
+    assert!(cache.site.run("cluster config get moves_total").contains('7'));
+
+    cache
+        .site
+        .run("access role set writer --grant write --file policy.toml");
+    wait_until("the new policy", || cache.site.run("access export").contains("writer"));
+}
+
+#[test]
 fn one_copy_serves_again_after_a_restart_and_without_a_lost_node() {
     let mut cache = Cache::start("");
     cache.settle();

@@ -99,7 +99,7 @@ pub(super) fn write_policy(cluster: &Cluster, body: &[u8]) -> Result<(Vec<Step>,
     Ok((vec![step], reply(true, version)))
 }
 
-fn stored_policy(cluster: &Cluster) -> Result<Option<Versioned>, (Status, String)> {
+pub(super) fn stored_policy(cluster: &Cluster) -> Result<Option<Versioned>, (Status, String)> {
     let stored = cluster.access_policy().map(|(value, _)| messages::decode(value));
     stored
         .transpose()

@@ -13,14 +13,17 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use generation_engine::mutants::{Mutant, active};
 use generation_env::types::view::CONTROLLER;
 use generation_peers::{Kind, PeerError, PeerId};
+use generation_placement::cluster::growth;
 use generation_proto::Status;
-use generation_proto::cluster::{Sizing, Survivor, Verb};
+use generation_proto::cluster::{Sizing, Survivor, Verb, decode_setting};
 use generation_raft::runtime::{CoreInstant, Runtime};
 use openraft_rt::{AsyncRuntime as _, Instant as _, Mutex as _};
 
+use super::declaration::{self, Declaration};
 use super::founding::Bootstrapper;
 use super::group::{RecordGroup, WriteError};
 use super::planning::Planner;
+use super::presence::{Presence, State};
 use super::refusal::{Answer, refused, write_failure};
 use super::sizing::Resizer;
 use super::splits::Splitting;
@@ -44,6 +47,10 @@ pub(crate) enum Question {
     WritePolicy,
     /// Stores a node's DNS name. Only nodes ask it.
     Name,
+    /// Proposes a node's files in a [declared](super::declaration) cache. Only nodes ask it.
+    Files,
+    /// Whether the node that is asked is [empty](super::presence). Only nodes ask it.
+    Presence,
 }
 
 impl Question {
@@ -54,16 +61,25 @@ impl Question {
             Self::ReadPolicy => 128,
             Self::WritePolicy => 129,
             Self::Name => 130,
+            Self::Files => 140,
+            Self::Presence => 141,
         }
     }
 
     /// Whether the controller's leader may write records for it.
     const fn is_change(self) -> bool {
-        !matches!(self, Self::Cluster(Verb::Progress) | Self::ReadPolicy)
+        !matches!(self, Self::Cluster(Verb::Progress) | Self::ReadPolicy | Self::Presence)
     }
 
     fn from_code(code: u8) -> Option<Self> {
-        let mut others = [Self::ReadPolicy, Self::WritePolicy, Self::Name].into_iter();
+        let mut others = [
+            Self::ReadPolicy,
+            Self::WritePolicy,
+            Self::Name,
+            Self::Files,
+            Self::Presence,
+        ]
+        .into_iter();
         others
             .find(|question| question.code() == code)
             .or(Verb::from_code(code).map(Self::Cluster))
@@ -77,6 +93,7 @@ pub(crate) struct Admin {
     pub(super) splitting: Rc<Splitting>,
     pub(super) founder: Bootstrapper,
     pub(super) resizer: Resizer,
+    pub(super) declaration: Declaration,
 }
 
 impl Admin {
@@ -99,6 +116,9 @@ impl Admin {
                     return self.resizer.resize(sizing, is_member);
                 }
                 self.resizer.check()?;
+                if self.declaration.is_own() || self.declaration.is_recorded() {
+                    return Err(refused(declaration::BOOTSTRAP_REFUSED));
+                }
                 match Survivor::decode(&body) {
                     Some(survivor) => {
                         self.founder
@@ -114,6 +134,28 @@ impl Admin {
             }
             _ => self.ask_controller(question, body).await,
         }
+    }
+
+    /// This node's answer to [`Question::Presence`].
+    pub(super) fn presence(&self) -> Presence {
+        let group = &self.group;
+        let has_controller = group.replica().is_some() || group.views.with(|view| !view.controller.is_empty());
+        let state = match group.records.version() {
+            0 if !has_controller => State::Empty,
+            _ if group.is_leased() => State::Serving,
+            _ => State::Waiting,
+        };
+        Presence {
+            state,
+            process: group.own.info.directory,
+            epoch: group.own.epoch,
+            files: self.declaration.own().map(|(files, _)| files),
+        }
+    }
+
+    /// Whether this node's files differ from what is in force, if they or the records declare the cache.
+    pub(crate) fn files_differ(&self) -> Option<bool> {
+        self.declaration.differs()
     }
 
     /// Executes a request on the controller's leader, wherever that is.
@@ -197,6 +239,7 @@ impl Admin {
         let [code, known @ ..] = *head;
         let answer = match Question::from_code(code) {
             Some(Question::Cluster(verb)) if verb.is_of_node() => Err((Status::Moved, String::new())),
+            Some(Question::Presence) => Ok(self.presence().encode()),
             Some(question) if self.group.leads() => {
                 let body = payload.slice(ASK_HEAD..);
                 self.decide(question, &body, u64::from_le_bytes(known)).await
@@ -240,7 +283,12 @@ impl Admin {
                 Question::ReadPolicy => (Vec::new(), access::read_policy(&self.group.records.get())?),
                 Question::WritePolicy => access::write_policy(&self.group.records.get(), body)?,
                 Question::Name => addresses::write_name(&self.group.records.get(), body)?,
+                Question::Files => self.declaration.decide(body)?,
+                Question::Presence => (Vec::new(), self.presence().encode()),
             };
+            if !changes.is_empty() && self.declaration.is_recorded() {
+                check_declared(question, body)?;
+            }
             if changes.iter().any(|change| change.expected_version > known) && !active(Mutant::LateOrderObeyed) {
                 return Err((Status::ConditionFailed, self.group.records.version().to_string()));
             }
@@ -259,6 +307,17 @@ impl Admin {
             }
         }
         Err((Status::Moved, String::new()))
+    }
+}
+
+/// Refuses a change that the next bootstrap of a declared cache would undo.
+fn check_declared(question: Question, body: &[u8]) -> Result<(), (Status, String)> {
+    let is_split = || decode_setting(body).is_some_and(|(name, _)| name == growth::REQUEST_SETTING);
+    match question {
+        Question::Cluster(Verb::Configure) if is_split() => Ok(()),
+        Question::Cluster(Verb::Configure) | Question::WritePolicy => Err(refused(declaration::CHANGE_REFUSED)),
+        Question::Cluster(Verb::Decommission | Verb::Replace) => Err(refused(declaration::REMOVAL_REFUSED)),
+        _ => Ok(()),
     }
 }
 

@@ -12,18 +12,23 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use generation_access::Policy;
 use generation_engine::format::{self, Feature};
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::settings::{Key, SHARD_BYTES, Settings};
+use generation_placement::cluster::declared::Files;
 use generation_placement::cluster::growth;
-use generation_placement::cluster::records::{Config, Node, REPLICATION_FACTORS, Record, key_of};
-use generation_placement::cluster::{Cluster, Step, admission, placement, survivor};
+use generation_placement::cluster::records::{
+    Cause, Config, Node, REPLICATION_FACTORS, Record, RecordKey, Recovery, Shard, key_of,
+};
+use generation_placement::cluster::{Cluster, Draft, Step, admission, cache, placement, survivor};
 use generation_proto::Status;
 use generation_proto::cluster::{Founding, Survivor, Verb};
 use generation_raft::runtime::{CoreInstant, Runtime};
 use openraft_rt::{AsyncRuntime as _, Instant as _, Mutex as _};
 
 use super::POLL_INTERVAL;
+use super::declaration::Declaration;
 use super::group::RecordGroup;
 use super::refusal::{Answer, malformed, refused, write_failure};
 use super::splits::Splitting;
@@ -74,6 +79,46 @@ impl Bootstrapper {
         if self.group.own.info.cluster_id == self.group.own.info.directory {
             return self.bootstrap_from_replicas(founding).await;
         }
+        self.form_group().await?;
+        self.write_first(self.first_changes(founding)?).await?;
+        Ok(Bytes::new())
+    }
+
+    /// Bootstraps a declared cache on this node, with these files in force from its first moment.
+    pub(super) async fn bootstrap_declared(
+        &self,
+        declaration: &Declaration,
+        files: &Files,
+        policy: &Policy,
+    ) -> Result<(), (Status, String)> {
+        let founding = Founding {
+            replication_factor: 1,
+            replace_after_ms: cache::REPLACE_AFTER_MS,
+        };
+        let mut draft = Draft::new(&self.group.records.get());
+        draft.extend(self.first_changes(founding)?).map_err(refused)?;
+        // Shards that count as recreated take their versions from the clock, so those of the earlier cache do not repeat.
+        let recreated = |shard: &Shard| {
+            let record = Record::Shard(Shard {
+                epoch: shard.epoch + 1,
+                cause: Cause::Recovered,
+                recovery: Some(Recovery {
+                    times: 1,
+                    founder: self.group.own.info.directory,
+                }),
+                ..shard.clone()
+            });
+            Step::new(draft.cluster(), &record, "it starts empty").map_err(|error| refused(error.to_string()))
+        };
+        let steps: Vec<Step> = draft.cluster().shards().map(recreated).collect::<Result<_, _>>()?;
+        draft.extend(steps).map_err(refused)?;
+        declaration.apply(&mut draft, files, policy.clone())?;
+        self.form_group().await?;
+        self.write_first(draft.finish()).await
+    }
+
+    /// Forms the controller's group of this node alone.
+    async fn form_group(&self) -> Result<(), (Status, String)> {
         self.group.become_sole_member();
         self.group.shards.review();
         let until = CoreInstant::now() + BOOTSTRAP_TIMEOUT;
@@ -86,24 +131,38 @@ impl Bootstrapper {
             }
             Runtime::sleep(POLL_INTERVAL).await;
         }
+        Ok(())
+    }
+
+    async fn write_first(&self, mut changes: Vec<Step>) -> Result<(), (Status, String)> {
         // The configuration is written last, so that a bootstrap that crashed can be repeated.
+        changes.sort_by_key(|step| step.key == key_of(RecordKey::Config));
+        // Before the configuration lets this node grant leases, which a node of an earlier cache may be asking for.
+        let mut draft = Draft::new(&self.group.records.get());
+        draft.extend(changes.iter().cloned()).map_err(refused)?;
+        self.group.peers.set_history(admission::history(draft.cluster()));
+        self.group.write_records(changes).await.map_err(write_failure)?;
+        self.group.load_applied_records();
+        self.group.persist_records().await;
+        tracing::info!(cluster = self.group.own.info.cluster, "cluster bootstrapped");
+        Ok(())
+    }
+
+    /// The changes that make a new cluster of this node alone.
+    fn first_changes(&self, founding: Founding) -> Result<Vec<Step>, (Status, String)> {
         let records = self.first_records(founding, self.group.agreement.file())?;
         let format = self.group.agreement.announced_format();
         let splits_by_itself = self.derives_shards && format::supports(format, Feature::SplitsInPlace);
         let mut changes =
             Vec::from_iter(splits_by_itself.then(|| growth::auto_at_bootstrap(&self.group.records.get())));
         if self.group.own.cache_lease.is_some() && format::supports(format, Feature::AutomaticJoins) {
-            changes.push(admission::open(&self.group.records.get()));
+            changes.extend(RecordGroup::open_admission(&self.group.records.get()));
         }
         for record in records {
             let step = Step::new(&self.group.records.get(), &record, "cluster bootstrapped");
             changes.push(step.map_err(|error| refused(error.to_string()))?);
         }
-        self.group.write_records(changes).await.map_err(write_failure)?;
-        self.group.load_applied_records();
-        self.group.persist_records().await;
-        tracing::info!(cluster = self.group.own.info.cluster, "cluster bootstrapped");
-        Ok(Bytes::new())
+        Ok(changes)
     }
 
     /// The records of a new cluster of this node alone, the configuration last.

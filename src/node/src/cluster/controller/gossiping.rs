@@ -9,7 +9,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use generation_env::CoreId;
+use generation_env::types::cache::peer_identity;
 use generation_env::types::gossip::{Change, Event, Fact, Gossip, LeaderHint, Update};
+use generation_env::types::peers::PeerNode;
 use generation_env::types::view::CONTROLLER;
 use generation_peers::{PeerId, Peers};
 
@@ -37,6 +39,18 @@ pub(super) struct Contact {
     pub(super) is_alive: bool,
     /// The version of its records; 0 if it has none.
     pub(super) records: u64,
+}
+
+impl Contact {
+    /// The node as a peer in the cache with this id.
+    pub(super) const fn peer(&self, cluster: u128) -> PeerNode {
+        PeerNode {
+            id: self.node,
+            addr: self.addr,
+            cores: self.cores,
+            directory: Some(peer_identity(cluster, self.node)),
+        }
+    }
 }
 
 /// This node's gossip state. It is inert if gossip is off.

@@ -18,13 +18,13 @@ use generation_env::types::config::{CoreConfig, Replication};
 use generation_env::types::view::{CONTROLLER, View, Views};
 use generation_peers::Peers;
 use generation_placement::budget::Topology;
-use generation_placement::cluster::{Cluster, Step, survivor};
+use generation_placement::cluster::{Cluster, Step, admission, survivor};
 use generation_proto::cluster::NodeInfo;
 use generation_proto::reply::Stat;
 use generation_raft::journal::{Identity, JournalConfig};
 use generation_raft::machine::{MachineConfig, SessionLimits};
 use generation_raft::replica::{Outcome, Replica};
-use generation_raft::runtime::{CoreInstant, LocalMutex, LocalOneshot, Runtime};
+use generation_raft::runtime::{CoreInstant, LocalMutex, LocalOneshot, Runtime, current};
 use generation_raft::shards::{Durability, Shards, ShardsConfig};
 use generation_raft::types::{Place, ReplicaId};
 use openraft_rt::{AsyncRuntime as _, Instant as _, Oneshot as _, OneshotSender as _};
@@ -160,6 +160,19 @@ impl RecordGroup {
             && self.pending_restart().is_none()
             && !self.is_comparing.get()
             && !self.is_superseded()
+    }
+
+    /// The step that opens a cache to new nodes, unless it is open.
+    pub(super) fn open_admission(cluster: &Cluster) -> Option<Step> {
+        let mut random = [0; 8];
+        current().fill_random(&mut random);
+        admission::open(cluster, u64::from_le_bytes(random))
+    }
+
+    /// Whether this node of a cache holds a lease.
+    pub(super) fn is_leased(&self) -> bool {
+        let member = self.views.cache();
+        member.is_some_and(|member| current().since_boot() < member.leased_until)
     }
 
     /// The address that this node advertises, which its record may not have yet.

@@ -123,7 +123,7 @@ impl Leasing {
 
     /// The count of recreations, if this node is confirmed as the leader.
     async fn grant(&self) -> Option<u64> {
-        if !self.group.leads() {
+        if !self.group.leads() || self.group.records.get().config().is_none() {
             return None;
         }
         let has_one_copy = cache::has_one_copy(&self.group.records.get());

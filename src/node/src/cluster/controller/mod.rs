@@ -22,6 +22,7 @@
 //! | [`Survey`] | what nodes know of each other | `report`, `reporting`, `gossiping`, `silence`, `stalls`, `storage`, `memory` |
 //! | [`Splitting`] | begins and ends splits | `quotas` |
 //! | [`Planner`] | the changes that the leader decides on, or is asked for | `settings`, `databases` |
+//! | [`Declaration`] | settings and an access policy that come from the nodes' files | `presence`, `starting` |
 //! | [`Bootstrapper`] | bootstrap, join and recovery | |
 //! | [`Admin`] | requests of administrators and nodes | `access`, `sizing`, `addresses`, `refusal` |
 //! | [`Leasing`] | the leases under which the nodes of a cache serve | `exemption`, `rejoining`, `returning`, `lost_vote` |
@@ -32,6 +33,7 @@ mod access;
 mod addresses;
 mod admin;
 mod databases;
+mod declaration;
 mod enforcement;
 mod exemption;
 mod founding;
@@ -42,6 +44,7 @@ mod lost_vote;
 mod memory;
 pub(crate) mod persisted;
 mod planning;
+mod presence;
 mod pulling;
 mod quotas;
 mod records;
@@ -59,6 +62,7 @@ mod sizing;
 mod spare;
 mod splits;
 mod stalls;
+mod starting;
 mod storage;
 mod survey;
 mod suspensions;
@@ -76,6 +80,7 @@ use openraft_rt::{Instant as _, Mutex as _};
 use self::addresses::Names;
 use self::admin::Admin;
 pub(crate) use self::admin::Question;
+use self::declaration::Declaration;
 use self::enforcement::Enforcement;
 use self::founding::Bootstrapper;
 use self::group::{LocalNode, RecordGroup, shards_config};
@@ -102,6 +107,7 @@ use self::rollback::Rollback;
 use self::roster::Roster;
 use self::sizing::Resizer;
 use self::splits::Splitting;
+use self::starting::LossDetector;
 use self::survey::Survey;
 use crate::cluster::agreement::Agreement;
 use crate::cluster::quiescer::Quiescer;
@@ -136,6 +142,7 @@ pub(crate) struct Controller {
     stranger_pull: Retry,
     names: Names,
     enforcement: Enforcement,
+    loss: LossDetector,
 }
 
 impl std::fmt::Debug for Controller {
@@ -246,6 +253,10 @@ impl Controller {
                 .shards
                 .spawn(async move { Box::pin(rejoining.rejoin()).await });
         }
+        let is_unfinished = controller.group.replica().is_some() && controller.group.records.get().config().is_none();
+        if is_unfinished && controller.admin.declaration.is_own() {
+            controller.admin.resizer.restart_empty("the bootstrap was interrupted");
+        }
         let running = Rc::clone(&controller);
         controller.group.shards.spawn(async move { running.run().await });
         Ok(controller)
@@ -273,6 +284,7 @@ impl Controller {
                     derives_shards: config.restarter.as_ref().is_some_and(|host| !host.has_chosen_shards()),
                 },
                 resizer: Resizer::new(config, has_replicas),
+                declaration: Declaration::new(group.clone(), config),
             },
             rollback: Rc::new(Rollback::new(group.clone(), puller.clone())),
             leasing: config.is_cache().then(|| Leasing::start(group.clone())),
@@ -290,6 +302,7 @@ impl Controller {
             stranger_pull: Retry::default(),
             names: Names::new(config.peers.addresses.clone()),
             enforcement: Enforcement::default(),
+            loss: LossDetector::default(),
         }
     }
 
@@ -336,6 +349,8 @@ impl Controller {
             self.splitting.reset();
         }
         self.update_own_record(now);
+        self.propose_files(now);
+        self.detect_loss(now);
     }
 
     /// Fetches newer records from other nodes, if that is due.
@@ -360,6 +375,20 @@ impl Controller {
                 tracing::warn!(message, "cannot store this node's DNS name in the cluster metadata");
             }
             this.names.end_request();
+        });
+    }
+
+    /// Proposes this node's files to the leader in the background, if they declare something else than the records.
+    fn propose_files(self: &Rc<Self>, now: Instant) {
+        let Some(body) = self.admin.declaration.begin_proposal(now) else {
+            return;
+        };
+        let this = Rc::clone(self);
+        self.group.shards.spawn(async move {
+            let answer = this.admin.ask_controller(Question::Files, body).await;
+            this.admin
+                .declaration
+                .end_proposal(answer.err().map(|(_, message)| message));
         });
     }
 

@@ -15,7 +15,6 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use generation_env::types::cache::peer_identity;
 use generation_env::types::peers::PeerNode;
 use generation_env::types::view::View;
 use generation_placement::cluster::{Cluster, admission};
@@ -23,6 +22,8 @@ use generation_proto::cluster::{Sizing, Verb};
 use generation_raft::runtime::{CoreInstant, Runtime};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
+use super::gossiping::Contact;
+use super::presence::State;
 use super::{Controller, PEER_TIMEOUT, Question, TICK_INTERVAL};
 
 /// The most nodes that are asked for their records. Each node soon has the newest, so asking more would gain little.
@@ -33,6 +34,7 @@ impl Controller {
     pub(super) async fn rejoin(&self) {
         let group = &self.group;
         let (mut members, mut last_error) = (Vec::<PeerNode>::new(), String::new());
+        let mut emptiness = None;
         group.peers.note_strangers(true);
         while self.awaits_records() {
             if let Some(stranger) = group.peers.take_stranger() {
@@ -40,36 +42,38 @@ impl Controller {
                 members.push(stranger);
             }
             let peers = self.connect(&members);
-            if let Some(records) = self.newest_records(&peers).await.filter(|_| self.awaits_records()) {
-                members = View::of(&records).others(group.own.info.node);
-                self.connect(&members);
-                match self.register(&records).await {
-                    Err(error) if error != last_error => {
-                        tracing::warn!(error, "cannot join the cache yet; retrying");
-                        last_error = error;
-                    }
-                    _ => {}
+            let outcome = match self.newest_records(&peers).await {
+                _ if !self.awaits_records() => break,
+                Some(records) => {
+                    emptiness = None;
+                    members = View::of(&records).others(group.own.info.node);
+                    self.connect(&members);
+                    self.register(&records).await
                 }
+                None => Box::pin(self.try_bootstrap(&mut emptiness)).await,
+            };
+            if let Some(error) = outcome.err().filter(|error| *error != last_error) {
+                tracing::warn!(error, "cannot join or start the cache yet; retrying");
+                last_error = error;
             }
             Runtime::sleep(TICK_INTERVAL).await;
         }
         group.peers.note_strangers(false);
     }
 
-    /// Makes peers of the known `members`, and of a few nodes that have records according to gossip. Returns them all.
+    /// Makes peers of the known `members`, of a few nodes that have records according to gossip, and of the bootstrap nodes of a declared
+    /// cache. Returns them all.
     fn connect(&self, members: &[PeerNode]) -> Vec<PeerNode> {
         let info = &self.group.own.info;
         let mut contacts = self.survey.gossiping.contacts();
-        contacts.retain(|contact| contact.records > 0 && ![0, info.node].contains(&contact.node));
-        contacts.sort_by_key(|contact| (!contact.is_alive, Reverse(contact.records)));
-        contacts.truncate(MOST_ASKED);
+        let files = self.admin.declaration.own().map(|(files, _)| files).unwrap_or_default();
+        let is_listed = |contact: &Contact| files.nodes.contains(&contact.node);
+        contacts
+            .retain(|contact| (contact.records > 0 || is_listed(contact)) && ![0, info.node].contains(&contact.node));
+        contacts.sort_by_key(|contact| (!is_listed(contact), !contact.is_alive, Reverse(contact.records)));
+        contacts.truncate(files.nodes.len() + MOST_ASKED);
         contacts.retain(|contact| members.iter().all(|member| member.id != contact.node));
-        let contacts = contacts.iter().map(|contact| PeerNode {
-            id: contact.node,
-            addr: contact.addr,
-            cores: contact.cores,
-            directory: Some(peer_identity(info.cluster_id, contact.node)),
-        });
+        let contacts = contacts.iter().map(|contact| contact.peer(info.cluster_id));
         let peers: Vec<PeerNode> = members.iter().cloned().chain(contacts).collect();
         self.group.peers.set_nodes(&peers);
         peers
@@ -89,6 +93,13 @@ impl Controller {
         };
         let (mut newest, mut asked) = (None::<Cluster>, 0);
         for peer in peers.iter().filter(|peer| self.group.peers.is_alive(peer.id)) {
+            // The records of a node without a lease may be those of a cache that is lost.
+            if self.admin.declaration.is_own() {
+                let presence = self.presence_of(peer.id).await;
+                if presence.is_none_or(|presence| presence.state != State::Serving) {
+                    continue;
+                }
+            }
             if let Some(records) = self.puller.fetch_records(peer.id).await.filter(is_own) {
                 newest = newest.into_iter().chain([records]).max_by_key(Cluster::version);
                 asked += 1;

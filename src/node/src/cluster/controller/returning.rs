@@ -6,10 +6,8 @@
 use std::rc::Rc;
 use std::time::Instant;
 
-use generation_env::types::cache::peer_identity;
 use generation_env::types::peers::PeerNode;
 use generation_placement::cluster::{Cluster, departures};
-use generation_raft::runtime::current;
 
 use super::Controller;
 
@@ -36,8 +34,7 @@ impl Controller {
     /// The unlisted node with the newest records, if this node has no lease and those are newer than its own.
     fn stranger_ahead(&self) -> Option<PeerNode> {
         let (group, records) = (&self.group, self.group.records.get());
-        let has_lease = group.views.cache()?.leased_until > current().since_boot();
-        if has_lease || !departures::are_followed(&records) {
+        if group.is_leased() || !departures::are_followed(&records) {
             return None;
         }
         let is_listed = |node| node == 0 || group.views.with(|view| view.members.contains_key(&node));
@@ -45,11 +42,7 @@ impl Controller {
         let ahead = contacts
             .filter(|contact| contact.is_alive && contact.records > records.version())
             .filter(|contact| contact.node != group.own.info.node && !is_listed(contact.node));
-        ahead.max_by_key(|contact| contact.records).map(|contact| PeerNode {
-            id: contact.node,
-            addr: contact.addr,
-            cores: contact.cores,
-            directory: Some(peer_identity(group.own.info.cluster_id, contact.node)),
-        })
+        let newest = ahead.max_by_key(|contact| contact.records)?;
+        Some(newest.peer(group.own.info.cluster_id))
     }
 }

@@ -47,6 +47,14 @@ impl Resizer {
         Ok(())
     }
 
+    /// Has a node of a cache restart without its records.
+    pub(super) fn restart_empty(&self, reason: &str) {
+        if let Some(restarter) = self.restarter.as_ref().filter(|_| !self.is_restarting.replace(true)) {
+            tracing::warn!(reason, "discarding the cache's records, and restarting empty");
+            restarter.restart_empty();
+        }
+    }
+
     /// Answers a [`Sizing`], and has the node restart if it runs with another layout.
     /// `is_member`: the node has records, or knows a controller.
     pub(super) fn resize(&self, sizing: Sizing, is_member: bool) -> Answer {

@@ -96,8 +96,10 @@ impl<'a> Rules<'a> {
             layout,
             lost,
             staying: staying().map(|node| node.id).collect(),
+            usable: up
+                .filter(|id| seen.can_store(*id) && has_budget(*id) && !evacuating.contains(id))
+                .collect(),
             evacuating,
-            usable: up.filter(|id| seen.can_store(*id) && has_budget(*id)).collect(),
             succession: Succession::Unasked,
         }
     }

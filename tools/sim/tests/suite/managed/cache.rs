@@ -1,5 +1,6 @@
 //! Clusters that are caches: a failure may turn an entry into a miss, but never brings back an old value, and planned work loses nothing.
 
+mod declared;
 mod forgetting;
 mod joining;
 mod members;

@@ -107,3 +107,27 @@ fn a_node_of_another_cache_or_an_older_format_stays_out() {
         assert!(!has_joined(&mut sim, node));
     }
 }
+
+#[test]
+fn a_node_with_the_records_of_an_earlier_bootstrap_gets_no_lease() {
+    guards_against(Mutant::HistoriesMixed, || {
+        let (mut sim, mut lanes) = bootstrapped(6, &of_cache(1));
+        spread(&mut sim, &lanes, 1);
+        let key = key_on(&mut sim, lanes[0], 2);
+        put(&mut sim, lanes[2], &key, b"old");
+        sim.partition(&[Host::Node(2)], &[Host::Node(0), Host::Node(1)]);
+        for node in 0..2 {
+            sim.kill(node, Kill::Power);
+            sim.renew_directory(node);
+            restart(&mut sim, &mut lanes, node);
+        }
+        found(&mut sim, lanes[0], 1);
+        sim.run_for(HEALED);
+        sim.heal();
+        for _ in 0..100 {
+            sim.run_for(Duration::from_millis(100));
+            assert_ne!(&call(&mut sim, lanes[2], Operation::Get { key: &key }).body[..], b"old");
+        }
+        assert_eq!(map_of(&mut sim, lanes[0]).nodes.len(), 2);
+    });
+}
