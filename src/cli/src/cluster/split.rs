@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use generation_client::Client;
 use generation_engine::format::Feature;
-use generation_placement::cluster::growth::advice::{AUTOMATIC_SHARDS_PER_CORE, Capacity};
+use generation_placement::cluster::growth::advice::{Capacity, most_automatic_shards};
 use generation_placement::cluster::growth::{AUTO_SETTING, REQUEST_SETTING, Request, Wanted};
 use generation_placement::cluster::splits::{MAX_SHARDS, Splits};
 use generation_placement::cluster::{Cluster, memory};
@@ -174,7 +174,7 @@ fn advise(records: &Cluster, capacity: &Capacity) -> Option<String> {
     let advice = generation_health::capacity::advice(capacity)?;
     let is_automatic = Splits::of(records).auto_after_ms.is_some();
     let nodes = records.nodes().filter(|node| node.state.keeps_replicas());
-    let most = AUTOMATIC_SHARDS_PER_CORE * nodes.map(|node| u32::from(node.cores)).sum::<u32>();
+    let most = most_automatic_shards(records, nodes);
     Some(
         if is_automatic && capacity.advised.is_some_and(|(goal, _)| u32::from(goal) > most) {
             format!("{advice}; `auto_split` will not go that far, because it stays within {most} shards on these cores")

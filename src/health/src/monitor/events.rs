@@ -214,6 +214,16 @@ impl EventLog {
                 (_, ShardState::Unavailable) => (Level::Critical, "unavailable"),
                 (Some(_), ShardState::UnderReplicated) => (Level::Warning, "available again, but under-replicated"),
                 (None, ShardState::UnderReplicated) => (Level::Warning, "under-replicated"),
+                (Some(_), _)
+                    if shard
+                        .replicas
+                        .iter()
+                        .filter(|replica| replica.direction != Some(Direction::In))
+                        .count()
+                        == 1 =>
+                {
+                    (Level::Ok, "available again")
+                }
                 (Some(_), _) => (Level::Ok, "fully replicated again"),
                 (None, _) => continue,
             };

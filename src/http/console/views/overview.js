@@ -153,8 +153,18 @@ export function overviewView(signal) {
   };
 }
 
+/**
+ * How the shards are kept while all is well. A single copy is not called replicated.
+ * @param {Overview["shards"]} shards
+ */
+function redundancy(shards) {
+  return shards.some((shard) => shard.replicas.filter((replica) => replica.move !== "in").length > 1)
+    ? { note: "fully replicated", sentence: "every shard is fully replicated" }
+    : { note: "one copy each", sentence: "every shard has its one copy" };
+}
+
 /** @param {Overview} overview */
-function healthPanel({ health, findings }) {
+function healthPanel({ health, findings, shards }) {
   const { level, title } = HEALTH[health];
   const items = findings.map((finding) =>
     h(
@@ -179,7 +189,7 @@ function healthPanel({ health, findings }) {
       icon(level),
       h("h2", {}, title),
       findings.length === 0 &&
-        h("span", { class: "muted" }, "Every node responds, and every shard is fully replicated."),
+        h("span", { class: "muted" }, `Every node responds, and ${redundancy(shards).sentence}.`),
     ),
     findings.length > 0 && h("ul", {}, items),
   );
@@ -199,7 +209,7 @@ function figureTiles({ nodes, shards, samples, durability, backup }) {
     ? `${format.count(weak)} under-replicated`
     : moving
       ? `${format.count(moving)} moving`
-      : "fully replicated";
+      : redundancy(shards).note;
   const backupNote = backup?.last_good ? `backup ${format.duration(backup.last_good.age_ms)} ago` : "no backup yet";
   const syncNote = durability === "sync" ? "writes are on disk" : "not all writes on disk";
   const durabilityNote = durability === "cache" ? "a failure may lose entries" : backup ? backupNote : syncNote;

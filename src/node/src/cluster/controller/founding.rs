@@ -153,8 +153,10 @@ impl Bootstrapper {
         let records = self.first_records(founding, self.group.agreement.file())?;
         let format = self.group.agreement.announced_format();
         let splits_by_itself = self.derives_shards && format::supports(format, Feature::SplitsInPlace);
-        let mut changes =
-            Vec::from_iter(splits_by_itself.then(|| growth::auto_at_bootstrap(&self.group.records.get())));
+        let mut changes = Vec::from_iter(
+            splits_by_itself
+                .then(|| growth::auto_at_bootstrap(&self.group.records.get(), self.group.own.cache_lease.is_some())),
+        );
         if self.group.own.cache_lease.is_some() && format::supports(format, Feature::AutomaticJoins) {
             changes.extend(RecordGroup::open_admission(&self.group.records.get()));
         }

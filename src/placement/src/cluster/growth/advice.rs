@@ -7,7 +7,7 @@
 use generation_engine::slots::{SLOTS, Slots};
 
 use super::Wanted;
-use crate::cluster::records::Node;
+use crate::cluster::records::{Config, Node};
 use crate::cluster::splits::{MAX_SHARDS, Splits};
 use crate::cluster::zones::ZoneBudgets;
 use crate::cluster::{Cluster, Observed, memory};
@@ -21,8 +21,11 @@ const SLIVER_SHARE: usize = 32;
 /// The size above which a shard is slow to copy and to restart.
 pub const LARGE_SHARD_BYTES: u64 = 8 << 30;
 
-/// A cluster splits by itself to at most so many shards for each core, unless its shards are large.
+/// A store splits by itself to at most so many shards for each core, unless its shards are large.
 pub const AUTOMATIC_SHARDS_PER_CORE: u32 = 2;
+
+/// The same for a cache, which starts with two for each core. With five, it uses all of a fourth and a fifth node of one core.
+const CACHE_SHARDS_PER_CORE: u32 = 5;
 
 /// Beyond [`FEW_SHARDS`], a cluster gets no more shards by itself than leave each this budget: two values of the largest size.
 pub const SMALL_SHARD_BYTES: u64 = 16 << 20;
@@ -116,10 +119,21 @@ pub fn automatic_with_steady(cluster: &Cluster, seen: &Observed, steady: impl Fn
     }
 }
 
+/// The most shards that the cores of `nodes` get by automatic splits, unless the shards are large.
+pub fn most_automatic_shards<'n>(cluster: &Cluster, nodes: impl Iterator<Item = &'n Node>) -> u32 {
+    let is_cache = cluster.config().is_some_and(Config::is_cache);
+    let per_core = if is_cache {
+        CACHE_SHARDS_PER_CORE
+    } else {
+        AUTOMATIC_SHARDS_PER_CORE
+    };
+    per_core * nodes.map(|node| u32::from(node.cores)).sum::<u32>()
+}
+
 fn automatic_for(cluster: &Cluster, seen: &Observed, counts: impl Fn(u64) -> bool) -> Option<Wanted> {
     let nodes: Vec<_> = lasting_nodes(cluster, seen).filter(|node| counts(node.id)).collect();
     let count = cluster.shard_count();
-    let most = AUTOMATIC_SHARDS_PER_CORE * nodes.iter().map(|node| u32::from(node.cores)).sum::<u32>();
+    let most = most_automatic_shards(cluster, nodes.iter().copied());
     let (founding, capacity) = (cluster.config()?.shards, Capacity::of_nodes(cluster, &nodes)?);
     let most = u64::from(most).min((capacity.ideal_bytes / SMALL_SHARD_BYTES).max(FEW_SHARDS));
     // Each half of an advised count has equal shards too.

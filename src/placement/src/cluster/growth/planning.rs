@@ -21,6 +21,18 @@ pub const AUTO_SETTING: &str = "auto_split";
 /// What `auto_split = on` stands for.
 const DEFAULT_AUTO_AFTER_MS: u64 = 600_000;
 
+/// The same in a cache, whose added nodes are wanted for their memory at once.
+const CACHE_AUTO_AFTER_MS: u64 = 60_000;
+
+/// The delay of `auto_split = on`, in milliseconds.
+const fn default_auto_after_ms(is_cache: bool) -> u64 {
+    if is_cache {
+        CACHE_AUTO_AFTER_MS
+    } else {
+        DEFAULT_AUTO_AFTER_MS
+    }
+}
+
 /// The most splits that a node takes part in at once. Each takes half of a core, and memory for the child.
 const SPLITS_PER_NODE: usize = 2;
 
@@ -344,12 +356,12 @@ pub fn request(cluster: &Cluster, seen: &Observed, request: Request) -> Result<(
 /// # Errors
 /// Why it is refused, for an operator.
 pub fn set_auto(cluster: &Cluster, value: &str) -> Result<Step, String> {
-    upgraded(cluster, Feature::Splits)?;
+    let config = upgraded(cluster, Feature::Splits)?;
     let expected =
         || format!("invalid value {value:?} for {AUTO_SETTING}: expected on, off, or a duration such as 30s or 1h");
     let auto_after_ms = match value {
         "off" => None,
-        "on" => Some(DEFAULT_AUTO_AFTER_MS),
+        "on" => Some(default_auto_after_ms(config.is_cache())),
         time => Some(milliseconds(time).ok_or_else(expected)?),
     };
     let splits = Splits {
@@ -362,9 +374,9 @@ pub fn set_auto(cluster: &Cluster, value: &str) -> Result<Step, String> {
 
 /// The step that turns [`AUTO_SETTING`] on in a cluster that is being bootstrapped.
 #[must_use]
-pub fn auto_at_bootstrap(cluster: &Cluster) -> Step {
+pub fn auto_at_bootstrap(cluster: &Cluster, is_cache: bool) -> Step {
     let splits = Splits {
-        auto_after_ms: Some(DEFAULT_AUTO_AFTER_MS),
+        auto_after_ms: Some(default_auto_after_ms(is_cache)),
         ..Splits::default()
     };
     splits.step(cluster, format!("{AUTO_SETTING} set to on"))

@@ -281,6 +281,20 @@ fn automatic_splits_give_every_core_a_shard_unless_the_shards_would_be_tiny() {
 }
 
 #[test]
+fn a_cache_of_six_shards_splits_to_use_a_fourth_and_a_fifth_node_of_one_core() {
+    let goal = |nodes: u64, cache_lease_ms: Option<u32>| {
+        let mut world = World::of(nodes, &[""], 6, 1);
+        world.set_config(|config| (config.format, config.cache_lease_ms) = (format::NEWEST, cache_lease_ms));
+        world.files = (1..=nodes).map(|node| (node, GIB)).collect();
+        world.settle();
+        automatic(&world.cluster, &world.observe())
+    };
+    let wanted = [None, Some(Wanted::Count(12)), Some(Wanted::Count(24)), None];
+    assert_eq!([3, 4, 5, 6].map(|nodes| goal(nodes, Some(2_000))), wanted);
+    assert_eq!(goal(4, None), None);
+}
+
+#[test]
 fn automatic_splits_count_only_the_nodes_that_stay_and_work() {
     let mut world = world(6, 3, "lru");
     assert_eq!(automatic(&world.cluster, &world.observe()), Some(Wanted::Count(6)));
