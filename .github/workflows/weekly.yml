@@ -21,7 +21,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: [links, hosts, memory, miri, mutants, packages, upgrade, deb, counts, soak, sim, fuzz faults, test http redis apps]
+        stages: [links, hosts, memory, autoscale, miri, mutants, packages, upgrade, deb, counts, soak, sim, fuzz faults, test http redis apps]
     # The stages install Debian's packages as root, and use io_uring, namespaces and mounts.
     container:
       image: rust:1.95-bookworm

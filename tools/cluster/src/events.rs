@@ -17,7 +17,7 @@ use crate::machine::Request;
 use crate::script::{Action, Event};
 use crate::threads::sleep;
 use crate::timeline::Timeline;
-use crate::{growth, hot};
+use crate::{autoscaling, growth, hot};
 
 /// How long the cluster may take to be whole between two nodes of a rolling restart.
 const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
@@ -107,6 +107,8 @@ impl<'a> Player<'a> {
             }
             Action::Add(count) => self.add(*count),
             Action::Grow(count) => growth::grow(self.cluster, || self.join(*count).map(drop)),
+            Action::Autoscale(count) => autoscaling::scale(self.cluster, *count),
+            Action::Replace(at_once) => autoscaling::replace(self.cluster, *at_once),
             Action::Drain(ids) => self.each("drain", ids),
             Action::Resume(ids) => self.each("resume", ids),
             Action::Decommission(ids) => {
@@ -167,7 +169,7 @@ impl<'a> Player<'a> {
     fn add(&self, count: u64) -> Result<String, LoadError> {
         let ids = self.join(count)?;
         // The controller has to hear of them first, and nothing is outstanding before it has. Who leads has a replica.
-        observe::wait_until_even(self.cluster.client(), SHARED)?
+        observe::wait_until_even_among(self.cluster.client(), &self.cluster.nodes.ids(), SHARED)?
             .ok_or_else(|| LoadError::Client(format!("{ids:?} did not receive their share of leaders")))?;
         let words = ["rebalance", "--wait", MOVES].map(str::to_owned);
         self.cluster.program.cluster(self.cluster.client(), &words)?;

@@ -18,6 +18,9 @@ const CLUSTER: &str = "load";
 const MAX_VALUE: &str = "64KiB";
 const SEGMENT: &str = "4MiB";
 
+/// Gossip seeds of a node beside the first nodes.
+const LATER_SEEDS: usize = 8;
+
 /// Where a node is to be.
 #[derive(Debug, Clone)]
 pub struct Place {
@@ -77,7 +80,10 @@ pub fn write(program: &Program, layout: &Layout) -> Result<Plan, LoadError> {
         } else {
             format!("zone-{}", place.zone)
         };
+        // The first nodes may all be gone when a later one starts.
+        let predecessors = layout.places[..id as usize - 1].iter().skip(layout.first).rev();
         let others = first.iter().filter(|other| other.gossip != place.gossip);
+        let others = others.chain(predecessors.take(LATER_SEEDS));
         let seeds: Vec<String> = others.map(|other| other.gossip.to_string()).collect();
         let text = format!(
             "listen = \"{addr}\"\ndata_dir = \"{data_dir}\"\ncores = {cores}\npin = false\nshards = {shards}\n\

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use futures_util::TryStreamExt as _;
 use generation_client::{Client, Item, State};
 use generation_cluster_load::LoadError;
-use generation_cluster_load::client::block_on;
 
 use crate::cluster::Cluster;
 
@@ -37,7 +36,7 @@ pub(crate) fn grow(cluster: &Cluster<'_>, join: impl FnOnce() -> Result<(), Load
         cluster.nodes.ids().len(),
         vec![b'v'; cluster.script.load.value as usize],
     );
-    let (before, kept) = with_client(cluster, async |client| {
+    let (before, kept) = cluster.keyspace.with_client(ANSWER, async |client| {
         let full = fill(client, "before", &value).await?;
         for key in full.iter().step_by(FREED_ONE_IN) {
             client.delete(key).await?;
@@ -46,7 +45,7 @@ pub(crate) fn grow(cluster: &Cluster<'_>, join: impl FnOnce() -> Result<(), Load
     })?;
     join()?;
     let shards = wait_until_every_core_leads(cluster)?;
-    let (lost, after) = with_client(cluster, async |client| {
+    let (lost, after) = cluster.keyspace.with_client(ANSWER, async |client| {
         let lost = kept.difference(&list(client).await?).count();
         let after = fill(client, "after", &value).await?.len();
         client.delete_prefix(PREFIX).await.map_err(|stopped| stopped.error)?;
@@ -68,18 +67,6 @@ pub(crate) fn grow(cluster: &Cluster<'_>, join: impl FnOnce() -> Result<(), Load
         )));
     }
     Ok(text)
-}
-
-fn with_client<T>(
-    cluster: &Cluster<'_>,
-    work: impl AsyncFnOnce(&Client) -> Result<T, generation_client::Error>,
-) -> Result<T, LoadError> {
-    block_on(async {
-        let client = cluster.keyspace.connect(ANSWER).await?;
-        let result = work(&client).await;
-        client.close().await;
-        result.map_err(|error| LoadError::Client(error.to_string()))
-    })
 }
 
 /// Writes new keys until two rounds in a row have each added under 1 %, because writes are refused or evict others.
@@ -124,7 +111,9 @@ fn wait_until_every_core_leads(cluster: &Cluster<'_>) -> Result<usize, LoadError
     loop {
         let words = ["rebalance", "--wait", "30m"].map(str::to_owned);
         cluster.program.cluster(cluster.client(), &words)?;
-        let map = with_client(cluster, async |client| client.map().await)?;
+        let map = cluster
+            .keyspace
+            .with_client(ANSWER, async |client| client.map().await)?;
         let leaders = map.shards.iter().filter_map(|shard| {
             let leader = shard.replicas.iter().find(|replica| replica.node == shard.leader)?;
             Some((leader.node, leader.core))

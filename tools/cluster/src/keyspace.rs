@@ -6,7 +6,7 @@ use std::time::Duration;
 use generation_bench::workload::WorkloadSpec;
 use generation_client::Client;
 use generation_cluster_load::LoadError;
-use generation_cluster_load::client::connect_patiently;
+use generation_cluster_load::client::{block_on, connect_patiently};
 
 use crate::script::Load;
 
@@ -37,6 +37,20 @@ impl Keyspace {
         Ok(connect_patiently(&self.config, timeout)
             .await?
             .in_database(self.database))
+    }
+
+    /// Runs `work` with a client of its own.
+    pub(crate) fn with_client<T>(
+        &self,
+        timeout: Duration,
+        work: impl AsyncFnOnce(&Client) -> Result<T, generation_client::Error>,
+    ) -> Result<T, LoadError> {
+        block_on(async {
+            let client = self.connect(timeout).await?;
+            let result = work(&client).await;
+            client.close().await;
+            result.map_err(|error| LoadError::Client(error.to_string()))
+        })
     }
 
     /// The operations of a script's load.

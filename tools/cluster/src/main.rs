@@ -13,6 +13,7 @@
 
 mod aside;
 mod attach;
+mod autoscaling;
 mod cleanup;
 mod cluster;
 mod events;

@@ -54,15 +54,16 @@ async fn missing(client: &Client, nodes: u64, replicas: u64) -> Option<String> {
     if let Some(shard) = map.shards.iter().position(|shard| shard.leader == 0) {
         return Some(format!("shard {shard} has no leader"));
     }
-    let mut answers = Vec::new();
+    // A cache lists the nodes that have left it for a while.
+    let (mut answers, mut failure) = (Vec::new(), None);
     for (node, answer) in client.stats().await {
         match answer {
             Ok(stats) => answers.push(stats),
-            Err(error) => return Some(format!("node {node}: {error}")),
+            Err(error) => failure = Some(format!("node {node}: {error}")),
         }
     }
     if (answers.len() as u64) < nodes {
-        return Some(format!("{} of {nodes} nodes are in the map", answers.len()));
+        return failure.or_else(|| Some(format!("{} of {nodes} nodes are in the map", answers.len())));
     }
     (0..map.shards.len()).find_map(|shard| {
         let index = |stats: &NodeStats| stats.get(&format!("shard.{shard}.index"));
@@ -146,9 +147,25 @@ pub fn is_even(led: &BTreeMap<u64, u64>) -> bool {
 
 /// Waits until leaders are spread evenly; how long that took, or `None` if it did not come to it.
 pub fn wait_until_even(config: &Path, timeout: Duration) -> Result<Option<Duration>, LoadError> {
+    wait_for_leaders(config, timeout, |led| is_even(&led))
+}
+
+/// The same, until these `nodes` are all in the map and no other leads anything.
+pub fn wait_until_even_among(config: &Path, nodes: &[u64], timeout: Duration) -> Result<Option<Duration>, LoadError> {
+    wait_for_leaders(config, timeout, |mut led| {
+        led.retain(|node, count| *count > 0 || nodes.contains(node));
+        led.keys().eq(nodes) && is_even(&led)
+    })
+}
+
+fn wait_for_leaders(
+    config: &Path,
+    timeout: Duration,
+    is_done: impl Fn(BTreeMap<u64, u64>) -> bool,
+) -> Result<Option<Duration>, LoadError> {
     let began = Instant::now();
     while began.elapsed() < timeout {
-        if is_even(&leaders(config)?.led) {
+        if is_done(leaders(config)?.led) {
             return Ok(Some(began.elapsed()));
         }
         std::thread::sleep(STEP);

@@ -56,7 +56,9 @@ pub(crate) fn run(
     let lost = keeps
         .then(|| block_on(lost(&cluster.keyspace, &mut probes.ledgers)))
         .transpose()?;
-    let after = observe::leaders(cluster.client())?;
+    let mut after = observe::leaders(cluster.client())?;
+    let members = cluster.nodes.ids();
+    after.led.retain(|node, led| *led > 0 || members.contains(node));
     let gossip_bytes = observe::gossip_bytes(cluster.client())?;
     progress.stage("stopping the nodes");
     // It fails only on a lost host, which the report names.
@@ -85,7 +87,7 @@ fn settle(cluster: &Cluster<'_>) -> Result<Settling, LoadError> {
     cluster.nodes.start(&cluster.nodes.stopped())?;
     cluster.wait_until_whole(WAIT_TIMEOUT)?;
     let whole_ms = began.elapsed().as_secs_f64() * 1e3;
-    let even = observe::wait_until_even(cluster.client(), EVEN)?;
+    let even = observe::wait_until_even_among(cluster.client(), &cluster.nodes.ids(), EVEN)?;
     Ok(Settling {
         whole_ms,
         even_ms: even.map(|even| even.as_secs_f64() * 1e3),

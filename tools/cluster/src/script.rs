@@ -332,6 +332,10 @@ pub(crate) enum Action {
     Add(u64),
     /// So many new nodes join a cluster that is full, which must then hold more.
     Grow(u64),
+    /// New nodes of a cache are started, or its oldest ones stopped, so that so many run.
+    Autoscale(u64),
+    /// Every node of a cache is replaced by a new one, so many at a time.
+    Replace(u64),
     /// These nodes hand their leaderships over and get no others.
     Drain(Vec<u64>),
     /// These nodes lead again.
@@ -380,6 +384,8 @@ impl std::fmt::Display for Action {
             Self::Add(1) => write!(f, "add a node"),
             Self::Add(nodes) => write!(f, "add {nodes} nodes"),
             Self::Grow(nodes) => write!(f, "grow a full cluster by {nodes}"),
+            Self::Autoscale(nodes) => write!(f, "scale to {nodes} nodes"),
+            Self::Replace(nodes) => write!(f, "replace all nodes, {nodes} at a time"),
             Self::Drain(nodes) => write!(f, "drain {nodes:?}"),
             Self::Resume(nodes) => write!(f, "resume {nodes:?}"),
             Self::Decommission(nodes) => write!(f, "decommission {nodes:?}"),
@@ -409,6 +415,8 @@ struct Table {
     start: Option<String>,
     add: Option<u64>,
     grow: Option<u64>,
+    autoscale: Option<u64>,
+    replace: Option<u64>,
     drain: Option<Vec<u64>>,
     resume: Option<Vec<u64>>,
     decommission: Option<Vec<u64>>,
@@ -469,6 +477,8 @@ impl<'de> Deserialize<'de> for Event {
             word("start", table.start, "stopped", Action::StartStopped)?,
             table.add.map(Action::Add),
             table.grow.map(Action::Grow),
+            table.autoscale.map(Action::Autoscale),
+            table.replace.map(Action::Replace),
             table.drain.map(Action::Drain),
             table.resume.map(Action::Resume),
             table.decommission.map(Action::Decommission),
@@ -490,7 +500,7 @@ impl<'de> Deserialize<'de> for Event {
             (Some(action), None) => Ok(Self { at: table.at, action }),
             _ => Err(wrong(
                 "an event needs `at` and exactly one of `kill`, `kill_percent`, `kill_zone`, `start`, `add`, `drain`, `resume`, `decommission`, `wait`, \
-                 `grow`, `split`, `rolling_restart`, `freeze`, `freeze_zone`, `reconnect`, `read_hot`, `overload`, `cut_link`, `lossy_link`"
+                 `grow`, `autoscale`, `replace`, `split`, `rolling_restart`, `freeze`, `freeze_zone`, `reconnect`, `read_hot`, `overload`, `cut_link`, `lossy_link`"
                     .into(),
             )),
         }
@@ -574,11 +584,21 @@ impl Script {
 
     /// How many nodes there are at most: those of the beginning and all that join.
     pub(crate) fn all_nodes(&self) -> u64 {
-        let added = self.events.iter().map(|event| match event.action {
-            Action::Add(nodes) | Action::Grow(nodes) => nodes,
-            _ => 0,
-        });
-        added.fold(self.cluster.nodes, u64::saturating_add)
+        let mut events: Vec<&Event> = self.events.iter().collect();
+        events.sort_by_key(|event| event.at);
+        let (mut all, mut members) = (self.cluster.nodes, self.cluster.nodes);
+        for event in events {
+            let (added, removed) = match &event.action {
+                Action::Add(nodes) | Action::Grow(nodes) => (*nodes, 0),
+                Action::Autoscale(nodes) => (nodes.saturating_sub(members), members.saturating_sub(*nodes)),
+                Action::Replace(_) => (members, members),
+                Action::Decommission(nodes) => (0, nodes.len() as u64),
+                _ => (0, 0),
+            };
+            all = all.saturating_add(added);
+            members = members.saturating_add(added).saturating_sub(removed);
+        }
+        all
     }
 
     /// Reads and checks a file for so many hosts of nodes.
@@ -754,6 +774,10 @@ impl Script {
                     return event(format!("must be more than cluster.shards, {}", self.cluster.shards));
                 }
                 Action::Add(0) | Action::Grow(0) => return event("must add at least one node".into()),
+                Action::Autoscale(0) | Action::Replace(0) => return event("needs at least one node".into()),
+                Action::Autoscale(_) | Action::Replace(_) if self.cluster.durability != "cache" => {
+                    return event("needs cluster.durability = \"cache\"".into());
+                }
                 Action::Grow(_) if self.cluster.auto_split == "off" => {
                     return event("needs cluster.auto_split, such as \"1s\"".into());
                 }
@@ -867,6 +891,7 @@ mod tests {
         let examples: Vec<&str> = examples.lines().map(|line| line.trim_start_matches("# ")).collect();
         let zoned = settings
             .replace("zones = 0", "zones = 3")
+            .replace("durability = \"sync\"", "durability = \"cache\"")
             .replace("= \"off\"", "= \"on\"");
         let script = parse(&format!("{zoned}\n{}", examples.join("\n").replace('#', "\n#"))).unwrap();
         let actions: Vec<String> = script.events.iter().map(|event| event.action.to_string()).collect();
@@ -880,6 +905,8 @@ mod tests {
                 "wait until healthy",
                 "add 3 nodes",
                 "grow a full cluster by 6",
+                "scale to 2 nodes",
+                "replace all nodes, 2 at a time",
                 "drain [1]",
                 "resume [1]",
                 "decommission [1]",

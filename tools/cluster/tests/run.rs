@@ -449,3 +449,14 @@ fn a_full_cache_grows_from_three_nodes_to_nine_by_itself() {
     let (text, ..) = judge(include_str!("../grow-cache.toml"), true);
     assert!(text.contains("grew to 9 nodes"), "{text}");
 }
+
+/// Its bound on pauses needs a machine that is not busy.
+#[test]
+#[ignore = "tests/run autoscale"]
+fn a_cache_follows_an_autoscaler_without_an_outage_or_a_loss() {
+    let (text, ..) = judge(include_str!("../autoscale.toml"), true);
+    assert!(
+        text.contains("replaced [8, 9, 10, 11, 12] by [13, 14, 15, 16, 17]: 0 of"),
+        "{text}"
+    );
+}
