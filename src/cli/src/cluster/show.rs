@@ -342,7 +342,7 @@ impl View {
                 "id": node.id, "addr": node.addr.to_string(), "zone": node.zone, "cores": node.cores, "state": node.state.name(),
                 "liveness": self.liveness(node.id), "replicas": replicas, "leads": leads, "operations_per_s": self.load_of(node.id),
                 "warnings": self.warnings(node.id), "name": self.records.name_of(node.id),
-                "memory_budget_bytes": memory::budget_of(&self.records, node.id),
+                "memory_budget_bytes": memory::budget_of(&self.records, node.id), "forgotten": node.is_forgotten(),
             })
         });
         let shards = self.records.shards().map(|shard| {
@@ -394,7 +394,7 @@ impl View {
             "{:>6}  {:<22} {:<10} {:>5}  {:<9} {:<8} {:>8} {:>5} {:>9} {:>10}",
             "node", "address", "zone", "cores", "state", "liveness", "replicas", "leads", "op/s", "memory"
         );
-        for node in self.records.nodes() {
+        for node in self.records.nodes().filter(|node| !node.is_forgotten()) {
             let (replicas, leads) = held_and_led(&self.map, node.id);
             let _ = writeln!(
                 out,
