@@ -166,14 +166,16 @@ impl Plan {
         let stats = client.stats_of(node).await?;
         let is_cache = records.config().is_some_and(Config::is_cache);
         let lacks = |shard: &u64| !is_done && (is_cache || stats.get(&format!("shard.{shard}.votes")) != Some(1));
-        let missing: Vec<u64> = (0..info.shards.into()).filter(lacks).collect();
+        // The description counts only the shards that the cluster began with.
+        let shards = info.shards.max(records.shard_count());
+        let missing: Vec<u64> = (0..shards.into()).filter(lacks).collect();
         let is_empty = |shard: u16| stats.get(&format!("shard.{shard}.replica")).is_none();
         if records.config().is_none() && (0..info.shards).all(is_empty) {
             let message = format!("node {node} is not in a cluster and holds no data; recover from a node that does");
             return Err(Failure::new(Exit::Rejected, message));
         }
         Ok(Self {
-            shards: info.shards,
+            shards,
             is_done,
             is_cache,
             others_respond: removed.iter().any(|other| survey.responds(*other)),
