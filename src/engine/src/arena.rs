@@ -145,6 +145,8 @@ pub(crate) struct Arena {
     evacuating: Option<u32>,
     /// After a search for something to empty found nothing, how many writes to let pass before the next.
     writes_until_search: u32,
+    /// See [`Arena::tighten`].
+    is_tightening: bool,
     /// Chunks touched all over that no huge page has been asked for.
     plain: VecDeque<u32>,
     /// Nobody waits: new chunks get a huge page with their first byte.
@@ -179,6 +181,7 @@ impl Arena {
             emptying: None,
             evacuating: None,
             writes_until_search: 0,
+            is_tightening: false,
             plain: VecDeque::new(),
             eager: false,
             spares: Vec::with_capacity(MOST_SPARES),
@@ -330,7 +333,8 @@ impl Arena {
     /// If it `is_tight`, fewer holes are left.
     pub(crate) fn next_to_move(&mut self, is_tight: bool) -> Option<Ref> {
         if self.emptying.is_none() {
-            self.choose(is_tight);
+            self.choose(is_tight || self.is_tightening);
+            self.is_tightening &= self.emptying.is_some();
         }
         let Emptying { page, cell } = self.emptying?;
         let Page { fresh, class, .. } = *self.page(page);
@@ -399,6 +403,16 @@ impl Arena {
             let used = (first..first + fresh).step_by(granules(class) as usize);
             return Some(Cells { page, used, earliest });
         }
+    }
+
+    /// The cells of a page that are live, or wait for another entry.
+    pub(crate) fn taken_in(&self, page: u32) -> u32 {
+        self.page(page).live
+    }
+
+    /// Makes packing tight until it finds nothing to do. The entries that a split takes away need their memory elsewhere.
+    pub(crate) const fn tighten(&mut self) {
+        self.is_tightening = true;
     }
 
     /// Whether the cell holds something.

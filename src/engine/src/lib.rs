@@ -81,6 +81,7 @@ pub use shard::{
     LongLoader, Mark, Met, Misfit, Need, Notifier, Obstacle, Opened, Prior, Purpose, Restore, RestoreError, Shard,
     Surveyed, Unit, UnitLimit, Weight, Weights,
 };
+pub use snapshot::precopy::PrecopyStatus;
 pub use snapshot::{Part, SnapshotBusy, SnapshotEntry, SnapshotHead, Tolerated};
 pub use stats::{DatabaseStats, ShardStats};
 pub use store::{DroppedEntries, OrderPage, SweepBudget};

@@ -37,7 +37,7 @@
 //! | limits and eviction | `rules`, `quota`, `need`, `victims`, `room`, `uses` |
 //! | kinds of value | `strings`, `collections`, `fields`, `retained` |
 //! | databases | `keyspace`, `flush`, `prefix`, `following` |
-//! | splits and snapshots | `division`, `ownership`, `weights`, `restore` |
+//! | splits and snapshots | `division`, `ownership`, `weights`, `precopy`, `restore` |
 //! | other state, and reporting | `catalog`, `moves`, `changes`, `survey` |
 
 mod ahead;
@@ -57,6 +57,7 @@ mod moves;
 mod need;
 mod opened;
 mod ownership;
+mod precopy;
 mod prefix;
 mod quota;
 mod restore;
@@ -913,7 +914,11 @@ impl Shard {
     /// If a snapshot is already in progress.
     pub fn snapshot_begin(&mut self) -> Result<SnapshotHead, SnapshotBusy> {
         self.store.snapshot_begin()?;
-        Ok(SnapshotHead {
+        Ok(self.snapshot_head())
+    }
+
+    fn snapshot_head(&self) -> SnapshotHead {
+        SnapshotHead {
             index: self.index,
             time_ms: self.time_ms,
             records: self.store.len(),
@@ -925,7 +930,7 @@ impl Shard {
             catalog: self.catalog.clone(),
             moves: self.moves().clone(),
             ownership: self.ownership,
-        })
+        }
     }
 
     /// Passes the snapshot's next entries to `visit`: about `max_records`, and normally at least a page of them. Each

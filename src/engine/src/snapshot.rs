@@ -10,10 +10,12 @@
 //! pages of a long string likewise.
 
 pub(crate) mod fragments;
+pub(crate) mod precopy;
 pub(crate) mod record;
 
 use std::collections::VecDeque;
 
+use self::precopy::Precopy;
 use crate::collection::pages::{Pages, StringLoader};
 use crate::collection::{Collection, Elements, STRING, Scrap};
 use crate::config::MAX_VALUE_BYTES;
@@ -207,6 +209,12 @@ const BYTES_PER_ENTRY: usize = 512;
 pub(crate) struct Snapshot {
     /// Where the scanner goes on.
     pub(crate) page: u32,
+    /// The only pages that it has to visit, in ascending order, if they are known.
+    pages: Option<Vec<u32>>,
+    /// Set while this is a pre-copy.
+    pub(crate) precopy: Option<Box<Precopy>>,
+    /// The encoded removals of a pre-copy, which precede all other entries.
+    removals: Vec<u8>,
     /// The image is not wanted any more: the walk goes on only to bring all entries to one parity.
     pub(crate) abandoned: bool,
     images: VecDeque<Image>,
@@ -217,6 +225,12 @@ pub(crate) struct Snapshot {
 }
 
 impl Snapshot {
+    /// Moves the scanner to the first page from `page` on that it has to visit.
+    pub(crate) fn seek(&mut self, page: u32) {
+        let next = |pages: &Vec<u32>| pages.get(pages.partition_point(|other| *other < page)).copied();
+        self.page = self.pages.as_ref().map_or(Some(page), next).unwrap_or(u32::MAX);
+    }
+
     /// Copies out an entry that is about to change.
     pub(crate) fn preserve(&mut self, entry: &SnapshotEntry<'_>, shared: Option<Shared<'_>>, scrap: &Scrap) {
         if !self.abandoned && !active(Mutant::ImageTorn) {
@@ -257,6 +271,7 @@ impl Snapshot {
             image.free(scrap);
         }
         (self.abandoned, self.image_bytes, self.trees) = (true, 0, 0);
+        self.removals = Vec::new();
     }
 
     /// Visits up to `limit` of the copies, or [`SLICE_BYTES`]; returns how many, and how many bytes.
@@ -266,7 +281,7 @@ impl Snapshot {
         scrap: &mut Scrap,
         visit: &mut impl FnMut(SnapshotEntry<'_>),
     ) -> (usize, usize) {
-        let (mut taken, mut bytes, mut run) = (0, 0, Vec::new());
+        let (mut taken, mut bytes, mut run) = (0, self.drain_removals(visit), Vec::new());
         while taken < limit
             && bytes < SLICE_BYTES
             && let Some(mut image) = self.images.pop_front()
@@ -308,8 +323,9 @@ impl Snapshot {
         self.images.is_empty()
     }
 
-    /// Memory held by copies, and by the nodes of trees that have changed.
+    /// Memory held by copies, by the nodes of trees that have changed, and by a pre-copy.
     pub(crate) fn image_bytes(&self, scrap: &Scrap) -> u64 {
-        self.image_bytes + u64::from(self.trees > 0) * (scrap.shared_bytes - self.shared_bytes)
+        let precopy_bytes = self.removal_bytes() + self.precopy.as_deref().map_or(0, Precopy::len_bytes);
+        self.image_bytes + precopy_bytes + u64::from(self.trees > 0) * (scrap.shared_bytes - self.shared_bytes)
     }
 }

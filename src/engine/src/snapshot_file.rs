@@ -10,7 +10,7 @@
 //!    0  u8×4  magic "GNSC"
 //!    4  u8    format version, 1
 //!    5  u8    kind: 1 header, 2 state, 3 sessions, 4 entries, 5 footer, 6 idempotency keys (from format 6),
-//!             7 long unit (from format 7)
+//!             7 long unit (from format 7), 8 outline and 9 cut (from format 11, and never in a file)
 //!    6  u16   reserved, 0
 //!    8  u32   checksum (CRC-32C) of the whole chunk, padding included, with this field as 0
 //!   12  u32   length of the payload
@@ -35,6 +35,9 @@
 //!   16  u32   CRC-32C of the checksums of all chunks before, in order
 //!   20  u128  state hash of the image
 //! ```
+//!
+//! A [pre-copy](crate::Shard::precopy_begin) is: header, *outline*, entries, *cut*, and then the rest of a snapshot from its state on. An
+//! outline has the payload of a state. A cut has that of a header, and replaces the header.
 //!
 //! # What holds
 //! - A snapshot that was decoded to its footer is complete: no chunk is missing, doubled or out of order.
@@ -90,6 +93,10 @@ pub enum ChunkKind {
     Keys,
     /// A slice of what an unfinished script or block would restore: [`crate::LongImage`].
     Long,
+    /// The shard's state at the start of a pre-copy.
+    Outline,
+    /// What the snapshot is of that a pre-copy has become.
+    Cut,
 }
 
 impl ChunkKind {
@@ -102,6 +109,8 @@ impl ChunkKind {
             ChunkKind::Footer => 5,
             ChunkKind::Keys => 6,
             ChunkKind::Long => 7,
+            ChunkKind::Outline => 8,
+            ChunkKind::Cut => 9,
         }
     }
 
@@ -114,6 +123,8 @@ impl ChunkKind {
             Self::Footer,
             Self::Keys,
             Self::Long,
+            Self::Outline,
+            Self::Cut,
         ];
         kinds.into_iter().find(|kind| kind.code() == code)
     }
@@ -160,7 +171,17 @@ impl Encoder {
             offset: 0,
             digest: 0,
         };
-        encoder.chunk(ChunkKind::Header, out, |payload| {
+        encoder.describe(ChunkKind::Header, header, out)?;
+        Ok(encoder)
+    }
+
+    /// Appends the cut of a pre-copy to `out`.
+    pub fn cut(&mut self, header: &SnapshotHeader, out: &mut Vec<u8>) -> Result<(), ChunkTooLong> {
+        self.describe(ChunkKind::Cut, header, out)
+    }
+
+    fn describe(&mut self, kind: ChunkKind, header: &SnapshotHeader, out: &mut Vec<u8>) -> Result<(), ChunkTooLong> {
+        self.chunk(kind, out, |payload| {
             payload.extend(header.cluster.to_le_bytes());
             payload.extend(header.shard.to_le_bytes());
             payload.extend(header.epoch.to_le_bytes());
@@ -175,8 +196,7 @@ impl Encoder {
             }
             payload.extend((header.membership.len() as u32).to_le_bytes());
             payload.extend_from_slice(&header.membership);
-        })?;
-        Ok(encoder)
+        })
     }
 
     /// Appends a chunk to `out`. `write` appends its payload, and must touch nothing that is there already.

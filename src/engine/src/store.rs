@@ -30,7 +30,7 @@
 //! # Snapshots
 //! A snapshot is written in slices while writes continue. Each entry has a *parity* bit, and the store flips its own
 //! parity when a snapshot begins. An entry whose bit differs from the store's has not been saved yet, so it is copied
-//! before it is changed or moved.
+//! before it is changed or moved. A [precopy] uses the same bit, and ends as a snapshot.
 //!
 //! # Invariants
 //! [`Store::check`] verifies these.
@@ -50,6 +50,7 @@ mod mirror;
 mod order;
 mod own;
 mod packing;
+mod precopy;
 mod recency;
 mod removals;
 mod sweep;
@@ -1118,6 +1119,7 @@ impl Store {
     /// Abandons the snapshot in progress, if any. [`Store::snapshot_slice`] must still be called until it is complete,
     /// to reset the entries' parity.
     pub(crate) fn snapshot_abandon(&mut self) {
+        self.end_precopy(None);
         if let Some(snapshot) = &mut self.snapshot {
             snapshot.abandon(&mut self.entries.scrap);
         }
@@ -1143,19 +1145,8 @@ impl Store {
                 if header.key_len() == 0 || header.flags() & PARITY == self.parity {
                     continue;
                 }
-                match self.image_of(entry) {
-                    _ if snapshot.abandoned || self.was_flushed_before_snapshot(entry) => {}
-                    (image, None) => {
-                        bytes += image.key.len() + image.value.len();
-                        visit(image);
-                    }
-                    (image, Some(Shared::String(pages))) if pages.len() <= SLICE_BYTES => {
-                        let value = &mut Vec::new();
-                        let (part, _) = Part::of_string(pages, 0, value);
-                        bytes += image.key.len() + value.len();
-                        visit(SnapshotEntry { value, part, ..image });
-                    }
-                    (image, tree) => snapshot.defer(&image, tree, &self.entries.scrap),
+                if !snapshot.abandoned && !self.was_flushed_before_snapshot(entry) {
+                    bytes += self.save(&mut snapshot, entry, &mut visit);
                 }
                 self.entries.header_mut(entry).set(PARITY, self.parity != 0);
                 if bytes >= SLICE_BYTES {
@@ -1164,10 +1155,31 @@ impl Store {
                 }
             }
             work += cells;
-            snapshot.page = page + 1;
+            snapshot.seek(page + 1);
         }
         self.snapshot = Some(snapshot);
         false
+    }
+
+    /// Passes an entry to `visit`, and returns its length. One that takes several parts is left to later slices.
+    #[inline]
+    fn save(&self, snapshot: &mut Snapshot, entry: Ref, visit: &mut impl FnMut(SnapshotEntry<'_>)) -> usize {
+        match self.image_of(entry) {
+            (image, None) => {
+                visit(image);
+                image.key.len() + image.value.len()
+            }
+            (image, Some(Shared::String(pages))) if pages.len() <= SLICE_BYTES => {
+                let value = &mut Vec::new();
+                let (part, _) = Part::of_string(pages, 0, value);
+                visit(SnapshotEntry { value, part, ..image });
+                image.key.len() + value.len()
+            }
+            (image, tree) => {
+                snapshot.defer(&image, tree, &self.entries.scrap);
+                0
+            }
+        }
     }
 
     /// Notifies the mirror and the snapshot that an entry is about to be written or removed.
@@ -1183,6 +1195,9 @@ impl Store {
     fn preserve(&mut self, entry: Ref) {
         if self.snapshot.is_none() {
             return;
+        }
+        if self.is_precopying() {
+            return self.unsend(entry);
         }
         let flags = self.entries.header(entry).flags();
         if flags & PARITY != self.parity {
@@ -1447,5 +1462,6 @@ impl Store {
         assert_eq!(flushed, counted, "flushed entries are miscounted");
         assert_eq!(listed, live, "an entry is in no list");
         self.check_tracking();
+        self.check_precopy();
     }
 }

@@ -460,6 +460,12 @@ mutants! {
     MoveUnheld = "move-unheld",
     /// A key that changes while the child of a split is prepared keeps its old value there.
     ChangeNotCopied = "change-not-copied",
+    /// A key that changes after a pre-copy has sent it is not sent again.
+    ChangeNotResent = "change-not-resent",
+    /// The receiver of a pre-copy is not told of the entries that have gone.
+    RemovalNotSent = "removal-not-sent",
+    /// Writers that outrun a pre-copy are not slowed.
+    PrecopyOutrun = "precopy-outrun",
     /// A parent's log is purged before its child is saved.
     ParentNotHeld = "parent-not-held",
     /// The child of a split gives up its seed while the parent moves between two cores.

@@ -1,6 +1,8 @@
 //! Builds a shard from a snapshot: [`Shard::restore`] begins, [`Restore::push`] adds the entries, and
-//! [`Restore::finish`] verifies them against the snapshot's header.
+//! [`Restore::finish`] verifies them against the snapshot's header. A [pre-copy](super::precopy) also removes entries, and
+//! gets its real header only with the [cut](Restore::cut).
 
+use super::collections::FREED_PER_ENTRY;
 use super::{GROUP, MAX_EXPIRY_MS, Shard, valid_key};
 use crate::arena::Ref;
 use crate::collection::pages::{FLAT_BYTES, Pages, StringLoader, Text};
@@ -12,7 +14,8 @@ use crate::list::List;
 use crate::mutants::{Mutant, active};
 use crate::snapshot::fragments::Fragments;
 use crate::snapshot::{Part, SnapshotEntry, SnapshotHead};
-use crate::store::{LEVELS, Levels};
+use crate::store::{DroppedEntries, LEVELS, Levels};
+use crate::version::Version;
 
 /// A shard that is being filled from a snapshot.
 #[derive(Debug)]
@@ -28,6 +31,8 @@ pub struct Restore {
     string: StringLoader,
     /// The pieces so far of a single element that spans several parts.
     fragments: Fragments,
+    /// For a pre-copy, the configuration that the shard ends with.
+    precopy_config: Option<ShardConfig>,
 }
 
 /// A snapshot is inconsistent. The partly restored shard is unusable, so fetch the snapshot again.
@@ -46,16 +51,8 @@ impl Shard {
     /// Begins to restore a shard from a snapshot. `config` is the replicated configuration at the snapshot's log index.
     pub fn restore(config: ShardConfig, head: SnapshotHead) -> Restore {
         let mut shard = Self::new(config);
-        shard.index = head.index;
-        shard.store.removals.start_at(head.index);
-        // A snapshot is taken between log entries, so no command may be applied before the next `begin`.
-        shard.position = u32::from(u16::MAX) + 1;
-        shard.time_ms = head.time_ms;
-        shard.tolerated = head.tolerated;
+        shard.take_head(&head);
         shard.rules.each = head.rules;
-        shard.catalog = head.catalog.clone();
-        shard.moves = head.moves.clone().into();
-        shard.set_ownership(head.ownership);
         shard.follow_rules();
         if !head.has_databases {
             shard.store.reserve(head.records);
@@ -67,11 +64,46 @@ impl Shard {
             partial: None,
             string: StringLoader::default(),
             fragments: Fragments::default(),
+            precopy_config: None,
         }
+    }
+
+    /// Begins to restore a shard from a pre-copy, with the configuration and the header that it began with.
+    pub fn restore_precopy(config: ShardConfig, outline: SnapshotHead) -> Restore {
+        let mut restore = Self::restore(config, outline);
+        // Any version is possible until the cut.
+        restore.shard.index = Version::MAX_INDEX;
+        restore.precopy_config = Some(config);
+        restore
+    }
+
+    /// Takes all of a snapshot's header that does not affect where entries are kept.
+    fn take_head(&mut self, head: &SnapshotHead) {
+        self.index = head.index;
+        self.store.removals.start_at(head.index);
+        // A snapshot is taken between log entries, so no command may be applied before the next `begin`.
+        self.position = u32::from(u16::MAX) + 1;
+        self.time_ms = head.time_ms;
+        self.tolerated = head.tolerated;
+        self.catalog = head.catalog.clone();
+        self.moves = head.moves.clone().into();
+        self.set_ownership(head.ownership);
     }
 }
 
 impl Restore {
+    /// Takes the configuration and the header of the snapshot that a pre-copy has become.
+    pub fn cut(&mut self, config: ShardConfig, head: SnapshotHead) {
+        self.shard.take_head(&head);
+        (self.precopy_config, self.head) = (Some(config), head);
+    }
+
+    /// Gives the restore up. Returns the entries so far, to be freed in steps, and their cost.
+    pub fn abandon(mut self) -> (DroppedEntries, u64) {
+        let used_bytes = self.shard.used_bytes();
+        (self.shard.drop_entries(), used_bytes)
+    }
+
     /// Calls [`Shard::set_eager`] on the shard that is being restored. The setting remains after the restore.
     pub fn set_eager(&mut self, eager: bool) {
         self.shard.set_eager(eager);
@@ -98,7 +130,19 @@ impl Restore {
                 self.shard.store.prefetch_home(entry.database, *hash);
             }
         }
+        self.shard.store.scrap().free(FREED_PER_ENTRY);
         Ok(())
+    }
+
+    #[cold]
+    fn remove(&mut self, removals: &SnapshotEntry<'_>) -> Option<()> {
+        for (hash, version) in removals.removals().filter(|_| self.precopy_config.is_some())? {
+            let entry = self.shard.store.find_name(hash, version)?;
+            self.shard.forget(hash, entry);
+            self.shard.store.remove_restored(hash, entry, &mut self.levels);
+            self.shard.store.scrap().free(FREED_PER_ENTRY);
+        }
+        Some(())
     }
 
     fn push_hashed(&mut self, hash: u64, entry: &SnapshotEntry<'_>) -> Result<(), RestoreError> {
@@ -115,7 +159,7 @@ impl Restore {
             && entry.database < DATABASES
             && entry.has_possible_pin();
         if !possible {
-            return Err(RestoreError::Entry);
+            return self.remove(entry).ok_or(RestoreError::Entry);
         }
         match entry.part {
             None if entry.value.len() <= FLAT_BYTES => _ = self.add(hash, entry, (Form::String, entry.value.into())),
@@ -169,6 +213,12 @@ impl Restore {
     pub fn finish(mut self) -> Result<Shard, RestoreError> {
         let (shard, head) = (&mut self.shard, &self.head);
         shard.store.finish_restore(&self.levels);
+        // The policy and the rules decide the entries' lists, so they can change only now.
+        if let Some(config) = self.precopy_config {
+            shard.change_policy(config.policy);
+            (shard.config, shard.rules.each) = (config, head.rules);
+            shard.follow_rules();
+        }
         let complete = self.partial.is_none()
             && !self.string.has_begun()
             && shard.store.len() == head.records

@@ -189,7 +189,13 @@ impl Decoder {
                 }
                 self.state_hash = Some(state_hash);
             }
-            ChunkKind::State | ChunkKind::Sessions | ChunkKind::Keys | ChunkKind::Long | ChunkKind::Entries => {}
+            ChunkKind::Cut => self.header = Some(read_header(payload).ok_or(structure)?),
+            ChunkKind::State
+            | ChunkKind::Outline
+            | ChunkKind::Sessions
+            | ChunkKind::Keys
+            | ChunkKind::Long
+            | ChunkKind::Entries => {}
         }
         self.ordinal += 1;
         self.offset += chunk.len() as u64;

@@ -5,7 +5,7 @@
 //!
 //! # Invariants
 //! - The state comes first, a long unit before any entry, and the footer only after as many entries as the state
-//!   announces.
+//!   announces. A pre-copy has a state at its start and another after its cut, and its entries are not counted.
 //! - It holds nothing of earlier chunks but, for the state before a unit, the keys that the unit has written.
 
 use std::collections::BTreeSet;
@@ -65,12 +65,22 @@ pub enum Contents<'a> {
 
 type Keys = BTreeSet<Box<[u8]>>;
 
+/// How far a pre-copy has been read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Precopy {
+    Refused,
+    Allowed,
+    Begun,
+    Cut,
+}
+
 /// See the module.
 #[derive(Debug)]
 pub struct Reader {
     decoder: Decoder,
     /// The entries that have yet to come; `None` before the state.
     outstanding: Option<u64>,
+    precopy: Precopy,
     has_long: bool,
     has_entries: bool,
     /// By database: the keys that the long unit has written. `None`: its writes stay.
@@ -83,10 +93,24 @@ impl Reader {
         Self {
             decoder: Decoder::new(),
             outstanding: None,
+            precopy: Precopy::Refused,
             has_long: false,
             has_entries: false,
             written: None,
         }
+    }
+
+    /// Reads like [`Reader::exact`], and also accepts a pre-copy.
+    pub fn of_transfer() -> Self {
+        Self {
+            precopy: Precopy::Allowed,
+            ..Self::exact()
+        }
+    }
+
+    /// Whether the chunks so far are those of a pre-copy.
+    pub const fn is_precopy(&self) -> bool {
+        matches!(self.precopy, Precopy::Begun | Precopy::Cut)
     }
 
     /// Reads the state without any write of an unfinished script or block.
@@ -107,16 +131,28 @@ impl Reader {
         let (kind, payload) = self.decoder.chunk(chunk)?;
         match (kind, self.outstanding) {
             (ChunkKind::Header, _) | (ChunkKind::Footer, Some(0)) => Ok(Contents::Frame),
-            (ChunkKind::State, None) => {
+            (ChunkKind::Outline, None) if self.precopy == Precopy::Allowed => {
+                self.precopy = Precopy::Begun;
+                Ok(Contents::State(Box::new(decode_state(payload)?)))
+            }
+            (ChunkKind::Entries, None) if self.precopy == Precopy::Begun => {
+                decode_entries(payload).map(Contents::Entries)
+            }
+            (ChunkKind::Cut, None) if self.precopy == Precopy::Begun => {
+                self.precopy = Precopy::Cut;
+                Ok(Contents::Frame)
+            }
+            (ChunkKind::State, None) if self.precopy != Precopy::Begun => {
                 let state = decode_state(payload)?;
-                self.outstanding = Some(state.0.records);
+                self.outstanding = Some(if self.is_precopy() { 0 } else { state.0.records });
                 Ok(Contents::State(Box::new(state)))
             }
             (ChunkKind::Sessions, Some(_)) => Ok(Contents::Sessions(payload)),
             (ChunkKind::Keys, Some(_)) => Ok(Contents::Keys(payload)),
             (ChunkKind::Long, Some(_)) if !self.has_entries => self.long(payload),
             (ChunkKind::Entries, Some(outstanding)) => self.entries(payload, outstanding),
-            (ChunkKind::State | ChunkKind::Long | ChunkKind::Footer, Some(_)) | (_, None) => Err(ReadFault::Order),
+            (ChunkKind::State | ChunkKind::Long | ChunkKind::Footer | ChunkKind::Outline | ChunkKind::Cut, Some(_))
+            | (_, None) => Err(ReadFault::Order),
         }
     }
 
@@ -137,19 +173,28 @@ impl Reader {
         Ok(Contents::Entries(saved))
     }
 
-    fn entries<'a>(&mut self, mut payload: &'a [u8], outstanding: u64) -> Result<Contents<'a>, ReadFault> {
-        let (mut entries, mut count) = (Vec::new(), 0);
-        while !payload.is_empty() {
-            let (entry, rest) = decode_entry(payload).ok_or(ReadFault::Entry)?;
-            count += u64::from(entry.part.is_none_or(|part| part.is_last));
-            entries.push(entry);
-            payload = rest;
+    fn entries<'a>(&mut self, payload: &'a [u8], outstanding: u64) -> Result<Contents<'a>, ReadFault> {
+        let mut entries = decode_entries(payload)?;
+        if !self.is_precopy() {
+            let whole = entries
+                .iter()
+                .filter(|entry| entry.part.is_none_or(|part| part.is_last));
+            self.outstanding = Some(outstanding.checked_sub(whole.count() as u64).ok_or(ReadFault::Order)?);
         }
-        self.outstanding = Some(outstanding.checked_sub(count).ok_or(ReadFault::Order)?);
         self.has_entries = true;
         if let Some(written) = self.written.as_ref().filter(|_| self.has_long) {
             entries.retain(|entry| !written[usize::from(entry.database)].contains(entry.key));
         }
         Ok(Contents::Entries(entries))
     }
+}
+
+fn decode_entries(mut payload: &[u8]) -> Result<Vec<SnapshotEntry<'_>>, ReadFault> {
+    let mut entries = Vec::new();
+    while !payload.is_empty() {
+        let (entry, rest) = decode_entry(payload).ok_or(ReadFault::Entry)?;
+        entries.push(entry);
+        payload = rest;
+    }
+    Ok(entries)
 }

@@ -89,6 +89,7 @@ impl Store {
         let database = self.entries.database(entry);
         self.index.remove(database, hash, |found| found == entry, &self.entries);
         self.release_flushed(entry);
+        self.entries.arena.tighten();
     }
 
     /// Counts down the departed entries if `entry`, which is about to be freed, is one. Tracking ends with the last.

@@ -143,6 +143,12 @@ impl Store {
         !self.flushed.flushes.is_empty() || self.has_departed()
     }
 
+    /// Returns whether entries are left that a split, or a flush up to log index `final_index`, has removed.
+    pub(super) fn has_final_deletions(&self, final_index: u64) -> bool {
+        let is_final = |flush: &Flush| flush.version.index() <= final_index;
+        self.has_departed() || self.flushed.flushes.iter().any(is_final)
+    }
+
     /// Marks the flushes up to log index `final_index` as final, and frees entries in steps of `step_work`. It takes at
     /// least one step, and continues while the store is larger than before the flush.
     #[cold]

@@ -142,6 +142,7 @@ impl Store {
         self.remove(hash, entry);
         self.mirror = Some(mirror);
         self.entries.has_freed = true;
+        self.entries.arena.tighten();
         self.maintain();
     }
 

@@ -60,8 +60,14 @@ impl Store {
         if self.free_if_flushed(from) {
             return true;
         }
-        self.preserve(from);
+        let is_precopying = self.is_precopying();
+        if !is_precopying {
+            self.preserve(from);
+        }
         let to = self.entries.duplicate(from);
+        if is_precopying {
+            self.follow_move(from, to);
+        }
         self.reindex(from, to);
         self.moved(from, to);
         self.entries.release_moved(from);
