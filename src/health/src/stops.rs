@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 
 use generation_client::{Client, Error};
 use generation_engine::format::{self, Feature};
+use generation_placement::cluster::preflight::{Removal, removal_with};
+use generation_placement::cluster::{Cluster, Observed};
 use generation_proto::map::Map;
 
 use crate::survey::{self, Group, Health, Member, Survey};
@@ -15,6 +17,7 @@ use crate::{eviction_orders, records, warnings};
 pub struct StopCheck {
     survey: Survey,
     groups: Vec<Health>,
+    records: Option<Cluster>,
 }
 
 impl StopCheck {
@@ -31,7 +34,11 @@ impl StopCheck {
         let planned = records.iter().filter_map(|records| records.controller());
         let controller = survey.health(Group::Controller, planned.flat_map(|group| &group.targets).copied(), 0);
         groups.extend((!controller.members.is_empty()).then_some(controller));
-        Ok(Self { survey, groups })
+        Ok(Self {
+            survey,
+            groups,
+            records,
+        })
     }
 
     /// The nodes' answers.
@@ -109,6 +116,29 @@ impl StopCheck {
                 .any(|node| format::supports(format(node), Feature::LiveMembers))
     }
 
+    /// What the other nodes would evict for the shards that these nodes [move](Self::moves_shards) to them. `None`: nothing moves, or
+    /// this client may not read the cluster's records.
+    #[must_use]
+    pub fn eviction(&self, nodes: &[u64]) -> Option<Removal> {
+        let records = self.records.as_ref().filter(|_| self.moves_shards())?;
+        let (mut seen, mut absent) = (Observed::default(), nodes.to_vec());
+        for node in self.survey.nodes() {
+            match self.survey.get(node, "node.memory_budget_bytes") {
+                Some(bytes) if self.exclusion(node).is_none() => {
+                    seen.nodes.entry(node).or_default().limit_bytes = bytes;
+                }
+                _ => absent.push(node),
+            }
+        }
+        for health in &self.groups {
+            if let (Group::Shard(shard), Some(leader)) = (health.group, health.leader) {
+                seen.shards.entry(u16::try_from(shard).ok()?).or_default().bytes =
+                    self.survey.of_group(leader, health.group, "used_bytes")?;
+            }
+        }
+        removal_with(records, &seen, *nodes.first()?, &absent).ok()
+    }
+
     /// Why a node that responds cannot be relied on. The replicas of an idle shard look current even if their node is cut off,
     /// or its disk hangs.
     fn exclusion(&self, node: u64) -> Option<String> {
@@ -149,6 +179,7 @@ mod tests {
         StopCheck {
             survey: Survey::of_nodes(counters),
             groups: vec![shard],
+            records: None,
         }
     }
 

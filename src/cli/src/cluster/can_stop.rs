@@ -6,9 +6,11 @@
 use std::time::Duration;
 
 use bytes::BytesMut;
+use bytesize::ByteSize;
 use generation_client::Client;
 use generation_health::stops::StopCheck;
 use generation_health::survey as health;
+use generation_placement::cluster::preflight::Removal;
 use generation_placement::cluster::stops::{self, Request};
 use generation_proto::cluster::{Verb, encode_setting};
 use generation_proto::map::Map;
@@ -73,6 +75,8 @@ enum Verdict {
         moves_shards: bool,
         /// Whether shards or the controller stop with them.
         is_outage: bool,
+        /// What those nodes evict for them, if that is known.
+        eviction: Option<Removal>,
     },
     /// They cannot, for these reasons.
     Refused(Vec<String>),
@@ -118,13 +122,17 @@ impl CanStop {
                 reserved,
                 moves_shards,
                 is_outage,
+                eviction,
             } => {
                 let reason = if is_outage {
-                    "that is an outage, but the cluster has too few nodes or replicas to avoid it"
+                    "that is an outage, but the cluster has too few nodes or replicas to avoid it".to_owned()
                 } else if moves_shards {
-                    "a graceful stop moves the shards to the other nodes, which evict the entries that do not fit"
+                    format!(
+                        "a graceful stop moves the shards to the other nodes, which {}",
+                        describe(eviction)
+                    )
                 } else {
-                    "every shard keeps its majority"
+                    "every shard keeps its majority".to_owned()
                 };
                 let mut text = format!("{named} can be stopped: {reason}");
                 if let Some(time) = self.reserve.map(humantime::format_duration) {
@@ -136,11 +144,12 @@ impl CanStop {
                         }
                     }));
                 }
-                done(
-                    globals,
-                    &json!({ "can_stop": nodes, "reserved": reserved, "outage": is_outage }),
-                    &text,
-                )
+                let mut json = json!({ "can_stop": nodes, "reserved": reserved, "outage": is_outage });
+                if let Some(eviction) = eviction {
+                    json["stored_bytes"] = eviction.stored_bytes.into();
+                    json["evicted_bytes"] = eviction.evicted_bytes.into();
+                }
+                done(globals, &json, &text)
             }
         }
     }
@@ -165,6 +174,7 @@ impl CanStop {
                 reserved,
                 moves_shards: check.moves_shards(),
                 is_outage,
+                eviction: check.eviction(nodes).filter(|_| !is_outage),
             };
             let Some(duration) = self.reserve else {
                 return Ok(agreed(Vec::new()));
@@ -199,6 +209,16 @@ impl CanStop {
         Ok(Verdict::Refused(vec![
             "other stops are being reserved at the same time".to_owned(),
         ]))
+    }
+}
+
+/// What the nodes that take the shards do with their entries.
+fn describe(eviction: Option<Removal>) -> String {
+    let iec = |bytes| ByteSize::b(bytes).display().iec();
+    match eviction.map(|eviction| (eviction.evicted_bytes, eviction.stored_bytes)) {
+        None => "evict the entries that do not fit".to_owned(),
+        Some((0, _)) => "have room for all entries".to_owned(),
+        Some((evicted, stored)) => format!("evict about {} of {} stored", iec(evicted), iec(stored)),
     }
 }
 

@@ -15,7 +15,7 @@ mod tests;
 
 pub use recovery::{LOST_AFTER_MS, recover, recover_from};
 pub(super) use recovery::{form_again, heal};
-pub use removal::{Removal, removal};
+pub use removal::{Removal, removal, removal_with};
 pub use settings::{SETTINGS, Setting, node_budget_setting, set_config};
 
 use std::collections::BTreeSet;

@@ -25,7 +25,15 @@ pub struct Removal {
 /// If entries that cannot be evicted would not fit.
 pub fn removal(cluster: &Cluster, seen: &Observed, node: u64) -> Result<Removal, Refusal> {
     member(cluster, node)?;
-    let stays = |other: &&Node| other.state.keeps_replicas() && other.id != node;
+    removal_with(cluster, seen, node, &[])
+}
+
+/// Like [`removal`], if the `absent` nodes take no replicas either, and give up theirs.
+///
+/// # Errors
+/// If entries that cannot be evicted would not fit.
+pub fn removal_with(cluster: &Cluster, seen: &Observed, node: u64, absent: &[u64]) -> Result<Removal, Refusal> {
+    let stays = |other: &&Node| other.state.keeps_replicas() && other.id != node && !absent.contains(&other.id);
     let limit = |id: u64| {
         seen.nodes
             .get(&id)
