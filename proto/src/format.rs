@@ -182,6 +182,8 @@ pub enum Feature {
     Suspensions,
     /// Caches whose settings and access policy come from the nodes' files, and the peer messages that compare those.
     DeclaredCaches,
+    /// The transfer of a cache's shard that sends changed entries again, instead of the log behind a snapshot.
+    Precopies,
     /// Pinned collections, which need no expiry.
     PinnedCollections,
 }
@@ -250,6 +252,7 @@ impl Feature {
             | Self::LateVoters
             | Self::LiveMembers
             | Self::RemoteChanges
+            | Self::Precopies
             | Self::PooledQuotas
             | Self::AutomaticJoins
             | Self::Suspensions

@@ -9,6 +9,8 @@
 //!   slow the majority, even if it needs a snapshot.
 //! - A reader that receives nothing soon ceases to slow writers, and then to hold the log.
 //! - Writers keep at least [`MIN_WRITE_SHARE`] of their rate. If a reader needs snapshot after snapshot even so, they are rarely slowed.
+//! - A reader that gets a [pre-copy](crate::snapshot::precopy) holds no log until the cut. If the pre-copy was not paced, its writers stay
+//!   limited until the reader has the log behind the cut too.
 //!
 //! Pure: time and the log's sizes are arguments. Not here: who is behind (`replica::retention`), and the journal's room
 //! (`shards::recovery`).
@@ -124,6 +126,8 @@ pub(crate) struct CatchUp {
     index: u64,
     /// With the time at which it began.
     transfer: Option<(Transfer, Instant)>,
+    /// The transfer is a pre-copy.
+    is_precopy: bool,
     snapshots: u64,
     is_recovery: bool,
     /// It is a voter that has not been away. It would fall behind again, so no writer is slowed for it.
@@ -147,6 +151,7 @@ impl CatchUp {
         Self {
             index,
             transfer: None,
+            is_precopy: false,
             snapshots: 0,
             is_recovery: false,
             is_only_slow: false,
@@ -188,12 +193,26 @@ impl CatchUp {
             (self.gained_at, self.least_lag_bytes) = (now, u64::MAX);
         }
         (self.index, self.is_recovery, self.received_at) = (transfer.index, true, Some(now));
+        self.is_precopy = false;
+    }
+
+    /// Records that the transfer just noted is a pre-copy, with the index of its cut if it has one.
+    pub(crate) fn note_precopy(&mut self, cut: Option<u64>) {
+        (self.is_precopy, self.index) = (true, cut.unwrap_or(u64::MAX));
+    }
+
+    /// Whether the reader is being sent a pre-copy, which limits the writers by itself.
+    pub(crate) const fn is_precopy(&self) -> bool {
+        self.is_precopy
     }
 
     /// Records that the reader has the log up to `index`.
     pub(crate) fn note_index(&mut self, now: Instant, index: u64) {
         if index > self.index || (index == self.index && self.transfer.is_some()) {
             (self.index, self.transfer, self.received_at) = (index, None, Some(now));
+            if std::mem::take(&mut self.is_precopy) && !self.is_paced() {
+                self.stage = Stage::Throttled(0.0);
+            }
         }
     }
 

@@ -9,10 +9,11 @@ use std::task::Waker;
 use openraft_rt::Instant as _;
 
 use super::append_window::AppendWindow;
-use super::catch_up::{CatchUp, Transfer};
+use super::catch_up::CatchUp;
 use super::journal::LogObserver;
 use super::pauses::{Pauses, Rank};
 use super::runtime::CoreInstant;
+use super::snapshot::Outgoing;
 use super::types::{LogId, Place, ReplicaId};
 
 /// Appends that may fail in a row before their progress stops counting: sending the same entry again and again commits nothing.
@@ -224,11 +225,17 @@ impl Followers {
         self.catch_ups.borrow_mut()
     }
 
-    /// Records how much of a snapshot a reader has.
-    pub(crate) fn note_transfer(&self, reader: ReplicaId, transfer: Transfer) {
+    /// Records how much of a snapshot a reader has, and what that needs of the log.
+    pub(crate) fn note_outgoing(&self, reader: ReplicaId, outgoing: &Outgoing, sent_bytes: u64) {
         let (now, mut catch_ups) = (CoreInstant::now().get(), self.catch_ups());
         let catch_up = catch_ups.entry(reader).or_insert_with(|| CatchUp::new(now, 0));
-        catch_up.note_transfer(now, transfer);
+        catch_up.note_transfer(now, outgoing.progress(sent_bytes));
+        if let Some(precopy) = outgoing.precopy() {
+            catch_up.note_precopy(precopy.cut_index());
+        }
+        if outgoing.is_urgent() {
+            catch_up.end_pacing();
+        }
     }
 
     /// Whether a reader's catch-up leaves time to other work.

@@ -19,6 +19,7 @@
 //!
 //! Other modules store the log, define what operations do, and decide when to take a snapshot.
 
+mod arrival;
 mod cost;
 mod division;
 mod elided;
@@ -26,12 +27,13 @@ mod executed;
 mod image;
 mod live;
 pub(crate) mod memory;
+mod precopy;
 mod unlogged;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -44,6 +46,8 @@ use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft_rt::{AsyncRuntime as _, Oneshot as _, OneshotSender as _};
 
+pub(crate) use self::arrival::Arrival;
+use self::arrival::Arrived;
 use self::cost::Meter;
 pub(crate) use self::cost::ReplayCost;
 pub use self::division::Hold;
@@ -53,7 +57,8 @@ use self::image::Image;
 use self::memory::{CoreClaims, Reservation, holding_of};
 use super::integrity::{Sample, Samples};
 use super::runtime::{Ambient, LocalOneshot, OneshotReceiver, OneshotSender, Runtime, defer_wakes, yield_now};
-use super::snapshot::{self, Pacing, SnapshotFile};
+use super::snapshot::precopy::Precopy;
+use super::snapshot::{self, Loaded, Pacing, SnapshotFile};
 pub use super::types::MachineConfig;
 use generation_engine::mutants::{Mutant, active};
 use generation_env::disk::Disk;
@@ -97,6 +102,10 @@ struct Shared {
     may_have_interrupted: Cell<bool>,
     /// Each installation of a snapshot holds a clone.
     installations: Rc<()>,
+    /// The pre-copy that is being sent.
+    precopy: RefCell<Weak<Precopy>>,
+    /// The state that has arrived from the leader of a cache's shard, until it is installed.
+    arrived: RefCell<Option<Box<Arrived>>>,
     state: RefCell<State>,
 }
 
@@ -282,6 +291,8 @@ impl StateMachine {
             elided: elided::Reader::default(),
             may_have_interrupted: Cell::new(true),
             installations: Rc::default(),
+            precopy: RefCell::default(),
+            arrived: RefCell::default(),
             state: RefCell::new(state),
         });
         // The log of a state that was carried here may be purged already. openraft would wait for a snapshot then.
@@ -718,6 +729,27 @@ impl State {
         self.meter.record(ended.saturating_duration_since(began), used_bytes);
     }
 
+    /// Gives up the shard's image, and does a part of the work that remains before the next can begin.
+    fn clear_image(&mut self) {
+        self.machine.shard_mut().snapshot_abandon();
+        let _: Progress = self.machine.shard_mut().snapshot_slice(4096, |_| ());
+    }
+
+    /// Begins the rest of an image whose entries have just been begun.
+    fn begin_image(&mut self, entries: SnapshotHead) -> Image {
+        self.machine.sessions_mut().image_begin();
+        self.meter.reset(self.machine.shard().stats().used_bytes);
+        self.heads = Some((entries, self.machine.head(), self.machine.state_hash()));
+        if !self.machine.has_committed_parts() {
+            self.whole_at = self.applied;
+        }
+        Image {
+            long: RefCell::new(self.machine.shard().long_image()),
+            meta: self.meta(),
+            generation: self.generation,
+        }
+    }
+
     fn count_copies(&mut self) {
         self.copied.set(self.machine.shard().stats().snapshot_bytes as usize);
     }
@@ -763,7 +795,15 @@ impl Shared {
     /// The share of its usual rests that a snapshot may take, from 0 to 1.
     fn leisure(&self) -> f64 {
         let of = |pacing: &Rc<Pacing>| pacing.leisure() * f64::from((1.0 - 2.0 * pacing.copy_fill()).max(0.0));
-        self.pacing.get().map_or(1.0, of)
+        if self.is_stopping() {
+            0.0
+        } else {
+            self.pacing.get().map_or(1.0, of)
+        }
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.pacing.get().is_some_and(|pacing| pacing.is_stopping.get())
     }
 
     /// Counts bytes that the running snapshot has written.
@@ -796,22 +836,11 @@ impl Shared {
         state.rewind();
         let entries = state.machine.shard_mut().snapshot_begin();
         let Ok(entries) = entries else {
-            state.machine.shard_mut().snapshot_abandon();
-            let _: Progress = state.machine.shard_mut().snapshot_slice(4096, |_| ());
+            state.clear_image();
             return None;
         };
-        state.machine.sessions_mut().image_begin();
-        state.meter.reset(state.machine.shard().stats().used_bytes);
         state.written_bytes = 0;
-        state.heads = Some((entries, state.machine.head(), state.machine.state_hash()));
-        if !state.machine.has_committed_parts() {
-            state.whole_at = state.applied;
-        }
-        Some(Image {
-            long: RefCell::new(state.machine.shard().long_image()),
-            meta: state.meta(),
-            generation: state.generation,
-        })
+        Some(state.begin_image(entries))
     }
 
     /// What an image begins with; `None` if the state was replaced since.
@@ -841,18 +870,25 @@ impl Shared {
     /// Makes room for a snapshot that is to replace the state. A small state stays, and serves until then; the charge counts it. A
     /// large one is freed first.
     async fn make_room(&self) -> Option<Charge> {
-        let pacing = self.pacing.get()?;
-        let bytes = {
-            let state = self.state.borrow();
-            (state.machine.shard().used_bytes() + state.machine.shard().deleted_bytes()) as usize
+        let charge = self.charge_replaced();
+        if charge.is_none() {
+            memory::free(self.empty(), || self.note_progress()).await;
+        }
+        charge
+    }
+
+    /// Counts the state as one that a snapshot replaces, if it is small enough to stay meanwhile.
+    fn charge_replaced(&self) -> Option<Charge> {
+        let Some(pacing) = self.pacing.get() else {
+            return Some(Charge::default());
         };
-        if pacing.replaced.get() + bytes <= pacing.limit_bytes.get() {
+        let state = self.state.borrow();
+        let bytes = (state.machine.shard().used_bytes() + state.machine.shard().deleted_bytes()) as usize;
+        (pacing.replaced.get() + bytes <= pacing.limit_bytes.get()).then(|| {
             let mut charge = pacing.replaced.charge();
             charge.set(bytes);
-            return Some(charge);
-        }
-        memory::free(self.empty(), || self.note_progress()).await;
-        None
+            charge
+        })
     }
 
     fn note_progress(&self) {
@@ -1076,23 +1112,27 @@ impl RaftStateMachine<Types> for StateMachine {
         let shared = &self.0;
         let _installation = Rc::clone(&shared.installations);
         let newer = shared.state.borrow().applied < meta.last_log_id || active(Mutant::SnapshotInstalledLate);
-        let mut loaded = None;
-        let loading = shared
-            .reservation
-            .get()
-            .filter(|_| newer)
-            .map(Reservation::begin_loading);
-        let _replaced = if newer {
+        let arrived = shared
+            .arrived
+            .borrow_mut()
+            .take_if(|arrived| arrived.loaded.meta == *meta);
+        let is_in_file = arrived.is_none();
+        let (mut loaded, _claim): (Option<Loaded>, _) = arrived.map(|arrived| (arrived.loaded, arrived.claim)).unzip();
+        let reservation = shared.reservation.get().filter(|_| newer && is_in_file);
+        let _loading = reservation.map(Reservation::begin_loading);
+        let _replaced = if newer && is_in_file {
             Box::pin(shared.make_room()).await
         } else {
             None
         };
-        if let Some(loading) = &loading
+        if let Some(reservation) = reservation
             && let Some(holding) = Box::pin(snapshot::holding(&snapshot)).await
         {
-            Box::pin(loading.reserve(holding)).await;
+            Box::pin(reservation.reserve(holding)).await;
         }
-        if newer || meta.last_log_id.is_none() {
+        if !newer && meta.last_log_id.is_some() {
+            loaded = None;
+        } else if is_in_file {
             let starting = shared.state.borrow().starting;
             let progress = shared.progress.get().filter(|_| starting);
             let count = |bytes| match progress {

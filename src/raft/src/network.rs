@@ -42,6 +42,7 @@ use super::followers::{Follower, Followers};
 use super::integrity::{Integrity, Known};
 use super::machine::Hurry;
 use super::runtime::{CoreInstant, Runtime};
+use super::snapshot::precopy::Precopy;
 use super::snapshot::{Outgoing, Pace, SnapshotFile};
 use super::transport::{Answer, CallError, Transport};
 use super::types::{LeaderId, Membership, Place, ReplicaId, Types, Vote};
@@ -77,6 +78,9 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often to ask whether a complete snapshot has been installed.
 const INSTALL_POLL: Duration = Duration::from_millis(50);
+
+/// The same for a pre-copy, which is loaded by then, and for which writers may be waiting.
+const PRECOPY_POLL: Duration = Duration::from_millis(1);
 
 /// Bytes that a shard sends a follower per round trip: as many as keep the link busy, less what other shards have queued on it.
 pub(crate) fn flight_bytes(link: &LinkState) -> usize {
@@ -172,6 +176,8 @@ pub(crate) struct Target {
     heartbeats: Option<Heartbeats>,
     /// The last snapshot was replaced before the replica had answered about it.
     was_late: Cell<bool>,
+    /// The pre-copy that the replica has installed, until openraft knows of that.
+    precopied: Cell<Option<Rc<Precopy>>>,
     hurries: Hurry,
     election: Rc<Election>,
 }
@@ -203,6 +209,7 @@ impl RaftNetworkFactory<Types> for Network {
             route: Rc::new(route),
             heartbeats: None,
             was_late: Cell::new(false),
+            precopied: Cell::new(None),
             hurries: Rc::clone(&self.hurries),
             election: self.election(),
         }
@@ -400,6 +407,10 @@ impl Target {
         vote: Vote,
         snapshot: &SnapshotFile,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+        let precopied = self.precopied.take().and_then(|precopy| precopy.cut_index());
+        if precopied.is_some() && snapshot.index() <= precopied {
+            return Ok(SnapshotResponse::new(vote));
+        }
         // Another is taken meanwhile.
         let failed = |error: std::io::Error| StreamingError::Unreachable(Unreachable::new(&error));
         if let Some(damage) = snapshot.damage.get() {
@@ -410,10 +421,10 @@ impl Target {
         // No log is held for a replica that may be down.
         let is_held = self.was_late.take();
         if is_held {
-            followers.note_transfer(reader, file.progress(0));
+            followers.note_outgoing(reader, &file, 0);
         }
-        let mut next = None;
-        let hurries = || (self.hurries)() || !self.route.is_paced();
+        let (mut next, is_urgent, precopy) = (None, Cell::new(false), file.precopy().cloned());
+        let hurries = || (self.hurries)() || !self.route.is_paced() || is_urgent.get();
         let mut pace = Pace::new(&hurries);
         loop {
             // The first message only asks where to begin.
@@ -426,7 +437,7 @@ impl Target {
                 return Err(failed(std::io::Error::other("the state is of a later leader")));
             }
             if next.is_some() && bytes.is_empty() {
-                Runtime::sleep(INSTALL_POLL).await;
+                Runtime::sleep(if precopy.is_some() { PRECOPY_POLL } else { INSTALL_POLL }).await;
             }
             let chunks = Chunks {
                 vote,
@@ -435,7 +446,7 @@ impl Target {
                 bytes,
             };
             match self.send_chunks(&chunks).await? {
-                ChunksReply::GoOn(_) if next.is_none() && !is_held && !snapshot.is_sound() => {
+                ChunksReply::GoOn(_) if next.is_none() && !is_held && precopy.is_none() && !snapshot.is_sound() => {
                     // The log behind it has gone. openraft tries again with the newest.
                     self.was_late.set(true);
                     self.route.follower.note_answered();
@@ -443,18 +454,38 @@ impl Target {
                 }
                 ChunksReply::GoOn(offset) => {
                     next = Some(offset);
-                    followers.note_transfer(reader, file.progress(offset));
+                    followers.note_outgoing(reader, &file, offset);
+                    is_urgent.set(file.is_urgent());
                 }
                 ChunksReply::Installed(theirs) => {
                     if let Some(index) = snapshot.index().filter(|_| theirs == vote) {
                         self.route.integrity.note_acknowledged(vote, self.route.to, index);
                         self.route.follower.note_answered();
+                        self.end_precopy(precopy, index).map_err(failed)?;
                     }
                     return Ok(SnapshotResponse::new(theirs));
                 }
             }
             pace.rest().await;
         }
+    }
+
+    /// Records that the replica has installed a pre-copy, for which openraft has given a snapshot at `index`.
+    ///
+    /// openraft would take that for the end of the replica's log, and the entries behind it may be purged. So this fails if the cut is
+    /// later. openraft then tries again at once with the newest snapshot, which is at the cut, and nothing needs to be sent for that.
+    fn end_precopy(&self, precopy: Option<Rc<Precopy>>, index: u64) -> std::io::Result<()> {
+        let Some(cut) = precopy.as_ref().and_then(|precopy| precopy.cut_index()) else {
+            return Ok(());
+        };
+        if let Some(catch_up) = self.route.followers.catch_ups().get_mut(&self.route.to) {
+            catch_up.note_index(CoreInstant::now().get(), cut);
+        }
+        if cut == index {
+            return Ok(());
+        }
+        self.precopied.set(precopy);
+        Err(std::io::Error::other("the replica has installed a later snapshot"))
     }
 }
 

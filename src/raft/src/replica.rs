@@ -16,7 +16,7 @@
 //! | `transfer` | leadership transfer |
 //! | `contact` | the last word from a leader, and which candidates that rules out |
 //! | `messages`, `append_order` | requests from other replicas |
-//! | `snapshots`, `snapshot_receiver` | taking snapshots, and installing the leader's |
+//! | `snapshots`, `snapshot_receiver`, `vacancy` | taking snapshots, and installing the leader's |
 //! | `retention` | purging the log, and keeping it for followers that catch up |
 //! | `rest` | whether periodic work may skip it |
 //! | `audit_progress`, `sole_voter` | per-replica state of the integrity checks |
@@ -44,6 +44,7 @@ mod sole_voter;
 mod stall;
 mod status;
 mod transfer;
+mod vacancy;
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -78,7 +79,6 @@ use super::journal::LogStore;
 use super::machine::StateMachine;
 use super::network::Election;
 use super::runtime::WatchReceiver;
-use super::snapshot::Incoming;
 use super::transport::Transport;
 use super::types::Types;
 pub use generation_env::types::config::Timing;
@@ -112,7 +112,8 @@ struct Inner {
     append_order: AppendOrder,
     lease: Lease,
     read_batch: ReadBatch<Confirmed>,
-    snapshot_receiver: SnapshotReceiver<Box<Incoming>>,
+    snapshot_receiver: SnapshotReceiver<snapshots::Destination>,
+    vacancy: vacancy::Vacancy,
     integrity: Rc<Integrity>,
     audit_progress: AuditProgress,
     sole_voter: SoleVoter,

@@ -19,6 +19,7 @@
 //! # Live snapshots
 //! A replica of a cache keeps no file. Its snapshot is *live*: it only names the entry up to which the log may be purged, and costs
 //! nothing to take. Each reader gets an image of the state as it is when the reading begins, which is at that entry or a later one.
+//! From format 11 on that is a [precopy], which ends at a later entry still. The receiver loads either kind as it arrives.
 //!
 //! # What holds
 //! - A name without `.new` is a complete, synced snapshot.
@@ -27,24 +28,26 @@
 
 mod load;
 mod pace;
+pub(crate) mod precopy;
 mod receive;
 mod send;
 
 use std::cell::OnceCell;
 use std::io;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 
 use generation_engine::Shard;
 use generation_engine::snapshot_file::payload::ENTRY_BYTES;
 use generation_engine::snapshot_file::{CHUNK_HEADER_BYTES, Decoder, SnapshotHeader, chunk_len};
 use generation_env::disk::{Disk, File, Open};
 
+use self::precopy::Precopy;
 use super::membership;
 use super::types::{LogId, SnapshotMeta, StoredMembership, from_journal, to_journal};
 
 pub(crate) use load::Loaded;
 pub use load::load;
-pub(crate) use load::{holding, load_counting};
+pub(crate) use load::{Loader, holding, load_counting};
 pub(crate) use pace::{Pace, Pacing};
 pub use receive::{Expected, Incoming, remove_interrupted};
 pub use send::Outgoing;
@@ -74,8 +77,14 @@ pub(crate) trait LiveSource: std::fmt::Debug {
     /// The approximate length of an image.
     fn len_bytes(&self) -> u64;
 
+    /// Whether an image may be a pre-copy.
+    fn may_precopy(&self) -> bool;
+
+    /// Whether the node has to stop by a deadline.
+    fn is_stopping(&self) -> bool;
+
     /// Starts to write an image with this id to `file`, in the background. The file is left incomplete if that fails.
-    fn write_to(&self, id: u128, file: File);
+    fn write_to(&self, id: u128, file: File, precopy: Option<Weak<Precopy>>);
 }
 
 impl Clone for SnapshotFile {
@@ -119,6 +128,12 @@ impl SnapshotFile {
     pub(crate) async fn open(&self) -> io::Result<File> {
         self.disk.open(&self.path, Open::Read).await
     }
+}
+
+/// Takes the first of the chunks that a leader has sent.
+pub(crate) fn split_chunk<'a>(chunks: &mut &'a [u8]) -> io::Result<&'a [u8]> {
+    let len = chunk_len(chunks).map_err(|fault| damaged(&fault.to_string()))?;
+    chunks.split_off(..len).ok_or_else(|| damaged("a chunk is truncated"))
 }
 
 /// Reads the chunk at `offset`, whole. `None`: the file ends there.

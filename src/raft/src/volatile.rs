@@ -1,7 +1,7 @@
 //! Files in memory, which take the place of the disk for the shards of a cache.
 //!
-//! They hold only markers, and snapshots in transit. A file is written from its start to its end, and its reader
-//! [releases](OpenFile::release_before) what it has read, so that a shard is not held twice.
+//! They hold only markers. A snapshot leaves through a [`pipe`], whose reader [releases](OpenFile::release_before) what it has read, so
+//! that a shard is not held twice.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -135,10 +135,6 @@ impl OpenFile for VolatileFile {
         Box::pin(async move { self.0.borrow().read(offset, len) })
     }
 
-    fn release_before(&self, offset: u64) {
-        self.0.borrow_mut().release_before(offset);
-    }
-
     async fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.0.borrow_mut().append(offset, bytes)
     }
@@ -256,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_read_across_its_writes_until_they_are_released() {
+    fn a_file_is_read_across_its_writes() {
         let disk = Disk::new(VolatileDirectory::default());
         let file = at_once(disk.open("a/b.new", Open::CreateNew)).unwrap();
         at_once(file.write_at(0, b"abc")).unwrap();
@@ -266,9 +262,7 @@ mod tests {
         assert_eq!(at_once(disk.list("a")).unwrap(), ["b", "c"]);
         let file = at_once(disk.open("a/b", Open::Read)).unwrap();
         assert_eq!(&*at_once(file.read_at(1, 4)).unwrap(), b"bcde");
-        file.release_before(4);
         assert_eq!(&*at_once(file.read_at(4, 9)).unwrap(), b"efg");
-        assert!(at_once(file.read_at(2, 1)).is_err());
     }
 
     #[test]
@@ -279,6 +273,8 @@ mod tests {
         assert!(reader.read_at(PIPE_BYTES, 1).now_or_never().is_none());
         at_once(writer.write_at(PIPE_BYTES, b"x")).unwrap();
         assert_eq!(&*at_once(reader.read_at(PIPE_BYTES, 1)).unwrap(), b"x");
+        reader.release_before(PIPE_BYTES);
+        assert!(at_once(reader.read_at(2, 1)).is_err());
         drop(reader);
         assert!(at_once(writer.write_at(PIPE_BYTES + 1, b"y")).is_err());
     }

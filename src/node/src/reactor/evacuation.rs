@@ -56,6 +56,11 @@ impl Evacuation {
         if let Some(controller) = &context.controller {
             controller.survey.note_stop();
         }
+        let has_one_copy = context
+            .views
+            .with(|view| view.cluster.as_deref().is_some_and(cache::has_one_copy));
+        let deadline = now + self.timeout.saturating_sub(elapsed);
+        context.shards.hurry_moves(has_one_copy.then_some(deadline));
         let is_late = elapsed >= self.timeout;
         if !self.is_done_here && (is_late || self.cannot_finish(now, context) || elapsed >= NOTICE && is_empty(context))
         {

@@ -4,13 +4,16 @@
 
 use std::time::{Duration, Instant};
 
-use generation_engine::SweepBudget;
+use generation_engine::{Shard, SweepBudget};
 use generation_env::types::time::Reading;
 
 use crate::shard::local::{LocalShards, Member};
 
 /// Entries of a shard that one step examines, at least.
 const LEAST_SWEPT: u64 = 256;
+
+/// The same for a shard that evicts what its move has no time for. Such a step covers the shard, and goes on for the writes meanwhile.
+const LEAST_SHED: u64 = 1 << 20;
 
 /// Entries of all shards examined in one turn.
 const SWEPT_PER_TURN: usize = 4_096;
@@ -57,8 +60,11 @@ impl Sweeper {
         self.remaining.clear();
         let percent = (100 * elapsed.as_micros() / self.interval.as_micros().max(1)).max(100) as u64;
         for &shard in active {
-            if let Some(records) = shards.member_mut(shard).with(|shard| shard.stats().records) {
-                let entries_left = ((records / self.steps).max(LEAST_SWEPT).saturating_mul(percent) / 100) as usize;
+            let share = |shard: &mut Shard| match shard.stats().records {
+                records if shard.is_shedding() => records.max(LEAST_SHED) as usize,
+                records => ((records / self.steps).max(LEAST_SWEPT).saturating_mul(percent) / 100) as usize,
+            };
+            if let Some(entries_left) = shards.member_mut(shard).with(|shard| share(shard)) {
                 self.remaining.push(Share {
                     shard,
                     entries_left,

@@ -158,7 +158,7 @@ impl Entry<'_> {
     pub(crate) fn write(&mut self, operation: &Operation<'_>) -> Written {
         if self.shard().has_lock() && self.is_locked(operation) {
             return match operation.command() {
-                Some(Command::Expire { .. }) => Written::Dropped,
+                Some(Command::Expire { .. } | Command::Evict { .. }) => Written::Dropped,
                 _ => Written::Locked,
             };
         }
@@ -265,7 +265,7 @@ impl Entry<'_> {
         let shard = self.machine.shard();
         match operation {
             Operation::Command {
-                command: Command::Expire { hash, version },
+                command: Command::Expire { hash, version } | Command::Evict { hash, version },
                 ..
             } => shard.is_version_locked(*hash, *version),
             Operation::Command { command, database, .. } => {
@@ -292,10 +292,16 @@ pub(crate) fn has_orphan(shard: &Shard) -> bool {
 /// Sessions expired by one step of the sweep.
 const SESSIONS_PER_SWEEP: usize = 256;
 
-/// Examines entries within `budget`. Returns the expiries of those, and of the sessions and idempotency keys, that are due.
+/// Examines entries within `budget`. Returns the expiries of those, and of the sessions and idempotency keys, that are due. While
+/// the shard [sheds](Shard::shed_unsent) the entries that its move has no time for, it returns their evictions instead.
 pub(crate) fn sweep(machine: &mut Machine, now_ms: u64, budget: &mut SweepBudget) -> Vec<Operation<'static>> {
     let (mut victims, mut sessions) = (Vec::new(), Vec::new());
     let shard = machine.shard_mut();
+    if shard.is_shedding() {
+        shard.propose_unsent(budget, &mut victims);
+        let eviction = |Victim { hash, version }| Command::Evict { hash, version }.into();
+        return victims.into_iter().map(eviction).collect();
+    }
     shard.sweep(now_ms, budget, &mut victims);
     // Until they are executed, they take room. Proposing one twice is harmless.
     if !victims.is_empty() {

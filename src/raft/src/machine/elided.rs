@@ -23,6 +23,11 @@ impl Reader {
         let _ = self.log.set(log);
     }
 
+    /// A running count of the bytes in the log up to the entry at `index`, roughly.
+    pub(super) fn bytes_up_to(&self, index: u64) -> u64 {
+        self.log.get().map_or(0, |log| log.bytes_up_to(index))
+    }
+
     /// Waits until all that the log has been told is durable.
     pub(super) async fn sync_log(&self) -> io::Result<()> {
         match self.log.get() {

@@ -17,10 +17,10 @@ use crate::snapshot::{DIRECTORY, Pace, SYNC_BYTES, SnapshotFile, encode_membersh
 use crate::types::{SnapshotMeta, to_journal};
 
 /// Bytes of a chunk of entries or sessions, roughly: a page of large values makes it longer.
-const CHUNK_BYTES: usize = 128 << 10;
+pub(super) const CHUNK_BYTES: usize = 128 << 10;
 
 /// Entries visited before other tasks get a turn, unless the snapshot is behind.
-const SLICE_RECORDS: usize = 256;
+pub(super) const SLICE_RECORDS: usize = 256;
 
 /// An image under way: what it is of, and of which incarnation of the state.
 #[derive(Debug)]
@@ -82,25 +82,79 @@ async fn file(shared: &Rc<Shared>, image: &Image, id: u128, path: &str) -> io::R
     fill(shared, image, id, file).await
 }
 
-/// Writes the image to an empty file. Returns `false` if the state was replaced meanwhile.
-pub(super) async fn fill(shared: &Rc<Shared>, image: &Image, id: u128, file: File) -> io::Result<bool> {
-    let header = SnapshotHeader {
+/// A file that gets the chunks of one snapshot.
+pub(super) struct Output {
+    file: File,
+    encoder: Encoder,
+    /// The chunks that have yet to be written.
+    out: Vec<u8>,
+    offset: u64,
+}
+
+impl Output {
+    pub(super) fn begin(shared: &Shared, meta: &SnapshotMeta, id: u128, file: File) -> io::Result<Self> {
+        let mut out = Vec::new();
+        let encoder = Encoder::begin(id, &header(shared, meta), &mut out).map_err(io::Error::other)?;
+        Ok(Self {
+            file,
+            encoder,
+            out,
+            offset: 0,
+        })
+    }
+
+    /// Adds the cut of a pre-copy.
+    pub(super) fn cut(&mut self, shared: &Shared, meta: &SnapshotMeta) -> io::Result<()> {
+        let cut = self.encoder.cut(&header(shared, meta), &mut self.out);
+        cut.map_err(io::Error::other)
+    }
+
+    /// Adds a chunk, whose payload `write` appends.
+    pub(super) fn add(&mut self, kind: ChunkKind, write: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
+        self.encoder.chunk(kind, &mut self.out, write).map_err(io::Error::other)
+    }
+
+    /// Writes the chunks that were added.
+    pub(super) async fn flush(&mut self, shared: &Shared) -> io::Result<()> {
+        self.file.write_at(self.offset, &self.out).await?;
+        pass(failpoints::SNAPSHOT_SLICE);
+        self.offset += self.out.len() as u64;
+        shared.wrote(self.out.len() as u64);
+        self.out.clear();
+        Ok(())
+    }
+}
+
+fn header(shared: &Shared, meta: &SnapshotMeta) -> SnapshotHeader {
+    SnapshotHeader {
         cluster: shared.config().cluster,
         shard: shared.config().shard,
         epoch: shared.config().epoch,
-        last_log_id: image.meta.last_log_id.as_ref().map(to_journal),
-        membership: encode_membership(&image.meta.last_membership),
-    };
-    let mut out = Vec::new();
-    let mut encoder = Encoder::begin(id, &header, &mut out).map_err(io::Error::other)?;
+        last_log_id: meta.last_log_id.as_ref().map(to_journal),
+        membership: encode_membership(&meta.last_membership),
+    }
+}
+
+/// Writes the image to an empty file. Returns `false` if the state was replaced meanwhile.
+pub(super) async fn fill(shared: &Rc<Shared>, image: &Image, id: u128, file: File) -> io::Result<bool> {
+    let output = Output::begin(shared, &image.meta, id, file)?;
+    complete(shared, image, output, &|| shared.leisure()).await
+}
+
+/// Writes the image from its state on, like [`fill`]. `leisure` gives the share of the usual pauses to take.
+pub(super) async fn complete(
+    shared: &Rc<Shared>,
+    image: &Image,
+    mut output: Output,
+    leisure: &dyn Fn() -> f64,
+) -> io::Result<bool> {
     let Some((entries, head, state_hash)) = shared.heads(image) else {
         return Ok(false);
     };
-    let chunk = encoder.chunk(ChunkKind::State, &mut out, |out| encode_state(&entries, &head, out));
-    chunk.map_err(io::Error::other)?;
+    output.add(ChunkKind::State, |out| encode_state(&entries, &head, out))?;
     let hurries = || shared.hurries();
     let mut pace = Pace::new(&hurries);
-    let (mut offset, mut synced) = (0, 0);
+    let mut synced = 0;
     let mut payload = Vec::new();
     let mut done = Progress::More;
     for kind in [
@@ -127,25 +181,19 @@ pub(super) async fn fill(shared: &Rc<Shared>, image: &Image, id: u128, file: Fil
                 let Some(slice) = slice else { return Ok(false) };
                 done = slice;
                 // A busy core takes milliseconds to come back. A snapshot that is behind takes a whole chunk each time.
-                let leisure = shared.leisure();
+                let leisure = leisure();
                 if leisure > 0.0 || payload.len() == before {
                     pace.rest_partly(leisure).await;
                 }
             }
             if !payload.is_empty() {
-                encoder
-                    .chunk(kind, &mut out, |out| out.append(&mut payload))
-                    .map_err(io::Error::other)?;
-                file.write_at(offset, &out).await?;
-                pass(failpoints::SNAPSHOT_SLICE);
-                offset += out.len() as u64;
-                shared.wrote(out.len() as u64);
-                out.clear();
-                if offset - synced >= SYNC_BYTES && !active(Mutant::SnapshotUnsynced) {
-                    file.sync_data().await?;
-                    synced = offset;
+                output.add(kind, |out| out.append(&mut payload))?;
+                output.flush(shared).await?;
+                if output.offset - synced >= SYNC_BYTES && !active(Mutant::SnapshotUnsynced) {
+                    output.file.sync_data().await?;
+                    synced = output.offset;
                 }
-                pace.rest_partly(shared.leisure()).await;
+                pace.rest_partly(leisure()).await;
             }
             if done == Progress::Done {
                 break;
@@ -153,8 +201,9 @@ pub(super) async fn fill(shared: &Rc<Shared>, image: &Image, id: u128, file: Fil
         }
         done = Progress::More;
     }
-    encoder.finish(state_hash, &mut out);
-    file.write_at(offset, &out).await?;
+    output.encoder.finish(state_hash, &mut output.out);
+    let file = output.file;
+    file.write_at(output.offset, &output.out).await?;
     pass(failpoints::SNAPSHOT_WRITTEN);
     if !active(Mutant::SnapshotUnsynced) {
         file.sync_data().await?;

@@ -7,8 +7,9 @@ use std::rc::{Rc, Weak};
 use generation_env::disk::File;
 use openraft_rt::AsyncRuntime as _;
 
-use super::{BUSY, Shared, image};
+use super::{BUSY, Shared, image, precopy};
 use crate::runtime::{Runtime, spawn, yield_now};
+use crate::snapshot::precopy::Precopy;
 use crate::snapshot::{self, LiveSource, SnapshotFile};
 use crate::types::SnapshotMeta;
 
@@ -35,8 +36,11 @@ pub(super) fn advance(shared: &Rc<Shared>, meta: SnapshotMeta) -> SnapshotFile {
     state.snapshot.insert(snapshot).clone()
 }
 
-/// Takes a snapshot at the applied entry.
+/// Takes a snapshot at the applied entry, unless a pre-copy needs the log behind the present one.
 pub(super) fn take(shared: &Rc<Shared>) -> SnapshotFile {
+    if let Some(current) = shared.current().filter(|_| shared.holds_log_for_precopy()) {
+        return current;
+    }
     let meta = shared.state.borrow().meta();
     let snapshot = advance(shared, meta);
     let state = &mut *shared.state.borrow_mut();
@@ -54,21 +58,44 @@ impl LiveSource for Source {
         })
     }
 
-    fn write_to(&self, id: u128, file: File) {
+    fn may_precopy(&self) -> bool {
+        let is_allowed = |shared: &Shared| shared.pacing.get().is_some_and(|pacing| pacing.may_precopy.get());
+        let shared = self.0.upgrade();
+        shared.is_some_and(|shared| shared.disk.is_volatile() && is_allowed(&shared))
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.0.upgrade().is_some_and(|shared| shared.is_stopping())
+    }
+
+    fn write_to(&self, id: u128, file: File, precopy: Option<Weak<Precopy>>) {
         if let Some(shared) = self.0.upgrade() {
-            spawn(
-                &Rc::clone(&shared.ambient),
-                async move { write(&shared, id, file).await },
-            );
+            let ambient = Rc::clone(&shared.ambient);
+            spawn(&ambient, async move { write(&shared, id, file, precopy).await });
         }
     }
 }
 
-async fn write(shared: &Rc<Shared>, id: u128, file: File) {
-    while shared.state.borrow().building {
+async fn write(shared: &Rc<Shared>, id: u128, file: File, precopy: Option<Weak<Precopy>>) {
+    while shared.state.borrow().building || shared.precopy().is_some() {
         Runtime::sleep(BUSY).await;
     }
     shared.state.borrow_mut().building = true;
+    match precopy.as_ref().map(Weak::upgrade) {
+        None => write_image(shared, id, file).await,
+        Some(Some(precopy)) => {
+            let on_cut = |meta| drop(advance(shared, meta));
+            Box::pin(precopy::write(shared, (id, file), &precopy, &on_cut)).await;
+        }
+        // The reader has left.
+        Some(None) => {}
+    }
+    let mut state = shared.state.borrow_mut();
+    (state.building, state.written_bytes) = (false, 0);
+}
+
+/// Writes the state as it is now. The reader then needs the log of the whole transfer.
+async fn write_image(shared: &Rc<Shared>, id: u128, file: File) {
     while !shared.has_ended() && !shared.state.borrow().is_emptied {
         let Some(image) = shared.begin() else {
             yield_now().await;
@@ -80,6 +107,4 @@ async fn write(shared: &Rc<Shared>, id: u128, file: File) {
         }
         break;
     }
-    let mut state = shared.state.borrow_mut();
-    (state.building, state.written_bytes) = (false, 0);
 }

@@ -91,7 +91,7 @@ pub(crate) struct Reservation {
     /// The size of the entries above which the replica asks for more.
     granted_bytes: Cell<u64>,
     /// The claim is for a snapshot that is being loaded, and not for the present state.
-    is_loading: Cell<bool>,
+    is_loading: Rc<Cell<bool>>,
     is_exempt: Cell<bool>,
 }
 
@@ -107,7 +107,7 @@ impl Reservation {
             core: Rc::clone(core),
             claim: RefCell::new(claim),
             granted_bytes: Cell::new(holding.bytes + Claim::STEP_BYTES),
-            is_loading: Cell::new(false),
+            is_loading: Rc::default(),
             is_exempt: Cell::new(false),
         }
     }
@@ -150,12 +150,24 @@ impl Reservation {
     }
 
     /// Keeps the claim from following the state, which a snapshot replaces, until the result is dropped.
-    pub(super) fn begin_loading(&self) -> Loading<'_> {
+    pub(super) fn begin_loading(&self) -> Loading {
         self.is_loading.set(true);
         Loading {
-            reservation: self,
+            is_loading: Rc::clone(&self.is_loading),
             _load: self.core.node.begin_load(),
         }
+    }
+
+    /// Claims the memory of the snapshot that is [being loaded](Self::begin_loading), and waits until the node has room for it.
+    pub(super) async fn reserve(&self, holding: Holding) {
+        self.claim.borrow_mut().reserve(holding);
+        self.wait().await;
+    }
+
+    /// Leaves entries of this cost, which no state has, to the core.
+    pub(super) fn free_later(&self, entries: DroppedEntries, bytes: u64) {
+        let claim = self.core.node.claim(Holding { bytes, time_ms: 0 });
+        self.core.dropped.borrow_mut().push((entries, claim));
     }
 
     /// Takes the claim out, for a state that moves to another core.
@@ -196,21 +208,13 @@ impl Reservation {
 }
 
 /// See [`Reservation::begin_loading`].
-pub(super) struct Loading<'a> {
-    reservation: &'a Reservation,
+pub(super) struct Loading {
+    is_loading: Rc<Cell<bool>>,
     _load: SnapshotLoad,
 }
 
-impl Loading<'_> {
-    /// Claims the snapshot's memory, and waits until the node has room for it.
-    pub(super) async fn reserve(&self, holding: Holding) {
-        self.reservation.claim.borrow_mut().reserve(holding);
-        self.reservation.wait().await;
-    }
-}
-
-impl Drop for Loading<'_> {
+impl Drop for Loading {
     fn drop(&mut self) {
-        self.reservation.is_loading.set(false);
+        self.is_loading.set(false);
     }
 }

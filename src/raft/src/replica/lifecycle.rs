@@ -216,6 +216,7 @@ impl Replica {
             rest: Rest::default(),
             retention,
             snapshot_receiver: SnapshotReceiver::default(),
+            vacancy: super::vacancy::Vacancy::default(),
         }));
         replica.purge_after_snapshots();
         if replica.0.config.beginning == Beginning::Form {

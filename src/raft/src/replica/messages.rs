@@ -146,6 +146,10 @@ impl Replica {
         if let Some(last) = request.entries.last().filter(|_| active(Mutant::FollowerAheadOfCommit)) {
             request.leader_commit = Some(last.log_id);
         }
+        if self.0.vacancy.is_vacant() && !self.admit_while_vacant(&mut request) {
+            pending.update(|count| count - 1);
+            return None;
+        }
         let response = self.0.raft.append_entries(request).await;
         pending.update(|count| count - 1);
         response.ok().map(AppendReply::from)

@@ -110,7 +110,12 @@ impl Replica {
         let (members, matched) = (self.members(), self.matched());
         let followers = members.all.iter();
         let live = followers.filter(|(id, place)| **id != self.0.config.id && self.0.transport.is_alive(place.node));
-        live.map(|(id, _)| matched.get(id).copied().unwrap_or(0)).min()
+        let catch_ups = self.0.followers.catch_ups();
+        let needs_log_after = |id| {
+            let precopied = catch_ups.get(id).filter(|catch_up| catch_up.is_precopy());
+            precopied.map_or_else(|| matched.get(id).copied().unwrap_or(0), CatchUp::index)
+        };
+        live.map(|(id, _)| needs_log_after(id)).min()
     }
 
     /// The lowest index behind which the log is kept for a reader.
@@ -151,6 +156,8 @@ impl Replica {
         }
         let (term, applied) = (self.term(), self.machine().applied().map_or(0, |last| last.index));
         if history.term != term {
+            // That of an earlier term would never end. One that is under way is recorded again with its next chunks.
+            catch_ups.retain(|_, catch_up| !catch_up.is_precopy());
             *history = History {
                 term,
                 ..History::default()

@@ -100,6 +100,17 @@ impl<F> SnapshotReceiver<F> {
         self.0.replace(State::Answered { id, vote, is_accepted });
     }
 
+    /// Drops a partly written file if `is_abandoned` says so.
+    pub(super) fn drop_partial(&self, is_abandoned: impl FnOnce(&F) -> bool) {
+        let is_due = match &*self.0.borrow() {
+            State::Partial { file, .. } => is_abandoned(file),
+            _ => false,
+        };
+        if is_due {
+            self.0.replace(State::Idle);
+        }
+    }
+
     /// Writing or installing has failed.
     pub(super) fn failed(&self) {
         self.0.replace(State::Idle);

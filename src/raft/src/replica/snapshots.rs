@@ -1,7 +1,6 @@
 //! Taking a snapshot on request, and installing one from the leader.
 
 use std::io;
-use std::rc::Rc;
 use std::time::Duration;
 
 use openraft::raft::AppendEntriesRequest;
@@ -9,6 +8,7 @@ use openraft_rt::AsyncRuntime as _;
 
 use super::Replica;
 use super::snapshot_receiver::Action;
+use crate::machine::Arrival;
 use crate::runtime::Runtime;
 use crate::snapshot::{Expected, Incoming, SnapshotFile};
 use crate::types::{LogId, Vote};
@@ -28,10 +28,33 @@ pub enum SnapshotError {
     Stopped,
 }
 
+/// Where the chunks of the leader's snapshot go.
+pub(super) enum Destination {
+    File(Box<Incoming>),
+    /// A cache loads them at once, so that it never holds a shard twice.
+    Memory(Box<Arrival>),
+}
+
+impl Destination {
+    fn expected(&self) -> Expected {
+        match self {
+            Self::File(incoming) => incoming.expected(),
+            Self::Memory(arrival) => arrival.expected(),
+        }
+    }
+
+    fn end(&self) -> u64 {
+        match self {
+            Self::File(incoming) => incoming.end(),
+            Self::Memory(arrival) => arrival.end(),
+        }
+    }
+}
+
 impl Replica {
     /// Triggers a snapshot, unless one is being taken.
     pub async fn snapshot(&self) {
-        if !self.0.machine.is_building() {
+        if !self.0.machine.is_building() || self.0.machine.is_precopying() {
             // It fails only if the replica has stopped, which `has_ended` reports.
             let _ = self.0.raft.trigger().snapshot().await;
         }
@@ -80,9 +103,10 @@ impl Replica {
         let (config, receiver) = (&self.0.config.machine, &self.0.snapshot_receiver);
         let opened = match receiver.accept(&chunks) {
             Action::Append(incoming) => Ok(incoming),
+            Action::Begin if self.is_in_cache() => Ok(Destination::Memory(Box::new(Arrival::new(self.machine())))),
             Action::Begin => {
                 let begun = Incoming::begin(self.0.machine.disk(), config.cluster, config.shard, chunks.snapshot);
-                begun.await.map(Box::new)
+                begun.await.map(Box::new).map(Destination::File)
             }
             Action::ReportInstalled => {
                 // A reply without a later vote counts as following this leader, so it must show the current vote.
@@ -94,7 +118,10 @@ impl Replica {
         };
         let written = async {
             let mut incoming = opened?;
-            incoming.take(chunks.offset, &chunks.bytes).await?;
+            match &mut incoming {
+                Destination::File(incoming) => incoming.take(chunks.offset, &chunks.bytes).await?,
+                Destination::Memory(arrival) => self.load_chunks(arrival, &chunks).await?,
+            }
             Ok(incoming)
         };
         let incoming = match written.await {
@@ -105,7 +132,7 @@ impl Replica {
                 return None;
             }
         };
-        let id = incoming.id();
+        let id = chunks.snapshot;
         if let Expected::Offset(offset) = incoming.expected() {
             receiver.written(id, incoming);
             return Some(ChunksReply::GoOn(offset));
@@ -114,7 +141,7 @@ impl Replica {
         receiver.complete(id, end);
         let replica = self.clone();
         drop(Runtime::spawn(async move {
-            match replica.install(*incoming, chunks.vote).await {
+            match replica.install(incoming, chunks.vote).await {
                 Some(vote) => replica.0.snapshot_receiver.answered(id, chunks.vote, vote),
                 None => replica.0.snapshot_receiver.failed(),
             }
@@ -123,9 +150,12 @@ impl Replica {
     }
 
     /// Gives a complete snapshot to openraft, and returns the vote that it answers with.
-    async fn install(&self, incoming: Incoming, vote: Vote) -> Option<Vote> {
+    async fn install(&self, incoming: Destination, vote: Vote) -> Option<Vote> {
         let finish = async {
-            let file = incoming.finish().await?;
+            let file = match incoming {
+                Destination::File(incoming) => incoming.finish().await?,
+                Destination::Memory(arrival) => arrival.finish()?,
+            };
             let index = file.index().unwrap_or(0);
             Ok((file, index))
         };
@@ -137,12 +167,8 @@ impl Replica {
                 return None;
             }
         };
-        let (disk, path) = (file.disk.clone(), Rc::clone(&file.path));
         let vote = self.install_file(file, vote).await;
-        if disk.is_volatile() {
-            // A cache keeps no file. It is gone already if the replica was removed.
-            let _ = disk.remove(&path).await;
-        }
+        self.end_arrival();
         vote
     }
 
@@ -150,7 +176,7 @@ impl Replica {
         if self.is_contradicted(vote, file.meta.last_log_id) {
             return None;
         }
-        if self.commits_own_log(vote, file.meta.last_log_id).await? {
+        if !self.0.vacancy.is_vacant() && self.commits_own_log(vote, file.meta.last_log_id).await? {
             return Some(vote);
         }
         let snapshot = openraft::storage::Snapshot {

@@ -84,6 +84,7 @@ impl Shards {
         let journal = &self.0.journal;
         let needs_purge = journal.is_short() || (!journal.is_durable() && journal.memory_fill(0) >= BULK_FILL);
         for (_, replica) in replicas {
+            replica.review_arrival();
             replica.machine().review_claim(needs_purge || replica.leads());
         }
         if let Some(freeing) = core.take_dropped() {
@@ -175,7 +176,8 @@ impl Reclaimer {
         let has_changed = std::mem::replace(&mut self.last_bytes, bytes) != bytes;
         if journal.is_durable() || fill < SNAPSHOT_FILL {
             self.unpurged.clear();
-            return !journal.is_durable() && has_changed && fill >= SNAPSHOT_FILL / 2.0;
+            let is_precopying = || replicas.iter().any(|(_, replica)| replica.machine().is_precopying());
+            return !journal.is_durable() && has_changed && (fill >= SNAPSHOT_FILL / 2.0 || is_precopying());
         }
         let leisure = (URGENT_FILL - fill) / (URGENT_FILL - SNAPSHOT_FILL);
         shards.0.pacing.set_leisure(leisure.max(0.0).into());
@@ -189,7 +191,8 @@ impl Reclaimer {
         has_changed || fill >= URGENT_FILL
     }
 
-    /// Purges the applied entries of a cache's groups of one, which no follower will ask for.
+    /// Purges the applied entries of a cache that no follower will ask for. Only a group of three or more commits without a follower that may
+    /// return, and even that keeps no log while it sends a pre-copy.
     async fn drop_unread_logs(&mut self, shards: &Shards, replicas: &[(u16, Replica)]) {
         let now = CoreInstant::now().get();
         let is_due = self.short_logs_due_at.is_none_or(|at| at <= now);
@@ -200,7 +203,7 @@ impl Reclaimer {
             let machine = replica.machine();
             if (is_due || shards.journal().in_memory((*shard).into()).1 >= UNREAD_LOG_BYTES)
                 && machine.applied().map(|applied| applied.index) > machine.snapshot_index()
-                && replica.is_only_copy_in_cache()
+                && (replica.members().all.len() <= 2 || machine.is_precopying())
             {
                 replica.snapshot().await;
             }

@@ -123,7 +123,9 @@ impl Shards {
             if next == 0 {
                 return Some(());
             }
-            Runtime::sleep(PAUSE).await;
+            if !replica.machine().hurries() {
+                Runtime::sleep(PAUSE).await;
+            }
         }
     }
 

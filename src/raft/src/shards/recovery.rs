@@ -9,6 +9,7 @@
 //! # Invariants
 //! - A held log never fills the journal: it is given up when the journal is short of room because of it.
 //! - No writer is slowed for a node that is down, or that reports a fault of its disk or its links.
+//! - A [pre-copy](crate::snapshot::precopy) says itself how long its writers wait. Only whether they may be slowed is decided here.
 //!
 //! # Peer message
 //! [`Kind::Hurry`], one-way and empty, from a leader to a follower with every sample while that is not to pause.
@@ -63,6 +64,15 @@ impl Shards {
         let shared = &self.0.recovery;
         shared.may_hurry.set(format::supports(format, Feature::UrgentCatchUp));
         shared.impaired.borrow_mut().clone_from(impaired);
+        let may_precopy = format::supports(format, Feature::Precopies);
+        self.0.pacing.may_precopy.set(may_precopy);
+    }
+
+    /// Has the shards of a stopping cache move at full speed. If they are the only copies, `lost_at` is the stop's deadline: entries that
+    /// cannot be sent by then are evicted, so that the others arrive.
+    pub fn hurry_moves(&self, lost_at: Option<Instant>) {
+        self.0.pacing.is_stopping.set(true);
+        self.0.pacing.lost_at.set(lost_at);
     }
 
     /// Whether all nodes understand a request to catch up without pauses.
@@ -86,22 +96,29 @@ impl Shards {
             self.0.recovery.throttles.borrow_mut(),
             self.journal().appended_bytes(shard.into()),
         );
-        let own = throttles.get_mut(&shard).map(|throttle| throttle.debt(now, appended));
+        let own = throttles.get_mut(&shard).map(|throttle| {
+            let precopied = self.replica(shard).map(|replica| replica.machine().precopy_debt());
+            throttle
+                .impose(now, precopied.unwrap_or_default())
+                .max(throttle.debt(now, appended))
+        });
         self.debt(now).max(own.unwrap_or_default())
     }
 
-    /// Replaces the limits on single shards.
-    fn limit_shards(&self, now: Instant, rates: &BTreeMap<u16, f64>) {
+    /// Replaces the limits on single shards. A shard without a rate is limited only by its pre-copy.
+    fn limit_shards(&self, now: Instant, rates: &BTreeMap<u16, Option<f64>>) {
         let (mut throttles, lifted) = (self.0.recovery.throttles.borrow_mut(), &self.0.recovery.lifted);
         for (_, throttle) in throttles.extract_if(.., |shard, _| !rates.contains_key(shard)) {
             lifted.update(|total| total + throttle.total());
         }
         for (&shard, &rate) in rates {
             let throttle = throttles.entry(shard).or_insert_with(|| {
-                tracing::info!(shard, "writers are slowed until a replica has caught up");
+                if rate.is_some() {
+                    tracing::info!(shard, "writers are slowed until a replica has caught up");
+                }
                 Throttle::default()
             });
-            throttle.set_rate(now, self.journal().appended_bytes(shard.into()), Some(rate));
+            throttle.set_rate(now, self.journal().appended_bytes(shard.into()), rate);
         }
     }
 }
@@ -146,6 +163,12 @@ impl Recovery {
                 if !catch_up.is_recovering(now) || !is_sound(node) || active(Mutant::CatchUpOutrun) {
                     return;
                 }
+                if catch_up.is_precopy() {
+                    if catch_up.may_slow_writers() {
+                        rates.entry(*shard).or_insert(None);
+                    }
+                    return;
+                }
                 demand.held_bytes = demand.held_bytes.max(room.map_or(0, |room| room.held_bytes));
                 let scarce = room.filter(|room| room.held_bytes >= room.left_bytes);
                 if scarce.is_some() {
@@ -160,8 +183,8 @@ impl Recovery {
                     demand.rate = Some(rate.min(demand.rate.unwrap_or(rate)));
                 }
                 if let Some(rate) = catch_up.write_limit() {
-                    let lowest = rates.entry(*shard).or_insert(rate);
-                    *lowest = rate.min(*lowest);
+                    let lowest: &mut Option<f64> = rates.entry(*shard).or_default();
+                    *lowest = Some(rate.min(lowest.unwrap_or(rate)));
                 }
             });
             replica.purge(held).await;

@@ -42,6 +42,8 @@ pub(super) struct Throttle {
     bucket: Option<Bucket>,
     /// For how long there has been debt, in all.
     total: Duration,
+    /// The last debt that was [imposed](Self::impose), and when.
+    imposed: Option<(Instant, Duration)>,
 }
 
 #[derive(Debug)]
@@ -81,6 +83,14 @@ impl Throttle {
         bucket.debt_bytes = (repaid + written_bytes.saturating_sub(bucket.written_bytes) as f64).min(worth(MAX_DEBT));
         (bucket.at, bucket.written_bytes) = (bucket.at + elapsed, written_bytes);
         Duration::from_secs_f64(bucket.debt_bytes.max(0.0) / rate)
+    }
+
+    /// Counts a debt that is not the bucket's in the total, and returns it.
+    pub(super) fn impose(&mut self, now: Instant, debt: Duration) -> Duration {
+        if let Some((at, earlier)) = self.imposed.replace((now, debt)) {
+            self.total += now.saturating_duration_since(at).min(earlier);
+        }
+        debt
     }
 
     /// For how long writers have been held back since the start.

@@ -6,8 +6,8 @@ use futures_util::{Stream, StreamExt as _, stream};
 use generation_engine::machine::{Head, Machine};
 use generation_engine::mutants::{Mutant, active, corrupts_snapshots};
 use generation_engine::session::SessionTable;
-use generation_engine::snapshot_file::{Contents, Reader, chunk_len};
-use generation_engine::{LongLoader, Restore, Shard, ShardConfig};
+use generation_engine::snapshot_file::{Contents, Decoder, Reader, chunk_len};
+use generation_engine::{DroppedEntries, LongLoader, Restore, Shard, ShardConfig, SnapshotHead};
 use generation_env::disk::{File, ReadBytes};
 use generation_env::types::memory::Holding;
 
@@ -28,6 +28,92 @@ struct Parts {
     sessions: SessionTable,
     long: LongLoader,
     restore: Restore,
+}
+
+/// Builds a state from the chunks of a snapshot.
+pub(crate) struct Loader {
+    reader: Reader,
+    parts: Option<Parts>,
+    /// The memory that the entries will take, by the last state that was read.
+    holding: Option<Holding>,
+    eager: bool,
+}
+
+impl Loader {
+    /// `eager`: nobody waits for the core meanwhile.
+    pub(crate) const fn new(reader: Reader, eager: bool) -> Self {
+        Self {
+            reader,
+            parts: None,
+            holding: None,
+            eager,
+        }
+    }
+
+    pub(crate) const fn decoder(&self) -> &Decoder {
+        self.reader.decoder()
+    }
+
+    /// The memory that the entries will take, once that is known.
+    pub(crate) const fn holding(&self) -> Option<Holding> {
+        self.holding
+    }
+
+    /// Takes the next chunk, which is at `offset`.
+    pub(crate) fn push(&mut self, config: &MachineConfig, chunk: &[u8], offset: u64) -> io::Result<()> {
+        let taken = self.reader.chunk(chunk);
+        match taken.map_err(|fault| damaged(&format!("{fault} at offset {offset}")))? {
+            Contents::Frame => Ok(()),
+            Contents::State(state) => {
+                self.take_state(config, state.0, state.1);
+                Ok(())
+            }
+            contents => {
+                let parts = self.parts.as_mut();
+                parts
+                    .expect("invariant: the reader gives the state first")
+                    .take(contents)
+            }
+        }
+    }
+
+    fn take_state(&mut self, config: &MachineConfig, entries: SnapshotHead, head: Head) {
+        self.holding = Some(holding_of(&entries, &head));
+        let shard = ShardConfig {
+            budget_bytes: head.configuration.budget_bytes,
+            max_records: head.configuration.max_records,
+            policy: head.configuration.policy,
+            ..config.shard_config
+        };
+        let mut restore = match self.parts.take() {
+            Some(Parts { mut restore, .. }) => {
+                restore.cut(shard, entries);
+                restore
+            }
+            None if self.reader.is_precopy() => Shard::restore_precopy(shard, entries),
+            None => Shard::restore(shard, entries),
+        };
+        restore.set_eager(self.eager);
+        self.parts = Some(Parts {
+            restore,
+            long: LongLoader::default(),
+            sessions: SessionTable::new(head.configuration.sessions),
+            head,
+        });
+    }
+
+    /// The state, after the last chunk.
+    pub(crate) fn finish(&mut self, config: &MachineConfig) -> io::Result<Loaded> {
+        let summary = self.decoder().summary().ok_or_else(|| damaged("it is not complete"))?;
+        let meta = meta(&summary.header, config.cluster, config.shard)?;
+        let machine = assemble(config, self.parts.take(), summary.state_hash)?;
+        Ok(Loaded { machine, meta })
+    }
+
+    /// Takes out the entries so far, with their cost, to be freed in steps.
+    pub(crate) fn abandon(&mut self) -> Option<(DroppedEntries, u64)> {
+        self.parts.take().map(|parts| parts.restore.abandon())
+    }
 }
 
 /// Reads a snapshot whole, checking everything that can be checked. `eager`: nobody waits for the core meanwhile. `hurries` says whether
@@ -53,28 +139,16 @@ pub(crate) async fn load_counting(
     let mut pace = Pace::new(&hurries);
     let file = snapshot.open().await?;
     let mut chunks = chunks(&file, file.len().await?, if eager { EAGER } else { SPARING });
-    let mut reader = Reader::exact();
-    let mut parts = None;
-    while reader.decoder().summary().is_none() {
+    let mut loader = Loader::new(Reader::exact(), eager);
+    while loader.decoder().summary().is_none() {
         let offset = chunks.offset;
         let chunk = chunks.next().await?;
         let chunk = chunk.ok_or_else(|| damaged(&format!("it ends at offset {offset}, before its footer")))?;
         count(chunk.len() as u64);
-        let taken = reader.chunk(chunk);
-        let contents = taken.map_err(|fault| damaged(&format!("{fault} at offset {offset}")))?;
-        take(config, &mut parts, contents, eager)?;
-        file.release_before(offset);
+        loader.push(config, chunk, offset)?;
         pace.rest().await;
     }
-    let summary = reader
-        .decoder()
-        .summary()
-        .expect("invariant: the loop ends with the footer");
-    let machine = assemble(config, parts, summary.state_hash)?;
-    Ok(Loaded {
-        machine,
-        meta: meta(&summary.header, config.cluster, config.shard)?,
-    })
+    loader.finish(config)
 }
 
 /// The memory that a snapshot's entries will take. `None`: its head cannot be read, which loading it reports.
@@ -83,12 +157,15 @@ pub(crate) async fn holding(snapshot: &SnapshotFile) -> Option<Holding> {
     let (mut chunks, mut reader) = (chunks(&file, file.len().await.ok()?, SPARING), Reader::exact());
     loop {
         if let Contents::State(state) = reader.chunk(chunks.next().await.ok()??).ok()? {
-            let (entries, head) = *state;
-            return Some(Holding {
-                bytes: entries.used_bytes.min(head.configuration.budget_bytes),
-                time_ms: entries.time_ms.saturating_sub_signed(head.clock_offset_ms),
-            });
+            return Some(holding_of(&state.0, &state.1));
         }
+    }
+}
+
+fn holding_of(entries: &SnapshotHead, head: &Head) -> Holding {
+    Holding {
+        bytes: entries.used_bytes.min(head.configuration.budget_bytes),
+        time_ms: entries.time_ms.saturating_sub_signed(head.clock_offset_ms),
     }
 }
 
@@ -116,44 +193,17 @@ fn assemble(config: &MachineConfig, parts: Option<Parts>, state_hash: u128) -> i
     Ok(machine)
 }
 
-fn take(config: &MachineConfig, parts: &mut Option<Parts>, contents: Contents<'_>, eager: bool) -> io::Result<()> {
-    match (contents, parts) {
-        (Contents::Frame, _) => {}
-        (Contents::State(state), parts) => {
-            let (entries, head) = *state;
-            let shard = ShardConfig {
-                budget_bytes: head.configuration.budget_bytes,
-                max_records: head.configuration.max_records,
-                policy: head.configuration.policy,
-                ..config.shard_config
-            };
-            let mut restore = Shard::restore(shard, entries);
-            restore.set_eager(eager);
-            *parts = Some(Parts {
-                restore,
-                long: LongLoader::default(),
-                sessions: SessionTable::new(head.configuration.sessions),
-                head,
-            });
+impl Parts {
+    fn take(&mut self, contents: Contents<'_>) -> io::Result<()> {
+        let failed = |error: &dyn std::fmt::Display| damaged(&error.to_string());
+        match contents {
+            Contents::Frame | Contents::State(_) => Ok(()),
+            Contents::Sessions(payload) => self.sessions.load(payload).map_err(|error| failed(&error)),
+            Contents::Long(payload) => self.long.push(payload).map_err(|error| failed(&error)),
+            Contents::Keys(payload) => self.sessions.keys_mut().load(payload).map_err(|error| failed(&error)),
+            Contents::Entries(entries) => self.restore.push(&entries).map_err(|error| failed(&error)),
         }
-        (Contents::Sessions(payload), Some(parts)) => {
-            let loaded = parts.sessions.load(payload);
-            loaded.map_err(|error| damaged(&error.to_string()))?;
-        }
-        (Contents::Long(payload), Some(parts)) => {
-            parts.long.push(payload).map_err(|error| damaged(&error.to_string()))?;
-        }
-        (Contents::Keys(payload), Some(parts)) => {
-            let loaded = parts.sessions.keys_mut().load(payload);
-            loaded.map_err(|error| damaged(&error.to_string()))?;
-        }
-        (Contents::Entries(entries), Some(parts)) => {
-            let pushed = parts.restore.push(&entries);
-            pushed.map_err(|error| damaged(&error.to_string()))?;
-        }
-        (_, None) => unreachable!("invariant: the reader gives the state first"),
     }
-    Ok(())
 }
 
 /// How much is under way, so that the disk works while a chunk is taken in.

@@ -8,10 +8,10 @@
 //! A pause lasts at most `LONGEST_REST`. If the journal needs the snapshot to free space, the pauses shrink as the journal fills faster
 //! (see [`Pacing`]). They also shrink as the copies of entries that changed during the snapshot approach their memory limit. There are no
 //! pauses when the journal is nearly full, because writes would be refused before the snapshot had made room. There are also none for a
-//! replica that is [falling further behind](crate::catch_up) the writers.
+//! replica that is [falling further behind](crate::catch_up) the writers, and while a cache's node has a deadline for its stop.
 
 use std::cell::Cell;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use generation_env::types::memory::Gauge;
 use openraft_rt::AsyncRuntime as _;
@@ -37,6 +37,12 @@ pub(crate) struct Pacing {
     pub(crate) replaced: Gauge,
     /// The limit of each of the two.
     pub(crate) limit_bytes: Cell<usize>,
+    /// Whether the cluster's format has pre-copies.
+    pub(crate) may_precopy: Cell<bool>,
+    /// Whether the node waits for its shards to move before it stops.
+    pub(crate) is_stopping: Cell<bool>,
+    /// When it stops all the same, if that loses the only copies of its shards.
+    pub(crate) lost_at: Cell<Option<Instant>>,
 }
 
 impl Default for Pacing {
@@ -48,6 +54,9 @@ impl Default for Pacing {
             copied: Gauge::default(),
             replaced: Gauge::default(),
             limit_bytes: Cell::new(usize::MAX),
+            may_precopy: Cell::new(false),
+            is_stopping: Cell::new(false),
+            lost_at: Cell::new(None),
         }
     }
 }

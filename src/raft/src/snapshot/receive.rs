@@ -4,11 +4,11 @@ use std::io::{self, ErrorKind};
 use std::rc::Rc;
 
 use generation_engine::mutants::{Mutant, active};
-use generation_engine::snapshot_file::{Decoder, chunk_len};
+use generation_engine::snapshot_file::Decoder;
 use generation_env::disk::{Disk, File, Open};
 use generation_env::types::failpoints;
 
-use super::{DIRECTORY, Pace, SYNC_BYTES, SnapshotFile, damaged, meta, path, read_chunk, remove};
+use super::{DIRECTORY, Pace, SYNC_BYTES, SnapshotFile, damaged, meta, path, read_chunk, remove, split_chunk};
 use crate::runtime::pass;
 
 /// In the name of a file that is being received.
@@ -128,12 +128,8 @@ impl Incoming {
         }
         let mut rest = chunks;
         while !rest.is_empty() {
-            let len = chunk_len(rest).map_err(|fault| damaged(&fault.to_string()))?;
-            let (chunk, after) = rest
-                .split_at_checked(len)
-                .ok_or_else(|| damaged("a chunk is truncated"))?;
+            let chunk = split_chunk(&mut rest)?;
             self.decoder.chunk(chunk).map_err(|fault| damaged(&fault.to_string()))?;
-            rest = after;
         }
         self.file.write_at(offset, chunks).await?;
         pass(failpoints::RECEIVED_SLICE);

@@ -7,6 +7,7 @@ use bytes::{Bytes, BytesMut};
 use generation_engine::snapshot_file::{ChunkKind, Decoder};
 use generation_env::disk::File;
 
+use super::precopy::Precopy;
 use super::{LiveSource, SnapshotFile, damaged, read_chunk};
 use crate::catch_up::Transfer;
 use crate::runtime::{current, yield_now};
@@ -32,6 +33,7 @@ struct Stream {
     unstarted: Option<(Rc<dyn LiveSource>, File)>,
     /// The last read with its offset, for a reader that asks again.
     last: Option<(u64, Bytes)>,
+    precopy: Option<Rc<Precopy>>,
 }
 
 impl Outgoing {
@@ -44,6 +46,7 @@ impl Outgoing {
                 id: u128::from_le_bytes(id),
                 unstarted: Some((Rc::clone(source), writer)),
                 last: None,
+                precopy: source.may_precopy().then(Rc::default),
             };
             (reader, source.len_bytes(), Some(stream))
         } else {
@@ -70,6 +73,17 @@ impl Outgoing {
         self.stream.as_ref().map_or(self.snapshot.id, |stream| stream.id)
     }
 
+    /// The state of the image, if it is a pre-copy. The log behind its cut is kept for as long as that lives.
+    pub(crate) fn precopy(&self) -> Option<&Rc<Precopy>> {
+        self.stream.as_ref()?.precopy.as_ref()
+    }
+
+    /// Whether the image is to be sent without pauses.
+    pub(crate) fn is_urgent(&self) -> bool {
+        self.snapshot.live.as_ref().is_some_and(|source| source.is_stopping())
+            || self.precopy().is_some_and(|precopy| precopy.is_urgent())
+    }
+
     /// The term of the image's last entry, once reading has begun.
     pub(crate) fn term(&self) -> Option<u64> {
         Some(self.decoder.header()?.last_log_id?.term)
@@ -77,10 +91,12 @@ impl Outgoing {
 
     /// The progress of a receiver that has so many bytes.
     pub fn progress(&self, sent_bytes: u64) -> Transfer {
+        let unsent_bytes = self.precopy().and_then(|precopy| precopy.unsent_bytes());
+        let len_bytes = unsent_bytes.map_or(self.len_bytes, |unsent_bytes| sent_bytes + unsent_bytes);
         Transfer {
             index: self.snapshot.index().unwrap_or(0),
-            sent_bytes: sent_bytes.min(self.len_bytes),
-            len_bytes: self.len_bytes,
+            sent_bytes: sent_bytes.min(len_bytes),
+            len_bytes,
         }
     }
 
@@ -89,7 +105,7 @@ impl Outgoing {
     pub async fn read(&mut self, offset: u64, least_bytes: usize) -> io::Result<Bytes> {
         if let Some(stream) = &mut self.stream {
             if let Some((source, writer)) = stream.unstarted.take() {
-                source.write_to(stream.id, writer);
+                source.write_to(stream.id, writer, stream.precopy.as_ref().map(Rc::downgrade));
             }
             match &stream.last {
                 Some((last, bytes)) if *last == offset => return Ok(bytes.clone()),

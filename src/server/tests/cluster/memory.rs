@@ -2,6 +2,7 @@
 
 mod lending;
 mod limit;
+mod moves;
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -5,6 +5,7 @@ mod forgetting;
 mod joining;
 mod members;
 mod outages;
+mod precopy;
 mod recreation;
 mod unlogged;
 

@@ -122,8 +122,9 @@ fn a_shard_that_moves_under_writes_arrives_with_all_of_them() {
             assert!(sim.now() < end, "the shard does not move");
             sim.run_for(Duration::from_millis(1));
         }
-        until(&mut sim, lanes[1], |map| shares(map)[&1] == (0, 0));
-        let leader = map_of(&mut sim, lanes[1]).shards[usize::from(shard)].leader;
+        let leader_in = |map: &Map| map.shards[usize::from(shard)].leader;
+        let has_moved = |map: &Map| shares(map)[&1] == (0, 0) && leader_in(map) != 0;
+        let leader = leader_in(&until(&mut sim, lanes[1], has_moved));
         let lane = lanes[leader as usize - 1];
         assert!(written.len() > 5, "{}", written.len());
         for (key, version) in &written {
