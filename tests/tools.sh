@@ -229,3 +229,13 @@ prepare_packaging() {
 }
 
 packaging_path() { echo "$(realpath "$logs")/packaging/python/bin:$PATH:$(realpath "$logs")/packaging/bin"; }
+
+# Installs the programs of a Kubernetes into $logs/kubernetes/bin.
+prepare_kubernetes() {
+    need ip iproute2 && need nft nftables && need openssl openssl && need python3 python3
+    install_missing || return 1
+    tests/packaging/tools kubernetes "$(realpath "$logs")/kubernetes" >"$logs/kubernetes-tools.log" 2>&1 || {
+        tail -n 20 "$logs/kubernetes-tools.log" >&2
+        return 1
+    }
+}

@@ -21,7 +21,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: [links, hosts, memory, autoscale, miri, mutants, packages, upgrade, deb, counts, soak, sim, fuzz faults, test http redis apps]
+        stages: [links, hosts, memory, autoscale, miri, mutants, packages, upgrade, deb, counts, soak, sim, fuzz faults, test http redis apps, kubernetes]
     # The stages install Debian's packages as root, and use io_uring, namespaces and mounts.
     container:
       image: rust:1.95-bookworm
@@ -30,7 +30,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-          # The stage upgrade builds the earlier releases.
+          # The stage upgrade builds the earlier releases, and kubernetes installs an earlier chart.
           fetch-depth: 0
       - name: Let root use the checkout
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
@@ -46,6 +46,13 @@ jobs:
           init-shell: none
       - run: rustup toolchain install nightly --profile minimal --component miri,rust-src
         if: matrix.stages == 'miri'
+      # In version 2 of control groups, one that has processes passes no controller on.
+      - name: Let the stage kubernetes make control groups
+        run: |
+          mkdir /sys/fs/cgroup/job
+          xargs -rn 1 </sys/fs/cgroup/cgroup.procs >/sys/fs/cgroup/job/cgroup.procs || true
+          echo +cpu +cpuset +memory +pids >/sys/fs/cgroup/cgroup.subtree_control
+        if: matrix.stages == 'kubernetes'
       - run: tests/run --long ${{ matrix.stages }}
       - uses: actions/upload-artifact@v4
         with:
