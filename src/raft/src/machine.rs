@@ -63,7 +63,7 @@ pub use super::types::MachineConfig;
 use generation_engine::mutants::{Mutant, active};
 use generation_env::disk::Disk;
 use generation_env::types::failpoints;
-use generation_env::types::memory::Charge;
+use generation_env::types::memory::{Charge, Rearrangement};
 use generation_env::types::progress::{StartProgress, Work};
 
 use super::types::{Entry, LeaderId, LogId, Membership, Payload, Replies, SnapshotMeta, StoredMembership, Types};
@@ -378,6 +378,11 @@ impl StateMachine {
             }
             reservation.exempt(is_exempt || self.0.has_ended());
         }
+    }
+
+    /// Keeps a cache from evicting for the memory that a split of this shard takes for a while, until the result is dropped.
+    pub fn begin_rearrangement(&self) -> Option<Rearrangement> {
+        self.0.reservation.get().map(Reservation::begin_rearrangement)
     }
 
     /// Notes that a snapshot is arriving, so that replicas which wait for its memory keep waiting.

@@ -10,7 +10,7 @@ mod signals;
 use std::cell::Cell;
 use std::rc::Rc;
 
-pub use self::claims::{Claim, Claims, Holding, SnapshotLoad, StartingCore};
+pub use self::claims::{Claim, Claims, Holding, Rearrangement, SnapshotLoad, StartingCore};
 pub use self::limit::{Footprint, MemoryBound};
 pub use self::lines::Reserve;
 pub use self::loan::Lender;

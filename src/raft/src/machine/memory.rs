@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use generation_engine::machine::Machine;
 use generation_engine::{DroppedEntries, Progress};
-use generation_env::types::memory::{Claim, Claims, Holding, SnapshotLoad, StartingCore};
+use generation_env::types::memory::{Claim, Claims, Holding, Rearrangement, SnapshotLoad, StartingCore};
 use openraft_rt::AsyncRuntime as _;
 
 use crate::runtime::{Runtime, current, yield_now};
@@ -162,6 +162,10 @@ impl Reservation {
     pub(super) async fn reserve(&self, holding: Holding) {
         self.claim.borrow_mut().reserve(holding);
         self.wait().await;
+    }
+
+    pub(super) fn begin_rearrangement(&self) -> Rearrangement {
+        self.core.node.begin_rearrangement()
     }
 
     /// Leaves entries of this cost, which no state has, to the core.

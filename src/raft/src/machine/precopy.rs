@@ -15,6 +15,7 @@ use generation_env::disk::File;
 use openraft_rt::AsyncRuntime as _;
 
 use super::image::{self, CHUNK_BYTES, Image, Output, SLICE_RECORDS};
+use super::memory::Reservation;
 use super::{Shared, StateMachine};
 use crate::runtime::{Runtime, yield_now};
 use crate::snapshot::Pace;
@@ -62,6 +63,7 @@ pub(super) async fn write(
     on_cut: &dyn Fn(SnapshotMeta),
 ) {
     shared.precopy.replace(Rc::downgrade(precopy));
+    let _rearrangement = shared.reservation.get().map(Reservation::begin_rearrangement);
     let Some((outline, mut payload)) = begin(shared).await else {
         return;
     };

@@ -46,6 +46,7 @@ struct Table {
     exceeded_at: Option<Instant>,
     starting_cores: usize,
     loads: usize,
+    rearrangements: usize,
 }
 
 impl Table {
@@ -114,6 +115,18 @@ impl Claims {
         self.table().loads > 0
     }
 
+    /// Counts a split or a move as under way, until the result is dropped.
+    pub fn begin_rearrangement(&self) -> Rearrangement {
+        self.table().rearrangements += 1;
+        Rearrangement(self.clone())
+    }
+
+    /// Whether a split or a move holds memory that it will soon return.
+    pub fn is_rearranging(&self) -> bool {
+        let table = self.table();
+        table.rearrangements + table.loads > 0
+    }
+
     /// Adds a claim.
     pub fn claim(&self, holding: Holding) -> Claim {
         let mut table = self.table();
@@ -145,6 +158,16 @@ pub struct SnapshotLoad(Claims);
 impl Drop for SnapshotLoad {
     fn drop(&mut self) {
         self.0.table().loads -= 1;
+    }
+}
+
+/// A split or a move of a shard. A cache evicts for its memory only once the pool is empty.
+#[derive(Debug)]
+pub struct Rearrangement(Claims);
+
+impl Drop for Rearrangement {
+    fn drop(&mut self) {
+        self.0.table().rearrangements -= 1;
     }
 }
 

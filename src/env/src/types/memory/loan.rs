@@ -97,7 +97,13 @@ impl Lender {
             .target
             .saturating_sub(self.raised.map_or(0, |raised| raised.bytes));
         // The work that the headroom was raised for may use it without another cut.
-        let cut_line = lines.cut - if is_demanded { lines.target - target } else { 0 };
+        let cut_line = if is_demanded {
+            lines.cut - (lines.target - target)
+        } else if self.claims.is_rearranging() {
+            lines.empty
+        } else {
+            lines.cut
+        };
         let buffer_bytes = self.signals.sum(Sum::Buffers);
         let excess = |resident| {
             let unbuffered = lines.without_buffers(resident, buffer_bytes);

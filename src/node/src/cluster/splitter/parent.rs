@@ -23,6 +23,9 @@ const LEAST_REST: Duration = Duration::from_micros(100);
 /// The interval at which a prepared child follows its parent's changes.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(2);
 
+/// The time after a split in which the parent frees and packs the memory of the entries that it has given away.
+const RETURN_TIME: Duration = Duration::from_secs(5);
+
 /// Steps of weighing for one reply. Each takes some hundred entries.
 const WEIGHING_STEPS: usize = 128;
 
@@ -30,6 +33,7 @@ impl Splitter {
     /// Prepares a replica's child for as long as the records want its shard split, and hands on the seed as soon as there is one.
     pub(super) async fn prepare(self: &Rc<Self>, shard: u16, replica: &Replica) {
         let machine = replica.machine();
+        let rearrangement = replica.is_in_cache().then(|| machine.begin_rearrangement()).flatten();
         while !replica.has_ended()
             && let Some(given) = self.given_by(shard)
         {
@@ -65,6 +69,12 @@ impl Splitter {
         // A replica that lags may have the division ahead of it, although the split is published.
         if !self.lacks_published_split(shard, replica) {
             machine.abandon_child().await;
+        }
+        if let Some(rearrangement) = rearrangement {
+            self.parts.shards.spawn(async move {
+                Runtime::sleep(RETURN_TIME).await;
+                drop(rearrangement);
+            });
         }
     }
 

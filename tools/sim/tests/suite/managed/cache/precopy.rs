@@ -76,7 +76,7 @@ impl Busy {
         let sent: Vec<_> = (self.writes..self.writes + BATCH)
             .map(|write| {
                 let (number, round) = (write * 7 % KEYS, (write / KEYS) as u8);
-                let (key, value) = (&self.keys[number][..], &[round; VALUE_BYTES][..]);
+                let (key, value) = (&self.keys[number][..], &vec![round; VALUE_BYTES][..]);
                 let id = send(
                     &mut self.sim,
                     lane,
