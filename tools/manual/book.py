@@ -2,7 +2,7 @@
 """Builds the manual as a book with search, in target/book/html. It needs mdbook 0.5 on the PATH.
 
 The pages and the files that they link to are copied with their paths, so every link works as it does in the repository.
-The table of contents is the first table under "Documentation" in the README.
+The table of contents is the table under "Guides and reference" in docs/README.md.
 """
 
 import argparse
@@ -15,6 +15,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 README = ROOT / "README.md"
+INDEX = ROOT / "docs/README.md"
 
 
 def linked(page: Path, text: str) -> list[Path]:
@@ -43,7 +44,7 @@ def without_directories(page: Path) -> str:
 
 def summary(pages: list[Path]) -> str:
     """Returns the SUMMARY.md that lists each page once."""
-    lines, unlisted = ["[Generation](README.md)"], set(pages) - {README}
+    lines, unlisted = ["[Generation](README.md)", "[The manual](docs/README.md)"], set(pages) - {README, INDEX}
 
     def add(page: Path, indent: str = "") -> None:
         if page not in unlisted:
@@ -57,9 +58,10 @@ def summary(pages: list[Path]) -> str:
             if child.parent == page.with_suffix(""):
                 add(child, indent + "  ")
 
-    rows = README.read_text().split("## Documentation\n\n")[1].split("\n\n")[0].splitlines()[2:]
-    parts = {row.split("|")[1].strip(): linked(README, row) for row in rows}
-    parts |= {"design": [page for page in pages if page.parent.name == "design"], "appendix": pages}
+    rows = INDEX.read_text().split("## Guides and reference\n\n")[1].split("\n\n")[0].splitlines()[2:]
+    parts = {row.split("|")[1].strip(): linked(INDEX, row) for row in rows}
+    design = [page for page in linked(INDEX, INDEX.read_text()) + pages if page.parent.name == "design"]
+    parts |= {"design": design, "appendix": pages}
     for title, members in parts.items():
         lines.append(f"\n# {title[0].upper()}{title[1:]}\n")
         for page in members:
