@@ -5,6 +5,7 @@
 
 mod can_stop;
 mod change;
+mod declared;
 mod detection;
 mod narrator;
 mod preset;
@@ -356,6 +357,10 @@ impl Init {
         if is_cache && preset.as_redis {
             return Err(Failure::usage(format!("--as-redis: {}", cache::MUST_EVICT)));
         }
+        if is_cache && has_counter(&client, info.node, "node.declared").await? {
+            declared::await_start(self, &client, info.node).await?;
+            return Ok(client);
+        }
         let client = if preset.as_redis && self.nodes.is_none() && self.shards.is_none() {
             let by_cores = Sizing {
                 nodes: 0,
@@ -465,8 +470,12 @@ pub(crate) const fn default_founding(is_cache: bool) -> Founding {
 
 /// Whether a node is configured as part of a cache.
 async fn is_cache(client: &Client, node: u64) -> Result<bool, Failure> {
+    has_counter(client, node, "node.cache").await
+}
+
+async fn has_counter(client: &Client, node: u64, wanted: &str) -> Result<bool, Failure> {
     let counters = client.stats_of(node).await?.stats;
-    Ok(counters.iter().any(|(name, _)| name == "node.cache"))
+    Ok(counters.iter().any(|(name, _)| name == wanted))
 }
 
 /// Has the node that `client` is connected to found a cluster.

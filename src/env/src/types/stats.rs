@@ -8,6 +8,7 @@
 //! - `node.leased_databases`, if it is replicated: the databases that are read on leases, a bit for each.
 //! - `node.zones`, if the cluster has several zones: their number.
 //! - `node.stop_reserved_ms`, while the node's stop is reserved: the time that is left.
+//! - `node.declared`, if the node's files declare a cache: 1.
 //! - `node.io_uring`: 1 if the cores use io_uring, and 0 if they use epoll.
 //! - `core.N.*`: the same for core `N`.
 //! - `node.access_policy_version` (0: the default), `node.access_policy_age_ms` (for how long a newer policy may have been missed) and

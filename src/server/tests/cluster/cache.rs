@@ -161,7 +161,15 @@ fn a_declared_cache_starts_again_without_its_directories_and_follows_its_policy_
          --set cluster.settings=moves_total=7 --set access.policy_file=../../policy.toml {}",
         hosts::<3>().join(" ")
     ));
-    let nodes = (1..=3).map(|id| serve(&site, id)).collect();
+    let mut nodes: Vec<_> = (1..=2).map(|id| serve(&site, id)).collect();
+    // A script that initialises any cluster waits for this one, although it reaches a node before the cache has started.
+    std::thread::scope(|scope| {
+        wait_until("node 1", || site.output("stats").status.success());
+        let init = scope.spawn(|| site.run("cluster init --timeout 1m"));
+        std::thread::sleep(Duration::from_secs(1));
+        nodes.push(serve(&site, 3));
+        init.join().unwrap();
+    });
     let mut cache = Cache { nodes, site };
     cache.settle();
     let first = cache.write_all("first");

@@ -153,6 +153,11 @@ impl Admin {
         }
     }
 
+    /// Whether this node's files declare a cache.
+    pub(crate) const fn is_declared(&self) -> bool {
+        self.declaration.is_own()
+    }
+
     /// Whether this node's files differ from what is in force, if they or the records declare the cache.
     pub(crate) fn files_differ(&self) -> Option<bool> {
         self.declaration.differs()
