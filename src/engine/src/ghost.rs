@@ -41,6 +41,10 @@ const LOWEST: Bucket = {
 /// policy would.
 const MEMORY: u64 = 2;
 
+/// The part of a new table that each insertion is taken to make resident. It is a quarter of a page, because insertions hit random
+/// pages: after four for each page, 2 % of the pages are untouched.
+const TOUCHED_BYTES: u64 = 1_024;
+
 /// An approximate set of key hashes, in which each bucket forgets its oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct Ghost {
@@ -48,18 +52,24 @@ pub(crate) struct Ghost {
     buckets: Vec<Bucket>,
     /// The range of store sizes, in entries, for which the table's size is adequate.
     fits: Range<u64>,
+    /// The number of insertions into this table.
+    insertions: u64,
 }
 
 impl Ghost {
     /// Adds `hash` to the set. `records` is the current number of entries in the store.
     ///
-    /// The table is sized for `records` on first use, and replaced by an empty one when that number has changed by more
-    /// than half. Forgetting costs a few misses, whereas resizing with the contents would cause a pause.
+    /// The table is sized for `records` on first use, and replaced by an empty one when that number has changed by a
+    /// factor of 1.5, as in a split. Forgetting costs a few misses, whereas resizing with the contents would cause a pause.
     pub(crate) fn insert(&mut self, hash: u64, records: u64) {
         if !self.fits.contains(&records) {
-            self.buckets = vec![0; (records * MEMORY).div_ceil(u64::from(HELD)).max(1) as usize];
-            self.fits = records / 2..records.max(1) * 3 / 2 + 1;
+            *self = Self {
+                buckets: vec![0; buckets_for(records)],
+                fits: records * 2 / 3..records.max(1) * 3 / 2 + 1,
+                insertions: 0,
+            };
         }
+        self.insertions += 1;
         let at = self.bucket(hash);
         let bucket = &mut self.buckets[at];
         let oldest_out = *bucket << FINGERPRINT_BITS & ((1 << (HELD * FINGERPRINT_BITS)) - 1);
@@ -99,10 +109,26 @@ impl Ghost {
         (self.buckets.capacity() * size_of::<Bucket>()) as u64
     }
 
+    /// Returns an estimate of the memory that further insertions will take in a store of `records` entries.
+    pub(crate) fn deferred_bytes(&self, records: u64) -> u64 {
+        let touched_bytes = self.resident_bytes().min(self.insertions.saturating_mul(TOUCHED_BYTES));
+        let table_bytes = if self.fits.contains(&records) {
+            self.resident_bytes()
+        } else {
+            (buckets_for(records) * size_of::<Bucket>()) as u64
+        };
+        table_bytes.saturating_sub(touched_bytes)
+    }
+
     /// Returns the bucket of `hash`, which depends on its high bits.
     fn bucket(&self, hash: u64) -> usize {
         ((u128::from(hash) * self.buckets.len() as u128) >> 64) as usize
     }
+}
+
+/// Returns the size of the table for a store of `records` entries.
+fn buckets_for(records: u64) -> usize {
+    (records * MEMORY).div_ceil(u64::from(HELD)).max(1) as usize
 }
 
 /// Returns the fingerprint of `hash`. It comes from the low bits, which are independent of the bucket. It is never
@@ -128,5 +154,18 @@ mod tests {
         assert!(!ghost.take(hash(10_000)), "what was taken is forgotten");
         let old = (1..=5_000).filter(|&n| ghost.take(hash(n))).count();
         assert!(old < 100, "{old} of 5,000 old ones are remembered");
+    }
+
+    #[test]
+    fn its_memory_is_announced_until_it_is_touched_and_halves_after_a_split() {
+        let mut ghost = Ghost::default();
+        assert_eq!(ghost.deferred_bytes(600_000), 1_600_000);
+        ghost.insert(1, 600_000);
+        assert!(ghost.deferred_bytes(600_000) > 1_590_000);
+        (0..2_000).for_each(|hash| ghost.insert(hash, 600_000));
+        assert_eq!((ghost.deferred_bytes(600_000), ghost.resident_bytes()), (0, 1_600_000));
+        assert_eq!(ghost.deferred_bytes(1_200_000), 1_600_000);
+        ghost.insert(1, 306_000);
+        assert_eq!(ghost.resident_bytes(), 816_000);
     }
 }

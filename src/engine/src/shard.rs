@@ -1023,6 +1023,11 @@ impl Shard {
         }
     }
 
+    /// Returns an estimate of the memory that the eviction policy does not hold yet, and will take once entries are evicted.
+    pub fn deferred_bytes(&self) -> u64 {
+        self.store.deferred_bytes()
+    }
+
     /// Returns the counters and gauges of one database.
     pub fn database_stats(&self, database: u8) -> DatabaseStats {
         let (census, place) = (self.store.census(), usize::from(database));

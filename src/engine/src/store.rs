@@ -407,6 +407,15 @@ impl Store {
         self.entries.resident_bytes() + self.index.resident_bytes() + self.ghost.resident_bytes() + self.image_bytes()
     }
 
+    /// Returns the memory that the ghost queue will take once entries are evicted.
+    pub(crate) fn deferred_bytes(&self) -> u64 {
+        if self.policy == Policy::S3Fifo {
+            self.ghost.deferred_bytes(self.len())
+        } else {
+            0
+        }
+    }
+
     pub(crate) fn index_bytes(&self) -> u64 {
         self.index.resident_bytes()
     }

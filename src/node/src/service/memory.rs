@@ -60,12 +60,18 @@ impl Service {
         let budget_bytes = self.shards.node_budget();
         let mut room = pool.read(now, budget_bytes, buffers as u64, || {
             caps.claims.set_budget(self.shards.budget_with_spare());
-            let members = self.shards.members_mut().iter_mut();
-            let stats = members.filter_map(|member| member.with(|shard| shard.stats()));
-            Holdings {
-                entry_bytes: stats.map(|held| held.resident_bytes - held.snapshot_bytes).sum(),
+            let mut holdings = Holdings {
                 passing_bytes: (buffers + history) as u64,
+                ..Holdings::default()
+            };
+            for member in self.shards.members_mut() {
+                member.with(|shard| {
+                    let stats = shard.stats();
+                    holdings.entry_bytes += stats.resident_bytes - stats.snapshot_bytes;
+                    holdings.deferred_bytes += shard.deferred_bytes();
+                });
             }
+            holdings
         });
         room.node_bytes = available_bytes(&room, history, usize::from(self.router.cores()));
         self.counters.pool_empty_time = pool.empty_time();

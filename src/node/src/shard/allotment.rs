@@ -7,6 +7,10 @@
 use generation_engine::Shard;
 use generation_placement::budget::Usage;
 
+/// The most that one step evicts from the only copy of a cache's shard. Victims stay in the undo log until their entry commits, and all
+/// shards of a node are cut at once, at the moment when its small reserve is in use.
+pub(crate) const SMALL_STEP_BYTES: u64 = 256 << 10;
+
 /// See the module. It lasts for one term.
 #[derive(Debug, Default)]
 pub(crate) struct Allotment {
@@ -55,12 +59,12 @@ impl Allotment {
         *self.step.get_or_insert(self.target.unwrap_or(initial_bytes))
     }
 
-    /// The budget that a written shard is to have next.
-    pub(crate) fn next(&mut self, shard: &Shard) -> u64 {
+    /// The budget that a written shard is to have next. A step of a cut evicts about `step_bytes` at most.
+    pub(crate) fn next(&mut self, shard: &Shard, step_bytes: u64) -> u64 {
         let applied = shard.config().budget_bytes;
         if self.step.is_none_or(|step| step == applied) {
             self.target = self.target.filter(|target| *target != applied);
-            self.step = self.target.map(|target| target.max(lowest_step(shard)));
+            self.step = self.target.map(|target| target.max(lowest_step(shard, step_bytes)));
         }
         self.step.unwrap_or(applied)
     }
@@ -95,12 +99,12 @@ impl Allotment {
 }
 
 /// The budget that one call's worth of victims makes room for.
-fn lowest_step(shard: &Shard) -> u64 {
+fn lowest_step(shard: &Shard, step_bytes: u64) -> u64 {
     let stats = shard.stats();
     if !shard.evicts() || stats.records == 0 {
         return 0;
     }
     let mean_bytes = stats.used_bytes.div_ceil(stats.records);
-    let freed = (mean_bytes * Shard::MAX_VICTIMS_PER_CALL as u64).min(Shard::MAX_VICTIM_BYTES_PER_CALL.max(mean_bytes));
+    let freed = (mean_bytes * Shard::MAX_VICTIMS_PER_CALL as u64).min(step_bytes.max(mean_bytes));
     stats.used_bytes.min(stats.budget_bytes).saturating_sub(freed)
 }

@@ -157,7 +157,9 @@ impl Standalone {
     /// Applies the next step towards the ordered budget, behind the evictions that it needs.
     pub(crate) fn step_budget(&mut self, now: Instant, now_ms: u64) {
         let mut configuration = self.machine.head().configuration;
-        let budget_bytes = self.allotment.next(self.machine.shard());
+        let budget_bytes = self
+            .allotment
+            .next(self.machine.shard(), Shard::MAX_VICTIM_BYTES_PER_CALL);
         let applied = std::mem::replace(&mut configuration.budget_bytes, budget_bytes);
         if applied == budget_bytes || self.writer.is_open() {
             return;

@@ -18,9 +18,12 @@ const CORE_RESERVE_BYTES: u64 = 24 * MIB;
 /// The least headroom for each core beside the full reserve.
 const CORE_HEADROOM_BYTES: u64 = 16 * MIB;
 
-/// The small reserve and its headroom together: this much for each core, or this share of the limit, as a divisor, if that is more.
-const SMALL_CORE_BYTES: u64 = 24 * MIB;
-const SMALL_SHARE: u64 = 48;
+/// The small reserve and its headroom together are this share of the limit, as a divisor, within these bounds for each core.
+const SMALL_SHARE: u64 = 14;
+const SMALL_CORE_BYTES: (u64, u64) = (16 * MIB, 24 * MIB);
+
+/// They are never less than this share.
+const LEAST_SMALL_SHARE: u64 = 48;
 
 /// How much of its limit a node keeps from its entries and its clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,7 +56,9 @@ impl Lines {
                 2,
             ),
             Reserve::Small => {
-                let half = (cores * SMALL_CORE_BYTES).max(limit_bytes / SMALL_SHARE) / 2;
+                let by_cores =
+                    (limit_bytes / SMALL_SHARE).clamp(cores * SMALL_CORE_BYTES.0, cores * SMALL_CORE_BYTES.1);
+                let half = by_cores.max(limit_bytes / LEAST_SMALL_SHARE) / 2;
                 (half.min(limit_bytes / 4), half, 3)
             }
         };

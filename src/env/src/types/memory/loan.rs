@@ -4,8 +4,8 @@
 //! limit unused. A cache can evict any entry, so its node *lends* that memory to the entries, and takes it back when the pool needs it.
 //! The loan is added to the node's budget by the coordinator of budgets, which also orders the evictions when it falls.
 //!
-//! The loan covers what is free below the target, and falls when the memory *without the buffers* passes the cut line. See
-//! [`lines`](super::lines).
+//! The loan covers what is free below the target, except what evicting will itself take. It falls when the memory *without the buffers*
+//! passes the cut line. See [`lines`](super::lines).
 //!
 //! # Invariants
 //! - The loan is never negative, so the entries always have the configured budget.
@@ -20,6 +20,9 @@ use super::{Claims, MemoryBound, MemoryProbe, PoolSignals, Reserve};
 
 /// The time for an eviction to show in the resident size. Sparse pages must be packed and returned first.
 const SETTLING: Duration = Duration::from_secs(1);
+
+/// The least time between two attempts to avoid a cut by unmapping the program, whose pages then have to be mapped again.
+const UNMAP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// For how long the headroom stays raised after work has lacked free memory.
 const RAISED_FOR: Duration = Duration::from_mins(1);
@@ -64,8 +67,10 @@ pub struct Lender {
     /// The cut whose memory may not have been returned yet.
     settling: Option<Cut>,
     raised: Option<Raised>,
-    /// The pages of the program have been unmapped, which happens once.
+    /// The pages of the program that starting has used have been unmapped.
     has_unmapped: bool,
+    /// When the program was last unmapped in place of a cut.
+    unmapped_at: Option<Instant>,
 }
 
 impl Lender {
@@ -84,6 +89,7 @@ impl Lender {
             settling: None,
             raised: None,
             has_unmapped: false,
+            unmapped_at: None,
         })
     }
 
@@ -96,15 +102,26 @@ impl Lender {
         let target = lines
             .target
             .saturating_sub(self.raised.map_or(0, |raised| raised.bytes));
+        let buffer_bytes = self.signals.sum(Sum::Buffers);
+        let mut resident = self.probe.charged_bytes();
+        let is_rearranging = self.claims.is_rearranging();
+        self.unmapped_at
+            .take_if(|at| is_rearranging || *at + UNMAP_INTERVAL <= now);
+        // Code that ran once, as in a split or a backup, can fill a small headroom. It goes before entries do.
+        let is_slightly_over = (lines.cut + 1..=lines.empty).contains(&lines.without_buffers(resident, buffer_bytes));
+        if reserve == Reserve::Small && is_slightly_over && !is_exact && !is_rearranging && self.unmapped_at.is_none() {
+            (self.probe.unmap_program)();
+            self.unmapped_at = Some(now);
+        }
+        let is_unmapping = self.unmapped_at.is_some_and(|at| now < at + SETTLING);
         // The work that the headroom was raised for may use it without another cut.
         let cut_line = if is_demanded {
             lines.cut - (lines.target - target)
-        } else if self.claims.is_rearranging() {
+        } else if is_rearranging || is_unmapping {
             lines.empty
         } else {
             lines.cut
         };
-        let buffer_bytes = self.signals.sum(Sum::Buffers);
         let excess = |resident| {
             let unbuffered = lines.without_buffers(resident, buffer_bytes);
             // The allowance for what buffers waste may hide entries, so work that waits gets its memory from the counted size.
@@ -115,7 +132,6 @@ impl Lender {
             };
             (held > cut_line).then(|| held - target)
         };
-        let mut resident = self.probe.charged_bytes();
         if !is_exact && excess(resident).is_some() {
             (self.probe.release)();
             resident = self.probe.charged_bytes();
@@ -135,15 +151,11 @@ impl Lender {
             cut.used_bytes = cut.used_bytes.max(used_bytes);
             let fitting = cut.used_bytes.saturating_sub(excess_bytes);
             (self.budget_bytes, self.peak_bytes) = (self.budget_bytes.min(fitting).max(self.base_bytes), 0);
-        } else if self.settling.is_none() {
+        } else if self.settling.is_none() && !is_unmapping {
             // Claims lag by up to a tick. Only the small reserve comes with a gate that stops writes if this assumes too much.
             let unclaimed_bytes = if reserve == Reserve::Small { grown_bytes } else { 0 };
-            self.cover(
-                used_bytes,
-                unclaimed_bytes,
-                target.saturating_sub(resident),
-                self.limit_bytes - lines.target,
-            );
+            let free_bytes = target.saturating_sub(resident + self.signals.sum(Sum::Deferred));
+            self.cover(used_bytes, unclaimed_bytes, free_bytes, self.limit_bytes - lines.target);
         }
         // A pool whose reserve grew before the entries have made room would be overdrawn, and close connections.
         let has_loan = self.budget_bytes > self.base_bytes;
@@ -212,6 +224,8 @@ mod tests {
 
     thread_local! {
         static RESIDENT: Cell<u64> = const { Cell::new(0) };
+        /// The pages of the program that are mapped and no longer used.
+        static UNUSED_CODE: Cell<u64> = const { Cell::new(0) };
     }
 
     /// A node of one core, whose process takes 25 MiB beside its entries.
@@ -241,10 +255,10 @@ mod tests {
                 ..MemoryBound::default()
             };
             let probe = MemoryProbe {
-                resident_bytes: || RESIDENT.get(),
+                resident_bytes: || RESIDENT.get() + UNUSED_CODE.get(),
                 socket_bytes: || 0,
                 release: || (),
-                unmap_program: || (),
+                unmap_program: || UNUSED_CODE.set(0),
             };
             let claims = Claims::default();
             Self {
@@ -315,6 +329,38 @@ mod tests {
         node.other_bytes = 0;
         node.write(10);
         assert!(node.used().abs_diff(full) < 10 * MIB);
+    }
+
+    #[test]
+    fn the_loan_leaves_room_for_what_evicting_will_take() {
+        let mut node = Node::new(2_048, 100);
+        node.reserve = Reserve::Small;
+        let mut deferred_bytes = 0;
+        node.lender
+            .signals
+            .replace(Sum::Deferred, &mut deferred_bytes, 90 * MIB);
+        node.write(30);
+        let full = node.used();
+        node.lender.signals.replace(Sum::Deferred, &mut deferred_bytes, 0);
+        node.other_bytes = 90 * MIB;
+        assert!(node.write(5) <= node.lines().cut);
+        assert_eq!(node.used(), full);
+    }
+
+    #[test]
+    fn unused_code_goes_before_entries_do() {
+        let mut node = Node::new(512, 100);
+        node.reserve = Reserve::Small;
+        node.write(20);
+        let full = node.used();
+        UNUSED_CODE.set(7 * MIB);
+        node.hold(full);
+        assert!(node.lender.budget_bytes >= full);
+        node.write(20);
+        assert_eq!((node.used(), UNUSED_CODE.get()), (full, 0));
+        node.other_bytes = 7 * MIB;
+        node.write(2);
+        assert!(node.used() < full - 5 * MIB);
     }
 
     #[test]

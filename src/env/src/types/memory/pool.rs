@@ -73,6 +73,8 @@ pub struct Holdings {
     pub entry_bytes: u64,
     /// Buffers and logs, which shrink when the pool does.
     pub passing_bytes: u64,
+    /// What its replicas will take beside that once they evict.
+    pub deferred_bytes: u64,
 }
 
 /// The memory that writes may take before the next reading.
@@ -302,6 +304,7 @@ impl Pool {
         Holdings {
             entry_bytes: signals.replace(Sum::Entries, &mut parts.entry_bytes, own.entry_bytes),
             passing_bytes: signals.replace(Sum::Passing, &mut parts.passing_bytes, own.passing_bytes),
+            deferred_bytes: signals.replace(Sum::Deferred, &mut parts.deferred_bytes, own.deferred_bytes),
         }
     }
 }
@@ -385,6 +388,7 @@ mod tests {
             let each = || Holdings {
                 entry_bytes: entries * MIB,
                 passing_bytes: passing * MIB,
+                deferred_bytes: 0,
             };
             first.read(now, BUDGET, 0, each);
             assert_eq!(second.read(now, BUDGET, 0, each).lasting_bytes, 35 << 20);

@@ -13,7 +13,7 @@ pub struct PoolSignals(Arc<Signals>);
 #[derive(Debug, Default)]
 struct Signals {
     /// The sums of all cores' [`Holdings`](super::Holdings), and of the most that their buffers have recently held.
-    sums: [AtomicU64; 3],
+    sums: [AtomicU64; 4],
     is_short: AtomicBool,
     demand_bytes: AtomicU64,
     has_small_reserve: AtomicBool,
@@ -26,6 +26,7 @@ struct Signals {
 pub(super) enum Sum {
     Entries,
     Passing,
+    Deferred,
     Buffers,
 }
 

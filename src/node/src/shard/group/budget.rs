@@ -12,7 +12,7 @@ use generation_placement::cluster::memory;
 use generation_raft::types::ReplicaId;
 
 use super::{Group, Replica};
-use crate::shard::allotment::{Allotment, Room};
+use crate::shard::allotment::{Allotment, Room, SMALL_STEP_BYTES};
 
 /// A leader's replica and term, and the last split that it has applied, which divides the budget.
 type LeaderTerm = (ReplicaId, u64, Attempt);
@@ -98,12 +98,14 @@ impl Group {
     /// The budget that the leader's next configuration must have.
     pub(super) fn next_budget(&mut self, replica: &Replica) -> u64 {
         self.allotment.renew(leader_term(replica));
+        let is_cut_in_small_steps = self.allotment.current.is_active() && replica.is_only_copy_in_cache();
         replica.machine().with(|machine| match machine.shard() {
             shard if shard.shard_time_ms() == 0 => {
                 let initial = self.applied_budget(shard);
                 self.allotment.current.first(initial)
             }
-            shard => self.allotment.current.next(shard),
+            shard if is_cut_in_small_steps => self.allotment.current.next(shard, SMALL_STEP_BYTES),
+            shard => self.allotment.current.next(shard, Shard::MAX_VICTIM_BYTES_PER_CALL),
         })
     }
 

@@ -76,6 +76,10 @@ impl Group {
     pub(crate) fn adjusted(&mut self, answer: &Answer, now: Instant) {
         self.adjusting = None;
         self.adjusts_from = (!matches!(answer, Answer::Applied { .. })).then(|| now + REFUSED_PAUSE);
+        // The next step of a change of the budget does not wait for a tick.
+        if self.adjusts_from.is_none() && self.allotment.current().is_active() {
+            self.context.ready.wake();
+        }
     }
 
     /// Whether an adjustment was refused a moment ago. The next would be refused as quickly, so it must wait.

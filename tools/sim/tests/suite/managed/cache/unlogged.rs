@@ -80,6 +80,34 @@ fn a_full_shard_evicts_without_a_log_also_for_a_write_that_needs_many_victims() 
 }
 
 #[test]
+fn a_cut_of_the_budget_holds_few_victims_at_a_time_and_waits_for_no_tick() {
+    let mut cache = Unlogged::new(26);
+    let lane = cache.lanes[0];
+    let set_budget = |cache: &mut Unlogged, budget| {
+        let mut body = BytesMut::new();
+        generation_proto::cluster::encode_setting("memory_budget", budget, &mut body);
+        order(&mut cache.sim, lane, Verb::Configure, &body);
+        cache.sim.run_for(Duration::from_secs(3));
+    };
+    set_budget(&mut cache, "256MiB");
+    let tag = String::from_utf8(cache.key.clone()).unwrap();
+    for number in 0..1_000 {
+        put(
+            &mut cache.sim,
+            lane,
+            format!("{{{tag}}}{number}").as_bytes(),
+            &vec![7; 20_000],
+        );
+    }
+    let used = format!("shard.{}.used_bytes", cache.shard);
+    assert!(stat(&mut cache.sim, lane, &used) > 20_000_000);
+    let before = cache.log_index();
+    set_budget(&mut cache, "1MiB");
+    assert!(stat(&mut cache.sim, lane, &used) <= 1 << 20);
+    assert!(cache.log_index() - before >= 19_000_000 / (256 << 10));
+}
+
+#[test]
 fn a_write_wakes_its_core_no_more_often_than_a_read() {
     let [of_reads, of_writes] = [false, true].map(|writes| {
         let mut cache = Unlogged::new(24);
