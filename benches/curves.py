@@ -32,7 +32,8 @@ def main(harness: str, path: str, value_bytes: str) -> int:
                 files[-1].write_text(json.dumps({**curve[0], "runs": [point["runs"][0] for point in curve]}))
         if not files:
             sys.exit(f"no store has two valid rates with values of {value_bytes} bytes: measure on an idle machine")
-        return subprocess.call([harness, "curves", *map(str, files)])
+        title = f"Three nodes, 90 % reads, values of {int(value_bytes):,} bytes"
+        return subprocess.call([harness, "curves", "--title", title, *map(str, files)])
 
 
 if __name__ == "__main__":

@@ -127,6 +127,9 @@ pub enum Command {
         /// JSON reports of `sweep`, at most seven.
         #[arg(required = true, num_args = 1..=7)]
         reports: Vec<PathBuf>,
+        /// Title of the chart.
+        #[arg(long, value_name = "TEXT", default_value = "Latency against the offered load")]
+        title: String,
     },
 }
 

@@ -55,7 +55,7 @@ fn main() -> ExitCode {
         Some(Command::Diff { before, after }) => diff(&before, &after),
         Some(Command::Report { json, html }) => show(&json, html.as_deref()),
         Some(Command::Summary { reports, chart }) => summarise(&reports, chart.as_deref()),
-        Some(Command::Curves { reports }) => draw_curves(&reports),
+        Some(Command::Curves { reports, title }) => draw_curves(&reports, &title),
     };
     match outcome {
         Ok(code) => console::exit_code(code),
@@ -342,13 +342,13 @@ fn summarise(reports: &[PathBuf], chart: Option<&Path>) -> Result<ExitCode, Benc
     Ok(ExitCode::SUCCESS)
 }
 
-fn draw_curves(reports: &[PathBuf]) -> Result<ExitCode, BenchError> {
+fn draw_curves(reports: &[PathBuf], title: &str) -> Result<ExitCode, BenchError> {
     let read = |path: &PathBuf| {
         let label = path.file_stem().unwrap_or_default().to_string_lossy();
         Report::read(path).map(|report| (label.into_owned(), report))
     };
     let sweeps = reports.iter().map(read).collect::<Result<Vec<_>, _>>()?;
-    out!("{}", html::sweeps::draw(&sweeps).map_err(BenchError::Settings)?);
+    out!("{}", html::sweeps::draw(&sweeps, title).map_err(BenchError::Settings)?);
     Ok(ExitCode::SUCCESS)
 }
 

@@ -18,6 +18,9 @@ use crate::engine::{Distribution, Mode};
 use crate::result::{ClassResult, Event, RunResult};
 use crate::system::Environment;
 
+/// A chart with latency on a logarithmic axis.
+type LatencyChart<'a, 'b, X> = ChartContext<'a, SVGBackend<'b>, Cartesian2d<X, LogCoord<f64>>>;
+
 /// Width and height of a chart in pixels of its view box.
 const SIZE: (u32, u32) = (900, 380);
 /// Colours of the curves: distinguishable without red against green (Okabe and Ito).
@@ -451,23 +454,23 @@ where
     X::CoordDescType: ValueFormatter<f64>,
 {
     svg(curves, |area| {
-        draw_latency(area, curves, across, [what, "latency"], label)
+        let mut chart = latency_axes(area, across, bounds(curves), [what, "latency"], label)?;
+        draw_curves(&mut chart, curves)
     })
 }
 
-/// The same into a part of an image, with the names of both axes.
-fn draw_latency<X>(
-    area: &DrawingArea<SVGBackend<'_>, Shift>,
-    curves: &[Curve],
+/// Draws the axes of such a chart into a part of an image, with their names.
+fn latency_axes<'a, 'b, X>(
+    area: &'a DrawingArea<SVGBackend<'b>, Shift>,
     across: X,
+    (low, high): (f64, f64),
     [what, measure]: [&str; 2],
     label: impl Fn(f64) -> String,
-) -> Result<(), String>
+) -> Result<LatencyChart<'a, 'b, X::CoordDescType>, String>
 where
     X: AsRangedCoord<Value = f64>,
     X::CoordDescType: ValueFormatter<f64>,
 {
-    let (low, high) = bounds(curves);
     let mut chart = ChartBuilder::on(area)
         .margin(12)
         .margin_right(44)
@@ -487,7 +490,7 @@ where
         .axis_desc_style((FONT, 14))
         .draw()
         .map_err(|error| error.to_string())?;
-    draw_curves(&mut chart, curves)
+    Ok(chart)
 }
 
 #[allow(clippy::cast_sign_loss, reason = "clamped to 3 to 12")]

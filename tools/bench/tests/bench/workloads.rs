@@ -242,7 +242,7 @@ fn curves_are_drawn_of_runs_at_fixed_rates_and_their_labels_stay_text() {
     let draw = || {
         std::fs::rename(node.path("out.json"), node.path("<a>.json")).unwrap();
         Command::new(HARNESS)
-            .arg("curves")
+            .args(["curves", "--title", "<b>"])
             .arg(node.path("<a>.json"))
             .output()
             .unwrap()
@@ -253,7 +253,7 @@ fn curves_are_drawn_of_runs_at_fixed_rates_and_their_labels_stay_text() {
     );
     let svg = String::from_utf8(draw().stdout).unwrap();
     assert!(
-        svg.starts_with("<svg") && svg.contains("&lt;a&gt;") && svg.contains("p99"),
+        svg.starts_with("<svg") && ["&lt;a&gt;", "&lt;b&gt;", "p99"].iter().all(|text| svg.contains(text)),
         "{svg}"
     );
     node.run_well("generation", "");
