@@ -1,6 +1,6 @@
 """Prints the Markdown tables of a script from the results that benches/rounds has collected.
 
-python3 benches/reports.py deployed|lost-writes|hit-ratios|cache-restarts|builds|callers RESULTS
+python3 benches/reports.py deployed|lost-writes|entries|hit-ratios|cache-restarts|builds|callers RESULTS
 """
 
 import sys
@@ -24,6 +24,9 @@ PEERS = {
 BUSY_PERCENT = 70
 # The stores of benches/callers.
 CALLERS = ("cache", "masters-tls")
+# The stores of benches/entries.
+HOLDERS = ("cache", "masters-plain", "memcached-plain")
+KEY_BYTES = 16
 
 
 def print_table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
@@ -82,6 +85,15 @@ def is_store_limit(result: Result) -> bool:
     return bool(result["saturated"] and (busy_percent(result) > 90 or run["valid"] and run["client_busy"] < 0.95))
 
 
+def highest_rate(store: list[Result]) -> str:
+    """The highest rate that most rounds sustained. It has a + if the load generator ended the curve, and not the store."""
+    rates = [rate for (rate,) in grouped(store, "rate") if sustained_cpu_us(store, rate)]
+    if not rates or len(grouped(store, "rate")) == 1:
+        return ""
+    ends = [rounds[-1] for rounds in grouped(store, "round").values()]
+    return f"{max(rates):,}" + ("+" if is_most([end for end in ends if not is_store_limit(end)], store) else "")
+
+
 def deployed_row(store: list[Result]) -> list[str]:
     first = store[0]
     floors_us = {"get": first["floor"]["round_trip_us"], "put": sum(first["floor"].values())}
@@ -97,7 +109,7 @@ def deployed_row(store: list[Result]) -> list[str]:
         else:
             saturated = [result for result in store if result["rate"] <= rate and is_store_limit(result)]
             row.append("saturated" if is_most(saturated, store) else "")
-    return row
+    return [*row, highest_rate(store)]
 
 
 def deployed_warnings(store: list[Result]) -> Iterable[str]:
@@ -116,18 +128,17 @@ def deployed_warnings(store: list[Result]) -> Iterable[str]:
     busy = median(map(busy_percent, first))
     if busy > BUSY_PERCENT:
         yield f"{where}: the servers used {busy:.0f} % of their CPU, so latency includes the wait for it"
-    ends = [rounds[-1] for rounds in grouped(store, "round").values() if len(rounds) > 1]
-    if is_most([end for end in ends if not is_store_limit(end)], store):
-        yield f"{where}: the curve ends at a limit of the load generator, so the store may take more"
 
 
 def deployed(results: list[Result]) -> None:
     stores = grouped(results, "bytes", "store")
     print_table(
         ["value", "store and client", "read: floor, ms", "p50, ms", "p99, ms", "write: floor, ms", "p50, ms", "p99, ms"]
-        + [f"CPU an operation at {CPU_RATES[0]} a second, µs", *(f"at {rate:,}, µs" for rate in CPU_RATES[1:])],
+        + [f"CPU an operation at {CPU_RATES[0]} a second, µs", *(f"at {rate:,}, µs" for rate in CPU_RATES[1:])]
+        + ["highest rate served"],
         map(deployed_row, stores.values()),
     )
+    print("\nA + marks a rate at which the load generator ended the curve, so the store may take more.")
     print("\nA ratio is the peer's figure over Generation's, so Generation is better above 1. It is bold if Generation")
     print("loses in every round, and has a ~ if the rounds disagree.\n")
     print_table(
@@ -154,6 +165,22 @@ def lost_writes(results: list[Result]) -> None:
             for (fault, name), rounds in grouped(results, "fault", "name").items()
         ),
     )
+
+
+def entries(results: list[Result]) -> None:
+    rows = []
+    for (limit_mib, value_bytes), runs in grouped(results, "limit_mib", "bytes").items():
+        stores = [grouped(runs, "store")[(name,)] for name in HOLDERS]
+        counts = [median(result["entries"] for result in store) for store in stores]
+        peaks_mib = [max(result["resident_kib"] for result in store) / 1024 for store in stores]
+        data_percent = 100 * counts[0] * (KEY_BYTES + value_bytes) / (limit_mib << 20)
+        rows.append(
+            [f"{limit_mib:,}", size(value_bytes)]
+            + [f"{count:,.0f} ({peak:,.0f} MiB)" for count, peak in zip(counts, peaks_mib, strict=True)]
+            + [f"{counts[0] / max(counts[1:]):.2f}", f"{data_percent:.0f}"]
+        )
+    headings = ["limit, MiB", "value", "entries of Generation", "of Valkey Cluster", "of memcached"]
+    print_table([*headings, "Generation over the better peer", "its keys and values, % of the limit"], rows)
 
 
 def hit_percent(result: Result) -> float:
@@ -217,6 +244,7 @@ def callers(results: list[Result]) -> None:
 REPORTS = {
     "deployed": deployed,
     "lost-writes": lost_writes,
+    "entries": entries,
     "hit-ratios": hit_ratios,
     "cache-restarts": cache_restarts,
     "builds": builds,
