@@ -191,11 +191,11 @@ impl Counters {
                     stats::encode_of_node("cache_fenced", context.has_lost_lease().into(), out);
                 }
                 stats::encode_of_node("differing_settings", context.agreement.differing(), out);
-                let admin = context.controller.as_ref().map(|controller| &controller.admin);
-                if admin.is_some_and(|admin| admin.is_declared()) {
+                let controller = context.controller.as_ref();
+                if controller.is_some_and(|controller| controller.admin.is_declared()) {
                     stats::encode_of_node("declared", 1, out);
                 }
-                if let Some(differ) = admin.and_then(|admin| admin.files_differ()) {
+                if let Some(differ) = controller.and_then(|controller| controller.admin.files_differ()) {
                     stats::encode_of_node("files_differ", differ.into(), out);
                 }
             }

@@ -1,4 +1,4 @@
-//! How a [cache](super::cache) follows the nodes that stop or die: which give up their replicas and their votes, how many members its
+//! How a [cache] follows the nodes that stop or die: which give up their replicas and their votes, how many members its
 //! controller has, and when a node is forgotten.
 //!
 //! A *forgotten* node is [gone](NodeState::Gone) like a decommissioned one, but its record [names no process](Node::is_forgotten), and it
