@@ -114,7 +114,7 @@ fn bursts_wait_and_leave_a_full_cache_its_entries() {
         // These evict for two values, and for the one that is arriving.
         ("the longest Redis writes", 64, &|| redis_writes(&cluster, 16, 8 * MIB)),
         ("the longest native writes", 64, &|| {
-            overwrite(&cluster.config(), (8, 2), 8, 8 << 20)
+            overwrite(&cluster.config(), (8, 2), 8, 8 << 20);
         }),
     ];
     for (name, most_evicted_mib, load) in loads {

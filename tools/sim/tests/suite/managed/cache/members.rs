@@ -62,9 +62,13 @@ pub(super) fn settle(sim: &mut Sim, at: usize, running: usize) {
 /// Stops nodes at once, and returns how long that took.
 pub(super) fn stop_all(sim: &mut Sim, nodes: &[usize]) -> Duration {
     let began = sim.now();
-    nodes.iter().for_each(|node| sim.stop(*node));
+    for node in nodes {
+        sim.stop(*node);
+    }
     sim.until(|sim| nodes.iter().all(|node| sim.has_stopped(*node)).then_some(()));
-    nodes.iter().for_each(|node| sim.kill(*node, Kill::Process));
+    for node in nodes {
+        sim.kill(*node, Kill::Process);
+    }
     sim.now() - began
 }
 
