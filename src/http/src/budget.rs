@@ -9,7 +9,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 
 use crate::error::ApiError;
-use crate::pipe::lock;
+use crate::mutex::lock;
 
 /// Bodies below this size are not counted, so that large transfers cannot starve them. The limits on connections and streams bound them.
 pub(crate) const SMALL_BYTES: usize = 4 << 10;

@@ -348,7 +348,8 @@ mod tests {
 
     use super::*;
     use crate::backend::{Backend, Credentials, FromCore, ToCore};
-    use crate::pipe::{Exchange, Mailbox, lock};
+    use crate::mutex::lock;
+    use crate::pipe::{Exchange, Mailbox};
 
     /// A node that answers with these statuses, one for each request.
     struct Scripted(Mailbox, Mutex<VecDeque<Status>>);

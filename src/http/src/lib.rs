@@ -25,6 +25,7 @@ mod error;
 mod guard;
 mod health;
 mod metrics;
+mod mutex;
 mod permits;
 mod pipe;
 mod pipes;

@@ -26,7 +26,7 @@ use self::node::ShardTotals;
 use crate::cached::Cached;
 use crate::error::ApiError;
 use crate::health::Health;
-use crate::pipe::lock;
+use crate::mutex::lock;
 use crate::state::AppState;
 use crate::trace::ExportCounters;
 

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use generation_proto::shares::{Holder, Shares};
 
-use crate::pipe::lock;
+use crate::mutex::lock;
 
 /// Spare permits of a listener. A connection that gets none is closed at once.
 const SPARE_PERMITS: usize = 64;

@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use bytes::{Bytes, BytesMut};
 use generation_proto::outage::Outage;
@@ -17,12 +17,8 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch}
 use crate::backend::{Backend, CONSUMED_STEP_BYTES, Closed, Credentials, FromCore, MAX_PENDING, ToCore};
 use crate::budget::NodeShare;
 use crate::error::ApiError;
+use crate::mutex::lock;
 use crate::routing::SharedRouting;
-
-/// Locks a mutex whose contents stay valid if a holder panics.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// A reply of the node.
 #[derive(Debug, Clone)]

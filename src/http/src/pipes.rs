@@ -8,7 +8,8 @@ use subtle::ConstantTimeEq as _;
 
 use crate::backend::Credentials;
 use crate::error::ApiError;
-use crate::pipe::{Exchange, Pipe, lock};
+use crate::mutex::lock;
+use crate::pipe::{Exchange, Pipe};
 use crate::proxies::Forwarded;
 
 /// Credentials whose pipes a connection keeps open. A proxy may send many.

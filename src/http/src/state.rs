@@ -21,8 +21,9 @@ use crate::budget::{Budget, Pool};
 use crate::caller::Caller;
 use crate::collector::Collector;
 use crate::error::ApiError;
+use crate::mutex::lock;
 use crate::permits::Tenant;
-use crate::pipe::{Exchange, Mailbox, Pipe, lock};
+use crate::pipe::{Exchange, Mailbox, Pipe};
 use crate::watchers::{Lease, Watchers};
 
 /// How long a copy of the cluster map is used while no reply shows that it is outdated.

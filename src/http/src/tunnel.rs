@@ -32,8 +32,9 @@ use crate::backend::{Closed, Credentials, Stream};
 use crate::budget::Charge;
 use crate::caller::Caller;
 use crate::connection::Peer;
+use crate::mutex::lock;
 use crate::permits::Tenant;
-use crate::pipe::{Exchange, Pipe, lock};
+use crate::pipe::{Exchange, Pipe};
 use crate::state::AppState;
 
 /// The first byte of a TLS handshake, with which no HTTP request begins.

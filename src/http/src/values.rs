@@ -8,7 +8,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 
 use crate::budget::{Budget, Charge};
-use crate::pipe::lock;
+use crate::mutex::lock;
 
 /// The length from which a value is shared.
 pub(crate) const LONG_BYTES: usize = 16 << 10;

@@ -10,7 +10,7 @@ use tokio::sync::Mutex;
 
 use crate::backend::Backend;
 use crate::error::ApiError;
-use crate::pipe::lock;
+use crate::mutex::lock;
 use crate::values::Values;
 
 /// Watches of a node.

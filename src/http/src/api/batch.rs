@@ -27,7 +27,7 @@ use super::row::{self, Key, Row};
 use crate::budget::Charge;
 use crate::caller::Caller;
 use crate::error::{ApiError, Outcome};
-use crate::pipe::lock;
+use crate::mutex::lock;
 use crate::state::{AppState, Routes};
 
 const MAX_OPERATIONS: usize = 1_000;

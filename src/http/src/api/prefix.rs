@@ -20,7 +20,7 @@ use super::idempotency::{self, IDEMPOTENCY_KEY, Keyed};
 use super::params::{DATABASE, Kind, PREFIX, PREFIX_B64, Param, Query, TIMEOUT};
 use crate::caller::Caller;
 use crate::error::{ApiError, Outcome};
-use crate::pipe::lock;
+use crate::mutex::lock;
 use crate::state::AppState;
 
 /// Entries that one step examines under an idempotency key, whose repetition must make the same steps.

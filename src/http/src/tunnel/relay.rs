@@ -21,7 +21,8 @@ use tokio::time::timeout;
 
 use crate::backend::Closed;
 use crate::caller::Caller;
-use crate::pipe::{Pipe, lock};
+use crate::mutex::lock;
+use crate::pipe::Pipe;
 use crate::state::{AppState, Routes};
 
 /// The sizes that are asked for the UDP socket's buffers. The kernel doubles them.

@@ -20,6 +20,9 @@ use super::records::{Config, Record, RecordKey, Shard, Suspension, SuspensionSta
 use super::step::Step;
 use super::view::Cluster;
 
+/// The key of the record of a [declared](super::declared) cache.
+pub(super) const DECLARATION_KEY: &[u8] = b"declared";
+
 /// The default of [`Config::replace_after_ms`] in a cache.
 pub const REPLACE_AFTER_MS: u64 = 1_000;
 
@@ -32,6 +35,11 @@ pub const MUST_EVICT: &str = "a cache may lose any entry, so it cannot protect e
 /// The length of a node's lease, if the cluster is a cache.
 pub fn lease(cluster: &Cluster) -> Option<Duration> {
     Some(Duration::from_millis(cluster.config()?.cache_lease_ms?.into()))
+}
+
+/// Whether the cluster is a [declared](super::declared) cache.
+pub(super) fn is_declared(cluster: &Cluster) -> bool {
+    cluster.raw_record(DECLARATION_KEY).is_some()
 }
 
 /// How long it takes until a lease has certainly ended. Its holder's clock may be a fifth slower.

@@ -24,8 +24,6 @@ use super::step::{Draft, Step};
 use super::view::Cluster;
 use super::{cache, databases, growth, placement};
 
-const KEY: &[u8] = b"declared";
-
 /// The most bootstrap nodes.
 pub const MAX_NODES: usize = 64;
 
@@ -103,12 +101,14 @@ fn defaults(shards: u16) -> Config {
 
 /// The version of the record; 0 unless the cluster is a declared cache.
 pub fn version(cluster: &Cluster) -> u64 {
-    cluster.raw_record(KEY).map_or(0, |(_, version)| version)
+    cluster
+        .raw_record(cache::DECLARATION_KEY)
+        .map_or(0, |(_, version)| version)
 }
 
 /// What the files last agreed on, if the cluster is a declared cache.
 pub fn files(cluster: &Cluster) -> Option<Files> {
-    let (value, _) = cluster.raw_record(KEY)?;
+    let (value, _) = cluster.raw_record(cache::DECLARATION_KEY)?;
     Files::decode(&mut Reader::new(value.strip_prefix(&[RECORD_VERSION])?))
 }
 
@@ -131,7 +131,7 @@ pub fn apply(draft: &mut Draft, new: &Files, unix_ms: u64) -> Result<(), String>
     let mut value = vec![RECORD_VERSION];
     new.encode(&mut value);
     draft.extend([Step {
-        key: KEY.to_vec(),
+        key: cache::DECLARATION_KEY.to_vec(),
         expected_version: version(draft.cluster()),
         value,
         text: "the nodes' files are in force".to_owned(),

@@ -139,7 +139,7 @@ pub(super) fn record(cluster: &Cluster, seen: &Observed) -> Option<Step> {
             .unwrap_or(u64::MAX);
         let budget = match next.get(&node.id) {
             // No command can lower a budget in a declared cache.
-            Some(&(budget, _)) if file > 0 && super::declared::version(cluster) > 0 => {
+            Some(&(budget, _)) if file > 0 && super::cache::is_declared(cluster) => {
                 if file == budget {
                     continue;
                 }

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use super::Gateway;
 use super::uploads::Uploads;
-use super::waiters::{Need, ReplyRoom, Waiters};
+use super::waiters::{Need, ReplyRoom, STALL_TIMEOUT, Waiters};
 use crate::rows::{COPIES, LEAST_ROOM_BYTES};
 use crate::scheduler::ConnectionId;
 
@@ -44,9 +44,6 @@ pub(super) const LONG_REPLY_BYTES: usize = 4 << 10;
 
 /// A connection with this many bytes of an incomplete command waits while the pool is empty.
 pub(super) const LONG_COMMAND_BYTES: usize = 32 << 10;
-
-/// For how long one waits before stalled connections are closed, and for how long those have made no progress.
-pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How soon waiting connections want another reading, and how often the connections are ranked.
 const RETRY: Duration = Duration::from_millis(5);

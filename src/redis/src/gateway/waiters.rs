@@ -9,10 +9,12 @@
 //! - A long reply does not pass a waiter, unless it is short or of an identity that holds little. Those have a room of their own.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use super::pressure::STALL_TIMEOUT;
 use crate::scheduler::ConnectionId;
+
+/// For how long one waits before stalled connections are closed, and for how long those have made no progress.
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The longest reply that does not wait behind longer ones.
 const SHORT_REPLY_BYTES: usize = 64 << 10;

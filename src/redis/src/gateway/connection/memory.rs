@@ -4,9 +4,10 @@ use std::time::Instant;
 
 use super::{Connection, Phase};
 use crate::gateway::intake::Intake;
-use crate::gateway::pressure::{LONG_COMMAND_BYTES, STALL_TIMEOUT};
+use crate::gateway::pressure::LONG_COMMAND_BYTES;
 use crate::gateway::shared::Shared;
 use crate::gateway::uploads::Upload;
+use crate::gateway::waiters::STALL_TIMEOUT;
 use crate::gateway::waiters::{Need, Waiter};
 
 /// A command that lacks no more than this goes on. It soon frees what it holds, and must not wait behind clients that have stalled.
