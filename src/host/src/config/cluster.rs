@@ -558,7 +558,7 @@ mod tests {
             ),
             (
                 "[cluster]\nadr = 1\n",
-                "node.toml:2: unknown key `adr` in [cluster]; valid keys are `id`, `zone`, `heartbeat`, `lease_reads`, `leaders_follow_clients`, `max_format`, `epoch`, `nodes`",
+                "node.toml:2: unknown key `adr` in [cluster]; valid keys are `id`, `zone`, `heartbeat`, `lease_reads`, `leaders_follow_clients`, `max_format`, `bootstrap_nodes`, `settings`, `epoch`, `nodes`",
             ),
             (
                 "addr = \"10.0.0.1:1\"\n",

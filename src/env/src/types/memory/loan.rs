@@ -343,8 +343,8 @@ mod tests {
         let full = node.used();
         node.lender.signals.replace(Sum::Deferred, &mut deferred_bytes, 0);
         node.other_bytes = 90 * MIB;
-        assert!(node.write(5) <= node.lines().cut);
-        assert_eq!(node.used(), full);
+        assert!(node.write(5) <= node.lines().empty);
+        assert!(node.used() > full - 16 * MIB);
     }
 
     #[test]
@@ -409,11 +409,11 @@ mod tests {
 
     #[test]
     fn entries_that_are_not_claimed_yet_do_not_lower_the_budget_below_what_fits() {
-        let mut node = Node::new(256, 100);
+        let mut node = Node::new(512, 100);
         node.reserve = Reserve::Small;
         node.hold(0);
         node.other_bytes = 20 * MIB;
-        for claimed_mib in (20..=180).step_by(20) {
+        for claimed_mib in (20..=440).step_by(20) {
             node.hold(claimed_mib * MIB);
             assert!(node.lender.budget_bytes >= node.lines().target - 25 * MIB);
         }

@@ -16,8 +16,8 @@ fn every_limit_refuses_clearly_and_recovers() {
     let mut cluster = Cluster::start(&["--durability", "memory", "--cores", "2", "--shards", "2"]);
     let path = cluster.data().join("node-1.toml");
     let limits = format!(
-        "[http]\nmax_connections = {MAX_CONNECTIONS}\nmax_body = \"6MiB\"\nbuffer = \"8MiB\"\nio_timeout = \"3s\"\n\
-         idle_timeout = \"4s\"\nhosts = [\"cache.test\"]\n"
+        "[http]\nmax_connections = {MAX_CONNECTIONS}\nmax_body = \"6MiB\"\nbuffer = \"8MiB\"\nio_timeout = \"5s\"\n\
+         idle_timeout = \"6s\"\nhosts = [\"cache.test\"]\n"
     );
     let config = fs::read_to_string(&path).unwrap().replace("[http]\n", &limits);
     fs::write(&path, config.replace("[memory]\n", "[memory]\npolicy = \"no-evict\"\n")).unwrap();
@@ -75,7 +75,7 @@ fn fill_buffer(api: &Api, stall: impl Fn(&mut Connection) -> io::Result<()>) -> 
     wait_until("the buffer to be full", || {
         stalled = None;
         wait_until("the buffer to be empty", || buffered_mib() < 1.0);
-        // The gauge is up to a second old. On a busy machine the stall can time out before it shows, and is repeated.
+        // The gauge is up to a second old, and the read waits 2 s for room. On a busy machine the stall can time out first, and is repeated.
         let shows = |_| {
             std::thread::sleep(Duration::from_millis(100));
             buffered_mib() > 3.0
