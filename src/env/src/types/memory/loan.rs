@@ -16,13 +16,11 @@ use std::time::{Duration, Instant};
 
 use super::lines::Lines;
 use super::signals::{LoanState, Sum};
+use super::unmapping::Unmapping;
 use super::{Claims, MemoryBound, MemoryProbe, PoolSignals, Reserve};
 
 /// The time for an eviction to show in the resident size. Sparse pages must be packed and returned first.
 const SETTLING: Duration = Duration::from_secs(1);
-
-/// The least time between two attempts to avoid a cut by unmapping the program, whose pages then have to be mapped again.
-const UNMAP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// For how long the headroom stays raised after work has lacked free memory.
 const RAISED_FOR: Duration = Duration::from_mins(1);
@@ -69,8 +67,7 @@ pub struct Lender {
     raised: Option<Raised>,
     /// The pages of the program that starting has used have been unmapped.
     has_unmapped: bool,
-    /// When the program was last unmapped in place of a cut.
-    unmapped_at: Option<Instant>,
+    unmapping: Unmapping,
 }
 
 impl Lender {
@@ -89,7 +86,7 @@ impl Lender {
             settling: None,
             raised: None,
             has_unmapped: false,
-            unmapped_at: None,
+            unmapping: Unmapping::default(),
         })
     }
 
@@ -105,15 +102,12 @@ impl Lender {
         let buffer_bytes = self.signals.sum(Sum::Buffers);
         let mut resident = self.probe.charged_bytes();
         let is_rearranging = self.claims.is_rearranging();
-        self.unmapped_at
-            .take_if(|at| is_rearranging || *at + UNMAP_INTERVAL <= now);
-        // Code that ran once, as in a split or a backup, can fill a small headroom. It goes before entries do.
-        let is_slightly_over = (lines.cut + 1..=lines.empty).contains(&lines.without_buffers(resident, buffer_bytes));
-        if reserve == Reserve::Small && is_slightly_over && !is_exact && !is_rearranging && self.unmapped_at.is_none() {
+        let is_over = lines.without_buffers(resident, buffer_bytes) > lines.cut;
+        let may_unmap = reserve == Reserve::Small && !is_exact && !is_rearranging;
+        if self.unmapping.observe(now, is_over && may_unmap) {
             (self.probe.unmap_program)();
-            self.unmapped_at = Some(now);
         }
-        let is_unmapping = self.unmapped_at.is_some_and(|at| now < at + SETTLING);
+        let is_unmapping = self.unmapping.is_pending(now);
         // The work that the headroom was raised for may use it without another cut.
         let cut_line = if is_demanded {
             lines.cut - (lines.target - target)
