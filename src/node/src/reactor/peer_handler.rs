@@ -93,7 +93,11 @@ impl PeerHandler {
         };
         let epoch = replica.config().machine.epoch;
         let machine = replica.machine();
-        machine.with_history(|history, applied| backfill::answer(history.as_ref(), epoch, applied, request))
+        // A watcher can list the keys again, but a shard that moves too late is lost.
+        let may_send = !self.shards.need_whole_link();
+        machine.with_history(|history, applied| {
+            backfill::answer(history.as_ref().filter(|_| may_send), epoch, applied, request)
+        })
     }
 
     /// Handles a request to the controller.

@@ -121,6 +121,9 @@ async fn send_until_cut(
     let (mut pace, mut has_warned, mut round_bytes) = (Pace::new(&hurries), false, 0);
     while let Some(sample) = sample(shared, outline) {
         let step = precopy.observe(sample);
+        if let Some(pacing) = shared.pacing.get().filter(|_| precopy.needs_whole_link()) {
+            pacing.needs_whole_link.set(true);
+        }
         if step == Step::Cut
             && let Some(image) = cut(shared)
         {

@@ -75,6 +75,11 @@ impl Shards {
         self.0.pacing.lost_at.set(lost_at);
     }
 
+    /// Whether the shards of a stopping cache could miss their deadline if anything else of size were sent.
+    pub fn need_whole_link(&self) -> bool {
+        self.0.pacing.needs_whole_link.get()
+    }
+
     /// Whether all nodes understand a request to catch up without pauses.
     fn may_hurry(&self) -> bool {
         self.0.recovery.may_hurry.get()

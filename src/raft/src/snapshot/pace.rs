@@ -43,6 +43,8 @@ pub(crate) struct Pacing {
     pub(crate) is_stopping: Cell<bool>,
     /// When it stops all the same, if that loses the only copies of its shards.
     pub(crate) lost_at: Cell<Option<Instant>>,
+    /// Whether a pre-copy has found that it could miss that time if it shared its link.
+    pub(crate) needs_whole_link: Cell<bool>,
 }
 
 impl Default for Pacing {
@@ -57,6 +59,7 @@ impl Default for Pacing {
             may_precopy: Cell::new(false),
             is_stopping: Cell::new(false),
             lost_at: Cell::new(None),
+            needs_whole_link: Cell::new(false),
         }
     }
 }

@@ -38,6 +38,9 @@ const EXCESS_BYTES_PER_SECOND: f64 = (2 << 20) as f64;
 /// What is sent after the last entry has been evicted: the chunks on their way, the few unsent entries and the log.
 const TAIL_BYTES: u64 = 2 * FEW_BYTES + LOG_BYTES;
 
+/// The part of the link that appends get beside a transfer in pages of 1 MiB, as a divisor.
+const SHARED_LINK_PART: u32 = 5;
+
 /// The time that a stop needs after the transfer, to promote the new replica and remove the old one.
 const HAND_OVER: Duration = Duration::from_secs(2);
 
@@ -130,7 +133,12 @@ impl Copying {
 
     /// Whether the deadline would pass if writers kept half of the link.
     fn is_late(&self) -> bool {
-        let needed = 2 * self.time_for(self.last.status.unsent_bytes + TAIL_BYTES);
+        self.is_late_with_part(2)
+    }
+
+    /// Whether the deadline would pass if the shard had only this part of the link, as a divisor.
+    fn is_late_with_part(&self, divisor: u32) -> bool {
+        let needed = divisor * self.time_for(self.last.status.unsent_bytes + TAIL_BYTES);
         self.time_left().is_some_and(|left| left < needed)
     }
 
@@ -232,6 +240,11 @@ impl Precopy {
             Phase::Copying(copying) => Some(copying.last.status.unsent_bytes),
             Phase::Cut { unsent_bytes, .. } => Some(*unsent_bytes),
         }
+    }
+
+    /// Whether the deadline leaves no time to share the link with another transfer.
+    pub(crate) fn needs_whole_link(&self) -> bool {
+        matches!(&*self.phase.borrow(), Phase::Copying(copying) if copying.is_late_with_part(SHARED_LINK_PART))
     }
 
     /// Whether it is to be sent without pauses, because it would otherwise have to slow writers.

@@ -148,6 +148,8 @@ fn a_survivor_that_has_freed_its_entries_for_a_snapshot_restarts_the_shard_from_
 
         assert_eq!(recover_all(&mut sim, &lanes), survivor);
         wait_for_recovery(&mut sim, lanes[0]);
+        // The connections have been idle for as long as the snapshot took to load.
+        let lanes: Vec<Lane> = (0..lanes.len()).map(|node| admin(&mut sim, node)).collect();
         assert!(read(&mut sim, &lanes, survivor, &key).is_some());
         assert_eq!(read(&mut sim, &lanes, survivor, &later).unwrap(), [7; 4_000]);
     });

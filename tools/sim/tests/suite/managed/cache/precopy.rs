@@ -163,7 +163,14 @@ fn a_stop_moves_a_shard_whose_writers_outrun_the_link() {
 
 #[test]
 fn a_stop_that_would_miss_its_deadline_evicts_the_unsent_entries_and_says_so() {
-    let mut cache = Busy::new(1, |setup| setup.node_limits.evacuation = Duration::from_secs(6));
+    for evacuation_ms in [5_500, 6_000, 6_500, 7_000] {
+        stop_late(Duration::from_millis(evacuation_ms));
+    }
+}
+
+/// The shard is watched, so its successor would also fetch its history.
+fn stop_late(evacuation: Duration) {
+    let mut cache = Busy::new(1, |setup| setup.node_limits.evacuation = evacuation);
     cache.fill();
     let (watcher, mut buffer) = (sibling(&mut cache.sim, cache.lanes[0]), BytesMut::new());
     let place = Place {
@@ -190,7 +197,7 @@ fn a_stop_that_would_miss_its_deadline_evicts_the_unsent_entries_and_says_so() {
         evictions += notices.filter(|notice| notice.kind == NoticeKind::Evict).count();
     }
     let kept = cache.count_kept();
-    assert!(kept > KEYS / 4 && kept < KEYS, "{kept}");
+    assert!(kept > KEYS / 4 && kept < KEYS, "{kept} after {evacuation:?}");
     assert!(evictions >= KEYS - kept, "{evictions} events, {kept} entries");
 }
 
