@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use generation_client::{Client, ClientConfig, ConnectError, Error, InDoubt, NotSent};
-use generation_health::survey::NOT_INITIALISED;
+use generation_health::survey::{NOT_INITIALISED, NOT_STARTED};
 
 use super::client_config::Selection;
 use super::{Exit, Failure, State, shell};
@@ -80,8 +80,12 @@ impl Connection {
         let until = tokio::time::Instant::now() + GRACE.min(self.timeout);
         while !is_in_cluster(&client) && client.map().await?.epoch == 0 {
             if tokio::time::Instant::now() >= until {
+                // A client may lack the permission to ask.
+                let mut answers = client.stats().await.into_iter().flat_map(|(_, stats)| stats);
+                let is_declared = answers.any(|stats| stats.get("node.declared").is_some());
+                let message = if is_declared { NOT_STARTED } else { NOT_INITIALISED };
                 client.close().await;
-                return Err(Failure::new(Exit::Unavailable, NOT_INITIALISED).with_code("not_initialised"));
+                return Err(Failure::new(Exit::Unavailable, message).with_code("not_initialised"));
             }
             tokio::time::sleep(GRACE / 10).await;
         }

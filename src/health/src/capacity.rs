@@ -40,7 +40,7 @@ pub fn text(capacity: &Capacity) -> String {
         .map(|advice| format!("note: {advice}\n"))
         .unwrap_or_default();
     format!(
-        "capacity: {usable} of entries, of {ideal} that the nodes' {budgets} could hold with their replicas\n{advice}"
+        "capacity: {usable} of entries, of {ideal} that the nodes' budgets of {budgets} could hold with their replicas\n{advice}"
     )
 }
 
@@ -52,8 +52,9 @@ pub(crate) fn loans_text(survey: &Survey) -> Option<String> {
         .filter_map(|node| survey.get(node, "node.memory_budget_bytes"));
     let lent = budgets.sum::<u64>().checked_sub(recorded).filter(|lent| *lent > 0)?;
     Some(format!(
-        "beyond those budgets, the nodes lend {} of free memory to the entries\n",
-        iec(lent)
+        "the nodes also lend {} of free memory to the entries, which gives budgets of {} in all\n",
+        iec(lent),
+        iec(recorded + lent)
     ))
 }
 

@@ -15,7 +15,7 @@ use crate::formats::Formats;
 use crate::hit_curve::HitCurve;
 use crate::memory::Memory;
 use crate::quotas::{self, FullQuota};
-use crate::survey::{Group, Health, Liveness, NOT_INITIALISED, Survey};
+use crate::survey::{Group, Health, Liveness, Survey};
 use crate::zones::Zones;
 use crate::{Schedules, redundancy, stops, warnings};
 
@@ -115,7 +115,7 @@ impl Status {
     /// A node that is in no cluster has lost no majority, and must not be told to recover one.
     fn problems(&self) -> Vec<String> {
         if self.map.epoch == 0 {
-            return vec![NOT_INITIALISED.to_owned()];
+            return vec![self.survey.not_initialised().to_owned()];
         }
         let reached = self.quotas.iter().filter(|quota| quota.is_reached).map(FullQuota::text);
         self.survey.problems(&self.shards).into_iter().chain(reached).collect()
@@ -326,7 +326,7 @@ impl Status {
             }
         }
         if map.epoch == 0 {
-            return format!("{text}PROBLEM: {NOT_INITIALISED}\n");
+            return format!("{text}PROBLEM: {}\n", self.survey.not_initialised());
         }
         // The log indexes of a cache follow the clock, so they are long.
         let indexes = views

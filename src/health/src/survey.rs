@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use generation_client::{Client, Error, NotSent};
+use generation_engine::format::{self, Feature};
 use generation_proto::map::{Map, NodeState, Replica, Shard};
 
 use self::partitions::Partitions;
@@ -43,6 +44,10 @@ pub(crate) const ASK_THE_OTHERS: &str = "the nodes that answer are a minority, a
 /// What to say of a node that belongs to no cluster.
 pub const NOT_INITIALISED: &str = "the cluster is not initialised, or this node has not joined it; start a new cluster with \
     `generation cluster init`, or add the node to an existing one with `generation cluster join`";
+
+/// The same for a node whose files declare a cache.
+pub const NOT_STARTED: &str = "this cache has not started: it bootstraps itself once every node of `cluster.bootstrap_nodes` runs, is \
+    empty and has the same files; the log of the first of them says what it waits for";
 
 /// A Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -449,7 +454,17 @@ impl Survey {
         let mut problems = Vec::new();
         let (hidden, missing): (Vec<u64>, Vec<u64>) = self.silent.iter().partition(|node| self.is_up(**node));
         if !missing.is_empty() {
-            problems.push(format!("no response from {}", nodes(missing.iter().copied())));
+            let format_of = |node| u8::try_from(self.get(node, "node.format").unwrap_or(0)).unwrap_or(u8::MAX);
+            let forgets = self.is_cache()
+                && self
+                    .nodes()
+                    .any(|node| format::supports(format_of(node), Feature::LiveMembers));
+            let outlook = if forgets {
+                "; after a planned stop this needs no action, because a cache forgets a node that stays down for five minutes"
+            } else {
+                ""
+            };
+            problems.push(format!("no response from {}{outlook}", nodes(missing.iter().copied())));
         }
         let is_unfit = |node: &u64| {
             self.nodes()
@@ -478,6 +493,15 @@ impl Survey {
             problems.push(self.majority_remedy(groups).to_owned());
         }
         problems
+    }
+
+    /// What to say if the nodes that answered belong to no cluster.
+    pub(crate) fn not_initialised(&self) -> &'static str {
+        if self.nodes().any(|node| self.get(node, "node.declared").is_some()) {
+            NOT_STARTED
+        } else {
+            NOT_INITIALISED
+        }
     }
 
     /// Whether the nodes that answered are part of a cache.

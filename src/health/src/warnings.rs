@@ -81,7 +81,8 @@ pub fn of_node(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
     }
     if get("node.files_differ").is_some() {
         warnings.push(
-            "its files declare other settings or another access policy than are in force; they apply once all nodes have the same files"
+            "its files are faulty, or declare other settings or another access policy than are in force, and its log says which; \
+             a change applies once all nodes have the same files"
                 .to_owned(),
         );
     }

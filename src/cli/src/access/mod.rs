@@ -193,18 +193,23 @@ struct Credential {
 }
 
 impl Credential {
-    /// The credential, and the node that its certificate names.
-    fn target(&self) -> Result<(edit::Target, Option<u64>), Failure> {
+    /// The credential, and the node that its certificate names. `cluster` is the name of the one that is changed, if that is known.
+    fn target(&self, cluster: Option<&str>) -> Result<(edit::Target, Option<u64>), Failure> {
         let of_file = |path: &PathBuf| {
             let failed = |problem: &dyn std::fmt::Display| Failure::usage(format!("{}: {problem}", path.display()));
             let pem = std::fs::read(path).map_err(|error| failed(&error))?;
-            let der =
-                CertificateDer::from_pem_slice(&without_byte_order_marks(&pem)).map_err(|error| failed(&error))?;
+            let der = CertificateDer::from_pem_slice(&without_byte_order_marks(&pem))
+                .map_err(|error| failed(&format!("it has no certificate in PEM ({error})")))?;
             let facts = facts(&der).ok_or_else(|| failed(&"it is not an X.509 certificate"))?;
             let identity = Identity::from_certificate(&der).map_err(|_| {
                 failed(&"it names no client, administrator or node; to end an authority, remove it from `tls.ca`")
             })?;
             note(&format!("{} is the certificate of {identity}", path.display()));
+            if let Some(cluster) = cluster.filter(|cluster| *cluster != identity.cluster) {
+                eprintln!(
+                    "warning: this changes cluster {cluster}, which never accepts that certificate; choose its own with --config"
+                );
+            }
             let node = match identity.role {
                 Role::Node(id) => Some(id),
                 Role::Client(_) | Role::Admin(_) => None,
@@ -310,13 +315,13 @@ async fn execute(store: &Store, args: &Args, json: bool) -> Result<Exit, Failure
             outcome
         }
         Command::Revoke { credential, force } => {
-            let (target, node) = credential.target()?;
+            let (target, node) = credential.target(store.cluster_name().await.as_deref())?;
             store
                 .change_guarded(guard(*force, node), |policy| edit::revoke(policy, &target))
                 .await?
         }
         Command::Reinstate(credential) => {
-            let (target, _) = credential.target()?;
+            let (target, _) = credential.target(None)?;
             store.change(|policy| edit::reinstate(policy, &target)).await?
         }
         Command::Apply { policy, dry_run, force } => {

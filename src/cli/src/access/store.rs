@@ -68,6 +68,13 @@ impl Store {
         }
     }
 
+    /// The name of the cluster, if one is changed and a node says it at once.
+    pub(super) async fn cluster_name(&self) -> Option<String> {
+        let Self::Cluster(client) = self else { return None };
+        let info = timeout(HEDGE_DELAY * 4, crate::cluster::describe(client)).await;
+        Some(info.ok()?.ok()?.cluster)
+    }
+
     pub(super) async fn whoami(&self) -> Result<Whoami, Failure> {
         match self {
             Self::Cluster(client) => ask(client, None, Verb::Whoami, &[]).await,

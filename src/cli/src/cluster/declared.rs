@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use generation_client::Client;
+use generation_health::survey::NOT_STARTED;
 use tokio::time::{Instant, sleep};
 
 use super::{Exit, Failure, Init, PAUSE, describe_node};
@@ -28,11 +29,7 @@ pub(super) async fn await_start(init: &Init, client: &Client, node: u64) -> Resu
             Ok(info) if info.records > 0 => return Ok(()),
             Err(failure) if failure.exit != Exit::Unavailable => return Err(failure),
             _ if Instant::now() < until => sleep(PAUSE).await,
-            _ => {
-                let message = "this cache has not started: it bootstraps itself once every node of `cluster.bootstrap_nodes` runs and \
-                               is empty; the log of the first of them says what it waits for";
-                return Err(Failure::new(Exit::Unavailable, message));
-            }
+            _ => return Err(Failure::new(Exit::Unavailable, NOT_STARTED)),
         }
     }
 }

@@ -28,6 +28,12 @@ pub(super) async fn form(init: &Init, preset: &Preset, globals: &Globals) -> Res
                 info.node
             );
             has_removed = true;
+        } else if seeds
+            .iter()
+            .any(|(_, _, known): &(_, _, NodeInfo)| (known.node, known.addr) == (info.node, info.addr))
+        {
+            // A name for several nodes leads to one that is also named by itself.
+            client.close().await;
         } else {
             seeds.push((addr, client, info));
         }
@@ -40,9 +46,10 @@ pub(super) async fn form(init: &Init, preset: &Preset, globals: &Globals) -> Res
     if seeds.is_empty() {
         return Err(Failure::usage("the client configuration has no `seeds`"));
     }
+    let count = seeds.len();
     let (_, mut client, mut first) = seeds.remove(member.unwrap_or(0));
     if member.is_none() {
-        client = init.bootstrap(client, config.seeds.len(), preset).await?;
+        client = init.bootstrap(client, count, preset).await?;
         first = describe_node(&client, Some(first.node)).await.map_err(unfinished)?;
     }
     let mut nodes = vec![first];

@@ -353,7 +353,7 @@ async fn get(
     } else if let Some(value) = reply.value() {
         out.value(value)?;
     } else {
-        not_found(key);
+        missed(key, &reply);
     }
     Ok(if reply.is_found() { Exit::Ok } else { Exit::NotFound })
 }
@@ -388,13 +388,25 @@ async fn mget(
         if json || reply.is_found() {
             list::print_entry(&Row::of_reply(key, &reply), json, out)?;
         } else {
-            not_found(key);
+            missed(key, &reply);
         }
     }
     match failed {
         Some(error) => Err(error.into()),
         None => Ok(Exit::Ok),
     }
+}
+
+/// Says why a read has found nothing.
+fn missed(key: &[u8], reply: &generation_client::GetReply) {
+    if !reply.is_failure_miss() {
+        return not_found(key);
+    }
+    let message = format!(
+        "not found: {}; its shard has failed, and its value may yet return",
+        escape(key)
+    );
+    Failure::new(Exit::NotFound, message).report(false);
 }
 
 /// Says that a key does not exist. In JSON `found` says it.

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use generation_client::{CollectionKind, GetReply, Meta};
+use generation_proto::outage::Outage;
 use serde::ser::SerializeMap as _;
 use serde::{Serialize, Serializer};
 
@@ -47,6 +48,9 @@ impl Serialize for Row<'_> {
         let mut map = serializer.serialize_map(None)?;
         put_bytes(&mut map, "key", "key_b64", self.key)?;
         map.serialize_entry("found", &self.found)?;
+        if !self.found && Outage::from_code(self.meta.consistency_code).is_some() {
+            map.serialize_entry("failure_miss", &true)?;
+        }
         if let Some(kind) = self.kind {
             map.serialize_entry("type", kind.name())?;
         }

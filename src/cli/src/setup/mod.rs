@@ -4,6 +4,7 @@
 //! the first file is written, and no existing file is replaced except that record and the clients' seeds.
 
 mod application;
+mod declared;
 mod host;
 mod listener_certificate;
 mod memory;
@@ -158,6 +159,7 @@ struct Node {
     is_cache: bool,
     /// The ids of `cluster.bootstrap_nodes`.
     bootstrap_nodes: Vec<u64>,
+    policy_file: Option<PathBuf>,
 }
 
 /// Runs `generation setup`.
@@ -183,7 +185,9 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         nodes[0].redis.as_ref(),
         nodes[0].is_cache,
     )?;
-    check_declared(&nodes[0], &record, &application)?;
+    declared::check(&nodes[0], &record, &application)?;
+    let policy = declared::policy(&nodes[0], &out)?;
+    let policy = policy.as_ref().map(|(name, text)| (*name, text.as_str(), 0o644));
     let own_certificate: Vec<_> = application
         .certificate
         .iter()
@@ -220,7 +224,10 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
             ("generation.service", UNIT, 0o644),
             ("install", INSTALL, 0o755),
         ];
-        write_directory(&node.directory(&out), &[&files[..], &own_certificate].concat())?;
+        write_directory(
+            &node.directory(&out),
+            &[&files[..], &own_certificate, policy.as_slice()].concat(),
+        )?;
     }
     let mut reseeded = Vec::new();
     if args.add {
@@ -456,23 +463,6 @@ fn plan(args: &Args, record: &mut Record) -> Result<Vec<Node>, Failure> {
     nodes.collect()
 }
 
-/// Refuses what a declared cache could never start with.
-fn check_declared(node: &Node, record: &Record, application: &Application<'_>) -> Result<(), Failure> {
-    let count = record.nodes.len() as u64;
-    if let Some(id) = node.bootstrap_nodes.iter().find(|id| **id > count) {
-        return Err(Failure::usage(format!(
-            "cluster.bootstrap_nodes: there is no node {id}; the nodes have the ids 1 to {count}"
-        )));
-    }
-    if !node.bootstrap_nodes.is_empty() && application.preset().password_sha256.is_some() {
-        return Err(Failure::usage(
-            "--password-file: with `cluster.bootstrap_nodes`, tokens come from `access.policy_file`; create one there with \
-             `generation access token create --file`",
-        ));
-    }
-    Ok(())
-}
-
 fn check_hosts(args: &Args, record: &Record) -> Result<(), Failure> {
     let (hosts, zones) = (&args.hosts, &args.zones);
     if !zones.is_empty() && zones.len() != hosts.len() {
@@ -575,6 +565,7 @@ fn plan_node(
         memory,
         is_cache: config.is_cache(),
         bootstrap_nodes: config.cluster.bootstrap_nodes.clone(),
+        policy_file: config.access.policy_file.clone(),
     })
 }
 
@@ -656,7 +647,8 @@ fn next_steps(out: &Path, nodes: &[Node], application: &Application<'_>, is_addi
             text,
             "2. The cache starts by itself once nodes {ids:?} run, and other nodes join it.\n\n   \
              generation status --config {admin}\n\n   \
-             Its tokens and revocations are those of `access.policy_file`, which `generation access --file FILE` edits."
+             Its tokens and revocations are those of `access.policy_file`, which `generation access --file FILE` edits.\n   \
+             Give every node the same file."
         );
         return text;
     }

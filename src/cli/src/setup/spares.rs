@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::{Node, Record};
+use super::{Node, Record, declared};
 use crate::shell::quoted;
 
 /// A warning if spare directories know only hosts that may be gone when they are used.
@@ -28,9 +28,17 @@ pub(super) fn advice(out: &Path, spares: &[Node]) -> String {
     } else {
         format!("{} to node-{} are", first.directory(out).display(), last.id)
     };
+    let file = match declared::policy_name(first) {
+        Some(name) => format!(
+            " --file {}",
+            quoted(first.directory(out).with_file_name("node-1").join(name))
+        ),
+        None if first.bootstrap_nodes.is_empty() => String::new(),
+        None => " --file POLICY_FILE".to_owned(),
+    };
     format!(
         "\n{directories} spare. Install each on at most one machine at a time, and its node joins by itself.\n\
-         Each gives access to all keys. If one leaks, revoke it:\n\n   generation access revoke --certificate {}\n",
+         Each gives access to all keys. If one leaks, revoke it:\n\n   generation access revoke --certificate {}{file}\n",
         quoted(first.directory(out).join("node.pem"))
     )
 }

@@ -295,7 +295,7 @@ pub enum ConnectError {
     #[error("{0}")]
     Config(String),
     /// A seed's name could not be resolved.
-    #[error("cannot resolve `{seed}` ({reason}): check the name, or give it as IP:PORT")]
+    #[error("cannot resolve `{seed}` ({reason}): check the name and its port, or give it as IP:PORT")]
     Resolve {
         /// The seed as configured.
         seed: String,

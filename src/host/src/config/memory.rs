@@ -206,7 +206,11 @@ impl Config {
         if limit < least {
             return wrong(
                 "memory.limit",
-                format!("must be at least {} MiB for {what}", least.div_ceil(MIB)),
+                format!(
+                    "must be at least {} MiB for {what}, and is {} MiB",
+                    least.div_ceil(MIB),
+                    limit / MIB
+                ),
             );
         }
         Ok(())

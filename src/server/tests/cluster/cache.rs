@@ -165,6 +165,11 @@ fn a_declared_cache_starts_again_without_its_directories_and_follows_its_policy_
     // A script that initialises any cluster waits for this one, although it reaches a node before the cache has started.
     std::thread::scope(|scope| {
         wait_until("node 1", || site.output("stats").status.success());
+        for line in ["status", "kv get a"] {
+            let output = site.output(line);
+            let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+            assert!(said.contains("bootstraps itself"), "{line}: {said}");
+        }
         let init = scope.spawn(|| site.run("cluster init --timeout 1m"));
         std::thread::sleep(Duration::from_secs(1));
         nodes.push(serve(&site, 3));
@@ -197,6 +202,54 @@ fn a_declared_cache_starts_again_without_its_directories_and_follows_its_policy_
         .site
         .run("access role set writer --grant write --file policy.toml");
     wait_until("the new policy", || cache.site.run("access export").contains("writer"));
+}
+
+#[test]
+fn the_directories_of_a_declared_cache_have_its_policy_file() {
+    let site = Site::in_directory(scratch_directory(), "prod/admin/client.toml");
+    let printed = site.run(
+        "setup --cluster prod --as-cache --set cluster.bootstrap_nodes=1,2 --set access.policy_file=policy.toml --spare 1 db1 db2",
+    );
+    let advised = printed
+        .lines()
+        .find_map(|line| line.trim().strip_prefix("generation access revoke "));
+    site.run(&format!("access revoke {}", advised.unwrap()));
+    site.run("setup --cluster prod --add --spare 1");
+    let [first, second, added] = [1, 2, 4].map(|id| site.read(&format!("prod/node-{id}/policy.toml")));
+    assert!(first == added && first != second);
+}
+
+#[test]
+fn a_seed_that_leads_to_a_named_node_is_no_further_node_and_a_failure_miss_is_marked() {
+    let (site, hosts) = (
+        Site::in_directory(scratch_directory(), "prod/admin/client.toml"),
+        hosts::<3>(),
+    );
+    site.run(&format!(
+        "setup --cluster prod --as-cache --no-redis --memory 64MiB --set data_dir=data --set cores=1 --set pin=false {}",
+        hosts.join(" ")
+    ));
+    let config = site.read("prod/admin/client.toml");
+    let repeated = config.replace("seeds = [", &format!("seeds = [{:?}, ", hosts[1]));
+    assert_ne!(config, repeated);
+    fs::write(site.path("prod/admin/client.toml"), repeated).unwrap();
+    let nodes = (1..=3).map(|id| serve(&site, id)).collect();
+    let printed = site.run("cluster init --join-seeds --wait 2m --timeout 1m");
+    assert!(printed.contains("has 3 nodes and 6 shards"), "{printed}");
+
+    let mut cache = Cache { nodes, site };
+    cache.settle();
+    cache.site.run("setup --cluster other db1");
+    let revoked = cache.site.output("access revoke --certificate other/node-1/node.pem");
+    assert!(String::from_utf8(revoked.stderr).unwrap().contains("never accepts"));
+    // Without a majority no shard is recreated, so the misses last.
+    cache.nodes[1..].iter_mut().for_each(Process::kill);
+    let keys = (0..20).map(|key| key.to_string()).collect::<Vec<_>>().join(" ");
+    wait_until("a failure miss", || {
+        let [text, json] = ["", "--json"].map(|form| cache.site.output(&format!("kv mget {keys} {form}")));
+        String::from_utf8_lossy(&text.stderr).contains("may yet return")
+            && String::from_utf8_lossy(&json.stdout).contains(r#""found":false,"failure_miss":true"#)
+    });
 }
 
 #[test]

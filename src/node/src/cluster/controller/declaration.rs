@@ -41,7 +41,7 @@ const PROPOSAL_LIFETIME: Duration = Duration::from_secs(4);
 
 /// Why a setting or the policy is not changed online.
 pub(super) const CHANGE_REFUSED: &str = "this cache takes its settings and its access policy from the nodes' files: change \
-     `cluster.settings`, the key of that name, or `access.policy_file` on every node";
+     `cluster.settings`, the key of that name, or `access.policy_file` on every node; `generation access --file` edits that";
 
 /// Why a node is not removed online.
 pub(super) const REMOVAL_REFUSED: &str = "this cache takes its revocations from the nodes' files, and would forget a removal: stop the \
