@@ -6,7 +6,6 @@ mod lines;
 mod loan;
 mod pool;
 mod signals;
-mod unmapping;
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -474,6 +474,15 @@ impl Pipeline {
         (self.parked_live, self.request_bytes) = (0, 0);
     }
 
+    /// Frees the buffers that hold no reply.
+    pub(super) fn free_empty_buffers(&mut self) {
+        for buffer in [&mut self.parked, &mut self.output] {
+            if buffer.is_empty() {
+                *buffer = Vec::new();
+            }
+        }
+    }
+
     /// Frees the memory that an idle connection does not need.
     pub(super) fn shrink(&mut self) {
         self.entries.shrink_to(4);

@@ -280,7 +280,8 @@ impl Gateway {
         let tolerated = memory.tolerated_bytes.max(admitted + LEAST_BYTES / 2);
         self.resume_waiters(ReplyRoom {
             common: room,
-            preferred: admitted.midpoint(tolerated).saturating_sub(self.buffered),
+            // Replies take up to twice what they count.
+            preferred: (admitted + (tolerated - admitted) / 4).saturating_sub(self.buffered),
             overdraft: if self.buffered <= LEAST_BYTES {
                 usize::MAX
             } else {

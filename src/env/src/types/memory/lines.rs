@@ -41,6 +41,8 @@ pub(super) struct Lines {
     /// A cache evicts if its memory without the buffers is above this.
     pub(super) cut: u64,
     pub(super) empty: u64,
+    /// What takes the place of `cut` and `empty` for the entries of a cache while a split or a move holds memory that it will return.
+    pub(super) rearranging: u64,
     pub(super) overdrawn: u64,
 }
 
@@ -68,6 +70,12 @@ impl Lines {
             target,
             cut: target + headroom_bytes / cut_share,
             empty,
+            rearranging: empty
+                + if reserve == Reserve::Small {
+                    reserve_bytes / 3
+                } else {
+                    0
+                },
             overdrawn: empty + reserve_bytes / 2,
         }
     }

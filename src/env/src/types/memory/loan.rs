@@ -16,11 +16,13 @@ use std::time::{Duration, Instant};
 
 use super::lines::Lines;
 use super::signals::{LoanState, Sum};
-use super::unmapping::Unmapping;
 use super::{Claims, MemoryBound, MemoryProbe, PoolSignals, Reserve};
 
 /// The time for an eviction to show in the resident size. Sparse pages must be packed and returned first.
 const SETTLING: Duration = Duration::from_secs(1);
+
+/// For how long after they have grown the entries are cut back to the target. By then the buffers of their writes hide nothing.
+const TRIMMED_FOR: Duration = Duration::from_secs(2);
 
 /// For how long the headroom stays raised after work has lacked free memory.
 const RAISED_FOR: Duration = Duration::from_mins(1);
@@ -65,9 +67,10 @@ pub struct Lender {
     /// The cut whose memory may not have been returned yet.
     settling: Option<Cut>,
     raised: Option<Raised>,
-    /// The pages of the program that starting has used have been unmapped.
+    /// The pages of the program have been unmapped, which happens once.
     has_unmapped: bool,
-    unmapping: Unmapping,
+    /// When the entries last grew by a step or more.
+    grown_at: Option<Instant>,
 }
 
 impl Lender {
@@ -86,7 +89,7 @@ impl Lender {
             settling: None,
             raised: None,
             has_unmapped: false,
-            unmapping: Unmapping::default(),
+            grown_at: None,
         })
     }
 
@@ -102,19 +105,22 @@ impl Lender {
         let buffer_bytes = self.signals.sum(Sum::Buffers);
         let mut resident = self.probe.charged_bytes();
         let is_rearranging = self.claims.is_rearranging();
-        let is_over = lines.without_buffers(resident, buffer_bytes) > lines.cut;
-        let may_unmap = reserve == Reserve::Small && !is_exact && !is_rearranging;
-        if self.unmapping.observe(now, is_over && may_unmap) {
-            (self.probe.unmap_program)();
-        }
-        let is_unmapping = self.unmapping.is_pending(now);
-        // The work that the headroom was raised for may use it without another cut.
-        let cut_line = if is_demanded {
-            lines.cut - (lines.target - target)
-        } else if is_rearranging || is_unmapping {
-            lines.empty
+        let used_bytes = self.claims.total_bytes();
+        let grown_bytes = used_bytes.saturating_sub(std::mem::replace(&mut self.used_bytes, used_bytes));
+        let step_bytes = self.limit_bytes / STEP_SHARE;
+        self.grown_at = (grown_bytes >= step_bytes).then_some(now).or(self.grown_at);
+        self.grown_at.take_if(|at| *at + TRIMMED_FOR <= now);
+        // The size above which the loan is cut, and the one that the cut aims at.
+        let (cut_line, aim) = if is_demanded {
+            // The work that the headroom was raised for may use it without another cut.
+            (lines.cut - (lines.target - target), target)
+        } else if is_rearranging {
+            (lines.rearranging, lines.empty - (lines.target - target))
+        } else if reserve == Reserve::Small && self.grown_at.is_some() {
+            // Fast writes overshoot, and would leave the node with a part of its small headroom for good.
+            (lines.cut.min(lines.target + step_bytes), target)
         } else {
-            lines.cut
+            (lines.cut, target)
         };
         let excess = |resident| {
             let unbuffered = lines.without_buffers(resident, buffer_bytes);
@@ -124,14 +130,12 @@ impl Lender {
             } else {
                 unbuffered
             };
-            (held > cut_line).then(|| held - target)
+            (held > cut_line).then(|| held - aim)
         };
         if !is_exact && excess(resident).is_some() {
             (self.probe.release)();
             resident = self.probe.charged_bytes();
         }
-        let used_bytes = self.claims.total_bytes();
-        let grown_bytes = used_bytes.saturating_sub(std::mem::replace(&mut self.used_bytes, used_bytes));
         // By then the node has started and joined, with code that it will not need again.
         if !is_exact && used_bytes > lines.target / 8 && !std::mem::replace(&mut self.has_unmapped, true) {
             (self.probe.unmap_program)();
@@ -145,7 +149,7 @@ impl Lender {
             cut.used_bytes = cut.used_bytes.max(used_bytes);
             let fitting = cut.used_bytes.saturating_sub(excess_bytes);
             (self.budget_bytes, self.peak_bytes) = (self.budget_bytes.min(fitting).max(self.base_bytes), 0);
-        } else if self.settling.is_none() && !is_unmapping {
+        } else if self.settling.is_none() {
             // Claims lag by up to a tick. Only the small reserve comes with a gate that stops writes if this assumes too much.
             let unclaimed_bytes = if reserve == Reserve::Small { grown_bytes } else { 0 };
             let free_bytes = target.saturating_sub(resident + self.signals.sum(Sum::Deferred));
@@ -161,6 +165,7 @@ impl Lender {
                 reserve
             },
             has_loan,
+            is_rearranging,
             is_reclaiming: self.settling.is_some_and(|cut| used_bytes < cut.used_bytes),
         });
         self.budget_bytes - self.base_bytes
@@ -218,8 +223,6 @@ mod tests {
 
     thread_local! {
         static RESIDENT: Cell<u64> = const { Cell::new(0) };
-        /// The pages of the program that are mapped and no longer used.
-        static UNUSED_CODE: Cell<u64> = const { Cell::new(0) };
     }
 
     /// A node of one core, whose process takes 25 MiB beside its entries.
@@ -249,10 +252,10 @@ mod tests {
                 ..MemoryBound::default()
             };
             let probe = MemoryProbe {
-                resident_bytes: || RESIDENT.get() + UNUSED_CODE.get(),
+                resident_bytes: || RESIDENT.get(),
                 socket_bytes: || 0,
                 release: || (),
-                unmap_program: || UNUSED_CODE.set(0),
+                unmap_program: || (),
             };
             let claims = Claims::default();
             Self {
@@ -342,19 +345,28 @@ mod tests {
     }
 
     #[test]
-    fn unused_code_goes_before_entries_do() {
+    fn entries_that_have_overshot_go_back_to_the_target() {
+        let mut node = Node::new(512, 100);
+        node.reserve = Reserve::Small;
+        node.hold(0);
+        node.hold(node.lines().target - 22 * MIB);
+        assert!(RESIDENT.get() < node.lines().cut);
+        node.write(5);
+        assert!(RESIDENT.get() <= node.lines().target);
+    }
+
+    #[test]
+    fn a_split_may_use_a_part_of_the_reserve_and_evicts_only_for_the_rest() {
         let mut node = Node::new(512, 100);
         node.reserve = Reserve::Small;
         node.write(20);
-        let full = node.used();
-        UNUSED_CODE.set(7 * MIB);
-        node.hold(full);
-        assert!(node.lender.budget_bytes >= full);
-        node.write(20);
-        assert_eq!((node.used(), UNUSED_CODE.get()), (full, 0));
-        node.other_bytes = 7 * MIB;
-        node.write(2);
-        assert!(node.used() < full - 5 * MIB);
+        let (full, _split) = (node.used(), node.lender.claims.begin_rearrangement());
+        node.other_bytes = 14 * MIB;
+        node.write(5);
+        assert_eq!(node.used(), full);
+        node.other_bytes = 19 * MIB;
+        node.write(5);
+        assert!((full - 9 * MIB..full - 4 * MIB).contains(&node.used()));
     }
 
     #[test]

@@ -276,12 +276,15 @@ impl Pool {
             // The reserve does not cover what arrives until a cut of the loan has freed memory.
             let left = lines.overdrawn.saturating_sub(unbuffered) / cores;
             lasting_bytes = lasting_bytes.min(usize::try_from(left).unwrap_or(usize::MAX));
-            writes = if unbuffered
-                > if resident > lines.overdrawn {
-                    lines.cut
-                } else {
-                    empty_at
-                } {
+            // Writes wait only for a cut that will come.
+            let most_bytes = if loan.is_rearranging {
+                lines.rearranging
+            } else if resident > lines.overdrawn {
+                lines.cut
+            } else {
+                empty_at
+            };
+            writes = if unbuffered > most_bytes {
                 WriteRoom::Exhausted
             } else {
                 WriteRoom::Free(lines.overdrawn.saturating_sub(resident) / cores)
@@ -403,6 +406,7 @@ mod tests {
             pool.signals.set_loan_state(LoanState {
                 reserve: Reserve::Small,
                 has_loan,
+                is_rearranging: false,
                 is_reclaiming: false,
             });
             PROCESS.set((resident_bytes / MIB, 0));

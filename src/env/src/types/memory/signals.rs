@@ -18,6 +18,7 @@ struct Signals {
     demand_bytes: AtomicU64,
     has_small_reserve: AtomicBool,
     has_loan: AtomicBool,
+    is_rearranging: AtomicBool,
     is_reclaiming: AtomicBool,
 }
 
@@ -36,6 +37,8 @@ pub(super) struct LoanState {
     pub(super) reserve: Reserve,
     /// The entries have a loan, so a cut can free memory.
     pub(super) has_loan: bool,
+    /// A split or a move holds memory, for which the loan is not cut.
+    pub(super) is_rearranging: bool,
     /// The loan has just been cut, and the memory of the evicted entries is needed.
     pub(super) is_reclaiming: bool,
 }
@@ -54,6 +57,7 @@ impl PoolSignals {
         LoanState {
             reserve: self.reserve(),
             has_loan: self.0.has_loan.load(Relaxed),
+            is_rearranging: self.0.is_rearranging.load(Relaxed),
             is_reclaiming: self.0.is_reclaiming.load(Relaxed),
         }
     }
@@ -61,6 +65,7 @@ impl PoolSignals {
     pub(super) fn set_loan_state(&self, state: LoanState) {
         self.0.has_small_reserve.store(state.reserve == Reserve::Small, Relaxed);
         self.0.has_loan.store(state.has_loan, Relaxed);
+        self.0.is_rearranging.store(state.is_rearranging, Relaxed);
         self.0.is_reclaiming.store(state.is_reclaiming, Relaxed);
     }
 

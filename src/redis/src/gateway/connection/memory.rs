@@ -17,10 +17,11 @@ impl Connection {
     /// Stops reading a long command, unless it is this connection's turn.
     #[cold]
     pub(super) fn pace_upload(&mut self, shared: &mut Shared) {
+        // The buffers that connections keep between commands are not counted.
         if self.input.is_empty() {
-            // The buffers that connections keep between commands are not counted.
             self.input.shrink();
         }
+        self.pipeline.free_empty_buffers();
         self.queue_upload(shared);
         if !shared.pressure.is_short() || self.awaits_grant {
             return;

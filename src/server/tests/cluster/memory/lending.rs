@@ -72,7 +72,7 @@ fn a_cache_fills_its_free_memory_and_gives_it_back_to_a_long_command_and_to_a_bu
         .output()
         .unwrap();
     assert!(
-        String::from_utf8_lossy(&status.stdout).contains("the nodes lend"),
+        String::from_utf8_lossy(&status.stdout).contains("the nodes also lend"),
         "{status:?}"
     );
 
