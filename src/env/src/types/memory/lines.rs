@@ -25,6 +25,9 @@ const SMALL_CORE_BYTES: (u64, u64) = (16 * MIB, 24 * MIB);
 /// They are never less than this share.
 const LEAST_SMALL_SHARE: u64 = 48;
 
+/// What entries leave beside a small headroom for the code that a first status or split maps. Otherwise that would evict.
+const CODE_BYTES: u64 = 2 * MIB;
+
 /// How much of its limit a node keeps from its entries and its clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reserve {
@@ -67,7 +70,7 @@ impl Lines {
         let empty = limit_bytes - reserve_bytes;
         let target = empty.saturating_sub(headroom_bytes);
         Self {
-            target,
+            target: target.saturating_sub(if reserve == Reserve::Small { CODE_BYTES } else { 0 }),
             cut: target + headroom_bytes / cut_share,
             empty,
             rearranging: empty

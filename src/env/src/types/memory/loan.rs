@@ -356,15 +356,26 @@ mod tests {
     }
 
     #[test]
+    fn the_code_of_a_first_status_evicts_nothing() {
+        let mut node = Node::new(256, 100);
+        node.reserve = Reserve::Small;
+        node.write(20);
+        let full = node.used();
+        node.other_bytes = 4 * MIB;
+        node.write(5);
+        assert_eq!(node.used(), full);
+    }
+
+    #[test]
     fn a_split_may_use_a_part_of_the_reserve_and_evicts_only_for_the_rest() {
         let mut node = Node::new(512, 100);
         node.reserve = Reserve::Small;
         node.write(20);
         let (full, _split) = (node.used(), node.lender.claims.begin_rearrangement());
-        node.other_bytes = 14 * MIB;
+        node.other_bytes = 16 * MIB;
         node.write(5);
         assert_eq!(node.used(), full);
-        node.other_bytes = 19 * MIB;
+        node.other_bytes = 21 * MIB;
         node.write(5);
         assert!((full - 9 * MIB..full - 4 * MIB).contains(&node.used()));
     }
