@@ -18,9 +18,13 @@ const CORE_RESERVE_BYTES: u64 = 24 * MIB;
 /// The least headroom for each core beside the full reserve.
 const CORE_HEADROOM_BYTES: u64 = 16 * MIB;
 
-/// The small reserve and its headroom together are this share of the limit, as a divisor, within these bounds for each core.
-const SMALL_SHARE: u64 = 14;
-const SMALL_CORE_BYTES: (u64, u64) = (16 * MIB, 24 * MIB);
+/// The small reserve and its headroom together, for the first core. Bursts on all listeners at once need the upper bound. A small node
+/// cannot afford that, and gets an eighth of its limit less [`SMALL_ALLOWANCE_BYTES`].
+const SMALL_BYTES: (u64, u64) = (16 * MIB, 48 * MIB);
+const SMALL_ALLOWANCE_BYTES: u64 = 14 * MIB;
+
+/// The same for each further core.
+const SMALL_CORE_BYTES: u64 = 24 * MIB;
 
 /// They are never less than this share.
 const LEAST_SMALL_SHARE: u64 = 48;
@@ -61,8 +65,8 @@ impl Lines {
                 2,
             ),
             Reserve::Small => {
-                let by_cores =
-                    (limit_bytes / SMALL_SHARE).clamp(cores * SMALL_CORE_BYTES.0, cores * SMALL_CORE_BYTES.1);
+                let first = (limit_bytes / 8).saturating_sub(SMALL_ALLOWANCE_BYTES);
+                let by_cores = first.clamp(SMALL_BYTES.0, SMALL_BYTES.1) + (cores - 1) * SMALL_CORE_BYTES;
                 let half = by_cores.max(limit_bytes / LEAST_SMALL_SHARE) / 2;
                 (half.min(limit_bytes / 4), half, 3)
             }

@@ -372,12 +372,12 @@ mod tests {
         node.reserve = Reserve::Small;
         node.write(20);
         let (full, _split) = (node.used(), node.lender.claims.begin_rearrangement());
-        node.other_bytes = 16 * MIB;
+        node.other_bytes = 32 * MIB;
         node.write(5);
         assert_eq!(node.used(), full);
-        node.other_bytes = 21 * MIB;
+        node.other_bytes = 37 * MIB;
         node.write(5);
-        assert!((full - 9 * MIB..full - 4 * MIB).contains(&node.used()));
+        assert!((full - 13 * MIB..full - 8 * MIB).contains(&node.used()));
     }
 
     #[test]
