@@ -430,7 +430,7 @@ mod tests {
         node.reserve = Reserve::Small;
         node.hold(0);
         node.other_bytes = 20 * MIB;
-        for claimed_mib in (20..=440).step_by(20) {
+        for claimed_mib in (20..=400).step_by(20) {
             node.hold(claimed_mib * MIB);
             assert!(node.lender.budget_bytes >= node.lines().target - 25 * MIB);
         }

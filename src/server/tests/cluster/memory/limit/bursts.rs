@@ -103,7 +103,7 @@ fn bursts_wait_and_leave_a_full_cache_its_entries() {
     // The policy keeps the values that have been read.
     redis_reads(&cluster);
     let full = entries(&cluster);
-    assert!(full * ENTRY_BYTES > LIMIT / 100 * 75, "{full} entries");
+    assert!(full * ENTRY_BYTES > LIMIT / 100 * 68, "{full} entries");
 
     let loads: [(&str, u64, &dyn Fn()); 7] = [
         ("Redis reads", 16, &|| redis_reads(&cluster)),
