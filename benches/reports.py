@@ -86,7 +86,7 @@ def is_store_limit(result: Result) -> bool:
 
 
 def highest_rate(store: list[Result]) -> str:
-    """The highest rate that most rounds sustained. It has a + if the load generator ended the curve, and not the store."""
+    """The highest rate that most rounds sustained, with a + if the load generator ended the curve."""
     rates = [rate for (rate,) in grouped(store, "rate") if sustained_cpu_us(store, rate)]
     if not rates or len(grouped(store, "rate")) == 1:
         return ""
