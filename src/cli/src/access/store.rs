@@ -12,6 +12,7 @@ use generation_access::{Explanation, Kind, Policy, Question, Subject};
 use generation_client::{Client, Error, Rejected};
 use generation_host::policy_file;
 use generation_proto::access::Verb;
+use generation_proto::cluster::{self, NodeInfo};
 use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 
@@ -71,8 +72,8 @@ impl Store {
     /// The name of the cluster, if one is changed and a node says it at once.
     pub(super) async fn cluster_name(&self) -> Option<String> {
         let Self::Cluster(client) = self else { return None };
-        let info = timeout(HEDGE_DELAY * 4, crate::cluster::describe(client)).await;
-        Some(info.ok()?.ok()?.cluster)
+        let body = timeout(HEDGE_DELAY * 4, client.ask_cluster(None, cluster::Verb::Describe, &[])).await;
+        Some(NodeInfo::decode(&body.ok()?.ok()?)?.cluster)
     }
 
     pub(super) async fn whoami(&self) -> Result<Whoami, Failure> {
