@@ -493,7 +493,7 @@ impl Config {
         }
         let advertise = self.advertise.clone().unwrap_or(self.listen.into());
         let is_listed_by_name = self.cluster.nodes.iter().any(|member| member.addr.name().is_some());
-        if advertise.is_wildcard() && (self.advertise.is_some() || !is_listed_by_name) {
+        if advertise.is_wildcard() && !self.detects_address() && (self.advertise.is_some() || !is_listed_by_name) {
             return wrong(
                 "advertise",
                 format!(

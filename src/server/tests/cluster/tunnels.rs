@@ -113,6 +113,9 @@ fn one_forwarded_port_reaches_the_whole_cluster_through_failures() {
 
         let mut watch = client.watch("w:").start().await.unwrap();
         write_and_watch(&client, &mut watch, "whole").await;
+        // Followers retain changes only once they have heard of the watch. Its position must be past that when a leader dies.
+        sleep(Duration::from_secs(2)).await;
+        write_and_watch(&client, &mut watch, "retained").await;
         let cluster = beside(cluster, |cluster| cluster.kill(&[2])).await;
         write_and_watch(&client, &mut watch, "failover").await;
         let cluster = beside(cluster, |cluster| {
