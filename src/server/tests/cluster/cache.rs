@@ -163,18 +163,20 @@ fn a_declared_cache_starts_again_without_its_directories_and_follows_its_policy_
     ));
     let mut nodes: Vec<_> = (1..=2).map(|id| serve(&site, id)).collect();
     // A script that initialises any cluster waits for this one, although it reaches a node before the cache has started.
-    std::thread::scope(|scope| {
-        wait_until("node 1", || site.output("stats").status.success());
-        for line in ["status", "kv get a"] {
-            let output = site.output(line);
-            let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-            assert!(said.contains("bootstraps itself"), "{line}: {said}");
-        }
-        let init = scope.spawn(|| site.run("cluster init --timeout 1m"));
-        std::thread::sleep(Duration::from_secs(1));
-        nodes.push(serve(&site, 3));
-        init.join().unwrap();
-    });
+    wait_until("node 1", || site.output("stats").status.success());
+    for line in ["status", "kv get a"] {
+        let output = site.output(line);
+        let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(said.contains("bootstraps itself"), "{line}: {said}");
+    }
+    let mut init = site.command("cluster init --shards 6 --timeout 1m");
+    init.stderr(fs::File::create(site.path("init.log")).unwrap());
+    let mut init = init.stdout(std::process::Stdio::null()).spawn().unwrap();
+    // It warns of the option just before it waits.
+    wait_until("init to wait", || site.read("init.log").contains("are ignored"));
+    nodes.push(serve(&site, 3));
+    let status = init.wait().unwrap();
+    assert!(status.success(), "{}", site.read("init.log"));
     let mut cache = Cache { nodes, site };
     cache.settle();
     let first = cache.write_all("first");
