@@ -1,5 +1,6 @@
 //! One replica alone: snapshots, restarts, failures.
 
+mod division;
 mod guards;
 mod promises;
 mod records;
