@@ -227,6 +227,12 @@ fn a_cluster_of_format_9_keeps_its_batches_moved_keys_and_lease_settings_through
     assert_eq!([2, 3].map(|number| &databases[number]["lease"]), ["on", "off"]);
 }
 
+#[test]
+fn a_cluster_of_format_10_keeps_the_shards_of_its_splits_through_its_upgrade() {
+    let site = answers_through_its_upgrade(10);
+    assert_eq!(output(&site, "cluster config get shards").trim(), "shards 7");
+}
+
 /// Returns the site, on which all nodes run with the newest format.
 fn answers_through_its_upgrade(format: u8) -> Site {
     let mut site = answers_as_its_release_did(format);

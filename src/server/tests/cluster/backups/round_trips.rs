@@ -233,6 +233,17 @@ fn a_backup_of_a65165f8_is_restored_with_its_moved_keys_and_lease_settings() {
     assert_eq!([2, 3].map(|number| &databases[number]["lease"]), ["on", "off"]);
 }
 
+#[test]
+fn a_backup_of_6de0db51_is_restored_from_the_shards_of_its_splits() {
+    let cluster = Cluster::start(&["--shards", "2"]);
+    run(
+        &cluster,
+        &format!("backup restore {DATA}/backup-6de0db51 --timeout 60s"),
+    );
+    assert!(entries(&cluster) == entries_of_fixture(10));
+    assert_replies(&cluster, "format-10");
+}
+
 /// The cluster must answer the queries of a fixture as the release that wrote it did.
 fn assert_replies(cluster: &Cluster, directory: &str) {
     let fixture = |name: &str| fs::read_to_string(format!("{DATA}/{directory}/{name}")).unwrap();
