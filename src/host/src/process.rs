@@ -21,12 +21,21 @@ pub(crate) fn clock() -> fn() -> [Duration; 2] {
 
 /// The resident size of this process; 0 if the system does not say. It takes one system call, also when no more files can be opened.
 pub fn resident_bytes() -> u64 {
+    statm_bytes(1)
+}
+
+/// The part of the resident size that files back, which is the program and its libraries; 0 if the system does not say.
+pub fn program_bytes() -> u64 {
+    statm_bytes(2)
+}
+
+fn statm_bytes(column: usize) -> u64 {
     static SIZES: LazyLock<Option<File>> = LazyLock::new(|| File::open("/proc/self/statm").ok());
     static PAGE_BYTES: LazyLock<u64> = LazyLock::new(|| page_bytes().unwrap_or(4 << 10));
     let mut text = [0; 128];
     let len = SIZES.as_ref().and_then(|file| file.read_at(&mut text, 0).ok());
     let sizes = len.and_then(|len| str::from_utf8(&text[..len]).ok());
-    let pages = sizes.and_then(|sizes| sizes.split(' ').nth(1)?.parse::<u64>().ok());
+    let pages = sizes.and_then(|sizes| sizes.split(' ').nth(column)?.parse::<u64>().ok());
     pages.unwrap_or(0) * *PAGE_BYTES
 }
 

@@ -759,6 +759,7 @@ fn node_limits(config: &Config, cores: u16) -> NodeLimits {
         memory_bound: memory_bound(config, cores),
         memory_probe: Some(MemoryProbe {
             resident_bytes: generation_host::process::resident_bytes,
+            program_bytes: generation_host::process::program_bytes,
             socket_bytes: crate::net::buffers::held_bytes,
             release: crate::memory_thread::release,
             unmap_program: crate::memory_thread::unmap_program,

@@ -98,10 +98,7 @@ impl Service {
         pool.note_demand(self.budgets.write_gate.take_demand());
         self.packer.set_tight(room.is_reclaiming);
         self.watches.follow_pool(&room, caps);
-        self.procedures.follow_pool(&room);
-        if self.procedures.runner().take_shortage() {
-            pool.note_shortage();
-        }
+        self.procedures.follow_pool(&room, pool);
         if let Some(forwarder) = &mut self.forwarder {
             forwarder.follow_pool(&room);
         }
@@ -125,6 +122,7 @@ mod tests {
             possible_bytes: 0,
             writes: WriteRoom::Unchecked,
             is_reclaiming: false,
+            is_critical: false,
         }
     }
 

@@ -51,7 +51,7 @@ use generation_engine::mutants::{Mutant, active};
 use generation_engine::session::SessionWrite;
 use generation_engine::{Claimant, Need};
 use generation_env::types::config::NodeLimits;
-use generation_env::types::memory::Room;
+use generation_env::types::memory::{Pool, Room};
 use generation_env::types::origin::Origin;
 use generation_env::types::time::ShardTime;
 use generation_proto::procedure::ProcedureReply;
@@ -201,11 +201,16 @@ impl Procedures {
     }
 
     /// Follows a reading of the pool. Only a long procedure has the time to take much of it.
-    pub(super) fn follow_pool(&mut self, room: &Room) {
+    pub(super) fn follow_pool(&mut self, room: &Room, pool: &mut Pool) {
         self.queue_limit_bytes = room.admits(self.queued.get().1, 4 << 20, NodeLimits::QUEUED_PROCEDURE_BYTES);
         self.runner.set_free_bytes(room.node_bytes);
         for long in self.queues.values_mut().filter_map(|queue| queue.long.as_mut()) {
-            long.memory_guard.follow_pool(room);
+            if long.memory_guard.follow_pool(room) {
+                pool.note_shortage();
+            }
+        }
+        if self.runner.take_shortage() {
+            pool.note_shortage();
         }
     }
 

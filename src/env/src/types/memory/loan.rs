@@ -9,7 +9,8 @@
 //!
 //! # Invariants
 //! - The loan is never negative, so the entries always have the configured budget.
-//! - Requests and replies evict nothing. Only work that waits for a stated amount of memory does, once and by that amount.
+//! - Below the critical line, requests and replies evict nothing. Only work that waits for a stated amount of memory does, once and by that
+//!   amount.
 //! - Until the cut line is passed, the budget covers all entries, so a measurement alone evicts nothing.
 
 use std::time::{Duration, Instant};
@@ -71,6 +72,8 @@ pub struct Lender {
     has_unmapped: bool,
     /// When the entries last grew by a step or more.
     grown_at: Option<Instant>,
+    /// The resident part of the program when the entries last grew or were cut.
+    program_bytes: u64,
 }
 
 impl Lender {
@@ -90,6 +93,7 @@ impl Lender {
             raised: None,
             has_unmapped: false,
             grown_at: None,
+            program_bytes: 0,
         })
     }
 
@@ -119,6 +123,8 @@ impl Lender {
         } else if reserve == Reserve::Small && self.grown_at.is_some() {
             // Fast writes overshoot, and would leave the node with a part of its small headroom for good.
             (lines.cut.min(lines.target + step_bytes), target)
+        } else if resident > lines.cut {
+            (lines.cut + self.late_code_bytes(&lines), target)
         } else {
             (lines.cut, target)
         };
@@ -130,7 +136,9 @@ impl Lender {
             } else {
                 unbuffered
             };
-            (held > cut_line).then(|| held - aim)
+            (held > cut_line)
+                .then(|| held - aim)
+                .max(lines.critical_excess(resident, buffer_bytes))
         };
         if !is_exact && excess(resident).is_some() {
             (self.probe.release)();
@@ -155,6 +163,9 @@ impl Lender {
             let free_bytes = target.saturating_sub(resident + self.signals.sum(Sum::Deferred));
             self.cover(used_bytes, unclaimed_bytes, free_bytes, self.limit_bytes - lines.target);
         }
+        if !is_rearranging && (self.grown_at.is_some() || self.settling.is_some()) {
+            self.program_bytes = (self.probe.program_bytes)();
+        }
         // A pool whose reserve grew before the entries have made room would be overdrawn, and close connections.
         let has_loan = self.budget_bytes > self.base_bytes;
         let is_making_room = reserve == Reserve::Full && resident > lines.empty && used_bytes > self.base_bytes;
@@ -166,9 +177,17 @@ impl Lender {
             },
             has_loan,
             is_rearranging,
-            is_reclaiming: self.settling.is_some_and(|cut| used_bytes < cut.used_bytes),
+            is_reclaiming: (is_rearranging && resident > target)
+                || self.settling.is_some_and(|cut| used_bytes < cut.used_bytes),
         });
         self.budget_bytes - self.base_bytes
+    }
+
+    /// The code that has been mapped since the entries took the free memory, as by a first status or split. It evicts nothing, as long as it
+    /// leaves buffers some headroom: the kernel can drop its pages, and does so before it ends a process.
+    fn late_code_bytes(&self, lines: &Lines) -> u64 {
+        let mapped_bytes = (self.probe.program_bytes)().saturating_sub(self.program_bytes);
+        mapped_bytes.min((lines.empty - lines.cut) / 2)
     }
 
     /// Raises the headroom if work has lacked memory since the last call, and returns whether it has. For work of unknown size the
@@ -223,6 +242,7 @@ mod tests {
 
     thread_local! {
         static RESIDENT: Cell<u64> = const { Cell::new(0) };
+        static PROGRAM: Cell<u64> = const { Cell::new(0) };
     }
 
     /// A node of one core, whose process takes 25 MiB beside its entries.
@@ -253,6 +273,7 @@ mod tests {
             };
             let probe = MemoryProbe {
                 resident_bytes: || RESIDENT.get(),
+                program_bytes: || PROGRAM.get(),
                 socket_bytes: || 0,
                 release: || (),
                 unmap_program: || (),
@@ -356,14 +377,18 @@ mod tests {
     }
 
     #[test]
-    fn the_code_of_a_first_status_evicts_nothing() {
-        let mut node = Node::new(256, 100);
-        node.reserve = Reserve::Small;
-        node.write(20);
-        let full = node.used();
-        node.other_bytes = 4 * MIB;
-        node.write(5);
-        assert_eq!(node.used(), full);
+    fn the_code_of_a_first_status_evicts_nothing_unlike_as_much_other_memory() {
+        for (code_bytes, evicts) in [(7 * MIB, false), (0, true)] {
+            let mut node = Node::new(256, 100);
+            node.reserve = Reserve::Small;
+            PROGRAM.set(10 * MIB);
+            node.write(20);
+            let full = node.used();
+            node.other_bytes = 7 * MIB;
+            PROGRAM.set(10 * MIB + code_bytes);
+            node.write(5);
+            assert_eq!(node.used() < full, evicts);
+        }
     }
 
     #[test]
@@ -375,6 +400,7 @@ mod tests {
         node.other_bytes = 32 * MIB;
         node.write(5);
         assert_eq!(node.used(), full);
+        assert!(node.lender.signals.loan_state().is_reclaiming);
         node.other_bytes = 37 * MIB;
         node.write(5);
         assert!((full - 13 * MIB..full - 8 * MIB).contains(&node.used()));
@@ -394,6 +420,24 @@ mod tests {
             node.write(10);
             assert_eq!(node.used(), full);
         }
+    }
+
+    #[test]
+    fn buffers_that_endanger_the_limit_evict_but_cannot_empty_the_cache() {
+        let mut node = Node::new(512, 100);
+        node.reserve = Reserve::Small;
+        node.write(20);
+        let (full, lines, mut published) = (node.used(), node.lines(), 0);
+        let mut take_all = |node: &mut Node| {
+            node.other_bytes += lines.critical + MIB - RESIDENT.get();
+            let signals = &node.lender.signals;
+            signals.replace(Sum::Buffers, &mut published, node.other_bytes);
+            node.write(2);
+        };
+        take_all(&mut node);
+        assert!(RESIDENT.get() <= lines.empty && node.used() >= full - 21 * MIB);
+        (0..20).for_each(|_| take_all(&mut node));
+        assert!(node.used() >= full - 48 * MIB);
     }
 
     #[test]

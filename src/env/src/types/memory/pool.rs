@@ -48,6 +48,8 @@ const PEAK_INTERVAL: Duration = Duration::from_millis(500);
 pub struct MemoryProbe {
     /// The resident size of the process, in bytes; 0 if the system does not say.
     pub resident_bytes: fn() -> u64,
+    /// The part of that which is the program's code and constants, in bytes.
+    pub program_bytes: fn() -> u64,
     /// The kernel's buffers of the process's sockets, in bytes.
     pub socket_bytes: fn() -> u64,
     /// Has the allocator return to the system what the calling thread has freed.
@@ -121,8 +123,10 @@ pub struct Room {
     pub possible_bytes: usize,
     /// The core's room for writes.
     pub writes: WriteRoom,
-    /// A cache has just evicted for lack of memory, so the holes between its entries are to be returned.
+    /// A cache lacks memory, so the holes between its entries are to be returned.
     pub is_reclaiming: bool,
+    /// A cache is about to pass its limit, and has yet to evict for that.
+    pub is_critical: bool,
 }
 
 impl Room {
@@ -238,7 +242,9 @@ impl Pool {
             resident = self.probe.charged_bytes();
         }
         let (peak, part) = (self.buffers.update(buffer_bytes, now), &mut self.published_buffer_bytes);
-        let unbuffered = lines.without_buffers(resident, self.signals.replace(Sum::Buffers, part, peak));
+        let all_buffer_bytes = self.signals.replace(Sum::Buffers, part, peak);
+        let unbuffered = lines.without_buffers(resident, all_buffer_bytes);
+        let is_critical = loan.has_loan && lines.critical_excess(resident, all_buffer_bytes).is_some();
         if unbuffered > lines.overdrawn {
             self.signals.note_shortage();
         }
@@ -284,7 +290,7 @@ impl Pool {
             } else {
                 empty_at
             };
-            writes = if unbuffered > most_bytes {
+            writes = if unbuffered > most_bytes || is_critical {
                 WriteRoom::Exhausted
             } else {
                 WriteRoom::Free(lines.overdrawn.saturating_sub(resident) / cores)
@@ -298,6 +304,7 @@ impl Pool {
             possible_bytes: self.possible_bytes,
             writes,
             is_reclaiming: loan.is_reclaiming,
+            is_critical,
         }
     }
 
@@ -331,6 +338,7 @@ mod tests {
     fn pools<const CORES: usize>() -> ([Pool; CORES], Instant) {
         let probe = MemoryProbe {
             resident_bytes: || PROCESS.get().0 * MIB,
+            program_bytes: || 0,
             socket_bytes: || 0,
             release: || PROCESS.set((PROCESS.get().0 - PROCESS.get().1, 0)),
             unmap_program: || (),
@@ -418,6 +426,7 @@ mod tests {
         assert_eq!(writes(true, lines.target, 0), (free, false));
         assert_eq!(writes(true, lines.empty + MIB, 0), (WriteRoom::Exhausted, false));
         assert_eq!(writes(true, over, 15), (WriteRoom::Free(0), false));
+        assert_eq!(writes(true, lines.critical + MIB, 40), (WriteRoom::Exhausted, false));
         assert_eq!(writes(true, over, 0), (WriteRoom::Exhausted, true));
         assert_eq!(writes(false, over, 0).0, WriteRoom::Unchecked);
     }

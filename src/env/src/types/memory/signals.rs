@@ -39,7 +39,7 @@ pub(super) struct LoanState {
     pub(super) has_loan: bool,
     /// A split or a move holds memory, for which the loan is not cut.
     pub(super) is_rearranging: bool,
-    /// The loan has just been cut, and the memory of the evicted entries is needed.
+    /// The memory is needed that a cut of the loan, or a split or a move, has left between the entries.
     pub(super) is_reclaiming: bool,
 }
 

@@ -13,6 +13,10 @@ const VALUE_BYTES: usize = 4_000;
 
 /// A cache whose nodes have nothing but `memory.limit`, which is [`LIMIT`].
 pub(super) fn limited_cache(nodes: usize) -> Cluster {
+    cache_limited_to(nodes, LIMIT)
+}
+
+pub(super) fn cache_limited_to(nodes: usize, limit: u64) -> Cluster {
     let mut cluster = Cluster::start(&[
         "--nodes",
         &nodes.to_string(),
@@ -25,11 +29,11 @@ pub(super) fn limited_cache(nodes: usize) -> Cluster {
     for id in 1..=nodes {
         let path = cluster.data().join(format!("node-{id}.toml"));
         let (text, budget) = (fs::read_to_string(&path).unwrap(), format!("budget = {}", 16 * MIB));
-        fs::write(path, text.replace(&budget, &format!("limit = {LIMIT}"))).unwrap();
+        fs::write(path, text.replace(&budget, &format!("limit = {limit}"))).unwrap();
         cluster.restart_well(id);
     }
     for id in 1..=nodes as u64 {
-        wait_until("a loan", || stat(&cluster, id, "node.memory_budget_bytes") > LIMIT / 2);
+        wait_until("a loan", || stat(&cluster, id, "node.memory_budget_bytes") > limit / 2);
     }
     cluster
 }

@@ -11,7 +11,7 @@ use std::{fs, thread};
 
 use redis::RedisResult;
 
-use super::lending::{LIMIT, client, limited_cache, stat};
+use super::lending::{LIMIT, cache_limited_to, client, stat};
 use super::{MIB, frozen_readers, number, overwrite, static_cluster, status_bytes};
 use crate::processes::{Cluster, Serving, wait_until};
 
@@ -164,10 +164,20 @@ fn a_full_node_stays_within_its_limit_under_all_pressure_and_through_a_resync_an
 #[test]
 #[ignore = "it needs both cores for minutes; `tests/run memory` runs it"]
 fn a_cache_that_has_lent_its_free_memory_stays_within_its_limit_under_all_pressure_and_through_a_move() {
+    cache_stays_within(LIMIT);
+}
+
+#[test]
+#[ignore = "it needs both cores for minutes; `tests/run memory` runs it"]
+fn a_cache_with_the_smallest_reserve_stays_within_its_limit_under_all_pressure_and_through_a_move() {
+    cache_stays_within(256 * MIB);
+}
+
+fn cache_stays_within(limit: u64) {
     let files = generation_host::preflight::raise_open_files();
-    let mut cluster = limited_cache(3);
+    let mut cluster = cache_limited_to(3, limit);
     let (written, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));
-    let (goes_on, all_bytes) = (|| !is_over.load(Ordering::Relaxed), 3 * LIMIT as usize);
+    let (goes_on, all_bytes) = (|| !is_over.load(Ordering::Relaxed), 3 * limit as usize);
     let write_more = |bytes: usize| {
         for _ in 0..8 {
             let goal = written.load(Ordering::Relaxed) + bytes / 8;
@@ -180,7 +190,7 @@ fn a_cache_that_has_lent_its_free_memory_stays_within_its_limit_under_all_pressu
         scope.spawn(|| drift(&cluster, &written, all_bytes, goes_on));
         write_more(all_bytes);
         let resident = status_bytes(cluster.pid(1), "VmRSS:");
-        assert!(resident > LIMIT / 100 * 70, "{} MiB", resident / MIB);
+        assert!(resident > limit / 100 * 70, "{} MiB", resident / MIB);
         overwrite(&cluster.config(), (4, 24), 24, MIB as usize);
 
         let idle: Vec<_> = (0..3_000.min(files / 4)).map(|_| careless(&cluster, b"")).collect();
@@ -200,5 +210,5 @@ fn a_cache_that_has_lent_its_free_memory_stays_within_its_limit_under_all_pressu
     });
     peaks.extend((1..=3).map(|id| peak(&cluster, id)));
     eprintln!("peaks of {peaks:?} MiB in a cache");
-    assert!(peaks.iter().all(|peak| peak * MIB <= LIMIT), "{peaks:?}");
+    assert!(peaks.iter().all(|peak| peak * MIB <= limit), "{peaks:?}");
 }

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
+use std::time::{Duration, Instant};
 
 use redis::Connection;
 use serde_json::Value;
@@ -92,20 +93,30 @@ fn a_drain_under_writes_keeps_the_entries_that_fit_and_can_stop_says_which_do_no
 fn a_split_of_a_full_cache_evicts_nothing() {
     let cluster = limited_cache(1);
     let written = fill(&cluster, 0, LIMIT) * BATCH;
-    let (mut before, mut unchanged) = (written, 0);
+    // Entries that have overshot their target are cut back for 2 s, and a cut takes another second.
+    let (mut before, mut changed_at) = (written, Instant::now());
     wait_until("the loan to settle", || {
         let now = count(&cluster);
-        unchanged = if std::mem::replace(&mut before, now) == now {
-            unchanged + 1
-        } else {
-            0
-        };
-        unchanged >= 40
+        if std::mem::replace(&mut before, now) != now {
+            changed_at = Instant::now();
+        }
+        changed_at.elapsed() > Duration::from_secs(3)
     });
     assert!(before < written, "the cache is not full");
     let shards = cluster.status()["shards"].as_array().unwrap().len();
-    administer(&cluster, &format!("cluster split --to {} --wait 2m", 2 * shards));
-    let after = count(&cluster);
-    assert!(after >= before - before / 200, "{after} of {before}");
+    let mut least = before;
+    thread::scope(|scope| {
+        let split = scope.spawn(|| administer(&cluster, &format!("cluster split --to {} --wait 2m", 2 * shards)));
+        while !split.is_finished() {
+            least = least.min(count(&cluster));
+        }
+    });
+    // A split may use a part of the reserve for 5 s after its end.
+    let ended_at = Instant::now();
+    wait_until("the reserve to be returned", || {
+        least = least.min(count(&cluster));
+        ended_at.elapsed() > Duration::from_secs(7)
+    });
+    assert!(least >= before - before / 200, "{least} of {before}");
     assert_within_limit(&cluster, 1);
 }

@@ -52,7 +52,8 @@ fn redis_reads(cluster: &Cluster) {
                 pipeline.get(format!("key-{}", (number + offset) % KEYS));
             }
             let values = client(cluster, 1).and_then(|mut connection| pipeline.query::<Vec<Vec<u8>>>(&mut connection));
-            values.is_ok_and(|values| values.iter().all(|value| value.len() as u64 == MIB))
+            let lens = values.map(|values| values.iter().map(|value| value.len() as u64).collect::<Vec<_>>());
+            lens.inspect(|lens| assert_eq!(*lens, [MIB; 4])).is_ok()
         });
     });
 }
@@ -99,8 +100,13 @@ fn bursts_wait_and_leave_a_full_cache_its_entries() {
     let native_writes =
         |writers, len_bytes: u64| overwrite(&cluster.config(), (writers, KEYS), 2 * KEYS, len_bytes as usize);
     fill(&cluster);
-    native_writes(1, MIB);
-    // The policy keeps the values that have been read.
+    // A full cache evicts a new long value soon, unless that has been read three times.
+    let (mut connection, value) = (client(&cluster, 1).unwrap(), vec![7_u8; MIB as usize]);
+    for key in (0..KEYS).map(|number| format!("key-{number}")) {
+        let mut pipeline = redis::pipe();
+        pipeline.set(&key, &value).get(&key).get(&key).get(&key);
+        wait_until("a long value to be stored", || pipeline.exec(&mut connection).is_ok());
+    }
     redis_reads(&cluster);
     let full = entries(&cluster);
     assert!(full * ENTRY_BYTES > LIMIT / 100 * 68, "{full} entries");

@@ -53,6 +53,7 @@ fn large_bound() -> MemoryBound {
 /// It leaves a node with [`large_bound`] no memory to prepare a child.
 fn full_probe() -> MemoryProbe {
     MemoryProbe {
+        program_bytes: || 0,
         socket_bytes: || 0,
         resident_bytes: || large_bound().spare_until_bytes(0, Reserve::Full),
         release: || (),
