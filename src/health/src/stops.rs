@@ -122,7 +122,7 @@ impl StopCheck {
     pub fn eviction(&self, nodes: &[u64]) -> Option<Removal> {
         let records = self.records.as_ref().filter(|_| self.moves_shards())?;
         let (mut seen, mut absent) = (Observed::default(), nodes.to_vec());
-        for node in self.survey.nodes() {
+        for node in records.nodes().map(|node| node.id) {
             match self.survey.get(node, "node.memory_budget_bytes") {
                 Some(bytes) if self.exclusion(node).is_none() => {
                     seen.nodes.entry(node).or_default().limit_bytes = bytes;

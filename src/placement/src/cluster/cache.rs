@@ -282,6 +282,21 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_node_that_is_down_has_no_room_for_the_entries_of_one_that_is_removed() {
+        let (cluster, mut seen) = settled(Some(2_000));
+        let owner = cluster.shard(0).unwrap().targets[0];
+        seen.shards.get_mut(&0).unwrap().bytes = 1_000;
+        let others: Vec<u64> = seen.nodes.keys().copied().filter(|id| *id != owner).collect();
+        let (last, down) = others.split_last().unwrap();
+        seen.nodes.get_mut(last).unwrap().limit_bytes = 400;
+        for id in down {
+            seen.nodes.insert(*id, NodeSeen::default());
+        }
+        let removal = crate::cluster::preflight::removal(&cluster, &seen, owner).unwrap();
+        assert_eq!(removal.stored_bytes - removal.evicted_bytes, 400);
+    }
+
     /// A cache of format 11 whose shard 0 is suspended, and that shard's dead owner.
     fn suspended() -> (Cluster, Observed, u64) {
         let (mut cluster, mut seen) = settled(Some(2_000));

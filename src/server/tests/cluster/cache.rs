@@ -122,6 +122,24 @@ fn holds(directory: &Path, text: &[u8]) -> bool {
 }
 
 #[test]
+fn can_stop_counts_no_room_on_a_node_that_has_stopped() {
+    let mut cache = Cache::start("");
+    cache.settle();
+    cache.site.run("cluster config set memory_budget 16MiB");
+    cache.node(3).stop(Signal::TERM);
+    // They fit two nodes, and not one.
+    let value = "v".repeat(15_000);
+    for round in 0..7 {
+        cache.for_each_key(async |client, key| client.put(format!("{key}-{round}"), &value).await.ok());
+    }
+    wait_until("an estimate of what node 1 has no room for", || {
+        let output = cache.site.output("cluster can-stop 2 --json");
+        let verdict: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        verdict["evicted_bytes"].as_u64() > Some(2 << 20)
+    });
+}
+
+#[test]
 fn a_spare_directory_joins_by_itself_unless_it_is_revoked() {
     let mut cache = Cache::start("");
     cache.write_all("kept");

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use super::{Refusal, config, member};
 use crate::budget::{Graph, Topology};
-use crate::cluster::memory;
 use crate::cluster::observed::Observed;
 use crate::cluster::placement::{Layout, Successors, with, without};
 use crate::cluster::records::Node;
 use crate::cluster::view::Cluster;
+use crate::cluster::{cache, memory};
 
 /// An estimate of what removing a node does to the data. Sizes count each shard once.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -25,7 +25,10 @@ pub struct Removal {
 /// If entries that cannot be evicted would not fit.
 pub fn removal(cluster: &Cluster, seen: &Observed, node: u64) -> Result<Removal, Refusal> {
     member(cluster, node)?;
-    removal_with(cluster, seen, node, &[])
+    // A store waits for a node that is down. A cache with one copy goes on without its memory.
+    let is_absent = |id: &u64| cache::has_one_copy(cluster) && !seen.is_alive(*id);
+    let absent: Vec<u64> = cluster.nodes().map(|other| other.id).filter(is_absent).collect();
+    removal_with(cluster, seen, node, &absent)
 }
 
 /// Like [`removal`], if the `absent` nodes take no replicas either, and give up theirs.
