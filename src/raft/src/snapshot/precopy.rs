@@ -44,6 +44,10 @@ const SHARED_LINK_PART: u32 = 5;
 /// The time that a stop needs after the transfer, to promote the new replica and remove the old one.
 const HAND_OVER: Duration = Duration::from_secs(2);
 
+/// That time is at least this part of a transfer's whole time, as a divisor. A busy machine needs more, and a late hand-over loses the
+/// whole shard.
+const HAND_OVER_PART: u32 = 10;
+
 /// The time to evict one entry, or to hand over its place in the eviction order.
 const PER_ENTRY: Duration = Duration::from_micros(2);
 
@@ -146,7 +150,8 @@ impl Copying {
     fn time_left(&self) -> Option<Duration> {
         let deadline = self.last.deadline.filter(|_| self.elapsed() >= LEAST_MEASURED)?;
         let left = deadline.saturating_duration_since(self.last.at);
-        Some(left.saturating_sub(HAND_OVER + per_entry(self.last.records)))
+        let hand_over = HAND_OVER.max(deadline.saturating_duration_since(self.first.at) / HAND_OVER_PART);
+        Some(left.saturating_sub(hand_over + per_entry(self.last.records)))
     }
 
     fn elapsed(&self) -> Duration {
@@ -364,6 +369,31 @@ mod tests {
             missed.has_shed && missed.seconds == 12 && missed.unsent_mb <= 1,
             "{missed:?}"
         );
+    }
+
+    #[test]
+    fn a_longer_deadline_leaves_more_time_for_the_hand_over() {
+        let left_of = |seconds| {
+            let first = Sample {
+                at: test_origin(),
+                status: PrecopyStatus::default(),
+                log_bytes: 0,
+                records: 0,
+                deadline: Some(test_origin() + Duration::from_secs(seconds)),
+            };
+            let last = Sample {
+                at: first.at + Duration::from_secs(1),
+                ..first
+            };
+            let copying = Copying {
+                first,
+                last,
+                allowance_bytes: 0,
+                is_shedding: false,
+            };
+            copying.time_left().unwrap().as_secs()
+        };
+        assert_eq!([10, 60].map(left_of), [7, 53]);
     }
 
     #[test]
