@@ -245,7 +245,8 @@ impl Pool {
         let all_buffer_bytes = self.signals.replace(Sum::Buffers, part, peak);
         let unbuffered = lines.without_buffers(resident, all_buffer_bytes);
         let is_critical = loan.has_loan && lines.critical_excess(resident, all_buffer_bytes).is_some();
-        if unbuffered > lines.overdrawn {
+        // A shortage raises a cache's headroom by far more than a split or a move lacks.
+        if unbuffered > lines.overdrawn && !loan.is_rearranging {
             self.signals.note_shortage();
         }
         if self.next_count <= now {
@@ -429,5 +430,13 @@ mod tests {
         assert_eq!(writes(true, lines.critical + MIB, 40), (WriteRoom::Exhausted, false));
         assert_eq!(writes(true, over, 0), (WriteRoom::Exhausted, true));
         assert_eq!(writes(false, over, 0).0, WriteRoom::Unchecked);
+        pool.signals.set_loan_state(LoanState {
+            reserve: Reserve::Small,
+            has_loan: true,
+            is_rearranging: true,
+            is_reclaiming: false,
+        });
+        pool.read(now + 2 * PEAK_INTERVAL, BUDGET, 0, Holdings::default);
+        assert!(!pool.signals.take_shortage());
     }
 }
