@@ -284,7 +284,10 @@ mod tests {
 
     #[test]
     fn a_node_that_is_down_has_no_room_for_the_entries_of_one_that_is_removed() {
-        let (cluster, mut seen) = settled(Some(2_000));
+        let (mut cluster, mut seen) = settled(Some(2_000));
+        for step in crate::cluster::preflight::set_config(&cluster, "policy", "lru").unwrap() {
+            cluster.apply(&step.key, &step.value, cluster.version() + 1).unwrap();
+        }
         let owner = cluster.shard(0).unwrap().targets[0];
         seen.shards.get_mut(&0).unwrap().bytes = 1_000;
         let others: Vec<u64> = seen.nodes.keys().copied().filter(|id| *id != owner).collect();
