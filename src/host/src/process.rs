@@ -24,7 +24,7 @@ pub fn resident_bytes() -> u64 {
     statm_bytes(1)
 }
 
-/// The part of the resident size that files back, which is the program and its libraries; 0 if the system does not say.
+/// The resident size of mapped files, which are the program and its libraries; 0 if the system does not say.
 pub fn program_bytes() -> u64 {
     statm_bytes(2)
 }

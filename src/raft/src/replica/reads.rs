@@ -111,7 +111,7 @@ impl Replica {
     }
 
     /// The last applied entry, if this replica is [alone](Self::alone) and no learner can have applied more. It then reads without asking.
-    /// A shard that is being divided lacks some of its entries, so its reads take the way that checks for that.
+    /// A shard that is being divided lacks some of its entries, so it does not read alone.
     pub fn reads_alone(&self) -> Option<LogId> {
         self.alone()
             .filter(|applied| applied.index >= self.0.announced_commit.get() && !self.0.machine.is_emptied())

@@ -8,7 +8,7 @@
 //! Entries of a cache grow up to the target. The headroom is for requests and replies, which wait when it is used up.
 //!
 //! Each part may hold its least limit however empty the pool is, and all of those together exceed a small reserve. So at the critical line
-//! a cache evicts whatever holds the memory, because passing the limit would end the process and lose every entry.
+//! a cache evicts even for buffers, because passing the limit would end the process and lose every entry.
 
 use super::MemoryBound;
 

@@ -245,7 +245,7 @@ impl Pool {
         let all_buffer_bytes = self.signals.replace(Sum::Buffers, part, peak);
         let unbuffered = lines.without_buffers(resident, all_buffer_bytes);
         let is_critical = loan.has_loan && lines.critical_excess(resident, all_buffer_bytes).is_some();
-        // A shortage raises a cache's headroom by far more than a split or a move lacks.
+        // A shortage doubles a cache's headroom, which would evict far more than a split or a move needs.
         if unbuffered > lines.overdrawn && !loan.is_rearranging {
             self.signals.note_shortage();
         }

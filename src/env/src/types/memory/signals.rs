@@ -39,7 +39,7 @@ pub(super) struct LoanState {
     pub(super) has_loan: bool,
     /// A split or a move holds memory, for which the loan is not cut.
     pub(super) is_rearranging: bool,
-    /// The memory is needed that a cut of the loan, or a split or a move, has left between the entries.
+    /// A cut of the loan, a split or a move has left holes between the entries, and their memory is needed.
     pub(super) is_reclaiming: bool,
 }
 

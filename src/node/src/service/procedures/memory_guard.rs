@@ -43,13 +43,13 @@ impl ScriptMemoryGuard {
             } else {
                 0
             };
-        // A critical pool may be the work of buffers, and has an eviction of its own.
+        // Buffers may have made the pool critical, and the lender evicts for that already.
         exhausts && !room.is_critical
     }
 
-    /// Returns the error with which to stop the procedure, if it has overdrawn the pool at two consecutive measurements.
+    /// Returns the error with which to stop the procedure, if it has taken too much memory.
     ///
-    /// One is not enough, because the node first frees memory by closing the connections that hold the most.
+    /// With a full reserve one measurement is not enough, because the node first frees memory by closing the connections that hold the most.
     pub(super) fn stop_reason(&self) -> Option<String> {
         let error = "OOM the node has too little free memory for this command, which has changed nothing: try again, do less at a \
                      time, or raise `memory.limit`";

@@ -169,7 +169,7 @@ fn a_cache_that_has_lent_its_free_memory_stays_within_its_limit_under_all_pressu
 
 #[test]
 #[ignore = "it needs both cores for minutes; `tests/run memory` runs it"]
-fn a_cache_with_the_smallest_reserve_stays_within_its_limit_under_all_pressure_and_through_a_move() {
+fn a_cache_of_256_mib_stays_within_its_limit_under_all_pressure_and_through_a_move() {
     cache_stays_within(256 * MIB);
 }
 
