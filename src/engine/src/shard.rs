@@ -580,8 +580,11 @@ impl Shard {
                     }
                 }
                 let live = found.filter(|&entry| !self.has_expired(entry));
-                self.count_lookup(self.store.database, live.is_some());
-                if each(position, live.map(|entry| EntryRef::new(&self.store.view(entry)))).into() == Purpose::Use {
+                let purpose = each(position, live.map(|entry| EntryRef::new(&self.store.view(entry)))).into();
+                if purpose != Purpose::Discarded {
+                    self.count_lookup(self.store.database, live.is_some());
+                }
+                if purpose == Purpose::Use {
                     self.count_read(hash, live, Executors::One);
                 }
             }

@@ -92,7 +92,7 @@ use self::admission::Admission;
 use self::batcher::Batcher;
 use self::blocking::Blocking;
 use self::budgets::Budgets;
-pub(crate) use self::channels::{Channel, Channels};
+pub(crate) use self::channels::{Channel, Channels, Delivery};
 use self::clients::Clients;
 pub(crate) use self::clients::{ClientId, Closing, Frontend};
 use self::counters::Counters;

@@ -437,14 +437,21 @@ impl Gateway {
         }
     }
 
-    /// Handles the reply to a request. Its body is copied only into the connection's output.
+    /// Handles the reply to a request. Its body is copied only into the connection's output. Returns `false` if the reply is that of a read
+    /// which will be repeated.
     ///
     /// # Panics
     /// Unless it is the one reply to a request of this gateway.
-    pub fn replied(&mut self, reply: &Reply<'_>) {
-        if !self.take_value(reply, reply.body.len(), |out| put_bulk(out, reply.body)) {
-            self.end_call(reply);
-        }
+    pub fn replied(&mut self, reply: &Reply<'_>) -> bool {
+        self.take_value(reply, reply.body.len(), |out| put_bulk(out, reply.body)) || self.keeps(reply)
+    }
+
+    /// [Ends a call](Self::end_call), and returns `false` if its reply is dropped to be read again.
+    #[inline]
+    fn keeps(&mut self, reply: &Reply<'_>) -> bool {
+        self.shared.has_dropped_reply = false;
+        self.end_call(reply);
+        !self.shared.has_dropped_reply
     }
 
     /// Gives a reply to the owner of its call, unless the call is repeated.

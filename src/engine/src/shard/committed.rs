@@ -68,7 +68,9 @@ impl Shard {
         };
         let is_hit = entry.is_some();
         let purpose = each(entry);
-        self.count_lookup(name.database, is_hit);
+        if purpose != Purpose::Discarded {
+            self.count_lookup(name.database, is_hit);
+        }
         if purpose == Purpose::Use {
             self.count_committed_read(name.hash, is_hit, found, Executors::One);
         }

@@ -24,6 +24,8 @@ pub enum Purpose {
     Use,
     /// The lookup only describes the entry, as `TYPE` and `TTL` do, and leaves the eviction order unchanged.
     Inspection,
+    /// The result is not passed on, and the key will be looked up again. The lookup is neither a use nor a hit or a miss.
+    Discarded,
 }
 
 /// A callback that returns nothing counts as using its entry.
@@ -44,9 +46,9 @@ pub(super) enum Executors {
 }
 
 impl Shard {
-    /// Counts a lookup as a hit or a miss.
+    /// Counts a lookup as a hit or a miss. Other crates call it only for a [discarded](Purpose::Discarded) one that they do not repeat.
     #[inline]
-    pub(super) fn count_lookup(&mut self, database: u8, is_hit: bool) {
+    pub fn count_lookup(&mut self, database: u8, is_hit: bool) {
         let counters = &mut self.by_database[usize::from(database % DATABASES)];
         if is_hit {
             counters.hits += 1;

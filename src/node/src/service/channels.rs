@@ -64,17 +64,28 @@ pub(crate) enum Room<'a> {
     Gone,
 }
 
+/// What has become of the reply to a read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Delivery {
+    /// It is on its way, or its client has gone.
+    Sent,
+    /// There was no memory for it. Whoever sent the request will send it again.
+    Refused,
+    /// Its channel is full. The service must execute the read again later.
+    Deferred,
+}
+
 impl Room<'_> {
-    /// Delivers or encodes a reply. Returns `false` if the channel is full.
+    /// Delivers or encodes a reply.
     #[inline]
-    pub(super) fn put(self, reply: &Reply<'_>) -> bool {
+    pub(super) fn put(self, reply: &Reply<'_>) -> Delivery {
         match self {
             Self::Here(output) => reply.encode(output),
-            Self::Direct(listener) => listener.deliver(reply),
-            Self::Full => return false,
+            Self::Direct(listener) => return listener.deliver(reply),
+            Self::Full => return Delivery::Deferred,
             Self::Gone => {}
         }
-        true
+        Delivery::Sent
     }
 
     /// Delivers a reply that is encoded already.

@@ -8,14 +8,16 @@ use generation_env::types::stats::NodeStats;
 use generation_proto::Reply;
 use generation_redis::procedure::LongString;
 
+use super::Delivery;
+
 /// The Redis listener, as the service sees it. Its methods are called from within the service, and must not call back into it.
 pub(crate) trait Listener {
     /// Receives a reply for one of the listener's direct channels. The body may point into the store's arena, and is valid only in this
     /// call.
-    fn deliver(&self, reply: &Reply<'_>);
+    fn deliver(&self, reply: &Reply<'_>) -> Delivery;
 
     /// Receives a reply whose body is a large value that is stored in pages.
-    fn deliver_paged(&self, head: &Reply<'_>, value: &dyn LongString);
+    fn deliver_paged(&self, head: &Reply<'_>, value: &dyn LongString) -> Delivery;
 
     /// Copies the listener's counters into `stats`.
     fn count(&self, stats: &mut NodeStats);

@@ -38,7 +38,7 @@ use slab::Slab;
 
 use self::overdraft::Overdraft;
 use super::accounts::{Account, Claim, Load};
-use super::channels::{Channels, Room, Size};
+use super::channels::{Channels, Delivery, Room, Size};
 use super::outcome;
 use super::tally::Answered;
 
@@ -301,14 +301,7 @@ impl Replies {
                 });
             }
             Origin::Gather { gather, position } => {
-                let result = result(meta, options, body);
-                self.result(gather, position, body.len(), |out, fits| {
-                    if fits {
-                        result.encode(out);
-                    } else {
-                        refused(&result, out);
-                    }
-                });
+                self.gather_result(gather, position, &result(meta, options, body));
             }
             Origin::MeshGather { core, ticket, position } => {
                 let link = self.link(core);
@@ -322,6 +315,20 @@ impl Replies {
                 });
             }
         }
+    }
+
+    /// Adds a result to a gather of this core, without its value if that does not fit.
+    fn gather_result(&mut self, gather: u32, position: u32, result: &MultiResult<'_>) -> Delivery {
+        let mut delivery = Delivery::Sent;
+        self.result(gather, position, result.value.len(), |out, fits| {
+            if fits {
+                result.encode(out);
+            } else {
+                refused(result, out);
+                delivery = Delivery::Refused;
+            }
+        });
+        delivery
     }
 
     /// Returns how many of a value's `len` bytes count as unread immediately, or `None` if too much is unread to serve the value.
@@ -377,7 +384,7 @@ impl Replies {
         has_room
     }
 
-    /// Answers a read. Returns `false` without effect if its channel is full, and the read must then be executed again later.
+    /// Answers a read, unless its channel is full.
     ///
     /// If the core as a whole has too many unread replies, the read is answered `Busy` instead.
     #[inline]
@@ -387,12 +394,12 @@ impl Replies {
         meta: &ReplyMeta,
         options: &ReplyOptions<'_>,
         value: &[u8],
-    ) -> bool {
+    ) -> Delivery {
         match origin {
             Origin::Channel { channel, id, opcode } => {
                 let Some(long) = self.weigh(|| Some(channel), value.len()) else {
                     self.refuse(origin, Status::Busy, UNREAD);
-                    return true;
+                    return Delivery::Refused;
                 };
                 let status = outcome::of_reply(opcode, meta.status, value);
                 let size = Size {
@@ -403,13 +410,13 @@ impl Replies {
                 let room = self
                     .channels
                     .reply_within(channel, answered, self.stream_reply_bytes, size);
-                return room.put(&Reply {
+                room.put(&Reply {
                     id,
                     opcode,
                     meta: *meta,
                     options: *options,
                     body: value,
-                });
+                })
             }
             Origin::Mesh { core, .. } | Origin::MeshGather { core, .. }
                 if self.links[usize::from(core)].replies.len() > self.forwarded_reply_bytes =>
@@ -419,10 +426,14 @@ impl Replies {
                     Status::Busy,
                     "too many bytes of reads in flight for another core",
                 );
+                Delivery::Refused
             }
-            _ => self.reply(origin, meta, options, value),
+            Origin::Gather { gather, position } => self.gather_result(gather, position, &result(meta, options, value)),
+            Origin::Mesh { .. } | Origin::MeshGather { .. } => {
+                self.reply(origin, meta, options, value);
+                Delivery::Sent
+            }
         }
-        true
     }
 
     /// Like [`reply_read`](Self::reply_read), for a reply without options to a channel of this core.
@@ -433,10 +444,10 @@ impl Replies {
         (meta, template): (&ReplyMeta, &mut ReplyTemplate),
         (status, version): (Status, u64),
         value: &[u8],
-    ) -> bool {
+    ) -> Delivery {
         let Some(long) = self.weigh(|| Some(channel), value.len()) else {
             self.refuse(Origin::Channel { channel, id, opcode }, Status::Busy, UNREAD);
-            return true;
+            return Delivery::Refused;
         };
         let status = status.code();
         let size = Size {
@@ -448,21 +459,23 @@ impl Replies {
             .reply_within(channel, Answered { id, opcode, status }, self.stream_reply_bytes, size)
         {
             Room::Here(out) => template.append(out, id, opcode, status, version, value),
-            Room::Direct(listener) => listener.deliver(&Reply {
-                id,
-                opcode,
-                meta: ReplyMeta {
-                    version,
-                    status,
-                    ..*meta
-                },
-                options: ReplyOptions::default(),
-                body: value,
-            }),
-            Room::Full => return false,
+            Room::Direct(listener) => {
+                return listener.deliver(&Reply {
+                    id,
+                    opcode,
+                    meta: ReplyMeta {
+                        version,
+                        status,
+                        ..*meta
+                    },
+                    options: ReplyOptions::default(),
+                    body: value,
+                });
+            }
+            Room::Full => return Delivery::Deferred,
             Room::Gone => {}
         }
-        true
+        Delivery::Sent
     }
 
     /// Adds this core's part to the reply to a request that every core answers in part.

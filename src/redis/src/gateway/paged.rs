@@ -9,13 +9,17 @@ use crate::value::put_long_bulk;
 
 impl Gateway {
     /// Like [`Gateway::replied`], for a reply whose body is `value`.
-    pub fn replied_paged(&mut self, head: &Reply<'_>, value: &dyn LongString) {
+    pub fn replied_paged(&mut self, head: &Reply<'_>, value: &dyn LongString) -> bool {
         let len = value.len_bytes();
-        if !self.take_value(head, len, |out| put_long_bulk(out, value)) && !self.drop_value(head, len) {
-            let mut body = Vec::new();
-            value.read(0..len, &mut body);
-            self.end_call(&Reply { body: &body, ..*head });
+        if self.take_value(head, len, |out| put_long_bulk(out, value)) {
+            return true;
         }
+        if self.drop_value(head, len) {
+            return false;
+        }
+        let mut body = Vec::new();
+        value.read(0..len, &mut body);
+        self.keeps(&Reply { body: &body, ..*head })
     }
 
     /// Has a read repeated later without copying its string of `len` bytes, if there is no room for that. Returns whether it has.

@@ -105,6 +105,8 @@ pub(super) struct Shared {
     pub(super) counters: Counters,
     /// The failure misses that the node has yet to count.
     pub(super) failure_misses: u64,
+    /// The reply that is being handled has been dropped, and its read will be repeated.
+    pub(super) has_dropped_reply: bool,
     pub(super) pressure: Pressure,
     /// The connection that may hold a long command or reply.
     pub(super) long_turn: Option<ConnectionId>,
@@ -146,6 +148,7 @@ impl Shared {
             functions: Functions::default(),
             waits: Vec::new(),
             failure_misses: 0,
+            has_dropped_reply: false,
             last_name: (node.seed >> 64) as u64,
             messages: Messages::new(&config, &node),
             discovery: Discovery::new(node.id, config.endpoints.clone()),

@@ -20,6 +20,7 @@ mod directories;
 mod disks;
 mod faults;
 mod growth;
+mod hit_counts;
 mod http;
 mod load;
 mod membership;

@@ -13,6 +13,7 @@ fn every_use_is_sampled_and_no_inspection() {
         let before = order(shard);
         shard.take_samples(64);
         shard.get_batch(&[key], |_, _| Purpose::Inspection);
+        shard.get_batch(&[&key[..], b"absent"], |_, _| Purpose::Discarded);
         let opened = shard.inspect((0, &key), 0);
         assert!(shard.get(b"absent").is_none());
         assert_eq!((shard.take_samples(64), order(shard)), (vec![], before.clone()));

@@ -7,16 +7,20 @@ use generation_proto::Reply;
 use generation_redis::Gateway;
 use generation_redis::procedure::LongString;
 
-use crate::service::Listener;
+use crate::service::{Delivery, Listener};
+
+const fn delivery(is_kept: bool) -> Delivery {
+    if is_kept { Delivery::Sent } else { Delivery::Refused }
+}
 
 /// The front end has the gateway borrowed only while it reads, writes or ticks, and none of those makes the service reply.
 impl Listener for RefCell<Gateway> {
-    fn deliver(&self, reply: &Reply<'_>) {
-        self.borrow_mut().replied(reply);
+    fn deliver(&self, reply: &Reply<'_>) -> Delivery {
+        delivery(self.borrow_mut().replied(reply))
     }
 
-    fn deliver_paged(&self, head: &Reply<'_>, value: &dyn LongString) {
-        self.borrow_mut().replied_paged(head, value);
+    fn deliver_paged(&self, head: &Reply<'_>, value: &dyn LongString) -> Delivery {
+        delivery(self.borrow_mut().replied_paged(head, value))
     }
 
     fn encode_subscriptions(&self, out: &mut bytes::BytesMut) {

@@ -22,6 +22,7 @@ use generation_proto::txn::StepResult;
 use generation_proto::{Consistency, Opcode, ReplyOptions, Status};
 
 use super::{Executor, NOT_A_STRING};
+use crate::service::Delivery;
 use crate::service::batcher::Reader;
 use crate::shard::group::PageKind;
 
@@ -106,7 +107,7 @@ impl Executor<'_> {
             };
             if expires_at_ms != 0 && expires_at_ms <= time.now_ms && !active(Mutant::ExpiredServed) {
                 late.push((place, version));
-                return Purpose::Inspection;
+                return Purpose::Discarded;
             }
             let description;
             let mut purpose = Purpose::Use;
@@ -126,7 +127,7 @@ impl Executor<'_> {
                 }
                 _ => value,
             };
-            let done = match (reader.origin, value) {
+            let delivery = match (reader.origin, value) {
                 (Origin::Channel { channel, id, opcode }, Text::Flat(value))
                     if reader.consistency == 0 && expires_at_ms == 0 =>
                 {
@@ -151,12 +152,15 @@ impl Executor<'_> {
                     }
                 }
             };
-            if done {
-                *reads += 1;
-            } else {
-                deferred.push(reader.place);
+            match delivery {
+                Delivery::Sent => {
+                    *reads += 1;
+                    return purpose;
+                }
+                Delivery::Refused => {}
+                Delivery::Deferred => deferred.push(reader.place),
             }
-            purpose
+            Purpose::Discarded
         };
         let mut first = 0;
         for run in readers.chunk_by(|a, b| a.database == b.database) {
@@ -207,7 +211,7 @@ impl Executor<'_> {
         };
         self.stats.reads += u64::from(count);
         let page = std::mem::take(&mut self.scratch.page);
-        if !self.replies.reply_read(reader.origin, &meta, &options, &page) {
+        if self.replies.reply_read(reader.origin, &meta, &options, &page) == Delivery::Deferred {
             // Counted as heavy again when it comes back.
             if let Origin::Channel { channel, .. } = reader.origin
                 && let Some(channel) = self.replies.channels_mut().get_mut(channel)

@@ -105,8 +105,9 @@ impl Executor<'_> {
         let mut meta = self.replies.meta(Status::NotFound);
         (meta.shard, meta.index) = (shard, standalone.shard().applied_index());
         for (place, _) in late.drain(..) {
-            self.replies
-                .reply(batch.readers[place].origin, &meta, &ReplyOptions::default(), &[]);
+            let reader = &batch.readers[place];
+            standalone.shard_mut().count_lookup(reader.database, false);
+            self.replies.reply(reader.origin, &meta, &ReplyOptions::default(), &[]);
         }
         self.scratch.expired = late;
     }

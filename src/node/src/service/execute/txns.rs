@@ -7,8 +7,8 @@ use generation_proto::{ReplyMeta, ReplyOptions, Status};
 
 use super::lookups::Freshness;
 use super::{Executor, NOT_A_STRING};
-use crate::service::atomic;
 use crate::service::batcher::Reader;
+use crate::service::{Delivery, atomic};
 use crate::shard::group::What;
 
 /// Bytes of answers to read-only transactions in one turn, after which more are refused: a short request can name long values.
@@ -111,7 +111,7 @@ impl Executor<'_> {
         options: &ReplyOptions<'_>,
         body: &[u8],
     ) -> bool {
-        let is_answered = self.replies.reply_read(reader.origin, meta, options, body);
+        let is_answered = self.replies.reply_read(reader.origin, meta, options, body) != Delivery::Deferred;
         if is_answered {
             self.stats.reads += 1;
         } else {

@@ -9,7 +9,7 @@ use generation_proto::{Reply, ReplyMeta, ReplyOptions, Status};
 use generation_redis::procedure::LongString;
 
 use super::{Replies, UNREAD};
-use crate::service::channels::{Room, Size};
+use crate::service::channels::{Delivery, Room, Size};
 use crate::service::tally::Answered;
 
 /// A string that stays in its shard while it is read.
@@ -34,11 +34,11 @@ impl Replies {
         meta: &ReplyMeta,
         options: &ReplyOptions<'_>,
         value: Text<'_>,
-    ) -> bool {
+    ) -> Delivery {
         let (body_bytes, status) = (value.len(), meta.status);
         let Some(long_bytes) = self.weigh(|| Some(channel), body_bytes) else {
             self.refuse(Origin::Channel { channel, id, opcode }, Status::Busy, UNREAD);
-            return true;
+            return Delivery::Refused;
         };
         let (answered, size) = (Answered { id, opcode, status }, Size { body_bytes, long_bytes });
         match self
@@ -59,11 +59,11 @@ impl Replies {
                     options: *options,
                     body: &[],
                 };
-                listener.deliver_paged(&head, &Stored(value));
+                return listener.deliver_paged(&head, &Stored(value));
             }
-            Room::Full => return false,
+            Room::Full => return Delivery::Deferred,
             Room::Gone => {}
         }
-        true
+        Delivery::Sent
     }
 }

@@ -118,6 +118,7 @@ impl Connection {
             return;
         };
         (entry.state, entry.is_alone, entry.min_index) = (State::Held(request), true, 0);
+        shared.has_dropped_reply = true;
         if !has_room {
             return;
         }
