@@ -4,4 +4,5 @@ pub(crate) mod bridge;
 pub(crate) mod quic;
 pub(crate) mod recovery;
 pub(crate) mod redis;
+mod stalls;
 mod unacknowledged;

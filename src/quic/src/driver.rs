@@ -484,6 +484,12 @@ impl Driver {
             .is_none_or(|record| record.connection.send_stream(stream).write(&[]).is_ok())
     }
 
+    /// The numbers of acknowledgements that a connection has received, and of frames of streams that it has sent.
+    pub fn progress(&mut self, key: ConnectionKey) -> Option<(u64, u64)> {
+        let stats = self.record(key)?.connection.stats();
+        Some((stats.frame_rx.acks, stats.frame_tx.stream))
+    }
+
     /// What a connection has measured; `None` before its first acknowledgement.
     pub fn path(&mut self, key: ConnectionKey) -> Option<Path> {
         let stats = self.record(key)?.connection.stats();

@@ -9,6 +9,7 @@
 //! - Connections are limited per core, per identity and per address.
 //! - The bytes of incomplete requests and of unread replies are limited. The identity that holds the most is the first to have a request
 //!   answered `Busy` or a connection closed.
+//! - While memory is short, a connection whose replies [make no progress](super::stalls) is closed.
 //!
 //! A connection is closed gracefully: its streams end after the replies that are ready, and it stays open until the client has acknowledged
 //! them or a deadline has passed.
@@ -26,6 +27,7 @@ use generation_env::types::origin::ChannelRef;
 use generation_proto::{ALPN_CLIENT, Decoder, FrameError, Side, close_code, shares};
 use generation_quic::{ConnectionKey, Driver, Event, Read, StreamError, StreamId, host_of};
 
+use super::stalls::Stalls;
 use super::unacknowledged::Unacknowledged;
 use crate::service::{Account, Channel, ClientId, Closing, Frontend, Intake, Service};
 
@@ -126,6 +128,7 @@ pub(crate) struct Connections {
     /// Since when unread replies have exceeded their limit.
     unread_since: Option<Instant>,
     unacknowledged: Unacknowledged,
+    stalls: Stalls,
     limits: NodeLimits,
     frame_limits: generation_proto::Limits,
     /// The most client connections that the configuration allows. `capacity` is lower while memory is short.
@@ -152,6 +155,7 @@ impl Connections {
                 config.node_limits.unacknowledged_bytes,
                 config.quic_limits.send_window_bytes,
             ),
+            stalls: Stalls::default(),
             limits: config.node_limits.clone(),
             frame_limits: config.limits,
             configured_capacity: most - most / FOR_NODES,
@@ -313,6 +317,36 @@ impl Connections {
             LEAST_CONNECTIONS,
             self.configured_capacity,
         );
+        let reply_bytes = self.unacknowledged.bytes() + cx.service.channels().unread();
+        if room.admits(0, 0, usize::MAX) < reply_bytes && self.stalls.is_due(cx.now) {
+            self.close_stalled(cx);
+        }
+    }
+
+    /// Closes the connections that hold long replies and make no progress.
+    #[cold]
+    fn close_stalled(&mut self, cx: &mut Context<'_>) {
+        let channels = &*cx.service.channels();
+        let open = self.table.iter().flatten().filter(|connection| !connection.is_closing);
+        let holders = open.filter_map(|connection| {
+            let outputs = connection.streams.iter().filter_map(|channel| channels.get(*channel));
+            let unread_bytes: usize = outputs.map(|channel| channel.output().len()).sum();
+            let unacknowledged_bytes = self.unacknowledged.bytes_of(connection.key);
+            let is_long = unread_bytes + unacknowledged_bytes >= LONG_BYTES;
+            let (acknowledgements, frames) = is_long.then(|| cx.driver.progress(connection.key))??;
+            // Frames are repeated for a client that is gone, and a client that does not read still acknowledges pings.
+            let progress = if unacknowledged_bytes > 0 {
+                acknowledgements
+            } else {
+                frames
+            };
+            Some((connection.client, progress))
+        });
+        for client in self.stalls.check(cx.now, holders) {
+            cx.service.stats().connections_overloading += 1;
+            let reason = "it takes no replies, and the node is short of memory";
+            self.close(self.by_client[&client], close_code::UNREAD, reason);
+        }
     }
 
     /// Closes every connection that is ordered closed, without waiting for acknowledgements.

@@ -62,6 +62,13 @@ impl Unacknowledged {
         self.bytes
     }
 
+    /// The part of a connection. It is 0 while the estimates are not being lowered, and may therefore be far too high.
+    pub(super) fn bytes_of(&self, key: ConnectionKey) -> usize {
+        let held = self.table.get(key.index()).and_then(Option::as_ref);
+        held.filter(|_| self.bytes > self.limit_bytes / 2)
+            .map_or(0, Held::counted)
+    }
+
     pub(super) const fn set_limit(&mut self, limit_bytes: usize) {
         self.limit_bytes = limit_bytes;
     }

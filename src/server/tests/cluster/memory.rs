@@ -118,6 +118,10 @@ fn tight_cluster(durability: &str) -> Cluster {
 
 /// Clients that ask for many long values, and then neither read nor acknowledge anything until they are dropped.
 fn frozen_readers(config: &Path, count: usize) -> tokio::runtime::Runtime {
+    readers_frozen_after(config, count, Duration::from_millis(300))
+}
+
+fn readers_frozen_after(config: &Path, count: usize, time: Duration) -> tokio::runtime::Runtime {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -129,7 +133,7 @@ fn frozen_readers(config: &Path, count: usize) -> tokio::runtime::Runtime {
                 tokio::spawn(async move { client.get(format!("key-{number}")).await.is_ok() });
             }
         }
-        tokio::time::sleep(Duration::from_millis(300)).await;
+        tokio::time::sleep(time).await;
     });
     runtime
 }

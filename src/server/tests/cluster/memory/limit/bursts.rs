@@ -8,8 +8,8 @@ use redis::Commands as _;
 
 use crate::http::wire::Api;
 use crate::load::{block_on, connect};
-use crate::memory::lending::{LIMIT, client, limited_cache};
-use crate::memory::{MIB, frozen_readers, overwrite, status_bytes};
+use crate::memory::lending::{LIMIT, cache_limited_to, client, limited_cache, stat};
+use crate::memory::{MIB, frozen_readers, overwrite, readers_frozen_after, status_bytes};
 use crate::processes::{Cluster, WAIT_TIMEOUT, wait_until};
 
 /// The number of long values, which [`overwrite`] names.
@@ -22,14 +22,22 @@ fn entries(cluster: &Cluster) -> u64 {
     redis::cmd("DBSIZE").query(&mut client(cluster, 1).unwrap()).unwrap()
 }
 
-fn fill(cluster: &Cluster) {
+/// Fills a cache with short entries, and stores the long values.
+fn fill(cluster: &Cluster, limit: u64) {
     let (mut connection, value) = (client(cluster, 1).unwrap(), vec![7_u8; 4_000]);
-    for batch in 0..LIMIT / ENTRY_BYTES / 200 {
+    for batch in 0..limit / ENTRY_BYTES / 200 {
         let mut pipeline = redis::pipe();
         for number in 0..250 {
             pipeline.set(format!("short-{batch}-{number}"), &value).ignore();
         }
         wait_until("a batch to be stored", || pipeline.exec(&mut connection).is_ok());
+    }
+    // A full cache evicts a new long value soon, unless that has been read three times.
+    let value = vec![7_u8; MIB as usize];
+    for key in (0..KEYS).map(|number| format!("key-{number}")) {
+        let mut pipeline = redis::pipe();
+        pipeline.set(&key, &value).get(&key).get(&key).get(&key);
+        wait_until("a long value to be stored", || pipeline.exec(&mut connection).is_ok());
     }
 }
 
@@ -94,19 +102,22 @@ fn http_reads(cluster: &Cluster) {
 }
 
 #[test]
+fn native_clients_that_freeze_do_not_keep_the_buffers_of_a_full_cache() {
+    let cluster = cache_limited_to(1, 192 * MIB);
+    fill(&cluster, 192 * MIB);
+    let _frozen = readers_frozen_after(&cluster.config(), 4, Duration::from_millis(20));
+    wait_until("a connection to be closed for its replies", || {
+        stat(&cluster, 1, "node.connections_overloading") > 0
+    });
+}
+
+#[test]
 #[ignore = "it fills 512 MiB; `tests/run memory` runs it"]
 fn bursts_wait_and_leave_a_full_cache_its_entries() {
     let cluster = limited_cache(1);
     let native_writes =
         |writers, len_bytes: u64| overwrite(&cluster.config(), (writers, KEYS), 2 * KEYS, len_bytes as usize);
-    fill(&cluster);
-    // A full cache evicts a new long value soon, unless that has been read three times.
-    let (mut connection, value) = (client(&cluster, 1).unwrap(), vec![7_u8; MIB as usize]);
-    for key in (0..KEYS).map(|number| format!("key-{number}")) {
-        let mut pipeline = redis::pipe();
-        pipeline.set(&key, &value).get(&key).get(&key).get(&key);
-        wait_until("a long value to be stored", || pipeline.exec(&mut connection).is_ok());
-    }
+    fill(&cluster, LIMIT);
     redis_reads(&cluster);
     let full = entries(&cluster);
     assert!(full * ENTRY_BYTES > LIMIT / 100 * 68, "{full} entries");
