@@ -124,7 +124,11 @@ impl Lender {
             // Fast writes overshoot, and would leave the node with a part of its small headroom for good.
             (lines.cut.min(lines.target + step_bytes), target)
         } else if resident > lines.cut {
-            (lines.cut + self.late_code_bytes(&lines), target)
+            // What only just passes the line, like the memory of new shards, does not cost the entries all of the distance to the target.
+            let cut_line = lines.cut + self.late_code_bytes(&lines);
+            let passed_bytes = lines.without_buffers(resident, buffer_bytes).saturating_sub(cut_line);
+            let margin_bytes = passed_bytes + lines.headroom_bytes() / 8;
+            (cut_line, cut_line.saturating_sub(margin_bytes).max(target))
         } else {
             (lines.cut, target)
         };
@@ -389,6 +393,17 @@ mod tests {
             node.write(5);
             assert_eq!(node.used() < full, evicts);
         }
+    }
+
+    #[test]
+    fn memory_that_just_passes_the_cut_line_evicts_little() {
+        let mut node = Node::new(512, 100);
+        node.reserve = Reserve::Small;
+        node.write(20);
+        let full = node.used();
+        node.other_bytes = node.lines().cut + MIB - RESIDENT.get();
+        node.write(5);
+        assert!((full - 6 * MIB..full).contains(&node.used()));
     }
 
     #[test]
