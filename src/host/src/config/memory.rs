@@ -33,6 +33,8 @@ const HTTP_WATCH_BYTES: u64 = 128 * MIB;
 /// The least that any of a core's limits may be set to.
 const MIN_LIMIT_BYTES: u64 = 16 * MIB;
 
+const MB: u64 = 1_000_000;
+
 fn iec(bytes: u64) -> String {
     ByteSize::b(bytes).display().iec().to_string()
 }
@@ -204,13 +206,21 @@ impl Config {
             (self.footprint(cores).least_limit_bytes(), format!("{cores} {unit}"))
         };
         if limit < least {
+            let found = match limit {
+                ..MIB => format!("{limit} bytes; give a unit, as in \"512MiB\""),
+                _ if limit % MB == 0 && limit / MB * MIB >= least => {
+                    format!(
+                        "{} MiB, because an MB is 1,000,000 bytes; write \"{}MiB\"",
+                        limit / MIB,
+                        limit / MB
+                    )
+                }
+                _ => format!("{} MiB", limit / MIB),
+            };
+            let least = least.div_ceil(MIB);
             return wrong(
                 "memory.limit",
-                format!(
-                    "must be at least {} MiB for {what}, and is {} MiB",
-                    least.div_ceil(MIB),
-                    limit / MIB
-                ),
+                format!("must be at least {least} MiB for {what}, and is {found}"),
             );
         }
         Ok(())
@@ -305,6 +315,19 @@ mod tests {
         assert_eq!(mib("limits.log = '164MiB'", 2), (1_024, 2_028));
         assert_eq!(mib("limits.log = '32MiB'", 2), (1_024, 1_828));
         assert_eq!(mib("memory.limit = '2GiB'\nlimits.log = '1GiB'", 2), (1_196, 2_048));
+    }
+
+    #[test]
+    fn a_limit_that_is_too_low_by_its_unit_says_so() {
+        let error = |text: &str| {
+            parse(&format!("cores = 16\n{text}"))
+                .validate()
+                .unwrap_err()
+                .to_string()
+        };
+        assert!(error("memory.limit = 2000").ends_with("and is 2000 bytes; give a unit, as in \"512MiB\""));
+        assert!(error("memory.limit = '1417MB'").ends_with("write \"1417MiB\""));
+        assert!(error("memory.limit = '1000MB'").ends_with("and is 953 MiB"));
     }
 
     #[test]
