@@ -170,12 +170,14 @@ fn a_parent_keeps_its_log_until_its_child_is_saved() {
 #[test]
 fn a_sole_replica_loses_nothing_if_it_moves_between_cores_around_its_split() {
     guards_against(Mutant::SeedForgoneEarly, || {
-        for delay_ms in (0..200).step_by(8) {
+        // Which moves pass the split depends on the number of syncs in each, so the disk has several speeds.
+        let moments = |sync_ms: u64| (0..20).map(move |syncs| (sync_ms, syncs * sync_ms));
+        for (sync_ms, delay_ms) in [3, 10, 20].into_iter().flat_map(moments) {
             let setup = NodeSetup { shards: 1, ..setup(3) };
             let (mut sim, lanes) = cluster_of(&setup, 53, 1, 1);
             write_all(&mut sim, &lanes, 0);
             // The controller's commit takes long, so some of these moves stop the parent meanwhile.
-            sim.set_disk_weather(0, |weather| weather.sync = Duration::from_millis(10));
+            sim.set_disk_weather(0, |weather| weather.sync = Duration::from_millis(sync_ms));
             begin_split(&mut sim, lanes[0]);
             sim.run_for(Duration::from_millis(delay_ms));
             sim.relocate(0, 0, 2);
