@@ -18,6 +18,7 @@ use slab::Slab;
 
 use super::accounts::Account;
 use super::clients::{ClientId, Frontend};
+use super::delivery::Delivery;
 use super::listener::Listener;
 use super::tally::{Answered, Tally, Timers};
 
@@ -62,17 +63,6 @@ pub(crate) enum Room<'a> {
     Full,
     /// The channel is closed.
     Gone,
-}
-
-/// What has become of the reply to a read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Delivery {
-    /// It is on its way, or its client has gone.
-    Sent,
-    /// There was no memory for it. Whoever sent the request will send it again.
-    Refused,
-    /// Its channel is full. The service must execute the read again later.
-    Deferred,
 }
 
 impl Room<'_> {

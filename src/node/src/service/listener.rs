@@ -8,7 +8,7 @@ use generation_env::types::stats::NodeStats;
 use generation_proto::Reply;
 use generation_redis::procedure::LongString;
 
-use super::Delivery;
+use super::delivery::Delivery;
 
 /// The Redis listener, as the service sees it. Its methods are called from within the service, and must not call back into it.
 pub(crate) trait Listener {

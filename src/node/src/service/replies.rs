@@ -38,7 +38,8 @@ use slab::Slab;
 
 use self::overdraft::Overdraft;
 use super::accounts::{Account, Claim, Load};
-use super::channels::{Channels, Delivery, Room, Size};
+use super::channels::{Channels, Room, Size};
+use super::delivery::Delivery;
 use super::outcome;
 use super::tally::Answered;
 

@@ -22,8 +22,8 @@ use generation_proto::txn::StepResult;
 use generation_proto::{Consistency, Opcode, ReplyOptions, Status};
 
 use super::{Executor, NOT_A_STRING};
-use crate::service::Delivery;
 use crate::service::batcher::Reader;
+use crate::service::delivery::Delivery;
 use crate::shard::group::PageKind;
 
 /// The largest buffer for a paged string that is kept for the next reads.

@@ -7,8 +7,9 @@ use generation_proto::{ReplyMeta, ReplyOptions, Status};
 
 use super::lookups::Freshness;
 use super::{Executor, NOT_A_STRING};
+use crate::service::atomic;
 use crate::service::batcher::Reader;
-use crate::service::{Delivery, atomic};
+use crate::service::delivery::Delivery;
 use crate::shard::group::What;
 
 /// Bytes of answers to read-only transactions in one turn, after which more are refused: a short request can name long values.

@@ -9,7 +9,8 @@ use generation_proto::{Reply, ReplyMeta, ReplyOptions, Status};
 use generation_redis::procedure::LongString;
 
 use super::{Replies, UNREAD};
-use crate::service::channels::{Delivery, Room, Size};
+use crate::service::channels::{Room, Size};
+use crate::service::delivery::Delivery;
 use crate::service::tally::Answered;
 
 /// A string that stays in its shard while it is read.
