@@ -1,6 +1,6 @@
 //! The memory limit of a node's process, its budget, and the caps of its parts.
 
-use bytesize::ByteSize;
+use bytesize::{ByteSize, MB};
 use generation_env::types::config::NodeLimits;
 use generation_env::types::memory::{Footprint, MemoryBound};
 use generation_redis::Config as RedisConfig;
@@ -32,8 +32,6 @@ const HTTP_WATCH_BYTES: u64 = 128 * MIB;
 
 /// The least that any of a core's limits may be set to.
 const MIN_LIMIT_BYTES: u64 = 16 * MIB;
-
-const MB: u64 = 1_000_000;
 
 fn iec(bytes: u64) -> String {
     ByteSize::b(bytes).display().iec().to_string()

@@ -128,7 +128,7 @@ pub(crate) struct Connections {
     /// Since when unread replies have exceeded their limit.
     unread_since: Option<Instant>,
     unacknowledged: Unacknowledged,
-    stalls: Stalls,
+    stalls: Stalls<ClientId>,
     limits: NodeLimits,
     frame_limits: generation_proto::Limits,
     /// The most client connections that the configuration allows. `capacity` is lower while memory is short.
@@ -155,7 +155,7 @@ impl Connections {
                 config.node_limits.unacknowledged_bytes,
                 config.quic_limits.send_window_bytes,
             ),
-            stalls: Stalls::default(),
+            stalls: Stalls::new(),
             limits: config.node_limits.clone(),
             frame_limits: config.limits,
             configured_capacity: most - most / FOR_NODES,
@@ -317,6 +317,7 @@ impl Connections {
             LEAST_CONNECTIONS,
             self.configured_capacity,
         );
+        // Memory is short if the replies hold more than the pool would admit in addition.
         let reply_bytes = self.unacknowledged.bytes() + cx.service.channels().unread();
         if room.admits(0, 0, usize::MAX) < reply_bytes && self.stalls.is_due(cx.now) {
             self.close_stalled(cx);

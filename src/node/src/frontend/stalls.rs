@@ -6,8 +6,6 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::service::ClientId;
-
 /// The least time between two checks.
 const INTERVAL: Duration = Duration::from_millis(250);
 
@@ -15,23 +13,30 @@ const INTERVAL: Duration = Duration::from_millis(250);
 /// itself stalled has yet to read the acknowledgements.
 const CHECKS: u8 = 5;
 
-/// See the module.
-#[derive(Debug, Default)]
-pub(super) struct Stalls {
+/// See the module. `C` identifies a client.
+#[derive(Debug)]
+pub(super) struct Stalls<C> {
     /// For each client of the last check, its progress and the number of checks that have found the same.
-    seen: BTreeMap<ClientId, (u64, u8)>,
+    seen: BTreeMap<C, (u64, u8)>,
     next_check: Option<Instant>,
 }
 
-impl Stalls {
+impl<C: Copy + Ord> Stalls<C> {
+    pub(super) const fn new() -> Self {
+        Self {
+            seen: BTreeMap::new(),
+            next_check: None,
+        }
+    }
+
     pub(super) fn is_due(&self, now: Instant) -> bool {
         self.next_check.is_none_or(|at| at <= now)
     }
 
     /// Takes the clients that hold replies, each with a number that changes whenever it makes progress. Returns those that have stalled.
-    pub(super) fn check(&mut self, now: Instant, holders: impl Iterator<Item = (ClientId, u64)>) -> Vec<ClientId> {
+    pub(super) fn check(&mut self, now: Instant, holders: impl Iterator<Item = (C, u64)>) -> Vec<C> {
         self.next_check = Some(now + INTERVAL);
-        let checks = |client: ClientId, progress: u64| match self.seen.get(&client) {
+        let checks = |client: C, progress: u64| match self.seen.get(&client) {
             Some(&(before, checks)) if before == progress => checks.saturating_add(1),
             _ => 0,
         };
@@ -40,5 +45,30 @@ impl Stalls {
             .collect();
         let stalled = self.seen.iter().filter(|(_, (_, checks))| *checks >= CHECKS);
         stalled.map(|(client, _)| *client).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use generation_env::types::time::test_origin;
+
+    use super::*;
+
+    #[test]
+    fn only_a_client_without_any_progress_stalls() {
+        let (mut stalls, start) = (Stalls::new(), test_origin());
+        for check in 0..20_u32 {
+            let holders = [("frozen", 7), ("slow", u64::from(check / 4))];
+            let stalled = stalls.check(start + INTERVAL * check, holders.into_iter());
+            assert_eq!(stalled, Vec::from_iter((check >= 5).then_some("frozen")));
+        }
+    }
+
+    #[test]
+    fn a_pause_of_the_core_stalls_no_client() {
+        let (mut stalls, start) = (Stalls::new(), test_origin());
+        for now in [start, start + Duration::from_mins(1)] {
+            assert!(stalls.check(now, [("waiting", 7)].into_iter()).is_empty());
+        }
     }
 }

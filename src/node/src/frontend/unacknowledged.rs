@@ -62,7 +62,7 @@ impl Unacknowledged {
         self.bytes
     }
 
-    /// The part of a connection. It is 0 while the estimates are not being lowered, and may therefore be far too high.
+    /// The estimate for one connection. It returns 0 while no probes run, because the estimates may then be far too high.
     pub(super) fn bytes_of(&self, key: ConnectionKey) -> usize {
         let held = self.table.get(key.index()).and_then(Option::as_ref);
         held.filter(|_| self.bytes > self.limit_bytes / 2)

@@ -124,7 +124,7 @@ impl Lender {
             // Fast writes overshoot, and would leave the node with a part of its small headroom for good.
             (lines.cut.min(lines.target + step_bytes), target)
         } else if resident > lines.cut {
-            // What only just passes the line, like the memory of new shards, does not cost the entries all of the distance to the target.
+            // The cut aims about as far below the line as the memory is above it, so a small excess evicts little.
             let cut_line = lines.cut + self.late_code_bytes(&lines);
             let passed_bytes = lines.without_buffers(resident, buffer_bytes).saturating_sub(cut_line);
             let margin_bytes = passed_bytes + lines.headroom_bytes() / 8;
