@@ -4,6 +4,7 @@ python3 benches/reports.py deployed|lost-writes|entries|hit-ratios|cache-restart
 """
 
 import sys
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from operator import itemgetter
 from pathlib import Path
@@ -49,6 +50,14 @@ def failures(result: Result) -> list[str]:
     """Warnings about the operations of the harness that failed."""
     where = f"{result['name']}, {size(result['bytes'])}, round {result['round']}"
     return [f"{where}: {count} operations failed ({kind})" for kind, count in result["runs"][0]["failures"].items()]
+
+
+def total_failures(results: list[Result]) -> Iterable[str]:
+    """One warning for each store, size and kind of failure."""
+    for (name, value_bytes), runs in grouped(results, "name", "bytes").items():
+        totals = sum((Counter(result["runs"][0]["failures"]) for result in runs), Counter[str]())
+        for kind, count in totals.items():
+            yield f"{name}, {size(value_bytes)}: {count} operations failed in {len(runs)} runs ({kind})"
 
 
 def cpu_us(result: Result) -> float:
@@ -201,7 +210,7 @@ def hit_ratios(results: list[Result]) -> None:
             described = [""] * len(described)
     headings = ["trace", "accesses", "value", "copies", "hits without a limit, %", "cache", "hits, %"]
     print_table([*headings, "peak resident size, MiB"], rows)
-    print_warnings(warning for result in results for warning in failures(result))
+    print_warnings(total_failures(results))
 
 
 def cache_restarts(results: list[Result]) -> None:
@@ -229,7 +238,7 @@ def builds(results: list[Result]) -> None:
         medians = [f"{median(build.values()):.2f}" for build in (plain, package)]
         rows.append([name.removeprefix("Generation, "), size(value_bytes), *medians, ratio(plain, package)])
     print_table(["set-up", "value", "CPU an operation: `cargo install`, µs", "package, µs", "ratio"], rows)
-    print_warnings(warning for result in results for warning in failures(result))
+    print_warnings(total_failures(results))
 
 
 def callers(results: list[Result]) -> None:
