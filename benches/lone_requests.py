@@ -16,6 +16,8 @@ from nodes import GENERATION, Workspace, bound, read_ready
 
 from callgrind import prepare, take_instructions
 
+# Enough requests to keep the nodes' timers at their pace under load, and hardly any other work.
+BASELINE = "--mix get=50,put=50 --rate 25 --connections 1"
 IDLE_SECONDS = 5
 IDLE_CEILING = 7_500_000
 IDLE_WAKE_UPS_CEILING = 130
@@ -79,6 +81,16 @@ class Cache(Workspace):
         assert run["completed"] and not any(run["failures"].values()), run["failures"]
         return self.instructions(), int(run["completed"])
 
+    def steady_load(self, options: str) -> tuple[int, int]:
+        """The instructions and operations of three seconds. The difference of two runs leaves out the handshakes.
+
+        The controller records the shards' loads some time after they change, which costs as much as hundreds of
+        requests and may fall into either run. So this is the median of three such differences.
+        """
+        pairs = [(self.load(options, 1), self.load(options, 4)) for _ in range(3)]
+        differences = [(long[0] - short[0], long[1] - short[1]) for short, long in pairs]
+        return sorted(differences, key=lambda difference: difference[0] / difference[1])[1]
+
 
 def judge(name: str, unit: str, seen: float, ceiling: int) -> bool:
     print(f"{name:18}{unit:14}{seen:12,.0f}{ceiling:12,}{'  too many' if seen > ceiling else ''}", flush=True)
@@ -100,10 +112,14 @@ def count_lone() -> list[bool]:
         cache = Cache(stack, is_counted=True)
         # A shard skips its log a second after its first write.
         cache.load("--mix put --rate 100", 5)
+        baseline = cache.steady_load(BASELINE)
         for row in ROWS:
-            # The difference of two runs leaves out the handshakes.
-            short, long = cache.load(row.options, 1), cache.load(row.options, 4)
-            verdicts.append(judge(row.name, "instructions", (long[0] - short[0]) / (long[1] - short[1]), row.ceiling))
+            instructions, operations = cache.steady_load(row.options)
+            # A row at a fixed rate includes its share of the periodic work. In a closed loop that share would depend on
+            # how many round trips the machine completes in a second, so it is left out.
+            if "--closed" in row.options:
+                instructions, operations = instructions - baseline[0], operations - baseline[1]
+            verdicts.append(judge(row.name, "instructions", instructions / operations, row.ceiling))
         time.sleep(IDLE_SECONDS)
         cache.instructions()
         time.sleep(IDLE_SECONDS)
