@@ -33,7 +33,7 @@ ROWS = [
     Row("90/10, 500/s", "--mix get=90,put=10 --rate 500", 35_000),
     Row("90/10, 4,000/s", "--mix get=90,put=10 --rate 4000", 26_000),
     Row("GET 1x1", "--mix get --closed --connections 1 --depth 1", 26_000),
-    Row("PUT 1x1", "--mix put --closed --connections 1 --depth 1", 32_000),
+    Row("PUT 1x1", "--mix put --closed --connections 1 --depth 1", 30_000),
     Row("PUT 50x1", "--mix put --closed --connections 50 --depth 1", 24_000),
     Row("PUT 8x32", "--mix put --closed --connections 8 --depth 32", 5_800),
 ]
