@@ -228,6 +228,19 @@ impl Database {
         ]
     }
 
+    /// Whether it has the [settings](Self::settings) of `other`. It costs less than comparing those.
+    #[inline]
+    pub fn has_settings_of(&self, other: &Self) -> bool {
+        *other
+            == Self {
+                revision: other.revision,
+                slot: other.slot,
+                is_changing: other.is_changing,
+                is_followed: other.is_followed,
+                ..*self
+            }
+    }
+
     /// The same with one setting replaced at once, as a configuration file has it.
     #[must_use]
     pub const fn with(mut self, setting: Setting) -> Self {
@@ -498,6 +511,30 @@ mod tests {
             32 << 20
         );
         assert_eq!(part(Database::default(), Rule::fraction(1)), 0);
+    }
+
+    #[test]
+    fn only_what_a_file_holds_makes_settings_differ() {
+        let default = Database::default();
+        let set = Database {
+            revision: 7,
+            slot: Some(3),
+            is_changing: true,
+            is_followed: true,
+            ..default
+        };
+        assert!(set.has_settings_of(&default) && default.has_settings_of(&set));
+        let others: [Setting; 5] = [
+            Setting::Unsharded(true),
+            Setting::Retention(Retention::NoEvict),
+            Setting::Quota(8 << 20),
+            Setting::SessionReads(true),
+            Setting::Lease(LeaseUse::Off),
+        ];
+        for (own, other) in default.settings().into_iter().zip(others) {
+            assert!(set.with(own).has_settings_of(&default), "{own:?}");
+            assert!(!set.with(other).has_settings_of(&default), "{other:?}");
+        }
     }
 
     #[test]

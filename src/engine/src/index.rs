@@ -136,9 +136,16 @@ impl Index {
         self.tables[place(database)].replace(&mut self.pool, hash, old, new);
     }
 
-    /// Some entries of these databases, a bit for each, from `hash` on, as (hash, entry) in ascending order; and the
-    /// last hash that they cover. They are at most a segment of each database.
+    /// [`Index::unsorted_from`], in ascending order.
     pub(crate) fn group_from(&self, databases: u16, hash: u64, entries: &impl Entries) -> (Vec<(u64, Ref)>, u64) {
+        let (mut group, last) = self.unsorted_from(databases, hash, entries);
+        group.sort_unstable();
+        (group, last)
+    }
+
+    /// Some entries of these databases, a bit for each, from `hash` on, as (hash, entry); and the last hash that they
+    /// cover. They are at most a segment of each database.
+    pub(crate) fn unsorted_from(&self, databases: u16, hash: u64, entries: &impl Entries) -> (Vec<(u64, Ref)>, u64) {
         let tables = || {
             let wanted = self.populated_from(0).filter(|database| databases >> database & 1 == 1);
             wanted.map(|database| &self.tables[place(database)])
@@ -148,7 +155,6 @@ impl Index {
         for table in tables() {
             group.extend(table.within(&self.pool, hash..=last, entries));
         }
-        group.sort_unstable();
         (group, last)
     }
 

@@ -1095,7 +1095,14 @@ impl Store {
     /// The result has each entry with its hash, and the last hash that the group covers. Entries that a split has given
     /// away are omitted.
     pub(crate) fn group_from(&self, databases: u16, hash: u64) -> (Vec<(u64, Ref)>, u64) {
-        let (mut group, last) = self.index.group_from(databases, hash, &self.entries);
+        let (mut group, last) = self.unsorted_from(databases, hash);
+        group.sort_unstable();
+        (group, last)
+    }
+
+    /// [`Store::group_from`], with the entries of the group in no order.
+    pub(crate) fn unsorted_from(&self, databases: u16, hash: u64) -> (Vec<(u64, Ref)>, u64) {
+        let (mut group, last) = self.index.unsorted_from(databases, hash, &self.entries);
         if self.has_departed() {
             group.retain(|(_, entry)| !self.is_departed(*entry));
         }

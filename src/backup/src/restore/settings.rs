@@ -38,7 +38,7 @@ pub(crate) fn merge(newest: &mut Databases, others: &Databases) {
 pub(crate) fn section(databases: &Databases) -> Option<Section> {
     let set = (0..)
         .zip(databases)
-        .filter(|(_, database)| database.settings() != Database::default().settings());
+        .filter(|(_, database)| !database.has_settings_of(&Database::default()));
     let text = |setting: Setting| (setting.text().0.to_owned(), setting.text().1);
     // Earlier releases refuse a setting that they do not know.
     let is_needed = |setting: &Setting| *setting != Setting::Lease(LeaseUse::Default);

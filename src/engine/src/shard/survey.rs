@@ -30,10 +30,10 @@ impl Shard {
         self.describe(self.store.find_hash(hash)?)
     }
 
-    /// Visits the next entries in hash order from the hash `from` on, up to a thousand of each database. Returns the
-    /// hash to continue from, or `None` at the end.
+    /// Visits the entries of a range of hashes that begins at `from`, in no order, and up to a thousand of each
+    /// database. Returns the hash to continue from, or `None` at the end.
     pub fn survey(&self, from: u64, mut visit: impl FnMut(u64, Surveyed<'_>)) -> Option<u64> {
-        let (group, last) = self.store.group_from(u16::MAX, from);
+        let (group, last) = self.store.unsorted_from(u16::MAX, from);
         for (hash, entry) in group {
             if let Some(surveyed) = self.describe(entry) {
                 visit(hash, surveyed);
@@ -53,7 +53,30 @@ impl Shard {
             database,
             key,
             len_bytes: EntryRef::new(&view).len_bytes(),
-            elements: self.store.elements(entry),
+            elements: view.is_collection.then(|| self.store.elements(entry)).flatten(),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::tests::cache::{Cache, EVICTING};
+
+    #[test]
+    fn the_steps_of_a_survey_visit_every_entry_once() {
+        let mut cache = Cache::new(EVICTING[0], 10_000);
+        cache.fill(0, 0..5_000);
+        let (shard, mut keys, mut steps) = (&cache.shard, Vec::new(), 0);
+        let mut cursor = Some(0);
+        while let Some(from) = cursor {
+            cursor = shard.survey(from, |hash, entry| {
+                assert_eq!(hash, shard.hash_in(entry.database, entry.key));
+                keys.push(u64::from_le_bytes(entry.key.try_into().unwrap()));
+            });
+            steps += 1;
+        }
+        keys.sort_unstable();
+        assert!(steps > 1);
+        assert_eq!(keys, (0..5_000).collect::<Vec<_>>());
     }
 }

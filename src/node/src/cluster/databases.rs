@@ -231,17 +231,23 @@ impl KnownDatabases {
             }
         }
         let occupied = standings.iter().fold(0, |mask, standing| mask | standing.occupied);
-        let files: Databases = std::array::from_fn(|place| agreed.databases[place].unwrap_or(current[place]));
+        let file_of = |place: usize| agreed.databases[place].as_ref().unwrap_or(&current[place]);
         // Until the others have been heard, no request may go by a placement that this node's file is about to change.
-        let expected = if agreed.is_informed { &files } else { &self.file };
-        let differing = mask(expected, |file| file.is_unsharded) ^ mask(&current, |database| database.is_unsharded);
+        let differing = (0..current.len()).rev().fold(0, |mask, place| {
+            let expected = if agreed.is_informed {
+                file_of(place)
+            } else {
+                &self.file[place]
+            };
+            mask << 1 | u16::from(expected.is_unsharded != current[place].is_unsharded)
+        });
         self.replace(&current, differing & !occupied);
         let ranges = Slots::at_bootstrap(self.shards);
         self.next.set(
             (0..DATABASES)
                 .filter(|_| agreed.supports(Feature::DatabaseSettings))
                 .find_map(|number| {
-                    let (database, file) = (&current[usize::from(number)], &files[usize::from(number)]);
+                    let (database, file) = (&current[usize::from(number)], file_of(usize::from(number)));
                     let votes = standings.iter().map(|standing| &standing.votes[..]);
                     let is_possible = |setting: &Setting| match setting {
                         Setting::Unsharded(_) => occupied >> number & 1 == 0,
@@ -250,7 +256,7 @@ impl KnownDatabases {
                     let set = |setting| databases::set(&current, number, setting, &ranges, 0);
                     let next = if database.is_changing {
                         self.ballots.settle((number, database), votes, now?)
-                    } else if file.settings() == database.settings() {
+                    } else if file.has_settings_of(database) {
                         self.follow_requests.next(number, database)
                     } else {
                         let requested = || self.follow_requests.next(number, database);

@@ -202,7 +202,7 @@ impl LargeKeys {
 
     /// Continues the scan, or tries the next shard.
     ///
-    /// The engine hashes and sorts a whole segment of its index, however few of its entries are visited. So a step visits all of them, and
+    /// The engine hashes a whole segment of its index, however few of its entries are visited. So a step visits all of them, and
     /// the following ticks are skipped to keep the average rate.
     fn scan(&mut self, checked: Instant, shards: &mut LocalShards, active: &[u16]) {
         let is_asked = self.reported_at.is_some_and(|at| checked < at + ATTENTION);
