@@ -49,7 +49,7 @@ class Cache(Workspace):
             addresses = [f"127.0.0.1:{free.getsockname()[1]}" for free in (one, two, three)]
         # With another shard count or epoch, `init` would restart the nodes, and they would leave callgrind.
         fixed = ("cores=1", "pin=false", "data_dir=data", "shards=6", "cluster.epoch=2")
-        settings = [word for setting in fixed for word in ("--set", setting)]
+        settings = [*("--set", setting) for setting in fixed]
         self.run("setup", "--cluster", "cache", "--as-cache", "--memory", "64MiB", *settings, *addresses)
         program = prepare(GENERATION, self.directory, is_slowed=False) if is_counted else [GENERATION]
         nodes = [self.serve(stack, program, f"cache/node-{id}/node.toml") for id in (1, 2, 3)]

@@ -25,5 +25,5 @@ def load(path: Path, form: str) -> list[int]:
     split = (line.split() for line in data.splitlines())
     rows = [[int(field) for field in row] for row in split if len(row) == fields and all(map(bytes.isdigit, row))]
     if form == "blocks":
-        return [key for row in rows for key in range(row[0], row[0] + row[1])]
+        return [*range(row[0], row[0] + row[1]) for row in rows]
     return [row[1 if form == "sized" else 0] for row in rows]

@@ -54,7 +54,7 @@ class Store(abc.ABC):
         for node in witnesses:
             try:
                 reply = self.connect(self.sentinels[node - 1])("SENTINEL", "get-master-addr-by-name", MASTER)
-            except (OSError, EOFError, AssertionError):
+            except OSError, EOFError, AssertionError:
                 return None
             named.add((reply[0].decode(), int(reply[1])) if isinstance(reply, list) else None)
         return next((node for node in NODES if named == {self.address(node)}), None)
@@ -202,7 +202,7 @@ class Valkey(Store):
                 return False
             questions = [["SENTINEL", kind, MASTER] for kind in ("sentinels", "replicas")]
             known = [reply for address in self.sentinels for reply in self.connect(address).pipeline(questions)]
-        except (OSError, EOFError):
+        except OSError, EOFError:
             return False
         flags = [[peer[peer.index(b"flags") + 1].removesuffix(b",master_down") for peer in peers] for peers in known]
         return flags == [[b"sentinel"] * 2, [b"slave"] * 2] * 3

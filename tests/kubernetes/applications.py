@@ -72,7 +72,7 @@ class Http:
             self.connection.request(method, f"/v1/kv/{key}?timeout=30s", body)
             response = self.connection.getresponse()
             text = response.read().decode()
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             self.connection.close()
             raise
         require(response.status < 300 or response.status == 404, f"{method}: {response.status} {text}")

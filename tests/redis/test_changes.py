@@ -162,7 +162,7 @@ class Changes(Base):
         def received(nodes: Iterable[int]) -> list[bytes]:
             for node, wire in wires.items():
                 got[node] += [message[2] for message in drain(wire)]
-            return [key for node in nodes for key in got[node]]
+            return [*got[node] for node in nodes]
 
         def has_new_term() -> bool:
             return self.cluster.leaderships() != settled

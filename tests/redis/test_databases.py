@@ -28,7 +28,7 @@ def select(cluster: Cluster, database: int, node: int = 1) -> Wire:
 
 def fill(wire: Wire, count: int, size: int = 1_000) -> list[Any]:
     batches = (range(start, start + 100) for start in range(0, count, 100))
-    return [reply for batch in batches for reply in wire.pipeline([["SET", f"k{n}", "v" * size] for n in batch])]
+    return [*wire.pipeline([["SET", f"k{n}", "v" * size] for n in batch]) for batch in batches]
 
 
 class Databases(unittest.TestCase):

@@ -45,7 +45,7 @@ class Generator:
     def some(self, *groups: list[Any]) -> list[Word]:
         """A few of these options, in any order."""
         chosen = self.random.sample(groups, min(len(groups), self.pick(0, 1, 1, 2)))
-        return [word for group in chosen for word in group]
+        return [*group for group in chosen]
 
     def key(self, kind: str) -> str:
         return f"{TAG}{self.often(kind, *TYPES)}{self.pick(1, 1, 2, 3)}"

@@ -120,7 +120,10 @@ class Failover(unittest.TestCase):
 
             def progress() -> None:
                 goal = [done + 2 for done in passes]
-                wait_until("progress", lambda: any(f.done() for f in futures) or all(map(int.__ge__, passes, goal)))
+                wait_until(
+                    "progress",
+                    lambda: any(f.done() for f in futures) or all(map(int.__ge__, passes, goal, strict=True)),
+                )
 
             try:
                 assert node.stdout

@@ -18,7 +18,7 @@ FIRST = b"Gxsqyja"
 
 
 def put(wire: Wire, key: str, names: range, *timing: str | int) -> None:
-    pairs = [word for name in names for word in (name, "value")]
+    pairs = [*(name, "value") for name in names]
     assert wire("HSETEX", key, *timing, "FIELDS", len(names), *pairs) == 1
 
 

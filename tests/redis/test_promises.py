@@ -281,7 +281,7 @@ class Budgets(unittest.TestCase):
         batches: list[list[Command]] = [
             [["EVAL", script, 1, f"{{t}}{batch}:{n}", "x" * 40_000] for n in range(20)] for batch in range(50)
         ]
-        return wire, [reply for batch in batches for reply in wire.pipeline(batch)]
+        return wire, [*wire.pipeline(batch) for batch in batches]
 
     def test_a_full_cache_makes_room_for_scripts(self) -> None:
         wire, replies = self.fill("lru")
@@ -305,7 +305,7 @@ class Outages(unittest.TestCase):
         cluster.restart(1, request_timeout="1s")
         wait_until("a shard on every node", lambda: set(cluster.leaders()) == {1, 2, 3})
         wire, keys = cluster.connect(), [f"key:{n}" for n in range(30)]
-        pairs = [word for key in keys for word in (key, 1)]
+        pairs = [*(key, 1) for key in keys]
         wait_until("all shards", lambda: wire("MSET", *pairs) == "OK")
         cluster.signal(3, signal.SIGKILL)
         wait_until("the outage", lambda: isinstance(wire("DBSIZE"), str))

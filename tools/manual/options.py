@@ -38,7 +38,7 @@ class Command:
     """The options under each heading of the help."""
     notes: list[str]
     """The sections that follow the options, such as examples."""
-    subcommands: list["Command"]
+    subcommands: list[Command]
 
     @property
     def name(self) -> str:
