@@ -17,7 +17,7 @@ record Client(ToLongFunction<String> increment, Function<String, Object> read, C
     }
 
     Client(ToLongFunction<String> increment, Function<String, Object> read) {
-        this(increment, read, key -> {});
+        this(increment, read, _ -> {});
     }
 
     static void require(boolean holds, String otherwise) {

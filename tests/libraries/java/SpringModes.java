@@ -55,7 +55,7 @@ final class SpringModes {
         });
         SessionRepository<?> sessions = context.getBean(SessionRepository.class);
         var values = context.getBean(StringRedisTemplate.class).opsForValue();
-        return new Client(values::increment, values::get, key -> check(sessions, deleted, getsEvents));
+        return new Client(values::increment, values::get, _ -> check(sessions, deleted, getsEvents));
     }
 
     /** Stores a session, reads it and deletes it. The indexed repository learns of that by a keyspace event. */
