@@ -92,8 +92,7 @@ fn put_that_evicts(criterion: &mut Criterion<CpuTime>, entries: u64) {
     let mut group = criterion.benchmark_group(format!("put that evicts, {} M entries", entries / 1_000_000));
     group.throughput(Throughput::Elements(1)).sample_size(30);
     {
-        let capacity = entries as usize;
-        let mut cache = quick_cache::unsync::Cache::with_weighter(capacity, entries * PAYLOAD_BYTES, Payload);
+        let mut cache = quick_cache::unsync::Cache::with_weighter(entries * PAYLOAD_BYTES, Payload);
         let mut n = 0;
         let mut put = |n: u64| cache.insert(key(n), vec![n as u8; VALUE_BYTES].into_boxed_slice());
         while n < entries * 2 {

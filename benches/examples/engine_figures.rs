@@ -105,7 +105,7 @@ fn get(policy: Policy, entries: u64) {
 /// Writes of new keys into a full cache, one a log entry and a batch of them, beside `quick_cache`.
 fn put(policy: Policy, entries: u64) {
     const BATCHES: u64 = 12_500;
-    let mut cache = quick_cache::unsync::Cache::with_weighter(entries as usize, entries * PAYLOAD_BYTES, Payload);
+    let mut cache = quick_cache::unsync::Cache::with_weighter(entries * PAYLOAD_BYTES, Payload);
     let mut next = 0;
     let mut insert = move |times: u64| {
         for n in next..next + times {

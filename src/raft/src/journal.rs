@@ -177,7 +177,7 @@ enum Waiting {
 }
 
 /// Those who wait for one record: mostly one, or none.
-type Waiters = smallvec::SmallVec<[Waiting; 1]>;
+type Waiters = smallvec::SmallVec<Waiting, 1>;
 
 /// A record on its way to the next frame.
 struct Queued {

@@ -5,9 +5,9 @@
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
-use std::ffi::{c_int, c_long};
+use std::ffi::c_long;
 
-use mimalloc::MiMalloc;
+use mimalloc::{MiMalloc, sys};
 
 thread_local! {
     // Without a destructor or lazy initialisation, so that using it allocates nothing and works for a thread's whole life.
@@ -23,39 +23,50 @@ fn count() {
     ALLOCATIONS.set(ALLOCATIONS.get().wrapping_add(1));
 }
 
-/// The alignment that every block of mimalloc has.
-const WORD_BYTES: usize = size_of::<usize>();
+/// Runs [`forgo_huge_pages`] before `main`, and so before the first allocation.
+// SAFETY: the section holds pointers to C functions, and this one needs nothing of Rust's runtime.
+#[unsafe(link_section = ".init_array")]
+#[used]
+static AT_START: extern "C" fn() = forgo_huge_pages;
 
-// SAFETY: these are their declarations in `mimalloc.h`. They take any argument, on any thread, whichever allocator is the global one.
-unsafe extern "C" {
-    safe fn mi_malloc(size: usize) -> *mut std::ffi::c_void;
-    safe fn mi_collect(force: bool);
-    safe fn mi_option_set(option: c_int, value: c_long);
-    safe fn mi_thread_init();
+/// Keeps mimalloc from asking for huge pages, in which a few live blocks would keep 2 MiB resident.
+///
+/// If the option is off while mimalloc starts, as with its feature `no_thp`, it turns huge pages off for the whole process. The engine
+/// wants them for its own memory.
+extern "C" fn forgo_huge_pages() {
+    // SAFETY: it may be called again, and the process has one thread.
+    unsafe { sys::mi_process_init() };
+    set_option(sys::mi_option_allow_thp, 0);
 }
 
-/// `mi_option_purge_delay`, in milliseconds.
-const PURGE_DELAY: c_int = 15;
+fn set_option(option: sys::mi_option_t, value: c_long) {
+    // SAFETY: it takes any argument, on any thread.
+    unsafe { sys::mi_option_set(option, value) };
+}
 
 /// Keeps allocations from returning free memory to the system, which leaves that to [`purge`].
 pub(crate) fn defer_purges() {
     // A negative delay would turn `purge` off too.
     const CENTURY_MS: c_long = 100 * 365 * 24 * 3_600 * 1_000;
-    mi_option_set(PURGE_DELAY, CENTURY_MS);
+    set_option(sys::mi_option_purge_delay, CENTURY_MS);
+    // A large block would be returned by the thread that frees it, and so would one that has grown into a mapping of its own.
+    set_option(sys::mi_option_arena_purge_immediate_size, c_long::MAX);
+    set_option(sys::mi_option_remap_threshold, 0);
     // That clears the deadlines which were set with the usual delay.
     purge();
 }
 
 /// Gives up the calling thread's empty pages, so that a [`purge`] finds them.
 pub(crate) fn collect() {
-    mi_collect(false);
+    mimalloc::collect(false);
 }
 
 /// Returns the free memory of the whole process to the system. It takes about 0.2 s for a gigabyte.
 pub(crate) fn purge() {
     // A thread that has never allocated would collect nothing.
-    mi_thread_init();
-    mi_collect(true);
+    // SAFETY: it may be called again, on any thread.
+    unsafe { sys::mi_thread_init() };
+    mimalloc::collect(true);
 }
 
 /// See the module.
@@ -67,10 +78,6 @@ unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count();
-        if layout.align() <= WORD_BYTES {
-            // The aligned variant takes three times the instructions.
-            return mi_malloc(layout.size()).cast();
-        }
         // SAFETY: the caller upholds the contract of this method.
         unsafe { MiMalloc.alloc(layout) }
     }
@@ -100,23 +107,38 @@ unsafe impl GlobalAlloc for Allocator {
 mod tests {
     use super::*;
 
-    // SAFETY: this is its declaration in `mimalloc.h`, and it only passes `argument` on.
-    unsafe extern "C" {
-        safe fn mi_options_print_out(out: extern "C" fn(*const std::ffi::c_char, *mut ()), argument: *mut ());
+    /// The value of a field of the mapping that holds an address.
+    fn field_of_mapping(address: usize, name: &str) -> String {
+        let holds = |line: &str| {
+            let (start, end) = line.split_once(' ')?.0.split_once('-')?;
+            let [start, end] = [start, end].map(|text| usize::from_str_radix(text, 16).ok());
+            Some((start?..end?).contains(&address))
+        };
+        let mappings = std::fs::read_to_string("/proc/self/smaps").unwrap();
+        let mut lines = mappings.lines().skip_while(|line| holds(line) != Some(true));
+        lines.find_map(|line| line.strip_prefix(name)).unwrap().to_owned()
     }
 
-    /// The number of an option may change with mimalloc's version.
     #[test]
-    fn the_option_that_defers_purges_is_the_purge_delay() {
-        static PRINTED: std::sync::Mutex<String> = std::sync::Mutex::new(String::new());
-        extern "C" fn print(text: *const std::ffi::c_char, _: *mut ()) {
-            // SAFETY: mimalloc passes a string that ends with a zero byte.
-            let text = unsafe { std::ffi::CStr::from_ptr(text) };
-            PRINTED.lock().unwrap().push_str(&text.to_string_lossy());
-        }
-        defer_purges();
-        mi_options_print_out(print, std::ptr::null_mut());
-        let printed = PRINTED.lock().unwrap();
-        assert!(printed.contains("'purge_delay': 3153600000000"), "{printed}");
+    fn the_heap_asks_for_no_huge_pages_and_the_process_may() {
+        let layout = Layout::array::<u8>(8 << 20).unwrap();
+        // SAFETY: the layout has a size.
+        let block = unsafe { Allocator.alloc(layout) };
+        let flags = field_of_mapping(block.addr(), "VmFlags:");
+        // SAFETY: it was allocated with this layout.
+        unsafe { Allocator.dealloc(block, layout) };
+        assert!(!flags.contains(" hg"), "{flags}");
+
+        let setting_of = |process: u32| {
+            let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap();
+            status
+                .lines()
+                .find(|line| line.starts_with("THP_enabled"))
+                .map(str::to_owned)
+        };
+        assert_eq!(
+            setting_of(std::process::id()),
+            setting_of(std::os::unix::process::parent_id())
+        );
     }
 }

@@ -5,10 +5,14 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-/// The directory of the profile that the test was built with, such as `target/debug`. Tests run from its `deps`.
+/// The directory of the profile that the test was built with, such as `target/debug`. Tests run from below its `build`.
 fn profile_directory() -> PathBuf {
     let test = std::env::current_exe().unwrap();
-    test.ancestors().nth(2).unwrap().to_owned()
+    let build = test.ancestors().skip(1).find(|directory| directory.ends_with("build"));
+    build
+        .and_then(Path::parent)
+        .expect("cargo has built this test")
+        .to_owned()
 }
 
 /// The path of `generation`, which cargo builds with the server's integration tests.

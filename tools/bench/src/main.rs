@@ -299,20 +299,19 @@ fn write_report(report: &Report, output: &OutputArgs) -> Result<(), BenchError> 
     Ok(())
 }
 
-fn write_page(report: &Report, path: &Path) -> Result<ExitCode, BenchError> {
+fn write_page(report: &Report, path: &Path) -> Result<(), BenchError> {
     let failed = |message: String| BenchError::Report {
         path: path.display().to_string(),
         message,
     };
     let page = html::render(report).map_err(failed)?;
-    std::fs::write(path, page).map_err(|error| failed(error.to_string()))?;
-    Ok(ExitCode::SUCCESS)
+    std::fs::write(path, page).map_err(|error| failed(error.to_string()))
 }
 
 fn show(json: &Path, html: Option<&Path>) -> Result<ExitCode, BenchError> {
     let report = Report::read(json)?;
     if let Some(path) = html {
-        return write_page(&report, path);
+        return write_page(&report, path).map(|()| ExitCode::SUCCESS);
     }
     out!("{}", table::report(&report));
     Ok(ExitCode::SUCCESS)

@@ -129,7 +129,7 @@ impl Inner {
         }
         let now = self.now();
         let own = self.settings.zone.as_deref();
-        let (mut connected, mut others, mut down) = (SmallVec::<[_; 5]>::new(), SmallVec::new(), None);
+        let (mut connected, mut others, mut down) = (SmallVec::<_, 5>::new(), SmallVec::new(), None);
         for target in routes.replicas(shard) {
             let health = self.health.of(target.node);
             match health.admit() {

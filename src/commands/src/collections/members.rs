@@ -30,7 +30,7 @@ const EMPTY_MEMBER_BYTES: usize = 6;
 const SHORT_NAME: usize = 64;
 
 /// A stored name.
-pub(super) type Name = SmallVec<[u8; SHORT_NAME]>;
+pub(super) type Name = SmallVec<u8, SHORT_NAME>;
 
 /// The hash whose lower half is the position of a member.
 #[inline]
@@ -46,10 +46,11 @@ pub(super) fn name_of(head: &[u8], member: &[u8]) -> Name {
     let position = hash_of(member) as u32;
     let len = head.len() + POSITION_LEN + member.len();
     let mut name = if len <= SHORT_NAME {
-        SmallVec::from_buf_and_len([0; SHORT_NAME], len)
+        Name::from([0; SHORT_NAME])
     } else {
-        SmallVec::from_vec(vec![0; len])
+        Name::from(vec![0; len])
     };
+    name.truncate(len);
     let (start, rest) = name.split_at_mut(head.len());
     start.copy_from_slice(head);
     rest[..POSITION_LEN].copy_from_slice(&position.to_be_bytes());

@@ -64,7 +64,7 @@ const CHOSEN: Duration = Duration::from_millis(100);
 pub(super) type Confirmed = Rc<RefCell<Option<(Result<LogId, ReadError>, Timeline)>>>;
 
 /// The encoded rounds of a request.
-type Request = SmallVec<[[u8; ROUND_BYTES]; 4]>;
+type Request = SmallVec<[u8; ROUND_BYTES], 4>;
 
 /// The reads of one shard that wait for a confirmation.
 pub(super) struct Reads {
@@ -108,7 +108,7 @@ struct Round {
 struct Batch {
     to: PeerId,
     kind: Kind,
-    rounds: SmallVec<[Rc<Round>; 4]>,
+    rounds: SmallVec<Rc<Round>, 4>,
     hedge_at: Instant,
 }
 
@@ -223,7 +223,7 @@ impl Confirmer {
             // Followers that are about equally near tie, so that all shards choose the same.
             Some(((avoided, rtt.as_millis(), to), replica, rtt))
         });
-        let mut reachable: SmallVec<[_; 4]> = reachable.collect();
+        let mut reachable: SmallVec<_, 4> = reachable.collect();
         if reachable.len() < quorum.needed {
             self.nearest = None;
             if let Some(reads) = reads {
@@ -385,7 +385,8 @@ fn hedge_at(now: Instant, rtt: Duration) -> Instant {
 
 /// The shard, the follower and the leader's vote of each round of a request.
 fn rounds(request: &[u8]) -> impl ExactSizeIterator<Item = (u16, ReplicaId, Vote)> {
-    request.chunks_exact(ROUND_BYTES).map(|mut round| {
+    request.as_chunks::<ROUND_BYTES>().0.iter().map(|round| {
+        let mut round = round.as_slice();
         let (shard, follower) = (round.get_u16_le(), round.get_u64_le());
         (
             shard,
@@ -403,7 +404,7 @@ pub(crate) fn answer(shards: &Shards, kind: Kind, request: &[u8]) -> Bytes {
         Replica::follows
     };
     let rounds = rounds(request);
-    let mut bitmap = SmallVec::<[u8; 16]>::from_elem(0, rounds.len().div_ceil(8));
+    let mut bitmap: SmallVec<u8, 16> = smallvec::from_elem(0, rounds.len().div_ceil(8));
     for (bit, (shard, id, vote)) in rounds.enumerate() {
         let replica = shards.replica(shard).filter(|replica| replica.config().id == id);
         let follows = replica.is_some_and(|replica| confirms(&replica, vote)) || active(Mutant::PingConfirms);

@@ -56,7 +56,7 @@ pub struct ReadQuorum {
     /// The index to serve at, with the leader's id.
     pub read_index: LogId,
     /// The other voters with their nodes.
-    pub followers: smallvec::SmallVec<[(ReplicaId, u64); 4]>,
+    pub followers: smallvec::SmallVec<(ReplicaId, u64), 4>,
     /// How many of them complete a majority.
     pub needed: usize,
 }

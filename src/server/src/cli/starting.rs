@@ -44,7 +44,7 @@ const _: () = assert!(STALL_TIMEOUT.as_micros() <= u32::MAX as u128);
 
 /// Notifies systemd, if it started this process with `Type=notify`.
 pub(super) fn notify(states: &[NotifyState<'_>]) {
-    if let Err(error) = sd_notify::notify(false, states) {
+    if let Err(error) = sd_notify::notify(states) {
         tracing::warn!(%error, "cannot notify the service manager");
     }
 }
