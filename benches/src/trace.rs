@@ -15,8 +15,10 @@ pub fn parse(format: &str, input: &[u8]) -> Option<Vec<u64>> {
     let field = |line: &str, at: usize| line.split_whitespace().nth(at)?.parse::<u64>().ok();
     Some(match format {
         "u32be" => input
-            .chunks_exact(4)
-            .map(|key| u64::from(u32::from_be_bytes([key[0], key[1], key[2], key[3]])))
+            .as_chunks::<4>()
+            .0
+            .iter()
+            .map(|key| u64::from(u32::from_be_bytes(*key)))
             .collect(),
         "lines" => lines().filter_map(|line| field(&line, 0)).collect(),
         "sized" => lines().filter_map(|line| field(&line, 1)).collect(),

@@ -104,7 +104,7 @@ impl Running {
         );
         let is_own = |known: &Incarnation<'_>| known.is_of(&self.name, &cluster_id) && known.has(&origin);
         let own = Incarnation::all(all).into_iter().rfind(is_own);
-        own.map(|own| own.backups().to_vec()).unwrap_or_default()
+        own.map_or_default(|own| own.backups().to_vec())
     }
 }
 

@@ -187,7 +187,7 @@ impl Index {
     /// The entries of the segment that is [drained](Index::drain) next, with their hashes.
     pub(crate) fn next_drained(&self, Detached { table, next }: &Detached, entries: &impl Entries) -> Vec<(u64, Ref)> {
         let within = |hash| table.within(&self.pool, hash..=table.last_beside(&self.pool, hash), entries);
-        next.map(within).unwrap_or_default()
+        next.map_or_default(within)
     }
 
     /// Frees one segment of a detached table, and appends its entries to `out`. Returns whether there are more.

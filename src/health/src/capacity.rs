@@ -36,9 +36,7 @@ pub fn json(capacity: &Capacity) -> Value {
 #[must_use]
 pub fn text(capacity: &Capacity) -> String {
     let [usable, ideal, budgets] = [capacity.usable_bytes, capacity.ideal_bytes, capacity.budget_bytes].map(iec);
-    let advice = advice(capacity)
-        .map(|advice| format!("note: {advice}\n"))
-        .unwrap_or_default();
+    let advice = advice(capacity).map_or_default(|advice| format!("note: {advice}\n"));
     format!(
         "capacity: {usable} of entries, of {ideal} that the nodes' budgets of {budgets} could hold with their replicas\n{advice}"
     )

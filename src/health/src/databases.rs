@@ -224,11 +224,7 @@ impl Report {
         };
         for (shard, replicas) in &self.replicas {
             let of = |replica: &Replica| replica.databases.get(&number).copied().unwrap_or_default();
-            let newest = replicas
-                .values()
-                .max_by_key(|replica| replica.index)
-                .map(of)
-                .unwrap_or_default();
+            let newest = replicas.values().max_by_key(|replica| replica.index).map_or_default(of);
             if newest.quota_permille > sum.quota_permille {
                 (sum.quota_permille, sum.fullest_shard) = (newest.quota_permille, *shard as u16);
             }

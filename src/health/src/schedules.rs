@@ -26,11 +26,7 @@ impl Schedules {
 
     /// The schedule of one node, from the body of its reply to `Backup::Schedule`.
     pub fn decode(node: u64, body: &[u8]) -> Self {
-        Self(
-            serde_json::from_slice(body)
-                .map(|report| vec![(node, report)])
-                .unwrap_or_default(),
-        )
+        Self(serde_json::from_slice(body).map_or_default(|report| vec![(node, report)]))
     }
 
     /// `null` without a schedule.

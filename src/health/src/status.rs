@@ -283,10 +283,7 @@ impl Status {
         for node in &map.nodes {
             let (id, address, cores, state) = (node.id, node.addr, node.cores, self.state(node));
             let led = views.iter().filter(|view| view.leader == Some(id)).count();
-            let io = self
-                .io_backend(id)
-                .map(|name| format!(" on {name}"))
-                .unwrap_or_default();
+            let io = self.io_backend(id).map_or_default(|name| format!(" on {name}"));
             let _ = writeln!(
                 text,
                 "node {id}  {address}  {state}  {cores} cores{io}, leads {led} shards"

@@ -284,8 +284,8 @@ impl DataDirectory {
             halves
         };
         let mut secret = [0; 32];
-        for (bytes, half) in secret.chunks_exact_mut(16).zip(halves) {
-            bytes.copy_from_slice(&half.to_le_bytes());
+        for (bytes, half) in secret.as_chunks_mut::<16>().0.iter_mut().zip(halves) {
+            *bytes = half.to_le_bytes();
         }
         Ok(secret)
     }

@@ -218,10 +218,7 @@ impl Core {
         });
         let mut core = Self {
             pool,
-            listener: groups
-                .as_ref()
-                .map(|groups| Rc::clone(&groups.listener))
-                .unwrap_or_default(),
+            listener: groups.as_ref().map_or_default(|groups| Rc::clone(&groups.listener)),
             socket: Socket::new(&env, config),
             connections: Connections::new(config),
             pipes: config.bridge.clone().map(|bridge| Pipes::new(env.core(), bridge)),

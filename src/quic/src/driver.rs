@@ -731,8 +731,7 @@ impl Driver {
         self.record(key)
             .and_then(|record| record.connection.crypto_session().peer_identity())
             .and_then(|identity| identity.downcast::<Vec<CertificateDer<'static>>>().ok())
-            .map(|certificates| *certificates)
-            .unwrap_or_default()
+            .map_or_default(|certificates| *certificates)
     }
 
     /// The application protocol agreed on in the handshake.

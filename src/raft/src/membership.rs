@@ -52,7 +52,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<Membership> {
     }
     let mut voters: Vec<BTreeSet<ReplicaId>> = vec![BTreeSet::new(); sets];
     let mut nodes: BTreeMap<ReplicaId, Place> = BTreeMap::new();
-    for replica in replicas.chunks_exact(REPLICA_BYTES) {
+    for replica in replicas.as_chunks::<REPLICA_BYTES>().0 {
         let word = |at: usize| {
             let bytes = replica[at..at + 8].try_into().expect("invariant: eight bytes");
             u64::from_le_bytes(bytes)

@@ -47,7 +47,7 @@ impl Backups {
         let state = Arc::clone(&self.state);
         Arc::new(move || {
             let state = state.lock().unwrap_or_else(PoisonError::into_inner);
-            state.as_ref().map(State::encode).unwrap_or_default()
+            state.as_ref().map_or_default(State::encode)
         })
     }
 

@@ -517,7 +517,7 @@ fn start_cores(config: &Config, cores: u16, mut io: Choice) -> Result<(Vec<IdleC
     let idle = match start(io.backend) {
         Err(error) if io.backend == Backend::IoUring && config.io_backend == IoBackend::Auto => {
             let remedy = preflight::shortage::remedy(&error.to_string());
-            let remedy = remedy.map(|remedy| format!("; {remedy}")).unwrap_or_default();
+            let remedy = remedy.map_or_default(|remedy| format!("; {remedy}"));
             io = Choice::fallback(&format_args!("io_uring fails ({error}){remedy}"));
             start(io.backend)?
         }

@@ -131,7 +131,7 @@ fn main() -> Result<()> {
     let duration = Duration::try_from_secs_f64(seconds.parse().context(USAGE)?)?;
     ensure!(threads > 0 && tasks > 0, USAGE);
     // redis-rs uses the process's default.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = generation_client::crypto_provider().install_default();
     let mut runtime = match threads {
         1 => Builder::new_current_thread(),
         _ => Builder::new_multi_thread(),

@@ -50,7 +50,7 @@ impl Target for Stalling {
     }
 
     fn poll(&mut self, _: Duration, completions: &mut Vec<Completion>) -> Result<(), TargetError> {
-        let elapsed = self.first_request.map(|first| first.elapsed()).unwrap_or_default();
+        let elapsed = self.first_request.map_or_default(|first| first.elapsed());
         if !(STALL..2 * STALL).contains(&elapsed) {
             completions.append(&mut self.pending);
         }

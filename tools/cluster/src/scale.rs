@@ -228,7 +228,7 @@ impl ScaleReport {
             ];
             cells.map(|cell| cell.unwrap_or_else(|| "none".to_owned())).to_vec()
         };
-        let bound = self.script.scale.as_ref().map(|scale| scale.p99).unwrap_or_default();
+        let bound = self.script.scale.as_ref().map_or_default(|scale| scale.p99);
         let steps = Section {
             title: format!("Highest rate with a p99 within {bound:?}"),
             header: [

@@ -65,7 +65,7 @@ impl Authority {
     /// # Panics
     /// When the operating system gives no randomness.
     pub fn server(&self, uri: &str, alpn: &[&[u8]]) -> ServerCrypto {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(generation_client::crypto_provider());
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(self.roots()), Arc::clone(&provider))
             .build()
             .expect("one root");
@@ -108,7 +108,7 @@ impl Authority {
         certificate: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
         alpn: &[u8],
     ) -> ClientCrypto {
-        let builder = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        let builder = rustls::ClientConfig::builder_with_provider(Arc::new(generation_client::crypto_provider()))
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("TLS 1.3")
             .with_root_certificates(self.roots());

@@ -521,10 +521,7 @@ impl Sim {
         let (world, gossiped) = (self.world.borrow(), self.gossiped());
         let ran = self.executor.ran.as_deref().unwrap_or_default();
         let nodes = world.nodes.iter().enumerate().map(|(node, state)| {
-            let gossip = gossiped
-                .as_ref()
-                .map(|gossiped| gossiped.sent(node))
-                .unwrap_or_default();
+            let gossip = gossiped.as_ref().map_or_default(|gossiped| gossiped.sent(node));
             NodeTotals {
                 datagrams: state.sent,
                 bytes: state.sent_bytes,

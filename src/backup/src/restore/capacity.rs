@@ -368,7 +368,7 @@ impl Loads {
             let over = target.iter().enumerate().filter_map(|(number, shard)| {
                 let needed = amount(kept[number]) + amount(self.shards[number]);
                 let limit = shard.settings.get(key).filter(|limit| needed > *limit)?;
-                Some((needed, limit, number)).filter(|_| self.shards[number].records > 0)
+                (self.shards[number].records > 0).then_some((needed, limit, number))
             });
             let (needed, limit, number) = over.max()?;
             let step = if key == Key::Budget { 64 << 10 } else { 1 };

@@ -303,7 +303,7 @@ impl<'a> Writer<'a> {
     async fn put(&self, entries: &mut Vec<Entry>) -> Vec<Outcome> {
         let now_ms = self.clock.now_ms();
         drop_expired(entries, now_ms);
-        let (database, is_pinned) = entries.first().map(kind).unwrap_or_default();
+        let (database, is_pinned) = entries.first().map_or_default(kind);
         if database & Entry::PART != 0 {
             let loads = stream::iter(&*entries).map(|entry| self.load_whole(entry));
             return loads.buffered(SINGLES_IN_FLIGHT).collect().await;

@@ -86,11 +86,7 @@ impl Restore {
             )));
         }
         let options = RestoreOptions {
-            prefix: self
-                .prefix
-                .as_ref()
-                .map(|prefix| prefix.as_bytes().to_vec())
-                .unwrap_or_default(),
+            prefix: self.prefix.as_ref().map_or_default(|prefix| prefix.as_bytes().to_vec()),
             database: self.database.map(|from| OneDatabase {
                 from,
                 into: self.into_database.unwrap_or(from),
@@ -243,8 +239,5 @@ fn default_checkpoint(config: &generation_client::ClientConfig) -> PathBuf {
     let mut cluster = DefaultHasher::new();
     (&config.cluster, &config.seeds).hash(&mut cluster);
     let name = format!("restore-{:016x}.json", cluster.finish());
-    state
-        .map(|state| state.join("generation"))
-        .unwrap_or_default()
-        .join(name)
+    state.map_or_default(|state| state.join("generation")).join(name)
 }

@@ -348,8 +348,7 @@ impl View {
         let shards = self.records.shards().map(|shard| {
             let seen = self.map.shards.get(usize::from(shard.number));
             let nodes: Vec<u64> = seen
-                .map(|seen| seen.replicas.iter().map(|replica| replica.node).collect())
-                .unwrap_or_default();
+                .map_or_default(|seen| seen.replicas.iter().map(|replica| replica.node).collect());
             json!({
                 "id": shard.number,
                 "slots": ranges.get(usize::from(shard.number)).map(|slots| [slots.first, slots.end - 1]),
@@ -378,11 +377,7 @@ impl View {
     fn text(&self) -> String {
         let mut out = String::new();
         let name = self.records.config().map_or("", |config| config.name.as_str());
-        let members = self
-            .records
-            .controller()
-            .map(|group| group.targets.clone())
-            .unwrap_or_default();
+        let members = self.records.controller().map_or_default(|group| group.targets.clone());
         let led = match self.progress.leader {
             0 => "no leader".to_owned(),
             node => format!("leader on node {node}"),
@@ -419,9 +414,8 @@ impl View {
         }
         let moving = self.records.shards().filter(|shard| {
             let seen = self.map.shards.get(usize::from(shard.number));
-            let mut nodes: Vec<u64> = seen
-                .map(|seen| seen.replicas.iter().map(|replica| replica.node).collect())
-                .unwrap_or_default();
+            let mut nodes: Vec<u64> =
+                seen.map_or_default(|seen| seen.replicas.iter().map(|replica| replica.node).collect());
             nodes.sort_unstable();
             nodes != shard.targets
         });

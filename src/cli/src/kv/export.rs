@@ -306,7 +306,7 @@ async fn to_text(format: Format, args: &Args, connection: &Connection, globals: 
         consistency: &consistency,
         style: Style::Export,
     };
-    let printer = Some(printer).filter(|_| !args.skip_collections);
+    let printer = (!args.skip_collections).then_some(printer);
     let scan = match args.resume_from {
         Some(cursor) => scan.resume(cursor),
         None => scan,

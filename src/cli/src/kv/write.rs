@@ -86,8 +86,7 @@ impl<W: Write> Writer<W> {
                 let (key, key_b64) = cells(key);
                 let (value, value_b64) = cells(value);
                 let (ttl_ms, expires_at_ms) = lifetime
-                    .map(|lifetime| (lifetime.ttl_ms.to_string(), lifetime.expires_at_ms.to_string()))
-                    .unwrap_or_default();
+                    .map_or_default(|lifetime| (lifetime.ttl_ms.to_string(), lifetime.expires_at_ms.to_string()));
                 csv.write_record([key, &key_b64, value, &value_b64, &ttl_ms, &expires_at_ms])
                     .map_err(io::Error::from)
             }

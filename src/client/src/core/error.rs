@@ -226,7 +226,7 @@ pub enum Rejected {
     /// An operation failed, so its transaction changed nothing.
     #[error(
         "{}{}; nothing was changed",
-        .operation.map(|index| format!("operation {index} (counted from 0) aborted the transaction: ")).unwrap_or_default(),
+        .operation.map_or_default(|index| format!("operation {index} (counted from 0) aborted the transaction: ")),
         .reason.message()
     )]
     Aborted {

@@ -82,13 +82,13 @@ impl Budget {
     /// Adds a whole retry, for one that cannot add load because it waits for room in a window.
     pub(crate) fn grant(&self) {
         let add = |tokens: u32| Some(tokens.saturating_add(RETRY_COST).min(self.capacity));
-        let _ = self.tokens.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        let _ = self.tokens.try_update(Ordering::Relaxed, Ordering::Relaxed, add);
     }
 
     /// Takes one retry from the budget. Returns `false` if none is left.
     pub fn withdraw(&self) -> bool {
         self.tokens
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |tokens| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |tokens| {
                 tokens.checked_sub(RETRY_COST)
             })
             .is_ok()
@@ -99,7 +99,7 @@ impl Budget {
     pub fn withdraw_spare(&self) -> bool {
         let floor = self.spare_above();
         self.tokens
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |tokens| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |tokens| {
                 (tokens > floor).then(|| tokens - RETRY_COST)
             })
             .is_ok()

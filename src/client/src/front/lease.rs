@@ -39,7 +39,7 @@ pub enum LockLost {
     /// No renewal was confirmed in time, so it may have expired.
     #[error(
         "the lock was lost: it could not be renewed within its time to live{}",
-        .cause.as_ref().map(|cause| format!(" ({})", cause.code())).unwrap_or_default()
+        .cause.as_ref().map_or_default(|cause| format!(" ({})", cause.code()))
     )]
     NotRenewed {
         /// The error of the last renewal, if one had failed.

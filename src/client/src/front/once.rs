@@ -88,6 +88,7 @@ impl Inner {
     ///
     /// `unfinished` finds in an answer whether anything is left to be asked for again.
     #[allow(clippy::too_many_arguments, reason = "the parts of one request, used in two places")]
+    #[expect(clippy::result_large_err, reason = "an answer is as large")]
     pub(crate) async fn call_once(
         self: &Arc<Self>,
         sessions: &Sessions,
@@ -125,6 +126,7 @@ impl Inner {
     }
 
     /// The attempts of [`Inner::call_once`].
+    #[expect(clippy::result_large_err, reason = "an answer is as large")]
     async fn write_once(
         self: &Arc<Self>,
         cell: &Arc<SessionCell>,

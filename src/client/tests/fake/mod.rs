@@ -942,7 +942,7 @@ impl World {
                 continue;
             }
             let found = self.read(key);
-            let value = found.as_ref().map(|found| found.0.clone()).unwrap_or_default();
+            let value = found.as_ref().map_or_default(|found| found.0.clone());
             let (_, version, expires_at_ms) = found.clone().unwrap_or_default();
             let fits = body.len() + value.len() + FRAME_OVERHEAD <= self.limits.max_frame_len();
             let (status, value) = match found {

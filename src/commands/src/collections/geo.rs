@@ -81,7 +81,8 @@ pub(crate) fn add(call: &mut Call<'_>) -> Outcome {
     for (score, member) in places {
         call.pace()?;
         let (old, new) = zset::put(call, member, |old| {
-            Ok(Some(score).filter(|_| if old.is_some() { !nx } else { !xx }))
+            let is_allowed = if old.is_some() { !nx } else { !xx };
+            Ok(is_allowed.then_some(score))
         })?;
         counted += usize::from(new.is_some() && old.is_none_or(|old| counts_changes && old != score));
     }

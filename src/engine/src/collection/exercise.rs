@@ -110,7 +110,7 @@ impl Pair {
             max_bytes: 1 << 20,
         };
         unit.begin(shard);
-        for step in procedure.chunks_exact(4) {
+        for step in procedure.as_chunks::<4>().0 {
             run(unit, shard, step, &mut draft);
             match step[3] % 4 {
                 0 => {
@@ -137,7 +137,7 @@ impl Pair {
     /// Runs a unit with a part for each step. The follower then starts again from a snapshot, and the unit ends or is aborted.
     fn long(&mut self, procedure: &[u8], model: &mut Model, is_aborted: bool) {
         let mut draft = model.clone();
-        for (place, step) in procedure.chunks_exact(4).enumerate() {
+        for (place, step) in procedure.as_chunks::<4>().0.iter().enumerate() {
             let (index, mut effects) = (self.open(), EffectsWriter::default());
             let (unit, shard) = (&mut self.unit, self.leader.shard_mut());
             let stage = if place == 0 {

@@ -280,7 +280,7 @@ impl Table {
         }
         // Every segment must be named by a pair: looked at seldom, because segments are joined some hundreds of
         // removals apart.
-        if self.directory.chunks_exact(2).all(|pair| pair[0] == pair[1]) {
+        if self.directory.as_chunks::<2>().0.iter().all(|pair| pair[0] == pair[1]) {
             self.directory = self.directory.iter().copied().step_by(2).collect();
             self.shift += 1;
         }
@@ -290,7 +290,7 @@ impl Table {
     /// entries.
     pub(super) fn check(&self, pool: &Pool, from: u64, seen: &mut BTreeSet<u32>, entries: &impl Entries) -> u64 {
         assert_eq!(self.directory.len(), 1 << (64 - self.shift));
-        let (mut count, mut next) = (0, Some(from).filter(|_| self.segments > 0));
+        let (mut count, mut next) = (0, (self.segments > 0).then_some(from));
         while let Some(hash) = next {
             let number = self.locate(hash);
             assert!(seen.insert(number), "a segment is named in two places");

@@ -83,7 +83,7 @@ impl Store {
     pub(crate) fn end_mirror(&mut self) -> Census {
         let mirror = self.mirror.take();
         self.update_tracking();
-        mirror.map(|mirror| mirror.taken).unwrap_or_default()
+        mirror.map_or_default(|mirror| mirror.taken)
     }
 
     /// Returns the selection of the mirror in progress, or `None` if there is none or it was abandoned.

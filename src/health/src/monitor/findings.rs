@@ -101,7 +101,7 @@ pub(super) fn of(now: &Observation, topology: &Topology, refusals: &Refusals, qu
         let (summary, remedy) = advice.split_once(": ").unwrap_or((&advice, ""));
         findings.push(Finding::new(Level::Notice, summary, remedy));
     }
-    let zones = now.records.as_ref().map(Zones::of).unwrap_or_default();
+    let zones = now.records.as_ref().map_or_default(Zones::of);
     findings.extend(
         zones
             .notes()

@@ -320,7 +320,7 @@ fn line_error(path: &Path, text: &str, error: &toml::de::Error, key: Option<Stri
     ConfigError::Line {
         path: path.to_owned(),
         line: line_of(text, error.span().map_or(0, |span| span.start)),
-        message: key.map(|key| key + ": ").unwrap_or_default() + &message(error),
+        message: key.map_or_default(|key| key + ": ") + &message(error),
     }
 }
 

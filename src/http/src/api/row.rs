@@ -120,7 +120,7 @@ impl<'a> Previous<'a> {
         if !op.returns_previous() {
             return Self::default();
         }
-        let (previous_value, previous_value_b64) = result.value.as_deref().map(text_or_base64).unwrap_or_default();
+        let (previous_value, previous_value_b64) = result.value.as_deref().map_or_default(text_or_base64);
         Self {
             previous_value,
             previous_value_b64,

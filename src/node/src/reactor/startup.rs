@@ -66,7 +66,7 @@ pub(super) fn budget_driver(env: &Env, config: &CoreConfig, peers: &Peers, group
     let post = Post {
         env: env.clone(),
         peers: peers.clone(),
-        inbox: groups.map(|groups| Rc::clone(&groups.budgets)).unwrap_or_default(),
+        inbox: groups.map_or_default(|groups| Rc::clone(&groups.budgets)),
     };
     let coordinator = groups.map(|groups| Rc::clone(&groups.context.agreement.coordinator));
     BudgetDriver::new(config, post, coordinator.unwrap_or_default())

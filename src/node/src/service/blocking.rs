@@ -213,12 +213,7 @@ impl Blocking {
         for wait in std::mem::take(&mut self.waits) {
             self.note(&wait, cx);
         }
-        for message in self
-            .mailbox
-            .as_ref()
-            .map(|mailbox| mailbox.blocking.take())
-            .unwrap_or_default()
-        {
+        for message in self.mailbox.as_ref().map_or_default(|mailbox| mailbox.blocking.take()) {
             self.route(self.home.0, message, cx);
         }
         for (node, message) in std::mem::take(&mut self.mail) {

@@ -857,7 +857,7 @@ impl<'t> Dispatcher<'_, 't> {
             replies: self.replies,
             moment: self.moment,
             origin,
-            keys: frame.map(order::page_of).unwrap_or_default(),
+            keys: frame.map_or_default(order::page_of),
             max_value_len: self.limits.max_value_len,
             session_window: self.session_window,
         };

@@ -453,7 +453,7 @@ impl Procedures {
     /// Runs procedures in a shard's open entry, and ends that unless one is suspended.
     fn run_round(&mut self, shard: u16, queue: &mut Queue, cx: &mut Context<'_, '_>) {
         let (now, member) = (cx.executor.moment.now, cx.shards.member_mut(shard));
-        let mut round = queue.round.take().map(|round| *round).unwrap_or_default();
+        let mut round = queue.round.take().map_or_default(|round| *round);
         let waits = queue.long.is_some() && cx.budgets.is_borrowing(shard);
         let terms = Terms {
             shard,

@@ -181,7 +181,7 @@ pub enum Reason {
 }
 
 fn in_place_of(node: Option<u64>) -> String {
-    node.map(|node| format!(" in place of node {node}")).unwrap_or_default()
+    node.map_or_default(|node| format!(" in place of node {node}"))
 }
 
 /// Computes a whole plan in one call, from the records in `cluster` and the observations in `seen`.

@@ -320,9 +320,7 @@ fn answers(alive: bool) -> &'static str {
 }
 
 fn suggestion(nearest: Option<&'static str>) -> String {
-    nearest
-        .map(|name| format!(" (did you mean {name}?)"))
-        .unwrap_or_default()
+    nearest.map_or_default(|name| format!(" (did you mean {name}?)"))
 }
 
 fn config(cluster: &Cluster) -> Result<&Config, Refusal> {

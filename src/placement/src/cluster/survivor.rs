@@ -107,7 +107,7 @@ pub fn recover(cluster: &Cluster, survivor: u64, known_index: u64) -> Result<Clu
     let own = own.ok_or(SurvivorError::NotMember { node: survivor })?;
     let mut records = vec![Record::Controller(Controller {
         cause: Cause::Restored,
-        later: cluster.controller().map(|old| old.later.clone()).unwrap_or_default(),
+        later: cluster.controller().map_or_default(|old| old.later.clone()),
         ..Controller::new([survivor])
     })];
     for node in cluster.nodes() {

@@ -300,7 +300,7 @@ impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
                 return None;
             }
             let since = follower.unsent_since()?;
-            (Awaited::Need, Some(since).filter(|_| !active(Mutant::PausedForEver)))
+            (Awaited::Need, (!active(Mutant::PausedForEver)).then_some(since))
         } else if self.flights.is_empty() {
             (Awaited::Entry, Some(self.commit_unsent_since?))
         } else {

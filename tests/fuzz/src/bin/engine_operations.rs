@@ -27,8 +27,8 @@ fuzz_target!(|data: &[u8]| {
     let mut map: BTreeMap<Vec<u8>, Record> = BTreeMap::new();
     let mut image: Option<BTreeMap<Vec<u8>, Record>> = None;
     let mut index = 0;
-    for operation in operations.chunks_exact(4).take(400) {
-        let [kind, number, size, extra] = [operation[0], operation[1], operation[2], operation[3]];
+    for operation in operations.as_chunks::<4>().0.iter().take(400) {
+        let [kind, number, size, extra] = *operation;
         let key = vec![number; 1 + usize::from(number % 8) * usize::from(number % 5) * 9];
         let len = usize::from(size) * [1, 1, 7, 39][usize::from(extra % 4)];
         let time_ms = shard.shard_time_ms() + u64::from(kind >> 6);

@@ -348,7 +348,7 @@ impl Launch {
             return Ok((child, ready));
         }
         let _ = child.kill();
-        let status = child.wait().map(|status| status.to_string()).unwrap_or_default();
+        let status = child.wait().map_or_default(|status| status.to_string());
         let words = output.errors();
         let hint = if settings.nodes > 1 {
             "; if this binary does not support --nodes, pass --without-generation to measure the peers alone"

@@ -169,7 +169,7 @@ impl Pool {
             }),
             Err(error) => {
                 let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
-                let message = super::stream::describe_tls(causes.last().map(ToString::to_string).unwrap_or_default());
+                let message = super::stream::describe_tls(causes.last().map_or_default(ToString::to_string));
                 Err(TargetError::Unreachable { name, addr, message })
             }
         }

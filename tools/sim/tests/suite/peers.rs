@@ -222,9 +222,9 @@ fn every_pair_of_cores_has_its_own_connection_and_handler() {
     for (from, call, payload) in calls {
         assert_eq!(cluster.end(from, call), Ok(payload));
     }
-    for to in 0..3 {
-        for core in 0..2 {
-            let log = cluster.echoes[to][core].log.borrow();
+    for (to, echoes) in cluster.echoes[..3].iter().enumerate() {
+        for (core, echo) in echoes[..2].iter().enumerate() {
+            let log = echo.log.borrow();
             assert_eq!(log.requests.len(), 4);
             for (from, .., payload) in &log.requests {
                 let expected = format!("{}.{} to {to}.{core}", from.node - 1, from.core);

@@ -153,7 +153,14 @@ fn listed_in(manifest: &Path) -> Result<Vec<PathBuf>, Failure> {
         // A name with spaces is quoted as in an inline command.
         let (args, _) = parser.parse(line, limits).ok().flatten().ok_or_else(malformed)?;
         let words: Vec<&[u8]> = args.iter().collect();
-        let field = |name: &[u8]| words.chunks_exact(2).find(|pair| pair[0] == name).map(|pair| pair[1]);
+        let field = |name: &[u8]| {
+            words
+                .as_chunks::<2>()
+                .0
+                .iter()
+                .find(|pair| pair[0] == name)
+                .map(|pair| pair[1])
+        };
         let name = field(b"file")
             .and_then(|name| str::from_utf8(name).ok())
             .filter(|name| !name.contains('/'));

@@ -134,7 +134,7 @@ impl Pool {
                 let node = node.unwrap_or_else(|| tunnel.relay().node);
                 self.dial(key, Some(node), Path::Tunnel(tunnel, node))
                     .await
-                    .map_err(|error| Some(error).filter(|_| !tunnel.queues.is_finished()))
+                    .map_err(|error| (!tunnel.queues.is_finished()).then_some(error))
             })
         });
         let (connection, _) = select_ok(attempts).await?;

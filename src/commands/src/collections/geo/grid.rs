@@ -77,7 +77,7 @@ impl Place {
     pub(super) fn geohash(self) -> Vec<u8> {
         let bits = interleave(cell(self.longitude, MAX_LONGITUDE), cell(self.latitude, 90.0));
         let character = |at: u32| b"0123456789bcdefghjkmnpqrstuvwxyz"[(bits >> (2 * BITS - 5 * at)) as usize & 0x1f];
-        (1..=10).map(character).chain([b'0']).collect()
+        (1..=10).map(character).chain(*b"0").collect()
     }
 
     /// By the haversine formula, in metres.

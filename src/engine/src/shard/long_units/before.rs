@@ -71,7 +71,7 @@ impl Shard {
         let long = self.long.as_ref().filter(|_| !active(Mutant::UnitCounted));
         less(
             self.key_counts()[place],
-            long.map(|long| long.added.0[place]).unwrap_or_default(),
+            long.map_or_default(|long| long.added.0[place]),
         )
     }
 

@@ -482,7 +482,7 @@ impl Unit {
     /// the key has no unlogged write.
     fn string_lineage(&mut self, name: (u8, &[u8]), place: Option<usize>, text: Text<'_>) -> (Source, Vec<u8>) {
         let touched = place.map(|place| &self.touched[place]);
-        let mut patches = touched.map(|touched| touched.edits.clone()).unwrap_or_default();
+        let mut patches = touched.map_or_default(|touched| touched.edits.clone());
         match touched.map(|touched| &touched.source) {
             Some(source @ Source::Patched(Origin::Empty | Origin::Other(_))) => (source.clone(), patches),
             Some(Source::String(_) | Source::Collection(_)) => {
@@ -497,7 +497,7 @@ impl Unit {
     /// key has no unlogged write.
     fn lineage(&mut self, name: (u8, &[u8]), place: Option<usize>) -> (Source, Vec<u8>) {
         let touched = place.map(|place| &self.touched[place]);
-        let edits = touched.map(|touched| touched.edits.clone()).unwrap_or_default();
+        let edits = touched.map_or_default(|touched| touched.edits.clone());
         match touched.map(|touched| &touched.source) {
             Some(source @ Source::Collection(Origin::Empty | Origin::Other(_))) => (source.clone(), edits),
             _ => (Source::Collection(Origin::Other(self.name(name))), edits),

@@ -57,7 +57,7 @@ pub(super) fn read_policy(cluster: &Cluster) -> Result<Bytes, (Status, String)> 
         has_controller: true,
         policy,
     });
-    Ok(current.as_ref().map(messages::encode).unwrap_or_default().into())
+    Ok(current.as_ref().map_or_default(messages::encode).into())
 }
 
 /// The change that `Write` asks for, and its reply. The node that received the request has validated the policy.

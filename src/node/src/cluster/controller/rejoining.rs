@@ -66,7 +66,7 @@ impl Controller {
     fn connect(&self, members: &[PeerNode]) -> Vec<PeerNode> {
         let info = &self.group.own.info;
         let mut contacts = self.survey.gossiping.contacts();
-        let files = self.admin.declaration.own().map(|(files, _)| files).unwrap_or_default();
+        let files = self.admin.declaration.own().map_or_default(|(files, _)| files);
         let is_listed = |contact: &Contact| files.nodes.contains(&contact.node);
         contacts
             .retain(|contact| (contact.records > 0 || is_listed(contact)) && ![0, info.node].contains(&contact.node));

@@ -63,7 +63,7 @@ impl Executor<'_> {
             What::Query(body) => {
                 let query = generation_proto::collection::Query::decode(body, &self.limits).ok();
                 program = query.map(|query| query.program);
-                (Opcode::Query, query.map(|query| query.key()).unwrap_or_default())
+                (Opcode::Query, query.map_or_default(|query| query.key()))
             }
             What::Executed(_) => (Opcode::Job, &[][..]),
             What::Page { kind, prefix, .. } => match kind {

@@ -67,7 +67,7 @@ impl Subject {
             Operation::Txn(txn) | Operation::TxnRead(txn) => Some(command_of_transaction(txn)),
             operation => command_of_operation(operation.opcode()),
         };
-        let subject = Self::new(command, database, key.map(Key::new).unwrap_or_default());
+        let subject = Self::new(command, database, key.map_or_default(Key::new));
         (subject, key.and_then(|key| slot_of(database, key)))
     }
 

@@ -359,7 +359,7 @@ impl Draft for ProcedureDraft<'_, '_> {
     fn list(&mut self, listing: Listing<'_>, visit: &mut dyn FnMut(&[u8], u8)) -> Result<(u32, usize), String> {
         let Listing { database, prefix, page } = listing;
         // A follower also lists a sharded database, shard by shard.
-        let placed = Some(prefix).filter(|_| !self.work.is_follower);
+        let placed = (!self.work.is_follower).then_some(prefix);
         let (unit, shard) = self.admit((database, placed), |caller| caller.check_listing(database, prefix))?;
         let visit = |key: &[u8], kind| {
             if key.starts_with(prefix) {

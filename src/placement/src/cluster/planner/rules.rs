@@ -129,7 +129,7 @@ impl<'a> Rules<'a> {
         let is_departed = |node: &u64| self.config.is_cache() && self.is_lost(*node);
         let why = match change.cause {
             Cause::FillUp => format!("{} of {} replicas", group.targets.len(), self.size),
-            Cause::Dead => change.parting.map(|node| self.loss(node)).unwrap_or_default(),
+            Cause::Dead => change.parting.map_or_default(|node| self.loss(node)),
             Cause::Leaving | Cause::Surplus if let Some(node) = change.parting.filter(is_departed) => self.loss(node),
             Cause::Leaving if change.parting.is_some_and(|node| self.evacuating.contains(&node)) => {
                 "it is stopping or drained".to_owned()

@@ -58,7 +58,7 @@ impl Authority {
     }
 
     pub fn server(&self) -> ServerCrypto {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = provider();
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(self.roots()), Arc::clone(&provider))
             .build()
             .unwrap();
@@ -74,7 +74,7 @@ impl Authority {
     }
 
     pub fn client(&self, identity: Option<Identity>) -> ClientCrypto {
-        let builder = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        let builder = rustls::ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()
             .with_root_certificates(self.roots());
@@ -308,4 +308,9 @@ pub fn pair(seed: u64, server_limits: Limits, client_limits: Limits) -> (Net, Co
     let client_key = net.connected(1);
     let server_key = net.connected(0);
     (net, server_key, client_key)
+}
+
+#[allow(deprecated, reason = "the product uses ring too: see docs/design/dependencies.md")]
+fn provider() -> Arc<rustls::crypto::CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
 }

@@ -84,7 +84,7 @@ fn nodes_listen_for_redis_clients_unless_that_is_declined() {
     ]
     .map(|node| {
         let config = Config::load(&site.path(&format!("{node}/node.toml"))).unwrap();
-        config.redis.listen.map(|listen| listen.to_string()).unwrap_or_default()
+        config.redis.listen.map_or_default(|listen| listen.to_string())
     });
     assert_eq!(listeners, ["0.0.0.0:6379", "127.0.0.1:6381", "0.0.0.0:6379", "", ""]);
     let second = Config::load(&site.path("other/node-2/node.toml")).unwrap().redis;

@@ -226,9 +226,9 @@ impl Port {
     fn receive(&mut self, now: Instant, buffer: &mut [u8]) -> Result<(), TargetError> {
         for _ in 0..RECEIVE_BATCHES {
             let mut metas = [RecvMeta::default(); BATCH_SIZE];
-            let mut chunks = buffer.chunks_exact_mut(GSO_BATCH_BYTES);
+            let mut chunks = buffer.as_chunks_mut::<GSO_BATCH_BYTES>().0.iter_mut();
             let mut slices: [IoSliceMut<'_>; BATCH_SIZE] =
-                std::array::from_fn(|_| IoSliceMut::new(chunks.next().unwrap_or_default()));
+                std::array::from_fn(|_| IoSliceMut::new(chunks.next().map_or_default(|chunk| &mut chunk[..])));
             let received = match self.state.recv(UdpSockRef::from(&self.socket), &mut slices, &mut metas) {
                 Ok(received) => received,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {

@@ -166,7 +166,7 @@ impl<'a> Replica<'a> {
         (history, position): (String, Position),
     ) -> Result<Checkpoint, Failure> {
         let Target { client, args, json, .. } = self.target;
-        let libraries = dump.as_ref().map(|dump| names(&dump.libraries)).unwrap_or_default();
+        let libraries = dump.as_ref().map_or_default(|dump| names(&dump.libraries));
         if let Some(dump) = dump {
             let used = dump.used.clone();
             self.with(move |destination| used.into_iter().try_for_each(|database| destination.add(database)))
