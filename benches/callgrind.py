@@ -14,7 +14,7 @@ def prepare(program: str, directory: Path, is_slowed: bool = True) -> list[str]:
     # Line tables take valgrind minutes to read.
     subprocess.run(["objcopy", "--strip-debug", program, copy], check=True)
     source = Path(__file__).with_name("slow_clock.c")
-    subprocess.run(["cc", "-O2", "-Wall", "-Werror", "-shared", "-fPIC", "-o", clock, source], check=True)
+    subprocess.run(["cc", "-std=c23", "-O2", "-Wall", "-Werror", "-shared", "-fPIC", "-o", clock, source], check=True)
     variables = [f"GLIBC_TUNABLES={PLAIN_COPIES}", *[f"LD_PRELOAD={clock}"] * is_slowed]
     return ["env", *variables, "valgrind", "-q", "--tool=callgrind", str(copy)]
 

@@ -5,8 +5,8 @@
 #include <time.h>
 #include <unistd.h>
 
-#define SLOWDOWN 32
-#define SECOND 1000000000L
+constexpr long SLOWDOWN = 32;
+constexpr long SECOND = 1'000'000'000;
 
 int clock_gettime(clockid_t clock, struct timespec *time) {
     long status = syscall(SYS_clock_gettime, clock, time);

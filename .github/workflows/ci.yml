@@ -29,7 +29,7 @@ jobs:
         part: [lints, rust, simulator, redis, clients, operations]
     # The stages install Debian's packages as root, and use io_uring, namespaces and mounts.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --shm-size 4g --ulimit memlock=-1
     steps:
       - uses: actions/checkout@v5
@@ -39,18 +39,29 @@ jobs:
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/setup-node@v5
         with:
-          node-version: 20
+          node-version: 26
           cache: npm
           cache-dependency-path: tests/*/package-lock.json
         if: matrix.part != 'rust' && matrix.part != 'simulator'
+      - uses: stCarolas/setup-maven@v5
+        with:
+          maven-version: 3.10.3
+        if: matrix.part == 'clients'
       - uses: actions/setup-go@v6
         with:
           go-version-file: tests/libraries/go/go.mod
           cache-dependency-path: tests/libraries/go/go.sum
         if: matrix.part == 'clients'
       - uses: mamba-org/setup-micromamba@v2
+        id: conda
         with:
+          environment-name: tools
+          create-args: python=3.15 openjdk=25 gcc=16 gxx=16
           init-shell: none
+      - name: Prefer those programs to Debian's older ones
+        run: echo "$TOOLS/bin" >>"$GITHUB_PATH"
+        env:
+          TOOLS: ${{ steps.conda.outputs.environment-path }}
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ matrix.part }}

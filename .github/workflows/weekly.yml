@@ -24,7 +24,7 @@ jobs:
         stages: [links, hosts, memory, autoscale, miri, mutants, packages, upgrade, deb, counts, soak, sim, fuzz faults, test http redis apps, kubernetes]
     # The stages install Debian's packages as root, and use io_uring, namespaces and mounts.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --shm-size 4g --ulimit memlock=-1
     steps:
       - uses: actions/checkout@v5
@@ -36,14 +36,21 @@ jobs:
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/setup-node@v5
         with:
-          node-version: 20
+          node-version: 26
       - uses: actions/setup-go@v6
         with:
           go-version-file: tests/libraries/go/go.mod
           cache: false
       - uses: mamba-org/setup-micromamba@v2
+        id: conda
         with:
+          environment-name: tools
+          create-args: python=3.15 openjdk=25 gcc=16 gxx=16
           init-shell: none
+      - name: Prefer those programs to Debian's older ones
+        run: echo "$TOOLS/bin" >>"$GITHUB_PATH"
+        env:
+          TOOLS: ${{ steps.conda.outputs.environment-path }}
       - run: rustup toolchain install nightly --profile minimal --component miri,rust-src
         if: matrix.stages == 'miri'
       # In version 2 of control groups, one that has processes passes no controller on.
