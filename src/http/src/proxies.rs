@@ -60,7 +60,8 @@ mod tests {
             ("10.0.0.1", &[], None),
             ("192.0.2.1", &["192.0.2.9"], None),
         ] {
-            let header = |line: &&str| ("x-forwarded-for".parse().unwrap(), line.parse().unwrap());
+            let value = |line: &str| http::HeaderValue::from_bytes(line.as_bytes()).unwrap();
+            let header = |line: &&str| ("x-forwarded-for".parse().unwrap(), value(line));
             let found = Forwarded::of(peer.parse().unwrap(), &lines.iter().map(header).collect(), &trusted);
             assert_eq!(
                 found,
