@@ -7,6 +7,16 @@
 missing=()
 need() { command -v "$1" >/dev/null || missing+=("$2"); }
 
+# need_version NAME LEAST COMMAND...: notes NAME unless the command prints at least that version. Debian's packages of these are older.
+outdated=()
+need_version() {
+    local found
+    found=$("${@:3}" 2>&1 | grep -oE '[0-9]+(\.[0-9]+)+' | head -n 1)
+    printf '%s\n' "$2" "$found" | sort --check=quiet --version-sort || outdated+=("$1 $2 (found: ${found:-none})")
+}
+need_python() { need_version Python "$(<.python-version)" python3 --version; }
+need_node() { need_version Node.js 26 node --version; }
+
 # Fails, and says what to install, if anything is missing.
 name_missing() {
     [ ${#missing[@]} -eq 0 ] && return 0
@@ -15,6 +25,10 @@ name_missing() {
 }
 
 install_missing() {
+    if [ ${#outdated[@]} -gt 0 ]; then
+        printf 'tests/run needs at least %s on the PATH.\n' "${outdated[@]}" >&2
+        return 1
+    fi
     [ ${#missing[@]} -eq 0 ] && return 0
     if [ "$(id -u)" -ne 0 ] || ! command -v apt-get >/dev/null; then
         name_missing
@@ -214,13 +228,12 @@ prepare_packaging() {
     missing=()
     need ip iproute2
     need curl curl
-    need python3 python3
     if [ "$1" = deb ]; then
+        need python3 python3
         need systemd-analyze systemd
         need dpkg-shlibdeps dpkg-dev
     else
-        need npm npm
-        python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
+        need_node && need_python
         find_prometheus || return 1
     fi
     local prefix
@@ -232,7 +245,7 @@ packaging_path() { echo "$(realpath "$logs")/packaging/python/bin:$PATH:$(realpa
 
 # Installs the programs of a Kubernetes into $logs/kubernetes/bin.
 prepare_kubernetes() {
-    need ip iproute2 && need nft nftables && need openssl openssl && need python3 python3
+    need ip iproute2 && need nft nftables && need openssl openssl && need_python
     install_missing || return 1
     tests/packaging/tools kubernetes "$(realpath "$logs")/kubernetes" >"$logs/kubernetes-tools.log" 2>&1 || {
         tail -n 20 "$logs/kubernetes-tools.log" >&2
