@@ -385,6 +385,10 @@ pub fn put_bulk(out: &mut Vec<u8>, bytes: &[u8]) {
 /// Appends a bulk string that is stored in pages.
 pub fn put_long_bulk(out: &mut Vec<u8>, string: &dyn LongString) {
     let len = string.len_bytes();
+    if out.is_empty() && out.capacity() < len + 16 {
+        // The allocator would copy the unused bytes of a buffer that grows.
+        *out = Vec::new();
+    }
     out.reserve(len + 16);
     put_length(out, b'$', len);
     string.read(0..len, out);

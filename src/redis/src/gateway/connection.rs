@@ -34,7 +34,7 @@ use super::messages::backlog::Backlog;
 use super::mobility::Mobility;
 use super::oversized::has_met_long_value;
 use super::parts::Parts;
-use super::pipeline::{Class, KEPT_BYTES, MAX_DEPTH, NO_SLOT, Pipeline, State};
+use super::pipeline::{Class, KEPT_BYTES, MAX_DEPTH, NO_SLOT, Pipeline, State, trim};
 use super::pressure::LONG_REPLY_BYTES;
 use super::queries;
 use super::render::{Render, transaction};
@@ -207,7 +207,7 @@ impl Connection {
         }
         send(&mut self.pipeline.output);
         (self.sending, self.sent_at) = (len - self.pipeline.output.len(), now);
-        self.pipeline.output.shrink_to(KEPT_BYTES);
+        trim(&mut self.pipeline.output, KEPT_BYTES);
         self.pipeline.keep_output();
         self.sending
     }

@@ -31,6 +31,16 @@ const BUCKETS: usize = 128;
 /// Memory for replies that is kept when it is not used, in bytes.
 pub(super) const KEPT_BYTES: usize = 32 << 10;
 
+/// Gives up a buffer's capacity beyond `kept_bytes`. An empty one is replaced, because the allocator would copy its unused bytes.
+#[inline]
+pub(super) fn trim(buffer: &mut Vec<u8>, kept_bytes: usize) {
+    if buffer.is_empty() && buffer.capacity() > kept_bytes {
+        *buffer = Vec::with_capacity(kept_bytes);
+    } else {
+        buffer.shrink_to(kept_bytes);
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Class {
     Read,
@@ -449,7 +459,7 @@ impl Pipeline {
     fn compact_parked(&mut self) {
         if self.parked_live == 0 {
             self.parked.clear();
-            self.parked.shrink_to(KEPT_BYTES);
+            trim(&mut self.parked, KEPT_BYTES);
         } else if self.parked.len() > 2 * self.parked_live + KEPT_BYTES {
             let old = std::mem::take(&mut self.parked);
             for entry in &mut self.entries {
