@@ -27,8 +27,11 @@ def instruction(name: str) -> str:
 
 def install(root: Path, program: str, path: str) -> None:
     """Copies a program to a path below the root, with its libraries."""
-    libraries = re.findall(r"(/\S+) \(0x", run("ldd", program))
-    for source, target in [(program, path), *((library, library) for library in libraries)]:
+    files = [(program, path)]
+    for name, library in re.findall(r"(?:(\S+) => )?(/\S+) \(0x", run("ldd", program)):
+        # The image has no ld.so.cache, so a library must be in a default directory. Only the loader has no name.
+        files.append((library, f"/usr/lib/{name}" if name else library))
+    for source, target in files:
         copy = root / target.lstrip("/")
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(source, copy)
