@@ -61,7 +61,7 @@ impl Authority {
     /// Makes the authority of `cluster`, valid from `now` for `lifetime`.
     pub fn new(cluster: &str, lifetime: Duration, now: SystemTime) -> Result<Self, IssueError> {
         check_name(cluster)?;
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let not_after_unix_s = unix_s(now).saturating_add(lifetime.as_secs());
         let mut params = CertificateParams::default();
         params.distinguished_name = subject(cluster, &format!("{cluster} authority"));
@@ -138,7 +138,7 @@ impl Authority {
         lifetime: Duration,
         now: SystemTime,
     ) -> Result<Issued, IssueError> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         Ok(Issued {
             certificate_pem: self.sign(role, hosts, &key, lifetime, now)?,
             key_pem: key.serialize_pem(),
@@ -323,6 +323,17 @@ mod tests {
 
     fn der(pem: &str) -> Vec<u8> {
         x509_parser::pem::parse_x509_pem(pem.as_bytes()).unwrap().1.contents
+    }
+
+    #[test]
+    fn keys_are_p256() {
+        let now = SystemTime::now();
+        let authority = Authority::new("prod", 10 * DAY, now).unwrap();
+        let issued = authority.issue(Role::Node(3), &[], DAY, now).unwrap();
+        for pem in [authority.key_pem(), &issued.key_pem] {
+            let key = KeyPair::from_pem(pem).unwrap();
+            assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
+        }
     }
 
     #[test]

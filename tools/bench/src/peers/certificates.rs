@@ -22,12 +22,12 @@ impl Certificates {
     /// Writes them into a directory.
     pub fn make(directory: &Path) -> Result<Self, PeerError> {
         let failed = |error: rcgen::Error| PeerError::Certificates(error.to_string());
-        let ca_key = KeyPair::generate().map_err(failed)?;
+        let ca_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         let mut ca_params = CertificateParams::new(Vec::new()).map_err(failed)?;
         ca_params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let ca = ca_params.self_signed(&ca_key).map_err(failed)?;
         let issuer = Issuer::new(ca_params, ca_key);
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         let certificate = CertificateParams::new(vec!["localhost".to_owned(), "127.0.0.1".to_owned()])
             .and_then(|params| params.signed_by(&key, &issuer))
             .map_err(failed)?;
