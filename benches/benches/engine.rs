@@ -11,7 +11,7 @@ use generation_benches::engine::{
 use generation_engine::{Policy, Progress};
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: generation_allocator::Allocator = generation_allocator::Allocator;
 
 /// CPU time of the thread: a neighbour on the machine costs cache, not time slices.
 struct CpuTime(WallTime);

@@ -16,7 +16,7 @@ use generation_engine::{Policy, Progress};
 use hdrhistogram::Histogram;
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: generation_allocator::Allocator = generation_allocator::Allocator;
 
 /// A row: its name, how many million entries it is about unless told, and what prints it.
 type Row = (&'static str, u64, fn(Policy, u64));

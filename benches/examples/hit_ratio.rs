@@ -14,7 +14,7 @@ use generation_benches::trace::{parse, renumber};
 use generation_engine::{Command, Condition, Policy, Shard, ShardConfig, Victim};
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: generation_allocator::Allocator = generation_allocator::Allocator;
 
 const COLUMNS: [&str; 7] = [
     "OPT",

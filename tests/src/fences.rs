@@ -94,6 +94,7 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
     (
         "generation-runtime",
         &[
+            "generation-allocator",
             "generation-backup",
             "generation-client",
             "generation-host",
@@ -189,6 +190,7 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
     (
         "generation-bench",
         &[
+            "generation-allocator",
             "generation-client",
             "generation-launch",
             "generation-proto",
@@ -197,7 +199,12 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
     ),
     (
         "generation-cluster-load",
-        &["generation-bench", "generation-client", "generation-launch"],
+        &[
+            "generation-allocator",
+            "generation-bench",
+            "generation-client",
+            "generation-launch",
+        ],
     ),
     (
         "generation-features",
@@ -214,6 +221,7 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
     (
         "generation-benches",
         &[
+            "generation-allocator",
             "generation-engine",
             "generation-placement",
             "generation-proto",

@@ -4,7 +4,6 @@
 //! It knows nothing of keys, shards or frames. Replacing glommio touches this crate alone.
 
 pub mod addresses;
-pub mod allocator;
 pub mod backend;
 mod backups;
 pub mod env;
@@ -17,3 +16,5 @@ pub mod net;
 pub mod node;
 mod program_pages;
 pub mod redis;
+
+pub use generation_allocator as allocator;

@@ -31,7 +31,7 @@ use generation_bench::{BenchError, console, errln, floor, out, outln};
 use indicatif::{ProgressBar, ProgressStyle};
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: generation_allocator::Allocator = generation_allocator::Allocator;
 
 fn main() -> ExitCode {
     let cli = Cli::parse();

@@ -59,7 +59,7 @@ use script::{Script, ScriptError};
 use verdict::{Judged, Outcome, Verdict};
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: generation_allocator::Allocator = generation_allocator::Allocator;
 
 /// Runs a cluster under load, injects failures and membership changes, and reports availability.
 #[derive(Debug, Parser)]

@@ -372,7 +372,7 @@ impl Environment for CoreEnv {
     }
 
     fn is_sparse(&self) -> Option<fn(usize) -> bool> {
-        Some(purge::is_sparse)
+        Some(crate::allocator::is_sparse)
     }
 
     fn collapse(&self, chunk: PlainChunk) {

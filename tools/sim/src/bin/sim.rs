@@ -14,7 +14,7 @@ use generation_sim::scenario::{SCENARIOS, Scenario};
 use generation_sim::{Dice, check};
 use tracing_subscriber::filter::Targets;
 
-/// As the server has it. The system's allocator takes a twelfth of a run.
+/// The system's allocator takes a twelfth of a run. Huge pages do no harm in virtual time, so mimalloc keeps its defaults.
 #[global_allocator]
 static GLOBAL: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

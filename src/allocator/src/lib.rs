@@ -2,12 +2,19 @@
 //!
 //! mimalloc suits a core, which allocates and frees its own blocks only. The count shows the cost of a request independently of the
 //! machine's speed.
+//!
+//! A process that links this crate has no huge pages in its heap. The first write to one stalls its thread for up to milliseconds, which
+//! a load generator would report as the server's latency.
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
 use std::ffi::c_long;
+use std::ptr::{null_mut, without_provenance_mut};
 
 use mimalloc::{MiMalloc, sys};
+
+/// A page is sparse if at most this share of its blocks is taken, in percent.
+const SPARSE_PERCENT: usize = 88;
 
 thread_local! {
     // Without a destructor or lazy initialisation, so that using it allocates nothing and works for a thread's whole life.
@@ -15,10 +22,12 @@ thread_local! {
 }
 
 /// Allocations and reallocations of the calling thread; 0 unless [`Allocator`] is the global allocator.
+#[inline]
 pub fn allocations() -> u64 {
     ALLOCATIONS.get()
 }
 
+#[inline]
 fn count() {
     ALLOCATIONS.set(ALLOCATIONS.get().wrapping_add(1));
 }
@@ -45,7 +54,9 @@ fn set_option(option: sys::mi_option_t, value: c_long) {
 }
 
 /// Keeps allocations from returning free memory to the system, which leaves that to [`purge`].
-pub(crate) fn defer_purges() {
+///
+/// A block of about 256 MiB or more fits none of mimalloc's arenas. It is a mapping of its own, which is removed when it is freed.
+pub fn defer_purges() {
     // A negative delay would turn `purge` off too.
     const CENTURY_MS: c_long = 100 * 365 * 24 * 3_600 * 1_000;
     set_option(sys::mi_option_purge_delay, CENTURY_MS);
@@ -57,19 +68,26 @@ pub(crate) fn defer_purges() {
 }
 
 /// Gives up the calling thread's empty pages, so that a [`purge`] finds them.
-pub(crate) fn collect() {
+pub fn collect() {
     mimalloc::collect(false);
 }
 
 /// Returns the free memory of the whole process to the system. It takes about 0.2 s for a gigabyte.
-pub(crate) fn purge() {
+pub fn purge() {
     // A thread that has never allocated would collect nothing.
     // SAFETY: it may be called again, on any thread.
     unsafe { sys::mi_thread_init() };
     mimalloc::collect(true);
 }
 
-/// See the module.
+/// Returns whether the block at an address, which the caller holds, is in a sparse page other than the one that is being filled.
+pub fn is_sparse(address: usize) -> bool {
+    // SAFETY: it may be called on any thread, whichever allocator is the global one. It looks an address up before it reads anything,
+    // and is "unsafe" in that its answer may be stale for another thread's page.
+    unsafe { sys::mi_unsafe_heap_page_is_under_utilized(null_mut(), without_provenance_mut(address), SPARSE_PERCENT) }
+}
+
+/// The allocator to name in `#[global_allocator]`.
 #[derive(Debug)]
 pub struct Allocator;
 
@@ -117,6 +135,33 @@ mod tests {
         let mappings = std::fs::read_to_string("/proc/self/smaps").unwrap();
         let mut lines = mappings.lines().skip_while(|line| holds(line) != Some(true));
         lines.find_map(|line| line.strip_prefix(name)).unwrap().to_owned()
+    }
+
+    fn anonymous_mib() -> usize {
+        let totals = std::fs::read_to_string("/proc/self/smaps_rollup").unwrap();
+        let field = totals.lines().find_map(|line| line.strip_prefix("Anonymous:")).unwrap();
+        field.trim().trim_end_matches(" kB").parse::<usize>().unwrap() >> 10
+    }
+
+    #[test]
+    fn large_blocks_stay_resident_until_a_purge() {
+        const MIB: usize = 128;
+        defer_purges();
+        let whole = Layout::array::<u8>(MIB << 20).unwrap();
+        // One block has its size from the start, and one grows to it.
+        for first_bytes in [whole.size(), 1 << 20] {
+            let first = Layout::array::<u8>(first_bytes).unwrap();
+            let before = anonymous_mib();
+            // SAFETY: the layouts have a size, and the block is written and freed with the one that it has then.
+            unsafe {
+                let block = Allocator.realloc(Allocator.alloc(first), first, whole.size());
+                block.write_bytes(1, whole.size());
+                Allocator.dealloc(std::hint::black_box(block), whole);
+            }
+            assert!(anonymous_mib() > before + MIB / 2, "{first_bytes}: returned when freed");
+            purge();
+            assert!(anonymous_mib() < before + MIB / 2, "{first_bytes}: not returned");
+        }
     }
 
     #[test]
