@@ -5,7 +5,7 @@
     benches/counts.py commands [NAME...]    on one node in memory and on Valkey; fails above three times Valkey's count,
                                             unless docs/design/command-costs.md explains the command
     benches/counts.py native                an HSET of the Rust client; fails above 1.3 times one over RESP with TLS
-    benches/counts.py lone                  a cache that is idle or gets lone requests; fails above the ceilings
+    benches/counts.py lone                  a cache: idle, a new client, and lone requests; fails above the ceilings
 
 The servers run under callgrind. Except for `lone`, their clock is as slow, so a busy machine changes the counts little.
 Periodic work is included, so with a small part of a core they can exceed their ceilings.

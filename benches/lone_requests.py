@@ -1,4 +1,4 @@
-"""Counts what a cache of three nodes costs when requests come alone: idle, at light loads, and in closed loops.
+"""Counts what a cache of three nodes costs when it is idle, for a new client, at light loads, and in closed loops.
 
 The nodes run in real time, because their leases follow clocks that slow_clock.c leaves alone.
 So the machine must be idle.
@@ -21,6 +21,8 @@ BASELINE = "--mix get=50,put=50 --rate 25 --connections 1"
 IDLE_SECONDS = 5
 IDLE_CEILING = 7_500_000
 IDLE_WAKE_UPS_CEILING = 130
+NEW_CLIENTS = 100
+NEW_CLIENT_CEILING = 3_500_000
 
 
 class Row(NamedTuple):
@@ -91,6 +93,11 @@ class Cache(Workspace):
         differences = [(long[0] - short[0], long[1] - short[1]) for short, long in pairs]
         return sorted(differences, key=lambda difference: difference[0] / difference[1])[1]
 
+    def new_client(self) -> float:
+        """The instructions of a client that connects to its seed, which are mostly those of the TLS handshake."""
+        few, many = (self.load(f"--mix get --rate 10 --connections {count}", 1) for count in (1, 1 + NEW_CLIENTS))
+        return (many[0] - few[0]) / NEW_CLIENTS
+
 
 def judge(name: str, unit: str, seen: float, ceiling: int) -> bool:
     print(f"{name:18}{unit:14}{seen:12,.0f}{ceiling:12,}{'  too many' if seen > ceiling else ''}", flush=True)
@@ -112,6 +119,7 @@ def count_lone() -> list[bool]:
         cache = Cache(stack, is_counted=True)
         # A shard skips its log a second after its first write.
         cache.load("--mix put --rate 100", 5)
+        verdicts.append(judge("a new client", "instructions", cache.new_client(), NEW_CLIENT_CEILING))
         baseline = cache.steady_load(BASELINE)
         for row in ROWS:
             instructions, operations = cache.steady_load(row.options)

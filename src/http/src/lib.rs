@@ -46,6 +46,6 @@ pub use error::{ApiError, Outcome};
 #[doc(hidden)]
 pub use generation_client::crypto_provider;
 pub use pipe::{Answer, Mailbox};
-pub use server::{Listener, Running, Server};
+pub use server::{Listener, Running, SelectTls, Server};
 pub use state::{AppState, Config, Counters, NodeInfo};
 pub use tunnel::TunnelConfig;

@@ -8,11 +8,13 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use axum::Router;
+use rustls::ServerConfig;
+use rustls::server::ClientHello;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::LazyConfigAcceptor;
 
 use crate::backend::Backend;
 use crate::connection::{CLOSE_TIMEOUT, Connection, FIRST_REQUEST_TIMEOUT, Peer};
@@ -34,18 +36,31 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// How long a stop waits for the last responses.
 const STOP_TIMEOUT: Duration = Duration::from_millis(250);
 
+/// Selects the TLS configuration for a client by its first message.
+pub type SelectTls = Arc<dyn Fn(&ClientHello<'_>) -> Arc<ServerConfig> + Send + Sync>;
+
 /// Where to listen.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct Listener {
     /// The address; port 0 takes a free one.
     pub address: SocketAddr,
     /// `None` for plaintext.
-    pub tls: Option<Arc<rustls::ServerConfig>>,
+    pub tls: Option<SelectTls>,
+}
+
+impl std::fmt::Debug for Listener {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let mut fields = formatter.debug_struct("Listener");
+        fields
+            .field("address", &self.address)
+            .field("tls", &self.tls.is_some())
+            .finish()
+    }
 }
 
 struct Bound {
     socket: TcpListener,
-    tls: Option<TlsAcceptor>,
+    tls: Option<SelectTls>,
     tunnels: Option<Arc<Tunnels>>,
 }
 
@@ -187,7 +202,7 @@ impl Server {
         socket.bind(listener.address)?;
         Ok(Bound {
             socket: socket.listen(BACKLOG)?,
-            tls: listener.tls.map(TlsAcceptor::from),
+            tls: listener.tls,
             tunnels: None,
         })
     }
@@ -274,7 +289,7 @@ struct Client {
 }
 
 impl Client {
-    async fn serve(mut self, stream: std::net::TcpStream, tls: Option<TlsAcceptor>) -> io::Result<()> {
+    async fn serve(mut self, stream: std::net::TcpStream, tls: Option<SelectTls>) -> io::Result<()> {
         let stream = TcpStream::from_std(stream)?;
         let allowed = FIRST_REQUEST_TIMEOUT.min(self.state.config().io_timeout);
         if tls.is_none() && !(self.tunnels.is_some() && self.begins_with_tls(&stream, allowed).await?) {
@@ -293,7 +308,11 @@ impl Client {
             let stream = self.state.backend().adopt(stream);
             match (&self.tunnels, &tls) {
                 (Some(tunnels), _) => tunnels.accept(stream, tls.as_ref()).await,
-                (None, Some(tls)) => tls.accept(stream).await,
+                (None, Some(select)) => {
+                    let start = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream).await?;
+                    let config = select(&start.client_hello());
+                    start.into_stream(config).await
+                }
                 (None, None) => unreachable!("invariant: such a connection was served without TLS"),
             }
         };

@@ -24,8 +24,8 @@ use rustls::ServerConfig;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
+use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
-use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor};
 
 use self::relay::{Relay, closed};
 use crate::backend::{Closed, Credentials, Stream};
@@ -88,15 +88,15 @@ impl Tunnels {
     pub(crate) async fn accept(
         &self,
         stream: Box<dyn Stream>,
-        https: Option<&TlsAcceptor>,
+        https: Option<&crate::SelectTls>,
     ) -> io::Result<TlsStream<Box<dyn Stream>>> {
         let mut acceptor = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream);
         let start = (&mut acceptor).await?;
         let offered = start.client_hello().alpn();
         let config = if offered.is_some_and(|mut offered| offered.any(|protocol| protocol == ALPN)) {
-            &self.config.tls
-        } else if let Some(https) = https {
-            https.config()
+            Arc::clone(&self.config.tls)
+        } else if let Some(select) = https {
+            select(&start.client_hello())
         } else {
             // Clients know this answer as that of a server without TLS.
             let mut stream = start.io;
@@ -105,7 +105,7 @@ impl Tunnels {
             close_gently(stream).await;
             return Err(io::Error::other("TLS on a plaintext listener"));
         };
-        match start.into_stream(Arc::clone(config)).into_fallible().await {
+        match start.into_stream(config).into_fallible().await {
             Ok(stream) => Ok(stream),
             Err((error, stream)) => {
                 close_gently(stream).await;

@@ -92,7 +92,7 @@ impl Unstarted {
             return Ok(None);
         }
         let mut server = Server::new(limits(config, cores, collector))?;
-        let tls = https.server_config().map_err(io::Error::other)?;
+        let tls = https.selector(&[b"h2", b"http/1.1"]).map_err(io::Error::other)?;
         let mut listen = |key, address, is_tls: bool, bind: fn(&mut Server, Listener) -> io::Result<SocketAddr>| {
             let tls = is_tls.then(|| Arc::clone(&tls));
             let bound = bind(&mut server, Listener { address, tls });

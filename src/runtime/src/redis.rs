@@ -10,7 +10,6 @@ use generation_host::tcp::{bind_alone, bound, listen};
 use generation_host::tls::https::Https;
 use generation_node::env::{CoreId, Environment as _};
 use generation_node::{RedisEndpoint, RedisEndpoints, RedisListener};
-use rustls::ServerConfig;
 
 use crate::env::CoreEnv;
 
@@ -36,7 +35,7 @@ pub(crate) struct Listener {
     pub(crate) role_address: Option<SocketAddr>,
     /// By core: its socket of each port.
     sockets: Mutex<Vec<Vec<TcpListener>>>,
-    tls: Option<Arc<ServerConfig>>,
+    tls: Option<generation_http::SelectTls>,
     config: generation_node::RedisConfig,
 }
 
@@ -58,9 +57,8 @@ impl Listener {
         let sentinel_address = redis.sentinel_listen.map(bind_sentinel).transpose()?;
         let bind_role = |address| bind(address, &mut sockets).map_err(failed(ROLE_LISTEN, address));
         let role_address = redis.role_listen.map(bind_role).transpose()?;
-        let tls = certificates.server_config().map_err(io::Error::other);
-        let mut tls = Arc::unwrap_or_clone(tls.map_err(failed(LISTEN, address))?);
-        tls.alpn_protocols.clear();
+        let tls = certificates.selector(&[]).map_err(io::Error::other);
+        let tls = tls.map_err(failed(LISTEN, address))?;
         let files = config.connection_limits(cores, preflight::raise_open_files()).redis;
         // The default asks for nothing in particular.
         if files < redis.max_connections && redis.max_connections != Redis::default().max_connections {
@@ -88,7 +86,7 @@ impl Listener {
             sentinel_address,
             role_address,
             sockets: Mutex::new(sockets),
-            tls: redis.tls.then(|| Arc::new(tls)),
+            tls: redis.tls.then_some(tls),
             config: generation_node::RedisConfig {
                 max_connections: files,
                 port: address.port(),

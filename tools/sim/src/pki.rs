@@ -65,7 +65,12 @@ impl Authority {
     /// # Panics
     /// When the operating system gives no randomness.
     pub fn server(&self, uri: &str, alpn: &[&[u8]]) -> ServerCrypto {
-        let provider = Arc::new(generation_client::crypto_provider());
+        let mut provider = generation_client::crypto_provider();
+        // As on a real node. With that group, rustls would ask each client to start again.
+        provider
+            .kx_groups
+            .retain(|group| group.name() != rustls::NamedGroup::secp384r1);
+        let provider = Arc::new(provider);
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(self.roots()), Arc::clone(&provider))
             .build()
             .expect("one root");

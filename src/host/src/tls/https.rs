@@ -4,14 +4,16 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
+use generation_http::SelectTls;
 use rustls::client::danger::HandshakeSignatureValid;
+use rustls::crypto::CryptoProvider;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{DigitallySignedStruct, DistinguishedName, ServerConfig, SignatureScheme};
 use rustls_pki_types::{CertificateDer, UnixTime};
 
-use super::load::{Certificates, LoadError, certified_key, expiry, provider};
+use super::load::{Certificates, LoadError, certified_key, expiry, provider, provider_with_p384};
 
 /// See the module.
 #[derive(Debug)]
@@ -62,15 +64,31 @@ impl Https {
         self.node.all_expiries()
     }
 
+    /// The TLS of a listener that offers the protocols `alpn`. Only a client that has no other group gets P-384 for the key exchange.
+    pub fn selector(self: &Arc<Self>, alpn: &[&[u8]]) -> Result<SelectTls, rustls::Error> {
+        let usual = self.server_config(provider(), alpn)?;
+        let with_p384 = self.server_config(provider_with_p384().into(), alpn)?;
+        Ok(Arc::new(move |hello| {
+            let offered = hello.named_groups().unwrap_or_default();
+            let own = &usual.crypto_provider().kx_groups;
+            let is_usual = own.iter().any(|group| offered.contains(&group.name()));
+            Arc::clone(if is_usual { &usual } else { &with_p384 })
+        }))
+    }
+
     /// TLS 1.2 and 1.3. Nothing is resumed, since that would skip the verification of the client's certificate.
-    pub fn server_config(self: &Arc<Self>) -> Result<Arc<ServerConfig>, rustls::Error> {
-        let mut config = ServerConfig::builder_with_provider(provider())
+    fn server_config(
+        self: &Arc<Self>,
+        provider: Arc<CryptoProvider>,
+        alpn: &[&[u8]],
+    ) -> Result<Arc<ServerConfig>, rustls::Error> {
+        let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_client_cert_verifier(Arc::clone(self) as _)
             .with_cert_resolver(Arc::clone(self) as _);
         // Most clients prefer AES-256.
         config.ignore_client_order = true;
-        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        config.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         Ok(Arc::new(config))
@@ -229,7 +247,10 @@ mod tests {
             key: write("node.key", &issued.key_pem),
         };
         let node = Certificates::load(files).unwrap();
-        let server = Https::load("http", None, None, &node).unwrap().server_config().unwrap();
+        let server = Https::load("http", None, None, &node)
+            .unwrap()
+            .server_config(provider(), &[])
+            .unwrap();
         assert!(presents(&server, &own, &own) && !presents(&server, &own, &other));
 
         write("ca.pem", &[own.certificate_pem(), other.certificate_pem()].concat());

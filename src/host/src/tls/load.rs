@@ -310,8 +310,18 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, LoadError> {
     })
 }
 
-/// The provider, AES-128 first: it is the fastest where the processor has AES, and as strong as the P-256 keys beside it.
+/// The provider, without P-384 for the key exchange. A server of rustls insists on that group if both sides have it, which takes another
+/// round trip and five times the instructions.
 pub(super) fn provider() -> Arc<CryptoProvider> {
+    let mut provider = provider_with_p384();
+    provider
+        .kx_groups
+        .retain(|group| group.name() != rustls::NamedGroup::secp384r1);
+    Arc::new(provider)
+}
+
+/// The provider with all its groups, AES-128 first: it is the fastest where the processor has AES, and as strong as the P-256 keys beside it.
+pub(super) fn provider_with_p384() -> CryptoProvider {
     let mut provider = generation_http::crypto_provider();
     let preferred = [
         rustls::CipherSuite::TLS13_AES_128_GCM_SHA256,
@@ -321,7 +331,7 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
     provider
         .cipher_suites
         .sort_by_key(|suite| !preferred.contains(&suite.suite()));
-    Arc::new(provider)
+    provider
 }
 
 /// The certificates in use. Handshakes take whatever is current; connections that exist are checked again if an authority is removed.

@@ -16,13 +16,13 @@ mod native;
 mod peers;
 mod sharing;
 mod socket;
+mod tls;
 mod unbound;
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use generation_engine::format;
@@ -40,7 +40,6 @@ use generation_redis::{
     Authority, Carrier, Config, ConnectionId, Feed, FeedOrigin, Gateway, Host, MAX_CLIENTS_REACHED, Memory, Node, Port,
     Sender, Sharing, State,
 };
-use rustls::{ServerConfig, ServerConnection};
 
 use self::broadcast::{Arrivals, Broadcasts};
 use self::directory::Directory;
@@ -69,7 +68,7 @@ pub struct RedisListener {
     /// The core's listeners: in the order of [`generation_redis::Endpoints::ports`].
     pub tcp: Rc<dyn Tcp>,
     /// `None`: plaintext.
-    pub tls: Option<Arc<ServerConfig>>,
+    pub tls: Option<tls::SelectTls>,
     /// Limits and timeouts.
     pub config: Config,
 }
@@ -128,7 +127,7 @@ struct Cluster {
 /// The Redis connections of one core.
 pub(crate) struct RedisFrontend {
     tcp: Rc<dyn Tcp>,
-    tls: Option<Arc<ServerConfig>>,
+    tls: Option<tls::SelectTls>,
     /// Shared with the service from the first connection on.
     gateway: Rc<RefCell<Gateway>>,
     peers: Peers,
@@ -496,7 +495,6 @@ impl RedisFrontend {
     }
 
     fn accept(&mut self, gateway: &mut Gateway, socket: SocketId, remote: SocketAddr, listener: usize) -> Option<()> {
-        let tls = self.tls.clone().map(ServerConnection::new).transpose().ok()?;
         // It may turn out to be an administrator's, so it can have a reserved permit until it authenticates.
         let holder = Holder::at(remote.ip());
         let port = self.peers.ports.get(listener).copied().unwrap_or_default();
@@ -510,7 +508,7 @@ impl RedisFrontend {
         };
         gateway.set_port(connection, port);
         self.peers.sentinel_permits -= usize::from(port == Port::Sentinel);
-        let (socket, core) = (Socket::new(socket, remote, tls), self.peers.core);
+        let (socket, core) = (Socket::new(socket, remote, self.tls.clone()), self.peers.core);
         self.peers
             .insert(connection, socket, ConnectionPermit { core, holder }, port);
         Some(())

@@ -1,12 +1,13 @@
 //! The socket of one Redis connection, with its TLS.
 
-use std::io::{self, BufRead as _, Write as _};
+use std::io::{self, BufRead as _};
 use std::net::SocketAddr;
 
 use generation_env::tcp::{SocketId, Tcp};
 use generation_env::types::identity::Credentials;
 use generation_redis::{ConnectionId, Gateway};
-use rustls::ServerConnection;
+
+use super::tls::{SelectTls, Tls};
 
 /// The reply to a client that begins without TLS. An alert of TLS would reach its user as a reset or a few odd bytes.
 const NEEDS_TLS: &[u8] =
@@ -28,22 +29,17 @@ enum Opening {
 pub(super) struct Socket {
     pub(super) id: SocketId,
     pub(super) remote: SocketAddr,
-    tls: Option<Box<ServerConnection>>,
+    tls: Option<Box<Tls>>,
     opening: Opening,
     pub(super) is_sending: bool,
 }
 
 impl Socket {
-    pub(super) fn new(id: SocketId, remote: SocketAddr, tls: Option<ServerConnection>) -> Self {
-        let tls = tls.map(|mut tls| {
-            // The gateway bounds the output.
-            tls.set_buffer_limit(None);
-            Box::new(tls)
-        });
+    pub(super) fn new(id: SocketId, remote: SocketAddr, tls: Option<SelectTls>) -> Self {
         Self {
             id,
             remote,
-            tls,
+            tls: tls.map(|select| Box::new(Tls::new(select))),
             opening: Opening::Silent,
             is_sending: false,
         }
@@ -71,11 +67,7 @@ impl Socket {
 
     /// The certificate that the client has proved to own.
     pub(super) fn certificate(&self) -> Option<Credentials> {
-        let chain = self
-            .tls
-            .as_ref()
-            .filter(|tls| !tls.is_handshaking())?
-            .peer_certificates()?;
+        let chain = self.tls.as_ref()?.established()?.peer_certificates()?;
         Some(Credentials::Certificates(chain.to_vec()))
     }
 
@@ -101,9 +93,15 @@ impl Socket {
         }
         // Also without plaintext, the socket needs its next operations.
         gateway.received(connection, &[]);
-        while !bytes.is_empty() && tls.read_tls(&mut bytes)? > 0 {
-            let state = tls.process_new_packets().map_err(io::Error::other)?;
-            let mut reader = tls.reader();
+        let Some(session) = tls.accept(&mut bytes)? else {
+            return Ok(false);
+        };
+        while !bytes.is_empty() && session.read_tls(&mut bytes)? > 0 {
+            let state = match session.process_new_packets() {
+                Ok(state) => state,
+                Err(error) => return Err(tls.fail(error)),
+            };
+            let mut reader = session.reader();
             while let Ok(plain @ [_, ..]) = reader.fill_buf() {
                 let len = plain.len();
                 gateway.received(connection, plain);
@@ -127,17 +125,15 @@ impl Socket {
     fn send_output(&mut self, connection: ConnectionId, gateway: &mut Gateway, tcp: &dyn Tcp) {
         gateway.take_output(connection, |output| {
             if let Some(tls) = &mut self.tls {
-                tls.writer()
-                    .write_all(output)
-                    .expect("invariant: the buffer has no limit");
+                tls.write(output);
                 output.clear();
             } else {
                 tcp.send(self.id, output);
                 self.is_sending = true;
             }
         });
-        if self.tls.is_some()
-            && let mut records = self.records()
+        if let Some(tls) = &mut self.tls
+            && let mut records = tls.take_records()
             && !records.is_empty()
         {
             tcp.send(self.id, &mut records);
@@ -145,21 +141,10 @@ impl Socket {
         }
     }
 
-    pub(super) fn close(mut self, tcp: &dyn Tcp) {
+    pub(super) fn close(self, tcp: &dyn Tcp) {
         if self.opening == Opening::Resp {
             return tcp.close(self.id, NEEDS_TLS);
         }
-        self.tls.iter_mut().for_each(|tls| tls.send_close_notify());
-        tcp.close(self.id, &self.records());
-    }
-
-    /// Takes the TLS records that are to be sent.
-    fn records(&mut self) -> Vec<u8> {
-        let mut records = Vec::new();
-        while let Some(tls) = self.tls.as_mut().filter(|tls| tls.wants_write()) {
-            tls.write_tls(&mut records)
-                .expect("invariant: a vector takes every write");
-        }
-        records
+        tcp.close(self.id, &self.tls.map(|tls| tls.close()).unwrap_or_default());
     }
 }

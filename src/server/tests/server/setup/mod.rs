@@ -3,6 +3,7 @@
 mod applications;
 mod checks;
 mod files;
+mod key_exchange;
 mod rotation;
 mod starting;
 
