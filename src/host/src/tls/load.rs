@@ -311,7 +311,7 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, LoadError> {
 }
 
 /// The provider, without P-384 for the key exchange. A server of rustls insists on that group if both sides have it, which takes another
-/// round trip and five times the instructions.
+/// round trip and four times the instructions.
 pub(super) fn provider() -> Arc<CryptoProvider> {
     let mut provider = provider_with_p384();
     provider
