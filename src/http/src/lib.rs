@@ -34,6 +34,7 @@ mod routes;
 mod routing;
 mod server;
 mod state;
+mod tls;
 mod trace;
 mod tunnel;
 mod values;
@@ -46,6 +47,7 @@ pub use error::{ApiError, Outcome};
 #[doc(hidden)]
 pub use generation_client::crypto_provider;
 pub use pipe::{Answer, Mailbox};
-pub use server::{Listener, Running, SelectTls, Server};
+pub use server::{Listener, Running, Server};
 pub use state::{AppState, Config, Counters, NodeInfo};
+pub use tls::SelectTls;
 pub use tunnel::TunnelConfig;

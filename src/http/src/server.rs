@@ -8,8 +8,6 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use axum::Router;
-use rustls::ServerConfig;
-use rustls::server::ClientHello;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::{oneshot, watch};
@@ -22,6 +20,7 @@ use crate::permits::ConnectionPermits;
 use crate::pipe::{Deliveries, Exchange, Mailbox};
 use crate::routes;
 use crate::state::{AppState, Config, NodeInfo};
+use crate::tls::SelectTls;
 use crate::tunnel::{TLS_HANDSHAKE, TunnelConfig, Tunnels, is_tunnel};
 
 /// Connections of the metrics listener. They are counted apart, so that probes pass while the API is full.
@@ -35,9 +34,6 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// How long a stop waits for the last responses.
 const STOP_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// Selects the TLS configuration for a client by its first message.
-pub type SelectTls = Arc<dyn Fn(&ClientHello<'_>) -> Arc<ServerConfig> + Send + Sync>;
 
 /// Where to listen.
 #[derive(Clone)]

@@ -36,6 +36,7 @@ use crate::mutex::lock;
 use crate::permits::Tenant;
 use crate::pipe::{Exchange, Pipe};
 use crate::state::AppState;
+use crate::tls::SelectTls;
 
 /// The first byte of a TLS handshake, with which no HTTP request begins.
 pub(crate) const TLS_HANDSHAKE: u8 = 0x16;
@@ -88,7 +89,7 @@ impl Tunnels {
     pub(crate) async fn accept(
         &self,
         stream: Box<dyn Stream>,
-        https: Option<&crate::SelectTls>,
+        https: Option<&SelectTls>,
     ) -> io::Result<TlsStream<Box<dyn Stream>>> {
         let mut acceptor = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream);
         let start = (&mut acceptor).await?;
