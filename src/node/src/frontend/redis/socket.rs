@@ -145,6 +145,6 @@ impl Socket {
         if self.opening == Opening::Resp {
             return tcp.close(self.id, NEEDS_TLS);
         }
-        tcp.close(self.id, &self.tls.map(|tls| tls.close()).unwrap_or_default());
+        tcp.close(self.id, &self.tls.map_or_default(|tls| tls.close()));
     }
 }
