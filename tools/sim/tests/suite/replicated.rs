@@ -100,7 +100,7 @@ fn any_replica_reads_as_fresh_as_it_is_asked_to() {
             epoch: 1,
             index: 1_000_000,
         };
-        // A token of another shard asks nothing of this one.
+        // A token of another shard says nothing of this one, so the leader confirms the read.
         let expected = if of == shard {
             Status::TooStale
         } else {

@@ -76,15 +76,16 @@ impl Group {
             }
             Consistency::Session { shard, epoch, index } => {
                 let own = replica.config().machine.epoch;
-                // A token of another shard does not constrain this one.
-                // Unless this one was split off: the client's map is old then, and it cannot say what it has seen here.
-                let is_child = replica.ownership().born > 0 && !active(Mutant::ParentTokenAccepted);
-                if (shard != self.shard || (epoch < own && index > 0)) && is_child {
+                // A token of another shard cannot say what the client has seen of this key, because one side has missed a split: the client
+                // with its old map, or this replica, whose shard has given the key to a child.
+                let is_child = replica.ownership().born > 0;
+                let is_foreign = shard != self.shard || (is_child && epoch < own && index > 0);
+                if is_foreign && !(is_child && active(Mutant::ParentTokenAccepted)) {
                     read.consistency = Consistency::Linearizable;
                     return self.queue(now, &replica, read);
                 }
                 let is_applied = (epoch, index) <= (own, replica.machine().shard_index());
-                if shard != self.shard || is_applied || active(Mutant::TokenIgnored) {
+                if is_applied || active(Mutant::TokenIgnored) {
                     return Readiness::Now(read, 0);
                 }
                 if epoch > own {

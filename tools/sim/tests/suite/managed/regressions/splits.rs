@@ -408,6 +408,40 @@ fn a_token_of_the_parent_does_not_satisfy_a_read_of_the_child() {
     });
 }
 
+/// A client with the new map asks a replica of the parent that has not received the division.
+#[test]
+fn a_token_of_the_child_does_not_satisfy_a_read_of_a_lagging_parent() {
+    let (mut sim, lanes) = filled(3, 3);
+    let leader = map_of(&mut sim, lanes[0]).shards[0].leader as usize - 1;
+    let (behind, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    begin_split(&mut sim, lanes[leader]);
+    let last_index = |sim: &Sim| sim.replicas(leader)[0].replica(0).unwrap().last_index();
+    let before = eventually(&mut sim, |sim| {
+        (sim.points_passed().get(SPLIT_PREPARED) == Some(&3)).then(|| last_index(sim))
+    });
+    sim.until(|sim| (last_index(sim) > before).then_some(()));
+    sim.partition(&[Host::Node(leader), Host::Node(other)], &[Host::Node(behind)]);
+    let key = key_of(&await_split(&mut sim, lanes[leader]), 1);
+    let written = eventually(&mut sim, |sim| {
+        let mut responses = [leader, other]
+            .into_iter()
+            .map(|node| put(sim, lanes[node], &key, b"later"));
+        responses.find(|response| status(response) == Status::Ok)
+    });
+    assert_eq!(sim.replicas(behind)[0].replica(0).unwrap().ownership().committed, 0);
+
+    let epoch = map_of(&mut sim, lanes[leader]).shards[1].epoch;
+    // A client that has seen nothing of the child may have written the key in the parent.
+    for (epoch, index) in [(epoch, written.meta.index), (0, 0)] {
+        let options = RequestOptions {
+            consistency: Consistency::Session { shard: 1, epoch, index },
+            ..RequestOptions::default()
+        };
+        let response = call_with(&mut sim, lanes[behind], Operation::Get { key: &key }, options);
+        assert_ne!(status(&response), Status::Ok, "{:?}", response.body);
+    }
+}
+
 #[test]
 fn a_listing_has_every_key_unless_its_map_shows_the_child() {
     guards_against(Mutant::ListedOnOldMap, || {
