@@ -43,8 +43,11 @@ install_missing() {
     fi
 }
 
-# A nightly toolchain that is there lacks at most the components; none is installed for Miri alone.
+# A nightly toolchain that can build the project lacks at most the components; none is installed or updated for Miri alone.
 has_miri() {
+    local outdated=()
+    need_version Rust "$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)" cargo +nightly --version
+    [ ${#outdated[@]} -eq 0 ] || return 1
     cargo +nightly miri --version >/dev/null 2>&1 ||
         rustup component add --toolchain nightly miri rust-src >/dev/null 2>&1
 }
