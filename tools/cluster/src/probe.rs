@@ -35,6 +35,11 @@ const SEARCH: Duration = Duration::from_secs(30);
 /// Shorter times between acknowledgements are no loss of service, in multiples of the probes' interval.
 const NOTICED_INTERVALS: u32 = 5;
 
+/// The shortest time between two acknowledgements that counts as an outage, in milliseconds.
+pub(crate) fn shortest_outage_ms(settings: &Probe) -> f64 {
+    (settings.interval * NOTICED_INTERVALS).as_secs_f64() * 1e3
+}
+
 /// A time in which a shard acknowledged nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub(crate) struct Outage {
@@ -190,7 +195,7 @@ async fn probe(keyspace: &Keyspace, settings: &Probe, began: Instant, over: &Ato
         record(&mut coverage, sent, result, now_s());
     }
     client.close().await;
-    let (shards, ledgers) = coverage.finish(end_s, (settings.interval * NOTICED_INTERVALS).as_secs_f64() * 1e3);
+    let (shards, ledgers) = coverage.finish(end_s, shortest_outage_ms(settings));
     Ok(Probed { shards, ledgers })
 }
 

@@ -13,7 +13,7 @@ use crate::aside::Traffic;
 use crate::cluster::Startup;
 use crate::events::Happened;
 use crate::hosts::HostReport;
-use crate::probe::{Outage, ShardProbes};
+use crate::probe::{Outage, ShardProbes, shortest_outage_ms};
 use crate::script::Script;
 use crate::verdict::{Outcome, Verdict};
 
@@ -361,8 +361,12 @@ impl Report {
         if let Some(before_ms) = self.writes_with_failures.before_p99_ms {
             cluster.push(row("p99 of writes before the first event", short_ms(before_ms)));
         }
-        if let Some(interrupted) = &self.interrupted {
-            cluster.push(row("write outage after a kill", interrupted.to_string()));
+        if self.events.iter().any(|event| event.kills) {
+            let outages = match &self.interrupted {
+                Some(interrupted) => interrupted.to_string(),
+                None => format!("none of {} or more", ms(shortest_outage_ms(&self.script.probe))),
+            };
+            cluster.push(row("write outage after a kill", outages));
         }
         if !self.gossip_bytes.is_empty() {
             cluster.push(row(

@@ -284,6 +284,44 @@ fn nothing_acknowledged_is_lost_while_nodes_die_and_restart() {
     assert!(page.contains("<svg") && page.contains("Outages, all shards") && !page.contains("<script"));
 }
 
+/// No shard has a majority after the kill, and the freeze keeps the nodes down for a second even if the events are late.
+#[test]
+fn a_kill_is_reported_with_the_outage_of_each_shard() {
+    let script = r#"
+        duration = "4s"
+        idle = "1s"
+        require = []
+        cluster = { nodes = 3, shards = 2 }
+        load = { rate = 10, connections = 1 }
+        probe = { interval = "100ms", timeout = "10s" }
+        event = [{ at = "1s", kill = [2, 3] }, { at = "1s", freeze = [1], for = "1s" }, { at = "1s", start = "stopped" }]
+    "#;
+    let (text, report, _) = judge(script, true);
+    assert_eq!(report["interrupted"]["times"], 2, "{text}");
+    assert!(text.contains("over 2 interrupted shards"), "{text}");
+}
+
+/// The whole run is shorter than five intervals.
+#[test]
+fn a_kill_is_reported_although_no_outage_is_long_enough_for_the_probes() {
+    let script = r#"
+        duration = "2s"
+        idle = "1s"
+        require = []
+        cluster = { nodes = 3, shards = 1 }
+        load = { rate = 10, connections = 1 }
+        probe = { interval = "1s", timeout = "2s" }
+        event = [{ at = "1500ms", kill = [2] }]
+    "#;
+    let (text, report, _) = judge(script, true);
+    assert!(report["interrupted"].is_null(), "{text}");
+    let row = text.lines().find(|line| line.contains("write outage after a kill"));
+    assert!(
+        row.is_some_and(|row| row.ends_with("none of 5000 ms or more")),
+        "{text}"
+    );
+}
+
 #[test]
 fn nothing_acknowledged_is_lost_when_all_of_the_first_nodes_leave() {
     let script = r#"
