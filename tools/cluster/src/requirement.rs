@@ -120,7 +120,7 @@ impl TryFrom<String> for Requirement {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        let parsed = if text.trim_start().starts_with(PROBES) {
+        let parsed = if text.trim_start().starts_with("probe") {
             ProbeThreshold::parse(&text)
                 .map(Self::Probes)
                 .ok_or_else(|| "expected a threshold such as 'probes.outage<=2s' or 'probes.failed<=1%'".to_owned())

@@ -2,12 +2,15 @@
 //!
 //! Whatever cannot work is refused before anything is started, with the key or the event that says it.
 
+mod cluster;
+
 use std::path::Path;
 use std::time::Duration;
 
 use generation_bench::workload::{KeyDistribution, SizeDistribution, WorkloadSpec};
 use serde::{Deserialize, Serialize};
 
+use self::cluster::Cluster;
 use crate::requirement::Requirement;
 
 /// The documented defaults.
@@ -170,35 +173,6 @@ impl Scale {
         within("scale.precision_percent", self.precision_percent.into(), 100)?;
         within("scale.max_rate", self.max_rate.into(), MAX_RATE.into())
     }
-}
-
-/// The nodes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub(crate) struct Cluster {
-    /// How many at the beginning.
-    pub(crate) nodes: u64,
-    /// Cores of each.
-    pub(crate) cores: u16,
-    /// Shards.
-    pub(crate) shards: u16,
-    /// Replicas of a shard, where there are nodes enough: 1, 3 or 5.
-    pub(crate) replicas: u64,
-    /// Zones that the nodes are dealt out to in turn; 0 = nothing is said of zones.
-    pub(crate) zones: u64,
-    /// How long a node is dead before its replicas are made elsewhere.
-    #[serde(with = "time")]
-    pub(crate) replace_after: Duration,
-    /// The cluster's setting of that name.
-    pub(crate) auto_split: String,
-    /// Processor time that each node may use, of a hundred of one core; 0 = as much as there is.
-    pub(crate) cpu_percent: u32,
-    /// Bytes of entries of a node, as its configuration has it.
-    pub(crate) memory: String,
-    /// As a node's configuration has it.
-    pub(crate) durability: String,
-    /// As a node's configuration has it.
-    pub(crate) policy: String,
 }
 
 /// The load.
@@ -523,24 +497,6 @@ impl Default for Script {
     }
 }
 
-impl Default for Cluster {
-    fn default() -> Self {
-        Self {
-            nodes: 5,
-            cores: 1,
-            shards: 16,
-            replicas: 3,
-            zones: 0,
-            replace_after: Duration::from_mins(2),
-            auto_split: "off".into(),
-            cpu_percent: 0,
-            memory: "64MiB".into(),
-            durability: "sync".into(),
-            policy: "no-evict".into(),
-        }
-    }
-}
-
 impl Default for Load {
     fn default() -> Self {
         Self {
@@ -561,16 +517,6 @@ impl Default for Probe {
         Self {
             interval: Duration::from_millis(20),
             timeout: Duration::from_secs(1),
-        }
-    }
-}
-
-impl Cluster {
-    /// The zone of a node, from 1; 0 = nothing is said of zones.
-    pub(crate) fn zone_of(&self, node: u64) -> u64 {
-        match self.zones {
-            0 => 0,
-            zones => (node - 1) % zones + 1,
         }
     }
 }
@@ -654,64 +600,8 @@ impl Script {
         Ok(())
     }
 
-    fn validate_cluster(&self, max_nodes: u64) -> Result<(), ScriptError> {
-        let Cluster {
-            nodes,
-            replicas,
-            zones,
-            policy,
-            durability,
-            ..
-        } = &self.cluster;
-        if !(1..=max_nodes).contains(nodes) {
-            return wrong("cluster.nodes", format!("must be 1 to {max_nodes}, not {nodes}"));
-        }
-        let all = self.all_nodes();
-        if all > max_nodes {
-            return wrong(
-                "cluster.nodes",
-                format!("including added nodes, {all} exceeds the limit of {max_nodes}"),
-            );
-        }
-        if ![1, 3, 5].contains(replicas) {
-            return wrong("cluster.replicas", format!("must be 1, 3 or 5, not {replicas}"));
-        }
-        within("cluster.cores", self.cluster.cores.into(), MAX_CORES.into())?;
-        if self.cluster.cpu_percent > 100 * u32::from(self.cluster.cores) {
-            return wrong(
-                "cluster.cpu_percent",
-                "must be at most 100 for each of cluster.cores".into(),
-            );
-        }
-        if zones > nodes {
-            return wrong("cluster.zones", format!("must be at most the number of nodes, {nodes}"));
-        }
-        let auto_split = self.cluster.auto_split.as_str();
-        if !["on", "off"].contains(&auto_split) && humantime::parse_duration(auto_split).is_err() {
-            return wrong(
-                "cluster.auto_split",
-                "must be \"on\", \"off\" or a duration such as \"1s\"".into(),
-            );
-        }
-        // These become text of a configuration file; what else they are the nodes themselves refuse.
-        for (key, text) in [
-            ("cluster.memory", &self.cluster.memory),
-            ("cluster.policy", policy),
-            ("cluster.durability", durability),
-        ] {
-            if text.is_empty()
-                || !text
-                    .bytes()
-                    .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'.')
-            {
-                return wrong(key, format!("`{text}` is not a valid node configuration value"));
-            }
-        }
-        Ok(())
-    }
-
     fn validate(&self, max_nodes: u64) -> Result<(), ScriptError> {
-        self.validate_cluster(max_nodes)?;
+        self.cluster.validate(self.all_nodes(), max_nodes)?;
         if let Some(scale) = &self.scale {
             scale.validate(self, max_nodes)?;
         }
@@ -770,8 +660,11 @@ impl Script {
                 Action::KillZone(zone) | Action::FreezeZone(zone, _) if !(1..=zones).contains(zone) => {
                     return event(format!("there is no zone {zone}; cluster.zones is {zones}"));
                 }
-                Action::Split(shards) if *shards <= self.cluster.shards => {
-                    return event(format!("must be more than cluster.shards, {}", self.cluster.shards));
+                Action::Split(shards) if *shards <= self.cluster.shards || u64::from(*shards) > MAX_SHARDS => {
+                    return event(format!(
+                        "must be more than cluster.shards, {}, and at most {MAX_SHARDS}",
+                        self.cluster.shards
+                    ));
                 }
                 Action::Add(0) | Action::Grow(0) => return event("must add at least one node".into()),
                 Action::Autoscale(0) | Action::Replace(0) => return event("needs at least one node".into()),
@@ -892,6 +785,7 @@ mod tests {
         let zoned = settings
             .replace("zones = 0", "zones = 3")
             .replace("durability = \"sync\"", "durability = \"cache\"")
+            .replace("policy = \"no-evict\"", "policy = \"lru\"")
             .replace("= \"off\"", "= \"on\"");
         let script = parse(&format!("{zoned}\n{}", examples.join("\n").replace('#', "\n#"))).unwrap();
         let actions: Vec<String> = script.events.iter().map(|event| event.action.to_string()).collect();
@@ -944,6 +838,23 @@ mod tests {
             (
                 "[cluster]\nreplicas = 2".to_owned(),
                 "cluster.replicas: must be 1, 3 or 5",
+            ),
+            ("cluster.policy = 'lur'".to_owned(), "cluster.policy: must be one of"),
+            (
+                "cluster.durability = 'disk'".to_owned(),
+                "cluster.durability: must be one of",
+            ),
+            (
+                "cluster.durability = 'cache'".to_owned(),
+                "cluster.policy: a cache needs",
+            ),
+            ("cluster.memory = 'lots'".to_owned(), "cluster.memory: must be a size"),
+            ("cluster.memory = '0'".to_owned(), "cluster.memory: must be a size"),
+            ("cluster.shards = 0".to_owned(), "cluster.shards: must be 1 to 4096"),
+            (event("split = 5000"), "at most 4096"),
+            (
+                "require = ['probe.outage<=2s']".to_owned(),
+                "such as 'probes.outage<=2s'",
             ),
             ("[cluster]\nzones = 6".to_owned(), "cluster.zones"),
             ("[cluster]\ncpu_percent = 101".to_owned(), "cluster.cpu_percent"),
