@@ -3,14 +3,14 @@
 //! Until its first loss a generator uses a plain target, which keeps no account of what is in flight, so that a run without a loss pays
 //! nothing for this. It then closes all its connections, and goes on with a [cluster target](super::cluster), which connects to each node
 //! on another thread. A single server is a cluster of one node. An *outage* lasts from a loss until every key has a server that
-//! answers.
+//! answers. A server that is back may refuse operations until its shards have leaders, and the outage includes that time.
 
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::cluster::{Cluster, ClusterTarget, Layout, Place, SLOTS};
+use super::cluster::{Cluster, ClusterTarget, Layout, Place, SLOTS, TIMEOUT};
 use super::{Completion, Connector, Failure, Outage, Outcome, Request, Target, TargetError, Token};
 
 /// How long an operation takes to fail during an outage. A closed loop would otherwise fail millions a second.
@@ -140,6 +140,12 @@ impl Target for Reconnecting {
                     self.delayed.push_back((now + FAILURE_DELAY, completion));
                 }
                 outcome => {
+                    if outcome == Outcome::Failed(Failure::Unavailable)
+                        && let Some(Outage { ended: Some(ended), .. }) = self.outages.last_mut()
+                        && now - *ended < TIMEOUT
+                    {
+                        *ended = now;
+                    }
                     is_answered |= outcome != Outcome::Failed(Failure::ConnectionLost);
                     completions.push(completion);
                 }
@@ -165,5 +171,78 @@ impl Target for Reconnecting {
 
     fn outages(&self) -> &[Outage] {
         &self.outages
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A server that refuses the key `leaderless`, and stores any other.
+    #[derive(Default)]
+    struct Server(Vec<Completion>);
+
+    impl Connector for Server {
+        fn name(&self) -> String {
+            "server".to_owned()
+        }
+        fn connect(&self, _: usize) -> Result<Box<dyn Target>, TargetError> {
+            Ok(Box::new(Self::default()))
+        }
+    }
+
+    impl Target for Server {
+        fn connections(&self) -> usize {
+            1
+        }
+        fn submit(&mut self, connection: usize, token: Token, request: &Request<'_>) -> Result<(), TargetError> {
+            let outcome = match request {
+                Request::Put { key: b"leaderless", .. } => Outcome::Failed(Failure::Unavailable),
+                _ => Outcome::Stored,
+            };
+            self.0.push(Completion {
+                token,
+                connection,
+                outcome,
+            });
+            Ok(())
+        }
+        fn flush(&mut self) -> Result<(), TargetError> {
+            Ok(())
+        }
+        fn poll(&mut self, _: Duration, completions: &mut Vec<Completion>) -> Result<(), TargetError> {
+            completions.append(&mut self.0);
+            Ok(())
+        }
+    }
+
+    /// Writes a key, and returns the end of the only outage as it is known afterwards.
+    fn end_after(target: &mut dyn Target, key: &[u8]) -> Option<Instant> {
+        let request = Request::Put {
+            key,
+            value: b"",
+            ttl_ms: 0,
+        };
+        target.submit(0, 0, &request).unwrap();
+        let mut completions = Vec::new();
+        while completions.is_empty() {
+            target.poll(Duration::from_millis(1), &mut completions).unwrap();
+        }
+        assert_eq!(target.outages().len(), 1);
+        target.outages()[0].ended
+    }
+
+    #[test]
+    fn an_outage_includes_the_refusals_that_follow_it_but_no_later_ones() {
+        let recovery = Recovery::new(Arc::new(Server::default()), Duration::from_hours(1));
+        let mut target = recovery.replace(&Server::default(), &TargetError::Settings("lost".to_owned()));
+        let answered = std::iter::repeat_with(|| end_after(&mut *target, b"led"))
+            .flatten()
+            .next();
+        let refused = end_after(&mut *target, b"leaderless");
+        assert!(refused > answered);
+        assert_eq!(end_after(&mut *target, b"led"), refused);
+        std::thread::sleep(TIMEOUT);
+        assert_eq!(end_after(&mut *target, b"leaderless"), refused);
     }
 }
