@@ -14,6 +14,8 @@ from commands import REPOSITORY, WORK, run
 
 NAME = "localhost/generation"
 SANDBOX = "localhost/sandbox:1"
+# The tag that the last release's chart asks for. It gets this build too, so that only the chart differs.
+RELEASED_TAG = "0.7.0"
 
 # The programs of the base image that the chart's scripts and the manual use.
 PROGRAMS = ["cat", "date", "getent", "grep", "sh", "sleep"]
@@ -84,4 +86,6 @@ def load_all(binary: Path) -> None:
         "Entrypoint": json.loads(instruction("ENTRYPOINT")),
         "Cmd": json.loads(instruction("CMD")),
     }
-    load(f"{NAME}:{run(binary, '--version').split()[1]}", root, config)
+    image = f"{NAME}:{run(binary, '--version').split()[1]}"
+    load(image, root, config)
+    run("ctr", "--namespace", "k8s.io", "images", "tag", "--force", image, f"{NAME}:{RELEASED_TAG}")

@@ -14,7 +14,7 @@ from commands import LOGS, REPOSITORY, WORK, attempt, require, run, wait_until
 from release import BACKENDS, CHART, VALUES, Release
 
 CACHE, AS_REDIS = "cache", "Redis server"
-LAST_RELEASE = "6de0db51"
+LAST_RELEASE = "6de0db51"  # Its version is images.RELEASED_TAG.
 
 # A stop hook that gives up does so after five attempts, a second apart, and its node ends five seconds later.
 HOLD_S = 20
