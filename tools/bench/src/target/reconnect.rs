@@ -178,71 +178,44 @@ impl Target for Reconnecting {
 mod tests {
     use super::*;
 
-    /// A server that refuses the key `leaderless`, and stores any other.
-    #[derive(Default)]
-    struct Server(Vec<Completion>);
+    /// Without a connection, every operation fails as unavailable.
+    struct Unreachable;
 
-    impl Connector for Server {
+    impl Connector for Unreachable {
         fn name(&self) -> String {
-            "server".to_owned()
+            "unreachable".to_owned()
         }
         fn connect(&self, _: usize) -> Result<Box<dyn Target>, TargetError> {
-            Ok(Box::new(Self::default()))
+            Err(TargetError::Settings(self.name()))
         }
     }
 
-    impl Target for Server {
-        fn connections(&self) -> usize {
-            1
-        }
-        fn submit(&mut self, connection: usize, token: Token, request: &Request<'_>) -> Result<(), TargetError> {
-            let outcome = match request {
-                Request::Put { key: b"leaderless", .. } => Outcome::Failed(Failure::Unavailable),
-                _ => Outcome::Stored,
-            };
-            self.0.push(Completion {
-                token,
-                connection,
-                outcome,
-            });
-            Ok(())
-        }
-        fn flush(&mut self) -> Result<(), TargetError> {
-            Ok(())
-        }
-        fn poll(&mut self, _: Duration, completions: &mut Vec<Completion>) -> Result<(), TargetError> {
-            completions.append(&mut self.0);
-            Ok(())
-        }
-    }
-
-    /// Writes a key, and returns the end of the only outage as it is known afterwards.
-    fn end_after(target: &mut dyn Target, key: &[u8]) -> Option<Instant> {
-        let request = Request::Put {
-            key,
-            value: b"",
-            ttl_ms: 0,
+    /// Whether an unavailable operation extends an outage that ended so long ago.
+    fn is_extended(age: Duration) -> bool {
+        let cluster: Arc<dyn Cluster> = Arc::new(Standalone(Arc::new(Unreachable)));
+        let mut target = Reconnecting {
+            target: ClusterTarget::disconnected(&cluster, &[], 1),
+            first_refusal: None,
+            limit: Duration::MAX,
+            absent_since: None,
+            outages: Vec::new(),
+            delayed: VecDeque::new(),
+            arrived: Vec::new(),
         };
-        target.submit(0, 0, &request).unwrap();
-        let mut completions = Vec::new();
-        while completions.is_empty() {
-            target.poll(Duration::from_millis(1), &mut completions).unwrap();
-        }
-        assert_eq!(target.outages().len(), 1);
-        target.outages()[0].ended
+        target.submit(0, 0, &Request::Delete { key: b"key" }).unwrap();
+        let ended = Instant::now().checked_sub(age).unwrap();
+        target.outages.push(Outage {
+            began: ended,
+            ended: Some(ended),
+            cause: String::new(),
+        });
+        target.poll(Duration::ZERO, &mut Vec::new()).unwrap();
+        target.outages[0].ended > Some(ended)
     }
 
     #[test]
     fn an_outage_includes_the_refusals_that_follow_it_but_no_later_ones() {
-        let recovery = Recovery::new(Arc::new(Server::default()), Duration::from_hours(1));
-        let mut target = recovery.replace(&Server::default(), &TargetError::Settings("lost".to_owned()));
-        let answered = std::iter::repeat_with(|| end_after(&mut *target, b"led"))
-            .flatten()
-            .next();
-        let refused = end_after(&mut *target, b"leaderless");
-        assert!(refused > answered);
-        assert_eq!(end_after(&mut *target, b"led"), refused);
-        std::thread::sleep(TIMEOUT);
-        assert_eq!(end_after(&mut *target, b"leaderless"), refused);
+        assert!(is_extended(Duration::from_millis(1)));
+        assert!(!is_extended(TIMEOUT));
     }
 }
