@@ -14,8 +14,6 @@ from commands import REPOSITORY, WORK, run
 
 NAME = "localhost/generation"
 SANDBOX = "localhost/sandbox:1"
-# The tag that the last release's chart asks for. It gets this build too, so that only the chart differs.
-RELEASED_TAG = "0.7.0"
 
 # The programs of the base image that the chart's scripts and the manual use.
 PROGRAMS = ["cat", "date", "getent", "grep", "sh", "sleep"]
@@ -86,6 +84,15 @@ def load_all(binary: Path) -> None:
         "Entrypoint": json.loads(instruction("ENTRYPOINT")),
         "Cmd": json.loads(instruction("CMD")),
     }
-    image = f"{NAME}:{run(binary, '--version').split()[1]}"
-    load(image, root, config)
-    run("ctr", "--namespace", "k8s.io", "images", "tag", "--force", image, f"{NAME}:{RELEASED_TAG}")
+    load(name_of(binary), root, config)
+
+
+def name_of(binary: Path | str) -> str:
+    """The name of a binary's image, with its version as the tag."""
+    return f"{NAME}:{run(binary, '--version').split()[1]}"
+
+
+def tag_for(chart: Path) -> None:
+    """Gives the image the tag that another version's chart asks for."""
+    version = (chart / "Chart.yaml").read_text().split("appVersion:")[1].split('"')[1]
+    run("ctr", "--namespace", "k8s.io", "images", "tag", "--force", name_of("generation"), f"{NAME}:{version}")

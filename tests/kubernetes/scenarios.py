@@ -8,13 +8,14 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 import cluster
+import images
 import manual
 from applications import ERRORS, Application, under_load, wait_for_service
 from commands import LOGS, REPOSITORY, WORK, attempt, require, run, wait_until
 from release import BACKENDS, CHART, VALUES, Release
 
 CACHE, AS_REDIS = "cache", "Redis server"
-LAST_RELEASE = "6de0db51"  # Its version is images.RELEASED_TAG.
+LAST_RELEASE = "6de0db51"
 
 # A stop hook that gives up does so after five attempts, a second apart, and its node ends five seconds later.
 HOLD_S = 20
@@ -142,6 +143,7 @@ def released_chart(release: Release) -> None:
     tools = release.directory / "tools"
     tools.unlink()
     run("sh", "-c", f"git archive {LAST_RELEASE} tools/packaging/helm | tar -xC {release.directory}", cwd=REPOSITORY)
+    images.tag_for(release.directory / CHART)
     # That chart requests a CPU for each core.
     run("sed", "-i", "s/cpu: {{[^}]*}}/cpu: 20m/", release.directory / CHART / "templates/statefulset.yaml")
     setup, install = release.installation(AS_REDIS)
