@@ -21,18 +21,19 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
-sys.path.extend(str(Path(__file__).resolve().parents[1] / path) for path in ("tests", "tests/redis"))
+sys.path.extend(
+    str(Path(__file__).resolve().parent / path) for path in ("instructions", "../tests/lib", "../tests/redis")
+)
 os.environ.setdefault("VALKEY_SERVER", shutil.which("valkey-server") or "valkey-server")
-from nodes import GENERATION, TOKEN, StaticCluster, ask, bound
-
 from callgrind import prepare, take_instructions
 from command_sweep import sweep
 from lone_requests import count_lone
 from native_commands import compare
+from nodes import GENERATION, TOKEN, StaticCluster, ask, bound
 
 VALUE = "v" * 100
 LIMITER = "local count = redis.call('incr', KEYS[1]) redis.call('pexpire', KEYS[1], 60000) return count"
-# Database 0 is unsharded and evicts nothing, like all under `--as-redis`. Database 1 has the default settings.
+# Database 0 is unsharded and evicts nothing, like all under `--as-redis`. Database 1 is sharded, and evicts.
 DATABASES = ["--as-redis", "sharded"]
 
 

@@ -17,9 +17,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-import traces
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
+sys.path.extend(str(Path(__file__).resolve().parent / path) for path in ("traces", "../tests/lib"))
+import trace_files
 from nodes import DevCluster
 
 TIMEOUT_S = 120
@@ -62,7 +61,7 @@ class Cluster(DevCluster):
 
 def replay(trace: list[int], capacity: int, args: argparse.Namespace, fails: bool) -> float:
     """The hit ratio, in per cent."""
-    options = f"--nodes 3 --durability memory --shards {args.shards} --max-records {capacity}"
+    options = f"--nodes 3 --evict --durability memory --shards {args.shards} --max-records {capacity}"
     cluster, hits = Cluster(*options.split()), 0
     try:
         if args.policy != "lru":
@@ -87,7 +86,7 @@ def main() -> int:
     parser.add_argument("trace", type=Path)
     parser.add_argument(
         "--format",
-        choices=traces.FORMATS,
+        choices=trace_files.FORMATS,
         default="lines",
         help="a number a line; big-endian 32-bit keys; lines of first block, count and two more; "
         "lines of time, key and size",
@@ -101,8 +100,8 @@ def main() -> int:
     parser.add_argument("--batch", type=int, default=100, help="accesses in one request (default: 100)")
     args = parser.parse_args()
     try:
-        trace = traces.load(args.trace, args.format)[: args.limit]
-    except traces.READ_ERRORS as error:
+        trace = trace_files.load(args.trace, args.format)[: args.limit]
+    except trace_files.READ_ERRORS as error:
         parser.error(f"cannot read {args.trace}: {error}")
     if not trace:
         parser.error(f"{args.trace} has no accesses in the format `{args.format}`")

@@ -66,13 +66,6 @@ jobs:
         with:
           key: ${{ matrix.part }}
           save-if: ${{ github.ref == 'refs/heads/main' }}
-      # In version 2 of control groups, one that has processes passes no controller on.
-      - name: Let the stage kubernetes make control groups
-        run: |
-          mkdir /sys/fs/cgroup/job
-          xargs -rn 1 </sys/fs/cgroup/cgroup.procs >/sys/fs/cgroup/job/cgroup.procs || true
-          echo +cpu +cpuset +memory +pids >/sys/fs/cgroup/cgroup.subtree_control
-        if: matrix.part == 'operations'
       - run: .ci/run ${{ matrix.part }}
       - name: Show the time of each stage
         run: cat target/tests-run/times.md >>"$GITHUB_STEP_SUMMARY"

@@ -21,7 +21,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: [links, hosts, memory, autoscale, miri, mutants, packages, upgrade, deb, counts, soak, sim, fuzz faults, test http redis apps, kubernetes]
+        stages: [link-faults, load-over-ssh, memory, autoscale, miri, mutants, crates-alone, cargo-install, upgrade, deb, kubernetes, counts, soak, sim, fuzz random-faults, cargo-test http redis apps, setups, libraries]
     # The stages install Debian's packages as root, and use io_uring, namespaces and mounts.
     container:
       image: rust:1.100-bookworm
@@ -30,13 +30,17 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-          # The stage upgrade builds the earlier releases, and kubernetes installs an earlier chart.
+          # The stage upgrade builds the earlier releases, and kubernetes installs their charts.
           fetch-depth: 0
       - name: Let root use the checkout
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/setup-node@v5
         with:
           node-version: 26
+      - uses: stCarolas/setup-maven@v5
+        with:
+          maven-version: 3.10.3
+        if: matrix.stages == 'libraries'
       - uses: actions/setup-go@v6
         with:
           go-version-file: tests/libraries/go/go.mod

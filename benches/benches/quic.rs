@@ -17,7 +17,8 @@ fn exchange(criterion: &mut Criterion) {
     for batch in [1_usize, 16, 64] {
         let (mut net, server, client) = common::pair(1, Limits::default(), Limits::default());
         let stream = net.nodes[1].driver.open(client).expect("a stream");
-        let (requests, replies) = (vec![1; REQUEST_BYTES * batch], vec![2; REPLY_BYTES * batch]);
+        let requests = vec![1; REQUEST_BYTES * batch];
+        let replies = vec![2; REPLY_BYTES * batch];
         group.throughput(Throughput::Elements(batch as u64));
         group.bench_function(BenchmarkId::from_parameter(batch), |bencher| {
             bencher.iter(|| {

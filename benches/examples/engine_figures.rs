@@ -74,8 +74,10 @@ fn get(policy: Policy, entries: u64) {
     let draw = |random: &mut Random| -> [[u8; 16]; BATCH] { std::array::from_fn(|_| key(random.below(entries))) };
     let mut slab = SlabLru::filled(entries);
     let mut leader = Leader::filled(policy, entries);
-    let (mut for_slab, mut for_engine) = (Random(1), Random(1));
-    let (mut replies, mut of_engine) = (Vec::new(), Vec::new());
+    let mut for_slab = Random(1);
+    let mut for_engine = Random(1);
+    let mut replies = Vec::new();
+    let mut of_engine = Vec::new();
     in_turns(
         &format!("get, batch of {BATCH}, {entries} entries uniform, {policy:?} beside hashbrown"),
         BATCHES * BATCH as u64,
@@ -172,7 +174,8 @@ fn overhead(policy: Policy, entries: u64) {
 fn longest(policy: Policy, entries: u64) {
     let mut leader = Leader::new(policy, u64::MAX);
     let mut times = Histogram::<u64>::new(3).expect("three digits");
-    let (mut longest, mut at) = (Duration::ZERO, 0);
+    let mut longest = Duration::ZERO;
+    let mut at = 0;
     for n in 0..entries {
         let before = cpu_time();
         leader.put(&key(n), &[n as u8; VALUE_BYTES]);
@@ -207,7 +210,8 @@ fn drift(policy: Policy, entries: u64) {
     let mut random = Random(5);
     let value = vec![7; 1 << 20];
     let mut worst: f64 = 0.0;
-    let (mut longest, mut writes) = (Duration::ZERO, 0u64);
+    let mut longest = Duration::ZERO;
+    let mut writes = 0u64;
     let medians = [100.0, 300.0, 60.0, 1_000.0];
     print!(
         "resident / budget of {} MiB while sizes drift, {policy:?}:",

@@ -409,7 +409,8 @@ impl Queue {
             return;
         }
         let link = |key: u32| (key != NONE).then_some(key);
-        let (newer, older) = (link(self.newer[key as usize]), link(self.older[key as usize]));
+        let newer = link(self.newer[key as usize]);
+        let older = link(self.older[key as usize]);
         match newer {
             Some(newer) => self.older[newer as usize] = older.unwrap_or(NONE),
             None => self.newest = older,

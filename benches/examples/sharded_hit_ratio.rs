@@ -68,7 +68,8 @@ fn run(trace: &[u32], entries: usize, policy: Policy, count: u16, borrows: bool)
         shards: vec![vec![1]; count.into()],
         ..Topology::default()
     };
-    let (mut ledger, mut hits) = (Ledger::default(), 0_u64);
+    let mut ledger = Ledger::default();
+    let mut hits = 0_u64;
     for (look, accesses) in (1..).zip(trace.chunks(entries.div_ceil(LOOKS_PER_CAPACITY))) {
         for number in accesses {
             let key = format!("{number:0KEY_BYTES$}").into_bytes();

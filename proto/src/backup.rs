@@ -16,6 +16,9 @@ pub const MAX_PIECE_LEN: u32 = 1 << 20;
 /// The longest lease of [`Backup::Fill`].
 pub const MAX_FILL_MS: u32 = 60_000;
 
+/// The longest lease of [`Backup::HoldMoves`].
+pub const MAX_HOLD_MS: u32 = 5_000;
+
 const _: () = assert!(
     MAX_PIECE_LEN as usize + crate::limits::FRAME_OVERHEAD <= crate::limits::MIN_FRAME_LIMIT,
     "a piece fits every node's frames"
@@ -77,6 +80,26 @@ pub enum Backup {
         /// Whether the page ends the order.
         is_last: bool,
     },
+    /// Makes every `MOVE` from a shard to another wait for a time. The shard's leader replies with [`HeldMoves`].
+    HoldMoves {
+        /// The shard.
+        shard: u16,
+        /// The hold's name, which the client draws at random.
+        holder: u64,
+        /// The time from now on, of which at most [`MAX_HOLD_MS`] count; 0 ends it.
+        lease_ms: u32,
+    },
+}
+
+/// The moves from a shard to others, as its leader sees them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HeldMoves {
+    /// The log entry that has ended the last move.
+    pub unlocked_index: u64,
+    /// Whether a move has begun, and its end is not committed yet.
+    pub is_moving: bool,
+    /// Whether a move has had to wait since the hold began.
+    pub has_waiting: bool,
 }
 
 /// A shard as its leader sees it.
@@ -142,6 +165,14 @@ struct PieceHead {
     reserved: [u8; 7],
 }
 
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[repr(C)]
+struct HeldMovesWire {
+    unlocked_index: U64,
+    is_moving: u8,
+    has_waiting: u8,
+}
+
 impl Backup {
     /// The shard that it is about, if any.
     pub const fn shard(&self) -> Option<u16> {
@@ -150,13 +181,14 @@ impl Backup {
             | Self::Read { shard, .. }
             | Self::Close { shard, .. }
             | Self::Fill { shard, .. }
+            | Self::HoldMoves { shard, .. }
             | Self::ImportOrder { shard, .. }
             | Self::RaiseVersions { shard, .. } => Some(shard),
             Self::Schedule => None,
         }
     }
 
-    /// Whether it changes nothing, so that a node's certificate may ask for it as well as an administrator's.
+    /// Whether a backup needs it and it changes no data, so that a node's certificate may ask for it as well as an administrator's.
     pub const fn is_read_only(&self) -> bool {
         !matches!(
             self,
@@ -178,6 +210,7 @@ impl Backup {
                 is_last,
                 ..
             } => (7, u64::from(is_first) | u64::from(is_last) << 1, index, 0),
+            Self::HoldMoves { holder, lease_ms, .. } => (8, holder, 0, lease_ms),
         };
         BackupWire {
             verb,
@@ -191,7 +224,9 @@ impl Backup {
 
     /// `None` for a verb of a later minor version.
     pub(crate) fn from_wire(wire: &BackupWire) -> Option<Self> {
-        let (shard, image, position) = (wire.shard.get(), wire.image.get(), wire.position.get());
+        let shard = wire.shard.get();
+        let image = wire.image.get();
+        let position = wire.position.get();
         Some(match wire.verb {
             1 => Self::Describe { shard },
             2 => Self::Read {
@@ -216,7 +251,34 @@ impl Backup {
                 is_first: image & 1 != 0,
                 is_last: image & 2 != 0,
             },
+            8 => Self::HoldMoves {
+                shard,
+                holder: image,
+                lease_ms: wire.len.get(),
+            },
             _ => return None,
+        })
+    }
+}
+
+impl HeldMoves {
+    /// Appends it.
+    pub fn encode(&self, out: &mut BytesMut) {
+        let wire = HeldMovesWire {
+            unlocked_index: U64::new(self.unlocked_index),
+            is_moving: self.is_moving.into(),
+            has_waiting: self.has_waiting.into(),
+        };
+        out.extend_from_slice(wire.as_bytes());
+    }
+
+    /// Reads it. `None`: the bytes end early.
+    pub fn decode(mut body: &[u8]) -> Option<Self> {
+        let wire: &HeldMovesWire = take(&mut body)?;
+        Some(Self {
+            unlocked_index: wire.unlocked_index.get(),
+            is_moving: wire.is_moving != 0,
+            has_waiting: wire.has_waiting != 0,
         })
     }
 }
@@ -294,7 +356,7 @@ impl<'a> Piece<'a> {
         out.extend_from_slice(&written_bytes.to_le_bytes());
     }
 
-    /// Reads that number from the whole body. `None`: the piece is ready, or the node's release does not report it.
+    /// Reads that number from the whole body. `None`: the piece is ready, or the body lacks the number.
     pub fn decode_progress(mut body: &[u8]) -> Option<u64> {
         let head: &PieceHead = take(&mut body)?;
         take::<U64>(&mut body)
@@ -319,6 +381,15 @@ mod tests {
         description.encode(&mut out);
         assert_eq!(Description::decode(&out), Some(description));
         assert_eq!(Description::decode(&out[..47]), None);
+        let held = HeldMoves {
+            unlocked_index: 1 << 40,
+            is_moving: false,
+            has_waiting: true,
+        };
+        out.clear();
+        held.encode(&mut out);
+        assert_eq!(HeldMoves::decode(&out), Some(held));
+        assert_eq!(HeldMoves::decode(&out[..9]), None);
         for bytes in [None, Some(&b""[..]), Some(b"image")] {
             let piece = Piece { lead_ms: -3, bytes };
             out.clear();

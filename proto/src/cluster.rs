@@ -11,7 +11,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use crate::limits::MAX_NAME_LEN;
 use crate::wire::{take, take_bytes};
 
-/// Marks a [`Verb::Decommission`] that is only checked. From protocol 1.10.
+/// Marks a [`Verb::Decommission`] that is only checked.
 pub const DRY_RUN: u64 = 1;
 
 /// What is asked.
@@ -517,7 +517,8 @@ mod tests {
 
     #[test]
     fn sources_and_a_list_of_shards_are_never_taken_for_each_other() {
-        let (mut out, sources) = (BytesMut::new(), vec![(3, Some(2)), (16_383, None)]);
+        let mut out = BytesMut::new();
+        let sources = vec![(3, Some(2)), (16_383, None)];
         let request = ShardSources { skips: true, sources };
         request.encode(&mut out);
         assert_eq!(out[..11], [1, 3, 0, 2, 0, 0, 0, 0, 0, 0, 0]);

@@ -254,8 +254,7 @@ impl<'a> Query<'a> {
         self.argument_of(PIECE)
     }
 
-    /// Makes one of those programs ask for the expiry times of fields too. Nodes before protocol 1.12 answer it
-    /// `Malformed`.
+    /// Makes one of those programs ask for the expiry times of fields too.
     pub const fn with_expiries(mut program: [u8; 5], is_wanted: bool) -> [u8; 5] {
         program[0] |= if is_wanted { WITH_EXPIRIES } else { 0 };
         program
@@ -310,13 +309,15 @@ impl<'a> Query<'a> {
         let [version, skip]: &[U64; 2] = take(&mut rest).ok_or(cut)?;
         let len = take::<U32>(&mut rest).ok_or(cut)?.get();
         let keys = take_bytes(&mut rest, len as usize).ok_or(cut)?;
-        let (mut unread, mut count) = (keys, 0);
+        let mut unread = keys;
+        let mut count = 0;
         while !unread.is_empty() {
             check_key(take_key(&mut unread).ok_or(cut)?, limits)?;
             count += 1;
         }
         in_range("the number of keys", count, 1, MAX_BATCH)?;
-        let (version, skip) = (version.get(), skip.get());
+        let version = version.get();
+        let skip = skip.get();
         Ok(Self {
             resume: Resume { version, skip },
             keys,

@@ -9,9 +9,6 @@ use crate::error::ReplyError;
 use crate::frame::Frame;
 use crate::opcode::Opcode;
 
-/// The first minor version of the protocol that has commands.
-pub const MINOR: u16 = 13;
-
 /// How long a node holds a request whose command is running, and one whose command waits for an element or a message.
 pub const RUNNING_HOLD: Duration = Duration::from_millis(400);
 /// See [`RUNNING_HOLD`].

@@ -9,9 +9,6 @@ use crate::frame::Frame;
 use crate::options::request_tag;
 use crate::{Operation, Request, RequestOptions, extra_option};
 
-/// The first minor version whose nodes know the option.
-pub const SINCE_MINOR: u16 = 13;
-
 /// The credit with which a `Ping` ends a watch.
 pub const CANCEL: u32 = 0;
 
@@ -24,7 +21,8 @@ pub fn encode(request: &Request<'_>, credit_bytes: u32, out: &mut BytesMut) {
 
 /// Appends the request that gives the watch `id` more credit, or ends it.
 pub fn grant(id: u64, credit_bytes: u32, out: &mut BytesMut) {
-    let (options, operation) = (RequestOptions::default(), Operation::Ping { payload: &[] });
+    let options = RequestOptions::default();
+    let operation = Operation::Ping { payload: &[] };
     encode(&Request { id, options, operation }, credit_bytes, out);
 }
 

@@ -144,10 +144,6 @@ Reason {
 /// Gateways of every release compare this text, so it never changes.
 pub const NODE_REMOVED: &str = "this node was removed from the cluster: connect to one of its members";
 
-/// The message with which a node of protocol 1.14 refuses requests for a cache's shard whose nodes are down. Later nodes report an
-/// [`Outage`](crate::outage::Outage).
-pub const SHARD_LOST: &str = "the shard's nodes are down: the cache will start it again empty";
-
 /// The name of an operation in counters, metrics and JSON, such as `multi_get`.
 pub fn operation_name(code: u8) -> String {
     Opcode::from_code(code).map_or_else(|| "unknown".to_owned(), |opcode| snake_case(&format!("{opcode:?}")))
@@ -450,7 +446,8 @@ pub struct Report {
 impl Report {
     /// Reads the body of a reply.
     pub fn decode(mut body: &[u8]) -> Result<Self, ReplyError> {
-        let (mut report, mut previous) = (Self::default(), 0);
+        let mut report = Self::default();
+        let mut previous = 0;
         while !body.is_empty() {
             previous = report
                 .decode_record(&mut body, previous)
@@ -459,7 +456,7 @@ impl Report {
         Ok(report)
     }
 
-    /// The slow requests with their details. A node of an earlier release sends none, and they are the default then.
+    /// The slow requests with their details. A request that was reported without details has the default ones.
     pub fn detailed_slow(&self) -> impl Iterator<Item = (SlowRequest, Detail)> {
         self.detailed(SLOW, &self.slow)
     }
@@ -481,7 +478,8 @@ impl Report {
 
     /// Reads a record that follows one of the kind `previous`. Returns its own kind.
     fn decode_record(&mut self, body: &mut &[u8], previous: u8) -> Option<u8> {
-        let (kind, len) = (body.try_get_u8().ok()?, body.try_get_u32_le().ok()?);
+        let kind = body.try_get_u8().ok()?;
+        let len = body.try_get_u32_le().ok()?;
         let rest = &mut take_bytes(body, len as usize)?;
         match kind {
             SLOW => self.slow.push(SlowRequest::decode(rest)?),

@@ -1,6 +1,6 @@
 //! The request option `forward`: a client that cannot reach a shard's leader asks another node to pass the request on.
 //!
-//! It is not a field of [`crate::RequestOptions`]. Few requests have it, and a node that skips it answers `Moved`.
+//! It is not a field of [`crate::RequestOptions`]. Few requests have it.
 
 use bytes::BytesMut;
 

@@ -182,7 +182,8 @@ impl Decoder {
         if let Some(error) = self.failed {
             return Err(error);
         }
-        let (side, limit) = (self.side, self.limit);
+        let side = self.side;
+        let limit = self.limit;
         match self.assembler.next(|header| check(side, limit, header)) {
             Ok(found) => Ok(found.map(|(header, payload)| frame(&header, payload))),
             Err(error) => {

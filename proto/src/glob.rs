@@ -61,7 +61,8 @@ impl Glob {
 
     /// Whether `text` matches. Each step is taken from `budget`, and running out of it is an error.
     pub fn matches(&self, text: &[u8], budget: &mut usize) -> Result<bool, GlobError> {
-        let (mut token, mut at) = (0, 0);
+        let mut token = 0;
+        let mut at = 0;
         // Only the last star needs to be retried, so the cost is at most the product of the two lengths.
         let mut retry = None;
         while let Some(&byte) = text.get(at) {
@@ -90,7 +91,8 @@ impl Glob {
 /// Reads what follows a `[`. As in Redis, the end of the pattern closes a class.
 fn class(pattern: &[u8]) -> (Token, &[u8]) {
     let negated = pattern.strip_prefix(b"^");
-    let (mut rest, mut bits) = (negated.unwrap_or(pattern), [0_u64; 4]);
+    let mut rest = negated.unwrap_or(pattern);
+    let mut bits = [0_u64; 4];
     let after = loop {
         let (one, other, after) = match rest {
             [] => break rest,

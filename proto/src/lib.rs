@@ -56,11 +56,6 @@ pub mod usual_options;
 pub mod watch;
 pub mod wire;
 
-/// The released names of [`procedure`] and its types.
-pub mod job {
-    pub use crate::procedure::{Procedure as Job, ProcedureReply as JobReply};
-}
-
 pub use error::RequestError;
 pub use frame::{Decoder, Frame, FrameError, Side};
 pub use leaders::ShardLeader;
@@ -79,9 +74,9 @@ pub use watch::{Notice, NoticeKind, Place, PlaceList, Watch};
 pub const MAJOR: u16 = 1;
 
 /// The protocol's minor version. A higher minor only adds opcodes, options that may be ignored, and status codes.
-pub const MINOR: u16 = 15;
+pub const MINOR: u16 = 16;
 
-/// The first minor version whose clients follow a split of a shard.
+/// The first minor version whose clients follow a split of a shard. Nodes refuse a client below it.
 pub const SPLITS_MINOR: u16 = 11;
 
 /// The ALPN identifier clients offer (RFC 7301). It carries the major version, so a mismatch is also seen by TLS.

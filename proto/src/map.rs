@@ -209,7 +209,8 @@ impl Map {
             (1..=MAX_SHARDS).contains(&usize::from(shards)),
             "1 to {MAX_SHARDS} shards, not {shards}"
         );
-        let (each, more) = (SLOTS / shards, SLOTS % shards);
+        let each = SLOTS / shards;
+        let more = SLOTS % shards;
         let mut first = 0;
         (0..shards)
             .map(|shard| {

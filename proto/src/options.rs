@@ -33,7 +33,7 @@ pub mod request_tag {
     pub const DEADLINE: u8 = 0x05;
     /// `u128` session, `u64` sequence number, `u64` first unacknowledged sequence number.
     pub const SESSION: u8 = 0x06;
-    /// `u32` owner, `u64` digest of the request: see [`super::Idempotency`].
+    /// `u32` owner, `u64` digest of the request, and perhaps the `u32` date of the claim: see [`super::Idempotency`].
     pub const IDEMPOTENCY: u8 = 0x07;
     /// `u8`: the database of the request's keys, from 1 to 15. Without it they are in database 0.
     pub const DATABASE: u8 = 0x10;
@@ -138,6 +138,17 @@ pub struct Idempotency {
     pub owner: u32,
     /// A hash of the HTTP request.
     pub request: u64,
+    /// Of a write: the date with which its claim was answered, in Unix seconds. 0 if that had none.
+    pub claimed_at_s: u32,
+}
+
+impl Idempotency {
+    /// The date of a claim that this attempt has made, so that no earlier attempt is known.
+    pub const CLAIMED_NOW: u32 = u32::MAX;
+
+    const fn encoded_len(&self) -> usize {
+        if self.claimed_at_s == 0 { 12 } else { 16 }
+    }
 }
 
 /// Options of a request.
@@ -162,15 +173,6 @@ pub struct RequestOptions {
 }
 
 impl RequestOptions {
-    /// The deadline in milliseconds, if encoded options consist of it alone, as those of most requests do.
-    #[inline]
-    pub const fn lone_deadline(options: &[u8]) -> Option<u32> {
-        match *options {
-            [request_tag::DEADLINE, 4, a, b, c, d] => Some(u32::from_le_bytes([a, b, c, d])),
-            _ => None,
-        }
-    }
-
     /// Bytes that [`Self::encode`] appends.
     #[inline]
     pub(crate) const fn encoded_len(&self) -> usize {
@@ -194,8 +196,8 @@ impl RequestOptions {
         if self.session.is_some() {
             len += OPTION_HEAD + 32;
         }
-        if self.idempotency.is_some() {
-            len += OPTION_HEAD + 12;
+        if let Some(idempotency) = &self.idempotency {
+            len += OPTION_HEAD + idempotency.encoded_len();
         }
         if self.database & !UNSHARDED != 0 {
             len += OPTION_HEAD + 1;
@@ -245,10 +247,11 @@ impl RequestOptions {
             put(out, request_tag::SESSION, &value);
         }
         if let Some(idempotency) = &self.idempotency {
-            let mut value = [0; 12];
+            let mut value = [0; 16];
             value[..4].copy_from_slice(&idempotency.owner.to_le_bytes());
-            value[4..].copy_from_slice(&idempotency.request.to_le_bytes());
-            put(out, request_tag::IDEMPOTENCY, &value);
+            value[4..12].copy_from_slice(&idempotency.request.to_le_bytes());
+            value[12..].copy_from_slice(&idempotency.claimed_at_s.to_le_bytes());
+            put(out, request_tag::IDEMPOTENCY, &value[..idempotency.encoded_len()]);
         }
         if self.database & !UNSHARDED != 0 {
             put(out, request_tag::DATABASE, &[self.database & !UNSHARDED]);
@@ -363,10 +366,16 @@ fn decode_database(value: &[u8]) -> Result<u8, RequestError> {
 }
 
 fn decode_idempotency(value: &[u8]) -> Option<Idempotency> {
-    let (owner, request) = value.split_first_chunk()?;
+    let (owner, rest) = value.split_first_chunk()?;
+    let (request, date) = rest.split_first_chunk()?;
+    let claimed_at_s = match date {
+        [] => 0,
+        date => Some(u32::from_le_bytes(date.try_into().ok()?)).filter(|at_s| *at_s != 0)?,
+    };
     Some(Idempotency {
         owner: u32::from_le_bytes(*owner),
-        request: u64::from_le_bytes(request.try_into().ok()?),
+        request: u64::from_le_bytes(*request),
+        claimed_at_s,
     })
 }
 

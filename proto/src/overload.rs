@@ -1,28 +1,37 @@
-//! Admission by delay: the rule by which a shard, and everything that sends to it, limits its unanswered requests.
+//! Admission control by delay: the rule by which a shard, and each sender to it, limits the bytes of its unanswered requests.
 //!
-//! A [`Window`] has no limit until a queue *stands*: as in `CoDel`, even the fastest answer has been late for a while. So a stall that has
-//! ended does not count. A delay that grows fast sets a limit earlier, because a sender cannot take back what it has sent. From then on
-//! the limit is what has been answered within the target delay (Little's law), plus a constant, by which several senders converge to
-//! equal shares, as in FAST TCP.
+//! The caller keeps a [`Window`]. It asks [`Window::admits`] before each request, and reports each reply to [`Window::observe`] with the
+//! reply's *delay* and the *target*, which is the longest delay that it wants. Replies are evaluated in *rounds*, each of which lasts about
+//! one delay, or the target if that is shorter.
+//!
+//! A window starts without a limit. It sets one in three cases:
+//! - Even the fastest reply of a round has missed the target. As in `CoDel`, that shows a standing queue, whereas a stall that has ended
+//!   or a few slow replies do not.
+//! - The delay grows fast. A sender cannot take back what it has sent, so it must not wait until the target is missed.
+//! - A request is refused for overload.
+//!
+//! After each round, the limit becomes the measured throughput times the target (Little's law), plus a constant. The constant makes
+//! several senders converge to equal shares, as in FAST TCP. The limit at most doubles in a round, and grows more slowly after a refusal.
+//! It is removed once it has held nothing back for a second and two delays.
 
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
 use crate::{Reply, Status};
 
-/// The message of a `Busy` that asks its sender to have fewer requests in flight. Its bytes are part of the protocol.
+/// The message of a `Busy` reply that asks the sender to keep fewer requests in flight. Senders compare this text, so it never changes.
 pub const OVERLOADED: &str = "the shard is overloaded: send less at a time";
 
-/// The least limit, in bytes.
+/// The lowest limit, which is also the constant that is added to every computed limit.
 pub const MIN_WINDOW_BYTES: usize = 16 << 10;
 
-/// What a request counts for beyond its bytes, at a sender.
+/// The bytes that a sender adds to each request's length, for the work that a request costs whatever its size.
 pub const REQUEST_BYTES: usize = 512;
 
-/// A limit that has kept nothing back for so long is lifted.
+/// How long a limit must have held nothing back, beyond two delays, before it is removed.
 const UNUSED_TIME: Duration = Duration::from_secs(1);
 
-/// In the round after a refusal the limit grows by 2^-3 of itself. That part doubles with each further round, up to the whole.
+/// The rounds of slow growth after a refusal. In them the limit grows by at most an eighth, a quarter and a half.
 const CAUTIOUS_ROUNDS: u32 = 3;
 
 /// A point in time on the caller's clock.
@@ -36,43 +45,48 @@ pub fn is_refusal(reply: &Reply<'_>) -> bool {
     reply.meta.status == Status::Busy.code() && reply.options.message == Some(OVERLOADED)
 }
 
-/// The delay that a sender aims at for requests with this timeout.
+/// A sender's target delay for requests with this timeout.
 #[inline]
 pub fn target_of(timeout: Duration) -> Duration {
     timeout / 3
 }
 
-/// When a request that has waited `since` then is given up, so that an answer which takes `delay` still arrives by its `deadline`.
+/// The latest time at which a waiting request may start, so that its reply still arrives by `deadline`. After that it should be refused.
+///
+/// `since` is when the request began to wait, and `delay` is how long a reply is expected to take. The result leaves twice that delay
+/// before the deadline, but at least an eighth and at most three quarters of the time from `since` to `deadline`.
 pub fn latest_start<T: Time>(since: T, deadline: T, delay: Duration) -> T {
     let eighth = (deadline.max(since) - since) / 8;
     since + (8 * eighth).saturating_sub((2 * delay).clamp(eighth, 6 * eighth))
 }
 
-/// How a request, or a batch of them, has ended.
+/// The measurement of one answered request, or of a batch of them.
 #[derive(Debug, Clone, Copy)]
 pub struct Sample {
-    /// The bytes that were executed.
+    /// The size of the request or batch. It is ignored after a refusal.
     pub bytes: usize,
-    /// How long the answer took.
+    /// The time from the request to its reply.
     pub delay: Duration,
-    /// How long it should take at most.
+    /// The longest delay that the caller wants.
     pub target: Duration,
-    /// It was [refused for overload](is_refusal).
+    /// Whether the request was [refused for overload](is_refusal).
     pub is_refused: bool,
 }
 
 impl Sample {
-    /// Whether it is so far within its target that no queue can be building up.
+    /// Whether the request was not refused and took at most a sixteenth of its target, so that no queue can be building up.
     #[inline]
     pub fn is_timely(&self) -> bool {
         !self.is_refused && self.delay.as_nanos() * 16 <= self.target.as_nanos()
     }
 }
 
-/// The answers within the time that one of them has taken, or within the target.
+/// The samples of one round.
 #[derive(Debug, Clone, Copy)]
 struct Round<T> {
+    /// When the round began.
     since: T,
+    /// The bytes of the requests that were executed in it.
     bytes: usize,
     has_refusal: bool,
     first_delay: Duration,
@@ -80,18 +94,20 @@ struct Round<T> {
     most_delay: Duration,
 }
 
+/// A limit that is in force.
 #[derive(Debug, Clone, Copy)]
 struct Limit<T> {
     bytes: usize,
-    /// When it has last kept a request back, or a request was refused.
+    /// When the limit last held a request back, or a request was last refused.
     used_at: T,
-    /// Rounds until it may double again.
+    /// Slows the growth after a refusal. It falls by one in each round, and the limit then grows by at most `bytes >> caution`.
     caution: u32,
 }
 
-/// The limit on one sender's unanswered bytes. The sender counts them.
+/// The adaptive limit on one sender's unanswered bytes. The sender counts those bytes itself.
 #[derive(Debug)]
 pub struct Window<T> {
+    /// The current round; `None` while there is no limit and the latest sample was timely.
     round: Option<Round<T>>,
     limit: Option<Limit<T>>,
     delay: Duration,
@@ -108,24 +124,25 @@ impl<T> Default for Window<T> {
 }
 
 impl<T: Time> Window<T> {
-    /// Whether it has no limit, and a [timely](Sample::is_timely) sample would change nothing.
+    /// Whether there is no limit and no round, so that the caller may skip [timely](Sample::is_timely) samples.
     #[inline]
     pub const fn is_idle(&self) -> bool {
         self.round.is_none()
     }
 
-    /// Its limit, if it has one.
+    /// The current limit, if there is one.
     #[inline]
     pub fn limit_bytes(&self) -> Option<usize> {
         self.limit.map(|limit| limit.bytes)
     }
 
-    /// How long answers have lately taken, while there is a limit.
+    /// The longest delay of the previous round and the current one. It is meaningful only while there is a limit.
     pub const fn delay(&self) -> Duration {
         self.delay
     }
 
-    /// Whether another request of any size may join so many unanswered bytes.
+    /// Whether another request may be sent while `in_flight_bytes` are unanswered. Its own size does not count, so a request that is larger
+    /// than the limit is admitted too.
     #[inline]
     pub fn admits(&mut self, now: T, in_flight_bytes: usize) -> bool {
         let Some(limit) = &mut self.limit else { return true };
@@ -139,7 +156,7 @@ impl<T: Time> Window<T> {
         true
     }
 
-    /// Learns from an answer.
+    /// Records a reply, and adjusts the limit if that ends a round.
     #[inline]
     pub fn observe(&mut self, now: T, sample: Sample) {
         if self.limit.is_none() && sample.is_timely() {
@@ -149,6 +166,7 @@ impl<T: Time> Window<T> {
         }
     }
 
+    /// Adds a sample to the round. If the round is over, it sets, adjusts or removes the limit.
     #[cold]
     fn adapt(&mut self, now: T, sample: Sample) {
         let new = Round {
@@ -175,6 +193,7 @@ impl<T: Time> Window<T> {
         round.least_delay = round.least_delay.min(sample.delay);
         round.most_delay = round.most_delay.max(sample.delay);
         self.delay = self.delay.max(sample.delay);
+        // Without a limit the delay may be growing, so the first delay sets the length of the round. Otherwise it might never end.
         let length = if self.limit.is_some() {
             sample.delay
         } else {
@@ -185,10 +204,12 @@ impl<T: Time> Window<T> {
         }
         let ended = std::mem::replace(round, new);
         self.delay = ended.most_delay;
+        // The bytes that are answered in `time` at the throughput of the round that has ended.
         let within = |time: Duration| {
             usize::try_from(ended.bytes as u128 * time.as_nanos() / elapsed.as_nanos()).unwrap_or(usize::MAX)
         };
         let Some(limit) = &mut self.limit else {
+            // The delay has grown by more than half of the time that has passed, and enough bytes were measured to rely on that.
             let is_growing = sample.delay > ended.first_delay + elapsed / 2 && ended.bytes >= MIN_WINDOW_BYTES / 2;
             if is_growing || ended.least_delay > sample.target {
                 let bytes = within(sample.delay.min(sample.target)) + MIN_WINDOW_BYTES;
@@ -202,6 +223,7 @@ impl<T: Time> Window<T> {
         }
         let most = if ended.has_refusal {
             limit.caution = CAUTIOUS_ROUNDS + 1;
+            // What was in flight has caused a refusal, so the limit falls to seven eighths of it.
             within(sample.delay) / 8 * 7
         } else {
             limit.caution = limit.caution.saturating_sub(1);
@@ -230,7 +252,9 @@ mod tests {
 
     #[test]
     fn a_standing_queue_shrinks_to_the_target_and_the_limit_goes_with_the_load() {
-        let (mut window, mut queue, mut now) = (Window::default(), VecDeque::new(), Duration::ZERO);
+        let mut window = Window::default();
+        let mut queue = VecDeque::new();
+        let mut now = Duration::ZERO;
         for _ in 0..5_000 {
             for _ in 0..10 {
                 queue.extend(window.admits(now, queue.len() * 1_000).then_some(now));
@@ -251,7 +275,8 @@ mod tests {
 
     #[test]
     fn neither_a_stall_nor_slow_answers_among_fast_ones_set_a_limit() {
-        let (mut window, mut now) = (Window::default(), Duration::ZERO);
+        let mut window = Window::default();
+        let mut now = Duration::ZERO;
         (0..1_000).for_each(|_| window.observe(now, after(3_000 * MS)));
         for delay in [MS, 900 * MS].repeat(100) {
             now += 10 * MS;
@@ -262,7 +287,8 @@ mod tests {
 
     #[test]
     fn a_refusal_sets_a_limit_at_once() {
-        let (mut window, is_refused) = (Window::default(), true);
+        let mut window = Window::default();
+        let is_refused = true;
         window.observe(
             Duration::ZERO,
             Sample {

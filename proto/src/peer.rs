@@ -15,7 +15,7 @@ use crate::wire::{take, take_bytes};
 /// The ALPN identifier nodes offer each other (RFC 7301), with the version of this part of the protocol.
 pub const ALPN_PEER: &[u8] = b"generation-peer/1";
 
-/// Version of the peer protocol, as `Hello` tells it. Nodes of different versions do not talk.
+/// The version in a peer's hello while its cluster uses format 11. From format 12 on, a hello has version 2.
 pub const PEER_VERSION: u16 = 1;
 
 /// Bytes of a message's header.
@@ -24,7 +24,7 @@ pub const HEADER_LEN: usize = size_of::<Header>();
 /// Longest payload of one message, in bytes. Whoever has more to say says it in several messages.
 pub const MAX_PAYLOAD_LEN: usize = 64 << 20;
 
-/// Longest payload that may travel on the first lane, in bytes. A longer one takes the second, so that nothing short waits behind it.
+/// Longest payload that a node accepts on the first lane, in bytes. Long messages take the second, so that nothing short waits behind them.
 pub const MAX_PROMPT_LEN: usize = 64 << 10;
 
 /// Longest payload of a [`control::FRAGMENT`], in bytes.
@@ -319,7 +319,8 @@ fn message(header: &Header, payload: Bytes) -> Message {
 /// How many bytes of payload follow a header that is legal.
 #[inline]
 fn check(limit: u32, header: &Header) -> Result<u32, MessageError> {
-    let (len, id) = (header.len.get(), header.id.get());
+    let len = header.len.get();
+    let id = header.id.get();
     let class = Class::from_code(header.class).ok_or(MessageError::UnknownClass(header.class))?;
     if id != 0 && !class.has_id() {
         return Err(MessageError::Id(id));

@@ -164,7 +164,8 @@ mod tests {
 
     #[test]
     fn only_a_marked_transaction_may_span_slots() {
-        let (limits, mut body) = (Limits::default(), BytesMut::new());
+        let limits = Limits::default();
+        let mut body = BytesMut::new();
         let program = Program {
             then: &[Step::put(b"a", b"1"), Step::put(b"b", b"2")],
             ..Program::default()
@@ -176,7 +177,8 @@ mod tests {
                 database: placement().option(database),
                 ..RequestOptions::default()
             };
-            let (mut out, mut decoder) = (BytesMut::new(), Decoder::new(Side::Server, usize::MAX));
+            let mut out = BytesMut::new();
+            let mut decoder = Decoder::new(Side::Server, usize::MAX);
             let id = 1;
             Request { id, options, operation }.encode(&mut out);
             decoder.feed(out.freeze());

@@ -643,7 +643,8 @@ mod tests {
             ..ReplyMeta::default()
         };
         let mut template = ReplyTemplate::new(&meta);
-        let (mut one, mut other) = (BytesMut::new(), BytesMut::new());
+        let mut one = BytesMut::new();
+        let mut other = BytesMut::new();
         for (id, status, version, body) in [(1, 0, 77, &b"value"[..]), (2, 1, 0, b""), (u64::MAX, 0, 5, &[7; 900])] {
             (meta.status, meta.version) = (status, version);
             let reply = Reply {

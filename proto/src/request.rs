@@ -8,11 +8,10 @@ use crate::backup::{Backup, BackupWire, order};
 use crate::cluster::Verb;
 use crate::collection::{Load, Query};
 use crate::diagnostics::Topic;
-pub use crate::error::RequestError;
-use crate::error::{check_key, check_value, in_range};
+use crate::error::{RequestError, check_key, check_value, in_range};
 use crate::frame::{self, Frame};
 use crate::limits::{Limits, MAX_BATCH, MAX_NAME_LEN, MAX_PING_LEN, MAX_SHARDS, SESSION_WINDOW};
-pub use crate::opcode::Opcode;
+use crate::opcode::Opcode;
 use crate::options::{RequestOptions, Session, bit, request_tag as tag};
 use crate::prefix::DeletePrefix;
 use crate::procedure::Procedure;
@@ -229,14 +228,8 @@ pub struct ShardSession {
 }
 
 impl ShardSession {
-    /// The top 32 bits of the id of a *low-priority* session, such as one for an HTTP idempotency key. A shard answers `Busy` to a new one
-    /// while its session table is nearly full, so that the rest stays free for other clients.
-    pub const LOW_PRIORITY: u32 = 0x4944_454d;
-
-    /// Whether the id marks a low-priority session.
-    pub const fn is_low_priority(&self) -> bool {
-        (self.id >> 96) as u32 == Self::LOW_PRIORITY
-    }
+    /// The top 32 bits of an id that stands for an idempotency key.
+    pub const KEY_PREFIX: u32 = 0x4944_454d;
 }
 
 /// Body of `Hello`.
@@ -609,7 +602,8 @@ impl<'a> Operation<'a> {
     }
 
     fn decode_count([shard, databases]: [U16; 2]) -> Result<Self, RequestError> {
-        let (shard, databases) = (shard.get(), databases.get());
+        let shard = shard.get();
+        let databases = databases.get();
         in_range("the shard", shard.into(), 0, MAX_SHARDS - 1)?;
         in_range("the mask of databases", databases.into(), 1, u16::MAX.into())?;
         Ok(Self::Count { shard, databases })

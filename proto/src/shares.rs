@@ -148,7 +148,8 @@ mod tests {
 
     #[test]
     fn no_number_of_clients_takes_the_reserve() {
-        let (mut shares, address) = (Shares::new(640), Holder::at([192, 0, 2, 1].into()));
+        let mut shares = Shares::new(640);
+        let address = Holder::at([192, 0, 2, 1].into());
         let admitted = (0..1_000).filter(|name| shares.transfer(None, &named(name), false));
         assert_eq!(admitted.count(), 630);
         assert!(shares.try_take(&address, 1));

@@ -7,10 +7,10 @@
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
+use crate::error::RequestError;
 use crate::frame::HEADER_LEN;
 use crate::placement::{Routing, UNSHARDED, is_marked};
 use crate::procedure::Procedure;
-use crate::request::RequestError;
 use crate::txn::{Action, ExpireIf, Expiry, Program, Step, Test};
 use crate::{Condition, Consistency, Frame, Limits, Opcode, Operation, Request, RequestOptions, Session};
 
@@ -92,7 +92,8 @@ impl Verb {
         } else {
             Expiry::After(argument)
         };
-        let (only, pin) = (ExpireIf::Always, false);
+        let only = ExpireIf::Always;
+        let pin = false;
         match self {
             Self::Get => Step::get(key),
             Self::Inspect { .. } => Step::new(key, Action::Get),
@@ -100,7 +101,10 @@ impl Verb {
             Self::PutIfAbsent => Step::new(key, Action::Put { value, expiry, pin }).when(Test::Absent),
             Self::Delete => Step::new(key, Action::Delete),
             Self::Incr => {
-                let (delta, min, max, expiry) = (argument.cast_signed(), i64::MIN, i64::MAX, Expiry::Never);
+                let delta = argument.cast_signed();
+                let min = i64::MIN;
+                let max = i64::MAX;
+                let expiry = Expiry::Never;
                 Step::new(
                     key,
                     Action::Incr {
@@ -229,7 +233,8 @@ impl Plain {
     /// The request that its frame would decode to. For [`Verb::Inspect`] it is the `Get` of its key.
     #[inline]
     pub fn request(&self) -> Request<'_> {
-        let (key, argument) = (self.key(), (self.argument != 0).then_some(self.argument));
+        let key = self.key();
+        let argument = (self.argument != 0).then_some(self.argument);
         let mut options = RequestOptions {
             session: self.session(),
             database: self.database & !UNSHARDED,
@@ -516,7 +521,8 @@ mod tests {
             seq: 2_000,
             first_unacked: 1_500,
         };
-        let (mut chunks, limits) = (Chunks::default(), Limits::default());
+        let mut chunks = Chunks::default();
+        let limits = Limits::default();
         let long = [&b"key--"[..], &vec![b'v'; 2 * CHUNK_BYTES]].concat();
         for (verb, argument, bytes, gap) in [
             (Verb::Get, 0, &b"key"[..], 0),

@@ -72,7 +72,8 @@ impl TraceContext {
     /// As [`Request::encode`], with this context.
     pub fn encode(&self, request: &Request<'_>, out: &mut BytesMut) {
         let options_len = OPTION_LEN + request.options.encoded_len();
-        let (opcode, len) = (request.operation.opcode(), options_len + request.operation.body_len());
+        let opcode = request.operation.opcode();
+        let len = options_len + request.operation.body_len();
         out.put_slice(zerocopy::IntoBytes::as_bytes(&frame::header(
             opcode.code(),
             0,
@@ -128,7 +129,10 @@ impl FromStr for TraceContext {
                 .and_then(|field| u128::from_str_radix(field, 16).ok())
                 .ok_or(ParseTraceError)
         };
-        let (version, trace_id, span_id, flags) = (field(2)?, field(32)?, field(16)?, field(2)?);
+        let version = field(2)?;
+        let trace_id = field(32)?;
+        let span_id = field(16)?;
+        let flags = field(2)?;
         // Later versions may add fields.
         if version == 0xff || (version == 0 && fields.next().is_some()) {
             return Err(ParseTraceError);
@@ -152,7 +156,8 @@ mod tests {
     const HEADER: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
     fn frame(encode: impl FnOnce(&mut BytesMut)) -> Frame {
-        let (mut out, mut decoder) = (BytesMut::new(), Decoder::new(Side::Server, 1 << 20));
+        let mut out = BytesMut::new();
+        let mut decoder = Decoder::new(Side::Server, 1 << 20);
         encode(&mut out);
         decoder.feed(out.freeze());
         decoder.next_frame().unwrap().unwrap()

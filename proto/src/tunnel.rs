@@ -82,7 +82,8 @@ impl<'a> TunnelFrame<'a> {
         let Some((&[kind, low, high, number @ ..], rest)) = bytes.split_first_chunk::<HEADER_LEN>() else {
             return Ok(None);
         };
-        let (len, number) = (usize::from(u16::from_le_bytes([low, high])), u64::from_le_bytes(number));
+        let len = usize::from(u16::from_le_bytes([low, high]));
+        let number = u64::from_le_bytes(number);
         if len > MAX_PAYLOAD_LEN {
             return Err(TunnelError("its payload is longer than 16,384 bytes"));
         }
@@ -110,7 +111,9 @@ mod tests {
 
     #[test]
     fn a_frame_is_taken_once_it_is_complete() {
-        let (node, payload, reason) = (0x0102, &b"abc"[..], "no");
+        let node = 0x0102;
+        let payload = &b"abc"[..];
+        let reason = "no";
         for (frame, bytes) in [
             (
                 TunnelFrame::Datagram { node, payload },

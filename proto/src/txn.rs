@@ -186,7 +186,8 @@ impl<'a> Step<'a> {
 
     /// A step that writes a value which does not expire.
     pub const fn put(key: &'a [u8], value: &'a [u8]) -> Self {
-        let (expiry, pin) = (Expiry::Never, false);
+        let expiry = Expiry::Never;
+        let pin = false;
         Self::new(key, Action::Put { value, expiry, pin })
     }
 
@@ -290,7 +291,8 @@ impl<'a> Txn<'a> {
     /// [`Txn::decode`] for an unsharded database, in which the keys need no common tag.
     pub fn decode_spanning(body: &'a [u8], limits: &Limits) -> Result<Self, RequestError> {
         in_range("the length of the transaction", body.len(), 0, limits.max_txn_len())?;
-        let (first, spans_slots) = (Cell::new(None), Cell::new(false));
+        let first = Cell::new(None);
+        let spans_slots = Cell::new(false);
         let note_slot = |key: &'a [u8]| match first.get() {
             None => first.set(Some((key, slot_of(key)))),
             Some((first, slot)) => spans_slots.set(spans_slots.get() || (first != key && slot != slot_of(key))),

@@ -21,7 +21,8 @@ impl UsualOptions {
     /// Returns `None` for other options, another order or an invalid value, all of which [`crate::Request::decode`] handles.
     #[inline]
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
-        let (mut options, rest) = (Self::default(), &mut bytes);
+        let mut options = Self::default();
+        let rest = &mut bytes;
         if let Some(value) = take(rest, request_tag::TTL) {
             options.ttl_ms = Some(u64::from_le_bytes(*value)).filter(|ms| *ms > 0)?;
         }

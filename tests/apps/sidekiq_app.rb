@@ -61,7 +61,8 @@ def produce
     begin
       (TRIAL["flaky"] && number.odd? ? Flaky : Recorded).perform_async(number)
       append("acknowledged", number)
-    rescue Redis::BaseError => e
+    # redis-rb does not wrap a reset that arrives while it connects, as one from the listener of a killed node can.
+    rescue Redis::BaseError, Errno::ECONNRESET => e
       warn "job #{number} was not acknowledged: #{e.inspect}"
       sleep 0.1
     end

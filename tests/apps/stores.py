@@ -11,7 +11,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Self
 
-from harness import VALKEY, Cluster, Wire, wait_until
+from harness import Cluster, Wire, wait_until
+from nodes import PEER
 
 NODES = (1, 2, 3)
 MASTER = "db1"
@@ -168,7 +169,7 @@ class Valkey(Store):
         common = [f"bind {host}", f"bind-source-addr {host}", f"requirepass {self.password}"]
         server = [f"port {self.port}", f"primaryauth {self.password}", "appendonly yes", "appendfsync always"]
         server += ["min-replicas-to-write 1", "min-replicas-max-lag 2"]
-        server += ['save ""', "repl-diskless-sync-delay 0", *([f"replicaof {primary}"] if node > 1 else [])]
+        server += ["repl-diskless-sync-delay 0", *([f"replicaof {primary}"] if node > 1 else [])]
         sentinel = [f"port {self.sentinels[0][1]}", f"sentinel monitor {MASTER} {primary} 2"]
         for key, value in (("auth-pass", self.password), ("down-after-milliseconds", 1000), ("failover-timeout", 3000)):
             sentinel.append(f"sentinel {key} {MASTER} {value}")
@@ -190,8 +191,8 @@ class Valkey(Store):
         for process in self.running.get(node, []):
             process.wait()
         self.running[node] = [
-            subprocess.Popen([VALKEY, *options], cwd=self.directory / str(node), stdout=subprocess.DEVNULL)
-            for options in (["./server.conf"], ["./sentinel.conf", "--sentinel"])
+            subprocess.Popen([PEER, *options], cwd=self.directory / str(node), stdout=subprocess.DEVNULL)
+            for options in (["valkey", "./server.conf"], ["sentinel", "./sentinel.conf"])
         ]
 
     def is_whole(self) -> bool:

@@ -19,8 +19,6 @@ import trial
 from connections import SOCKET_TIMEOUT
 from stores import NODES, Generation
 
-IS_LONG = os.environ.get("APPS_LONG") == "1"
-
 
 class Applications(unittest.TestCase):
     def setUp(self) -> None:
@@ -40,12 +38,10 @@ class Applications(unittest.TestCase):
     def test_the_queues_together_run_every_acknowledged_job(self) -> None:
         self.run_queues(trial.LIBRARIES, ["kill", trial.CUT], jobs=90, pause=0.08)
 
-    if IS_LONG:
-
-        def test_each_queue_runs_thousands_of_jobs_through_every_fault(self) -> None:
-            for library in trial.LIBRARIES:
-                with self.subTest(library.name), Generation() as self.store:
-                    self.run_queues([library], ["kill", trial.CUT, "freeze"] * 2, jobs=5_000, pause=0.005)
+    def test_each_queue_runs_thousands_of_jobs_through_every_fault(self) -> None:
+        for library in trial.LIBRARIES:
+            with self.subTest(library.name), Generation() as self.store:
+                self.run_queues([library], ["kill", trial.CUT, "freeze"] * 2, jobs=5_000, pause=0.005)
 
     def test_socket_io_django_redis_and_limits_go_on_after_a_failover(self) -> None:
         settings, leader = self.store.settings(), self.store.leader()

@@ -22,14 +22,11 @@ from stores import Generation
 # Each situation is one script or block, which may run for 5 s. So 100,000 need an optimised program.
 JOBS = int(os.environ.get("BACKLOG_JOBS", "1500"))
 
-long_only = unittest.skipUnless(os.environ.get("APPS_LONG") == "1", "it runs with APPS_LONG=1")
-
 
 def batches() -> Iterator[range]:
     return (range(first, min(first + 1_000, JOBS)) for first in range(0, JOBS, 1_000))
 
 
-@long_only
 class Backlogs(unittest.TestCase):
     store: Generation
     client: Any
@@ -69,7 +66,6 @@ class Backlogs(unittest.TestCase):
         self.assertEqual([[task.args[0] for task in due], application.scheduled_count()], [list(range(JOBS)), 0])
 
 
-@long_only
 class FullDatabase(unittest.TestCase):
     def test_workers_start_and_run_and_retry_every_job_while_sessions_take_all_free_room(self) -> None:
         with Generation() as store, contextlib.ExitStack() as stack:

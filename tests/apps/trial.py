@@ -134,6 +134,12 @@ class Application:
         command = [*self.library.program, "produce"]
         self.producer = self.start(command, pause=pause, count=jobs, backlog=backlog, flaky=flaky)
 
+    def require_producer(self) -> None:
+        """Fails with the end of the log if the producer has exited with an error."""
+        if self.producer and self.producer.poll():
+            said = [line for line in (self.directory / "log").read_text().splitlines() if not line[:1].isspace()]
+            raise AssertionError(f"the producer of {self.library.name} has failed: {said[-1:]}")
+
     def lines(self, name: str) -> list[str]:
         if self.worker.poll() is not None:
             self.start_worker()
@@ -200,6 +206,8 @@ class Ledger(threading.Thread):
 def wait_for_all(applications: Sequence[Application], what: str, holds: Callable[[Application], object]) -> None:
     deadline = time.monotonic() + TIMEOUT
     while late := [application.library.name for application in applications if not holds(application)]:
+        for application in applications:
+            application.require_producer()
         assert time.monotonic() < deadline, f"timed out waiting for {what} of {late}"
         time.sleep(0.1)
 

@@ -88,7 +88,7 @@ export async function startProxy({ directory, nodes }) {
   const { port } = /** @type {import("node:net").AddressInfo} */ (probe.address());
   await once(probe.close(), "close");
   const addresses = nodes.map((node) => new URL(node.http).host);
-  const nginx = spawn(join(ROOT, "tests/nginx"), [directory, String(port), ...addresses], {
+  const nginx = spawn(join(ROOT, "tests/lib/nginx"), [directory, String(port), ...addresses], {
     stdio: ["ignore", "ignore", "inherit"],
   });
   const exited = once(nginx, "exit");

@@ -7,7 +7,7 @@ import { launch, openPage } from "./browser.js";
 import { startCluster } from "./cluster.js";
 
 test("the overview draws the hit ratio by memory once there are enough samples", async (context) => {
-  const cluster = await startCluster("--nodes", "1", "--max-records", "16000");
+  const cluster = await startCluster("--evict", "--nodes", "1", "--max-records", "16000");
   context.after(() => cluster.stop());
   const browser = await launch();
   context.after(() => browser.close());

@@ -95,4 +95,5 @@ def name_of(binary: Path | str) -> str:
 def tag_for(chart: Path) -> None:
     """Gives the image the tag that another version's chart asks for."""
     version = (chart / "Chart.yaml").read_text().split("appVersion:")[1].split('"')[1]
-    run("ctr", "--namespace", "k8s.io", "images", "tag", "--force", name_of("generation"), f"{NAME}:{version}")
+    if (name := name_of("generation")) != f"{NAME}:{version}":
+        run("ctr", "--namespace", "k8s.io", "images", "tag", "--force", name, f"{NAME}:{version}")

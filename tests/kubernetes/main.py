@@ -34,7 +34,7 @@ def play(number: int, scenario: scenarios.Scenario) -> tuple[int, int]:
 def main() -> int:
     if os.getppid() != 1 or not Path("/run/resolv.conf").exists():
         sys.exit("use tests/kubernetes/run")
-    is_long = bool(os.environ.get("KUBERNETES_LONG"))
+    is_long = bool(os.environ.get("TESTS_LONG"))
     known = {scenario.__name__: scenario for scenario in scenarios.SHORT + scenarios.LONG}
     if not set(sys.argv[1:]) <= set(known):
         sys.exit(f"the scenarios are: {' '.join(known)}")

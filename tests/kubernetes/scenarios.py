@@ -15,7 +15,7 @@ from commands import LOGS, REPOSITORY, WORK, attempt, require, run, wait_until
 from release import BACKENDS, CHART, VALUES, Release
 
 CACHE, AS_REDIS = "cache", "Redis server"
-LAST_RELEASE = "6de0db51"
+RELEASE_0_7, RELEASE_0_8 = "6de0db51", "1348096a"
 
 # A stop hook that gives up does so after five attempts, a second apart, and its node ends five seconds later.
 HOLD_S = 20
@@ -139,27 +139,51 @@ def one_node(release: Release) -> None:
 
 
 def released_chart(release: Release) -> None:
-    """A store that the last release's chart has installed is upgraded with its values, and rolled back."""
-    tools = release.directory / "tools"
-    tools.unlink()
-    run("sh", "-c", f"git archive {LAST_RELEASE} tools/packaging/helm | tar -xC {release.directory}", cwd=REPOSITORY)
-    images.tag_for(release.directory / CHART)
-    # That chart requests a CPU for each core.
-    run("sed", "-i", "s/cpu: {{[^}]*}}/cpu: 20m/", release.directory / CHART / "templates/statefulset.yaml")
-    setup, install = release.installation(AS_REDIS)
-    release.type(setup + install.replace("REGISTRY/generation", VALUES.replace(",cpu=20m", "")))
-    release.wait_for_jobs()
-    wait_for_service(release.redis())
-    release.redis().put("greeting", "hello")
-    run("rm", "-r", tools)
-    tools.symlink_to(REPOSITORY / "tools")
-    release.upgrade("cpu=20m")
+    """A store that the chart of 0.8.0 has installed is upgraded one pod at a time with its values, and rolled back."""
+    install_with_chart(release, RELEASE_0_8)
+    release.upgrade("podAnnotations.restart=yes")
     release.ok("`helm upgrade` takes over its values")
 
     release.type(manual.span("**Roll back** with"))
     release.wait_for_pods(3)
     require(release.redis().get("greeting") == "hello", "the entry is lost")
     release.ok("`helm rollback` returns to it")
+
+
+def full_stop(release: Release) -> None:
+    """A store that the chart of 0.7.0 has installed is stopped completely, and starts with its values and volumes."""
+    install_with_chart(release, RELEASE_0_7)
+    pods = release.pod_ids()
+    refusal = release.refusal(f"{HELM_UPGRADE} --set maxFormat=10")
+    require("before 0.8.0" in refusal, refusal)
+    require(release.pod_ids() == pods, "a pod has stopped")
+    release.ok("a rolling upgrade from its format fails before a pod stops")
+
+    # That chart has no value `cpu`.
+    release.type(manual.block("**Upgrade from a release before 0.8.0.**").rstrip() + " --set cpu=20m")
+    release.wait_for_jobs()
+    wait_until("the entry", lambda: serves(release.redis(), ["greeting"]))
+    require(release.redis().get("greeting") == "hello", "the entry is lost")
+    release.ok("it is installed again with its values and its entries")
+
+
+def install_with_chart(release: Release, commit: str) -> None:
+    """Installs a store for Redis clients with the chart of that commit and the present image, and writes an entry."""
+    tools, values = release.directory / "tools", VALUES
+    tools.unlink()
+    run("sh", "-c", f"git archive {commit} tools/packaging/helm | tar -xC {release.directory}", cwd=REPOSITORY)
+    images.tag_for(release.directory / CHART)
+    if commit == RELEASE_0_7:
+        # That chart requests a CPU for each core.
+        run("sed", "-i", "s/cpu: {{[^}]*}}/cpu: 20m/", release.directory / CHART / "templates/statefulset.yaml")
+        values = VALUES.replace(",cpu=20m", "")
+    setup, install = release.installation(AS_REDIS)
+    release.type(setup + install.replace("REGISTRY/generation", values))
+    release.wait_for_jobs()
+    wait_for_service(release.redis())
+    release.redis().put("greeting", "hello")
+    run("rm", "-r", tools)
+    tools.symlink_to(REPOSITORY / "tools")
 
 
 def maintenance(release: Release) -> None:
@@ -310,4 +334,4 @@ def build_tutorial_program() -> None:
 
 Scenario = Callable[[Release], None]
 SHORT: list[Scenario] = [store, as_redis, cache, one_node]
-LONG: list[Scenario] = [maintenance, released_chart, cache_without_volumes]
+LONG: list[Scenario] = [maintenance, released_chart, full_stop, cache_without_volumes]

@@ -7,17 +7,28 @@ import socket
 import subprocess
 import tempfile
 import time
+import unittest
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
-from nodes import GENERATION, DevCluster
+from nodes import GENERATION, PEER, DevCluster
 
 VALKEY = Path(os.environ["VALKEY_SERVER"])
 TIMEOUT = 90
 
+SETUP_OPTIONS = os.environ.get("TEST_SETUP_OPTIONS", "").split()
+SETUP_COMMANDS = os.environ.get("TEST_SETUP_COMMANDS", "").split(";")
+
+needs_controller = unittest.skipIf(
+    "--nodes 1 " in " ".join(SETUP_OPTIONS), "the access policy of a standalone node is a file"
+)
+
 # With this environment, scripts and blocks pause after each command, so nearly all span log entries.
 SLICED = {"GENERATION_LIMITS_SCRIPT_SLICE": "1us"}
+
+# With this environment, a database that does not evict takes writes across slots, key by key.
+KEY_BY_KEY = {"GENERATION_REDIS_CROSS_SLOT": "true"}
 
 Word = bytes | str | int | float
 Command = Sequence[Word]
@@ -33,9 +44,13 @@ class Status(str):
 
 def wait_until(what: str, condition: Callable[[], object]) -> None:
     deadline = time.monotonic() + TIMEOUT
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting for {what}"
-        time.sleep(0.02)
+    while True:
+        start = time.monotonic()
+        if condition():
+            return
+        assert start < deadline, f"timed out waiting for {what}"
+        # Many conditions start a process. Pausing for as long as that took leaves the CPU to the nodes.
+        time.sleep(min(max(time.monotonic() - start, 0.02), 0.2))
 
 
 def encode(command: Command) -> bytes:
@@ -94,13 +109,33 @@ NIL = ("$", "-1")
 
 
 class Cluster(DevCluster):
-    """A `generation dev`, with connections to its Redis listeners."""
+    """A `generation dev`, with connections to its Redis listeners.
+
+    Under tests/end-to-end/setups, the chosen set-up replaces its nodes, its durability and its policy.
+    """
+
+    def __init__(self, *options: str, log: IO[str] | None = None, env: dict[str, str] | None = None) -> None:
+        words = [word for word in options if not (SETUP_OPTIONS and word == "--evict")]
+        for name in ("--nodes", "--durability"):
+            if SETUP_OPTIONS and name in words:
+                del words[words.index(name) : words.index(name) + 2]
+        super().__init__(*words, *SETUP_OPTIONS, log=log, env=env)
+        try:
+            for line in filter(None, SETUP_COMMANDS):
+                self.run(*line.split())
+        except BaseException:
+            self.stop()
+            raise
+
+    def existing(self, node: int) -> int:
+        """The node, or the last one if the chosen set-up has fewer."""
+        return min(node, len(self.nodes)) if SETUP_OPTIONS else node
 
     def url(self, node: int, database: int = 0) -> str:
         return f"redis://:{self.token}@{self.nodes[node]['redis']}/{database}"
 
     def dial(self, node: int = 1, listener: str = "redis") -> socket.socket:
-        return socket.create_connection(("127.0.0.1", self.port(node, listener)))
+        return socket.create_connection(("127.0.0.1", self.port(self.existing(node), listener)))
 
     def connect(self, node: int = 1, token: str | None = None, listener: str = "redis") -> Wire:
         wire = Wire(self.dial(node, listener))
@@ -179,9 +214,9 @@ class Valkey:
         # The path of a socket must be short.
         self.directory = Path(tempfile.mkdtemp(dir="/tmp"))
         self.path = self.directory / "socket"
-        command = [program or str(VALKEY), "--port", str(self.port), "--bind", "127.0.0.1"]
-        command += ["--unixsocket", str(self.path), "--save", ""]
-        self.process = subprocess.Popen(command, cwd=self.directory, stdout=subprocess.DEVNULL)
+        command = [PEER, "valkey", "--port", str(self.port), "--bind", "127.0.0.1", "--unixsocket", str(self.path)]
+        env = os.environ | {"VALKEY_SERVER": program or str(VALKEY)}
+        self.process = subprocess.Popen(command, cwd=self.directory, env=env, stdout=subprocess.DEVNULL)
         with socket.socket(socket.AF_UNIX) as probe:
             wait_until("Valkey", lambda: probe.connect_ex(str(self.path)) == 0)
 

@@ -157,7 +157,7 @@ class Changes(Base):
         masters = {leader for leader, _ in settled}
         for wire in wires.values():
             subscribed(wire, "__keyevent@0__:set")
-        self.cluster.connect()("MSET", *(word for key in keys for word in (key, b"1")))
+        self.cluster.connect().pipeline([["SET", key, 1] for key in keys])
 
         def received(nodes: Iterable[int]) -> list[bytes]:
             for node, wire in wires.items():

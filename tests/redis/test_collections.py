@@ -13,7 +13,7 @@ from typing import Any
 
 from nodes import GENERATION
 
-from harness import NIL, Cluster, Error, Wire, wait_until
+from harness import NIL, Cluster, Error, Wire, needs_controller, wait_until
 
 TIMED_OUT = ("*", "-1")
 
@@ -232,7 +232,7 @@ class Sizes(Base):
         self.assertEqual(replies, [1, 2, 3, [b"a", b"b", b"c"]])
 
     def test_elements_count_in_a_quota_and_a_cache_evicts_whole_collections(self) -> None:
-        cluster = self.start("--shards", "1", "--memory", "8MiB", "--nodes", "3", "--durability", "memory")
+        cluster = self.start("--evict", "--shards", "1", "--memory", "8MiB", "--nodes", "3", "--durability", "memory")
         cluster.run("database", "set", "1", "--policy", "no-evict", "--quota", "1MiB")
         queue, cache, job = cluster.connect(), cluster.connect(), b"x" * 10_000
         queue("SELECT", 1)
@@ -302,6 +302,7 @@ class Neighbours(Base):
         self.assertEqual(wire("ZREMRANGEBYLEX", "mixed", "[k", "+"), 2)
         self.assertEqual(wire("ZRANGE", "mixed", 0, -1), [b"a", b"b", b"c"])
 
+    @needs_controller
     def test_each_key_needs_what_the_table_says(self) -> None:
         cluster = self.start("--nodes", "3", "--durability", "memory")
         grants = ["--grant", "read:{t}r", "--grant", "write:{t}w", "--grant", "read,write:{t}b"]

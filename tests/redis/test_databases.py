@@ -36,7 +36,7 @@ class Databases(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls) -> None:
-        cls.cluster = Cluster("--nodes", "3", "--shards", "3", "--memory", "6MiB", "--durability", "memory")
+        cls.cluster = Cluster("--evict", "--nodes", "3", "--shards", "3", "--memory", "6MiB", "--durability", "memory")
         cls.addClassCleanup(cls.cluster.stop)
 
     def set(self, database: int, *settings: str) -> Wire:
@@ -84,7 +84,7 @@ class Databases(unittest.TestCase):
         self.assertEqual(set(fill(cache, 8_000)), {"OK"})
         self.assertEqual(other("DBSIZE"), 100)
         self.assertTrue(2**19 < listed(self.cluster, 6)["used_bytes"] <= 2**20 * 1.02)
-        self.cluster.run("database", "set", "6", "--quota", "256KiB")
+        self.cluster.run("database", "set", "6", "--quota", "256KiB", "--allow-eviction")
         wait_until("the cut", lambda: listed(self.cluster, 6)["used_bytes"] <= 2**18 * 1.02)
 
         jobs = self.set(7, "--unsharded", "--policy", "no-evict", "--quota", "128KiB")
@@ -113,7 +113,7 @@ class Databases(unittest.TestCase):
         wait_until("a session read", lambda: achieved("") == "session")
         self.assertEqual(achieved("&consistency=linearizable"), "linearizable")
 
-    def test_leases_follow_the_policy_unless_they_are_set(self) -> None:
+    def test_leases_are_off_unless_they_are_turned_on(self) -> None:
         wire = select(self.cluster, 14)
 
         def reads_on_leases() -> int:
@@ -124,8 +124,8 @@ class Databases(unittest.TestCase):
 
         for settings, lease, is_leased in [
             (["--lease", "off"], "off", False),
-            (["--lease", "default"], "default", True),
-            (["--policy", "no-evict"], "default", False),
+            (["--lease", "default"], "default", False),
+            (["--policy", "evict"], "default", False),
             (["--lease", "on"], "on", True),
         ]:
             self.set(14, *settings)

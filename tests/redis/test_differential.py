@@ -10,7 +10,7 @@ import unittest
 from collections.abc import Callable
 from typing import Any
 
-from harness import SLICED, Cluster, Command, Error, Valkey, Wire, Word
+from harness import KEY_BY_KEY, SLICED, Cluster, Command, Error, Valkey, Wire, Word
 
 SEED = int(os.environ.get("REDIS_SEED", "1"))
 
@@ -243,7 +243,7 @@ class Differential(unittest.TestCase):
             batch = generator.batch()
 
     def check(self, count: int, *options: str, is_unsharded: bool = False, is_sliced: bool = False) -> None:
-        cluster = Cluster("--shards", "4", *options, env=SLICED if is_sliced else None)
+        cluster = Cluster("--shards", "4", *options, env=KEY_BY_KEY | (SLICED if is_sliced else {}))
         self.addCleanup(cluster.stop)
         for database in ("0", "1", "15") if is_unsharded else ():
             cluster.run("database", "set", database, "--unsharded")

@@ -243,7 +243,7 @@ class Replies(Base):
         self.settle()
         wires = {node: self.cluster.connect(node, listener="redis_cluster") for node in NODES}
         ports = {node: self.cluster.port(node, "redis_cluster") for node in NODES}
-        self.assertEqual(self.cluster.connect()("MSET", *(word for key in KEYS for word in (key, 0))), "OK")
+        self.assertEqual(self.cluster.connect().pipeline([["SET", key, 0] for key in KEYS]), ["OK"] * len(KEYS))
 
         def is_settled() -> bool:
             replies = [wire.pipeline([["GET", key] for key in KEYS]) for wire in wires.values()]
@@ -270,7 +270,7 @@ class Replies(Base):
         self.assertCountEqual(scanned, KEYS)
         counts = [re.findall(rb"db0:keys=(\d+)", wire("INFO", "keyspace")) for wire in wires.values()]
         self.assertEqual(sum(int(count) for found in counts for count in found), len(KEYS))
-        self.cluster.connect().pipeline([["SELECT", 2], ["MSET", "{t}a", 0, "{t}b", 0, "other", 0]])
+        self.cluster.connect().pipeline([["SELECT", 2], ["MSET", "{t}a", 0, "{t}b", 0], ["SET", "other", 0]])
         tagged, slot = self.cluster.connect(listener="redis_cluster"), wires[1]("CLUSTER", "KEYSLOT", "t")
         self.assertEqual(tagged.pipeline([["SELECT", 2], ["CLUSTER", "COUNTKEYSINSLOT", slot]])[1], 2)
         self.assertCountEqual(tagged("CLUSTER", "GETKEYSINSLOT", slot, 9), [b"{t}a", b"{t}b"])

@@ -27,6 +27,8 @@ class Failover(unittest.TestCase):
     def setUp(self) -> None:
         self.cluster = Cluster("--nodes", "3", "--shards", "6")
         self.addCleanup(self.cluster.stop)
+        # Django's cache writes across slots.
+        self.cluster.run("database", "set", "1", "--policy", "evict")
         wait_until("leaders on every node", lambda: set(self.cluster.leaders()) == {1, 2, 3})
 
     def client(self, node: int, protocol: int = 3) -> redis.Redis:

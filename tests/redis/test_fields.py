@@ -40,7 +40,7 @@ class Fields(unittest.TestCase):
         self.assertEqual(self.wire("FLUSHALL"), "OK")
 
     def items(self, key: str) -> Any:
-        url = f"{self.cluster.nodes[2]['http']}/v1/items/{key}"
+        url = f"{self.cluster.nodes[self.cluster.existing(2)]['http']}/v1/items/{key}"
         request = urllib.request.Request(url, headers={"Authorization": f"Bearer {self.cluster.token}"})
         with urllib.request.urlopen(request) as response:
             return json.load(response)
@@ -116,7 +116,10 @@ class Fields(unittest.TestCase):
         self.assertEqual([item.get("expires_at_ms") for item in items], [LATE, None])
         for save, load in (
             (["backup", "create", "saved"], ["backup", "restore", "saved"]),
-            (["kv", "export", "saved.ndjson"], ["kv", "import", "saved.ndjson", "--timeout", "60s"]),
+            (
+                ["kv", "export", "saved.ndjson", "--database", "0"],
+                ["kv", "import", "saved.ndjson", "--timeout", "60s"],
+            ),
         ):
             self.cluster.run(*save)
             self.assertEqual(self.wire("FLUSHALL"), "OK")

@@ -5,14 +5,12 @@ import os
 import signal
 import subprocess
 import sys
-import unittest
 from concurrent.futures import ThreadPoolExecutor
 
 from harness import TIMEOUT, wait_until
 from test_discovery import NODES, Base
 
 
-@unittest.skipUnless(os.environ.get("REDIS_LONG") == "1", "it is part of tests/run --long")
 class Languages(Base):
     def test_they_survive_the_loss_of_a_node(self) -> None:
         program = str(self.cluster.directory / "counter")

@@ -5,7 +5,7 @@ import threading
 import unittest
 from typing import Any, ClassVar
 
-from harness import NIL, SLICED, Cluster, Command, Valkey, Wire, wait_until
+from harness import KEY_BY_KEY, NIL, SLICED, Cluster, Command, Valkey, Wire, wait_until
 
 SHARDED, UNSHARDED, OTHER = 0, 1, 2
 ABORTED = ("*", "-1")
@@ -16,7 +16,7 @@ class Base(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls) -> None:
-        cls.cluster = Cluster("--nodes", "2", "--cores", "1", "--shards", "4", "--durability", "memory")
+        cls.cluster = Cluster("--nodes", "2", "--cores", "1", "--shards", "4", "--durability", "memory", env=KEY_BY_KEY)
         cls.addClassCleanup(cls.cluster.stop)
         for database in (UNSHARDED, OTHER):
             cls.cluster.run("database", "set", str(database), "--unsharded", "--policy", "no-evict")

@@ -3,18 +3,19 @@
 import socket
 import ssl
 import unittest
-from typing import ClassVar
+from typing import Any, ClassVar
 
-from harness import NIL, Cluster, Command, Wire, encode, wait_until
+from harness import KEY_BY_KEY, NIL, Cluster, Command, Wire, encode, needs_controller, wait_until
 
 
 class Base(unittest.TestCase):
     cluster: ClassVar[Cluster]
     options: ClassVar[tuple[str, ...]]
+    env: ClassVar[dict[str, str] | None] = None
 
     @classmethod
     def setUpClass(cls) -> None:
-        cls.cluster = Cluster(*cls.options)
+        cls.cluster = Cluster(*cls.options, env=cls.env)
         cls.addClassCleanup(cls.cluster.stop)
 
     def setUp(self) -> None:
@@ -24,6 +25,7 @@ class Base(unittest.TestCase):
 
 class Commands(Base):
     options = ("--nodes", "3", "--shards", "4", "--durability", "memory")
+    env = KEY_BY_KEY
 
     def test_database_0_is_the_native_key_space(self) -> None:
         self.cluster.run("kv", "put", "shared", "native")
@@ -64,11 +66,20 @@ class Commands(Base):
         self.assertIn(b"db0:keys=3000,expires=0", self.wire("INFO", "keyspace"))
         self.assertEqual(self.wire("DEL", *keys, "absent"), len(keys))
 
+    def test_a_write_that_changes_nothing_is_answered(self) -> None:
+        script = ["EVAL", "return redis.call('del', KEYS[1])", 1, "lock"]
+        cases: list[tuple[Any, object]] = [(["LPOP", "jobs"], NIL), (["HDEL", "user", "name"], 0), (script, 0)]
+        for node in self.cluster.nodes:
+            wire = self.cluster.connect(node)
+            for command, expected in cases:
+                self.assertEqual(wire(*command), expected)
+
     def test_keys_expire(self) -> None:
         self.wire("EVAL", "redis.call('set', KEYS[1], 1, 'px', 50)", 1, "a")
         self.wire("SET", "b", 1, "PX", 50)
         wait_until("expiry", lambda: self.wire.pipeline([["TTL", "a"], ["GET", "b"]]) == [-2, NIL])
 
+    @needs_controller
     def test_the_policy_applies_to_commands_blocks_and_scripts(self) -> None:
         self.cluster.run("access", "role", "set", "app", "--grant", "read,write:{t}app", "--grant", "read:{t}shared")
         token = self.cluster.run("access", "token", "create", "app", "--role", "app")

@@ -14,7 +14,7 @@ from typing import Any
 
 from nodes import GENERATION
 
-from harness import NIL, TIMEOUT, Cluster, Command, Wire, wait_until
+from harness import KEY_BY_KEY, NIL, TIMEOUT, Cluster, Command, Wire, wait_until
 
 MIB = 1 << 20
 LONG = random.Random(1).randbytes(17 * MIB + 5)
@@ -23,7 +23,7 @@ OTHER = LONG[::-1][: 9 * MIB]
 
 class Base(unittest.TestCase):
     def start(self, *options: str) -> Cluster:
-        cluster = Cluster(*options)
+        cluster = Cluster(*options, env=KEY_BY_KEY)
         self.addCleanup(cluster.stop)
         for node in cluster.nodes:
             wait_until("long values", lambda node=node: self.limit(cluster, node) == 512 * MIB)  # type: ignore[misc]
@@ -162,7 +162,7 @@ class Commands(Base):
         self.same(replies, [[OTHER[1:], OTHER], 0])
 
     def test_what_does_not_fit_is_refused_and_evicts_nothing(self) -> None:
-        cluster = self.start("--shards", "1", "--memory", "16MiB")
+        cluster = self.start("--evict", "--shards", "1", "--memory", "16MiB")
         wire = cluster.connect()
         self.assertEqual(wire("SET", "kept", 1), "OK")
         commands: list[Command] = [["SET", "a", LONG], ["HSET", "a", "", LONG]]
@@ -267,7 +267,7 @@ class Outside(Base):
         cluster.run("backup", "create", "saved")
         self.assertEqual(wire("FLUSHALL"), "OK")
         cluster.run("backup", "restore", "saved")
-        cluster.run("database", "set", "0", "--quota", "48MiB")
+        cluster.run("database", "set", "0", "--policy", "evict", "--quota", "48MiB")
         for number in range(96):
             self.assertEqual(wire("SET", number, bytes(MIB)), "OK")
         self.assertEqual(wire("EXISTS", 0), 0)

@@ -9,7 +9,7 @@ import urllib.request
 from collections.abc import Callable
 from typing import Any, ClassVar
 
-from harness import NIL, TIMEOUT, Cluster, Command, Wire, wait_until
+from harness import KEY_BY_KEY, NIL, TIMEOUT, Cluster, Command, Wire, wait_until
 from test_listener import Base
 
 CALL = "return redis.pcall(unpack(ARGV))"
@@ -80,6 +80,7 @@ def draw(dice: random.Random, keys: list[str]) -> Command:
 
 class Replicated(Base):
     options: ClassVar[tuple[str, ...]] = ("--nodes", "3", "--shards", "3", "--durability", "memory")
+    env = KEY_BY_KEY
 
     def watch(self) -> Watch:
         watch = Watch(self.cluster)
@@ -298,7 +299,7 @@ class Budgets(unittest.TestCase):
 
 class Outages(unittest.TestCase):
     def test_errors_claim_no_effect_only_if_there_was_none(self) -> None:
-        cluster = Cluster("--nodes", "3", "--shards", "3")
+        cluster = Cluster("--nodes", "3", "--shards", "3", env=KEY_BY_KEY)
         self.addCleanup(cluster.stop)
         cluster.run("cluster", "config", "set", "replication", "1")
         wait_until("single replicas", lambda: [len(shard["replicas"]) for shard in shards(cluster)] == [1, 1, 1])

@@ -231,7 +231,7 @@ class Messages(unittest.TestCase):
 
     def test_replies_are_switched_off_but_messages_are_not(self) -> None:
         wire = self.cluster.connect()
-        wire.pipeline([["HELLO", 3], ["SUBSCRIBE", "own"], ["DEL", "hits", "long"]])
+        wire.pipeline([["HELLO", 3], ["SUBSCRIBE", "own"], ["DEL", "hits"], ["DEL", "long"]])
         wire.pipeline([["RPUSH", "long", *[b"x" * 4_000] * 100]] * 3)
         wire.send([["CLIENT", "REPLY", "OFF"], ["INCR", "hits"], ["NOSUCH"], ["LRANGE", "long", 0, -1]])
         wire.send([["MGET", "a", "b"], ["PUBLISH", "own", "text"], ["CLIENT", "REPLY", "SKIP"], ["INCR", "hits"]])

@@ -84,7 +84,7 @@ class Queues(Base):
 
     def test_a_full_queue_loses_no_job_when_all_fail_and_results_alone_keep_their_quota(self) -> None:
         # The cache leaves the queue's shard no free memory.
-        cluster = self.start("--nodes", "3", "--shards", "3", "--memory", "12MiB", "--durability", "memory")
+        cluster = self.start("--evict", "--nodes", "3", "--shards", "3", "--memory", "12MiB", "--durability", "memory")
         cluster.run(*QUEUES)
         wire, cache = self.in_database(), cluster.connect()
         cache.pipeline([["SET", number, "x" * 20_000] for number in range(700)])

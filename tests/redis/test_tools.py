@@ -25,7 +25,7 @@ class Tools(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls) -> None:
-        cls.cluster = Cluster("--nodes", "3", "--shards", "3", "--cores", "2")
+        cls.cluster = Cluster("--evict", "--nodes", "3", "--shards", "3", "--cores", "2")
         cls.addClassCleanup(cls.cluster.stop)
 
     def setUp(self) -> None:

@@ -101,7 +101,8 @@ impl Disk {
     /// Takes all the room there is left.
     pub fn fill(&self) -> io::Result<()> {
         let file = File::create(self.filler())?;
-        let (mut len, mut step) = (0, self.len_bytes);
+        let mut len = 0;
+        let mut step = self.len_bytes;
         while step >= 4096 {
             match fallocate(&file, FallocateFlags::empty(), len, step) {
                 Ok(()) => len += step,

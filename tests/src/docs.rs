@@ -1,7 +1,7 @@
 //! Checks of the Markdown files: links and code fences.
 //!
 //! The parser covers what the manual uses: fences of three backticks, `#` headings and inline links. Links to other sites are
-//! not followed. The script `tests/docs` runs the manual's commands, and the crate root compiles its Rust examples.
+//! not followed. The script `tests/manual/shell-examples` runs the manual's commands, and the crate root compiles its Rust examples.
 
 use std::fs;
 use std::path::Path;

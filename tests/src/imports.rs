@@ -180,7 +180,8 @@ fn imports_of(file: &str, text: &str) -> Vec<Import> {
         // A `use` may also start with the name of a child module.
         if is_use || matches!(token, "crate" | "super" | "self") && tokens.get(at + 1) == Some(&"::") {
             let inline = braces.iter().flatten().map(|name| (*name).to_owned());
-            let (start, mut paths) = (at, Vec::new());
+            let start = at;
+            let mut paths = Vec::new();
             read_tree(
                 &tokens,
                 &mut at,

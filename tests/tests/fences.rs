@@ -131,7 +131,8 @@ fn public_return_types(code: &str) -> Vec<&str> {
 fn the_scheduler_knows_no_connection_and_lends_out_none_of_its_state() {
     let sample = "pub(super) const fn get(&mut self, test: impl Fn(u8) -> bool) -> Option<&mut u8> {}";
     assert_eq!(public_return_types(sample), ["-> Option<&mut u8>"]);
-    let (root, module) = (workspace_root(), "src/redis/src/scheduler");
+    let root = workspace_root();
+    let module = "src/redis/src/scheduler";
     let text = std::fs::read_to_string(root.join(format!("{module}.rs"))).unwrap();
     let (_, rest) = text.split_once("struct Scheduler {").unwrap();
     let (fields, _) = rest.split_once("\n}").unwrap();
@@ -285,7 +286,7 @@ fn no_example_of_the_manual_escapes_its_test() {
             let is_shell = info.starts_with("sh") || matches!(info, "bash" | "console");
             assert!(
                 !is_shell || matches!(info, "sh" | "sh not-run"),
-                "{file}: mark the `{info}` block `sh` or `sh not-run`, which tests/docs knows"
+                "{file}: mark the `{info}` block `sh` or `sh not-run`, which tests/manual/shell-examples knows"
             );
         }
     }

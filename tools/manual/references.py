@@ -23,7 +23,7 @@ def pages(server: Path) -> dict[str, str]:
     """Returns the text of each page, by its name."""
     # The launcher reads the variable when it is imported.
     os.environ["GENERATION_BIN"] = str(server)
-    sys.path.append(str(ROOT / "tests"))
+    sys.path.append(str(ROOT / "tests/lib"))
     from nodes import DevCluster
 
     cluster = DevCluster("--durability", "memory")
@@ -47,7 +47,9 @@ def main() -> None:
     server = Path(os.environ.get("GENERATION_BIN", built)).resolve()
     for program in (server, *map(server.with_name, TOOLS)):
         if not program.is_file():
-            sys.exit(f"{program} is missing: run `tests/build generation {' '.join(TOOLS)}`, or set GENERATION_BIN")
+            sys.exit(
+                f"{program} is missing: run `tests/cargo/build generation {' '.join(TOOLS)}`, or set GENERATION_BIN"
+            )
 
     differences: list[str] = []
     for name, text in pages(server).items():

@@ -367,7 +367,7 @@ tests:
   - name: MemoryNearlyFull fires
     interval: 1m
     input_series:
-      - {series: 'generation_memory_unevictable_ratio{job="generation",instance="a"}', values: '0.93x40'}
+      - {series: 'generation_memory_unevictable_ratio{job="generation",instance="a"}', values: '0.82x40'}
     alert_rule_test:
       - {alertname: GenerationMemoryNearlyFull, eval_time: 4m}
       - alertname: GenerationMemoryNearlyFull
@@ -375,7 +375,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: generation, instance: a, severity: warning}
             exp_annotations:
-              summary: "Entries that cannot be evicted fill over 90 % of the budget of a. Raise it, or delete keys."
+              summary: "Entries that cannot be evicted fill over 80 % of the budget of a. Raise it, delete keys, or allow eviction."
               runbook: "docs/operations/out-of-memory.md"
   - name: the quota's alerts name the database, and end when it is drained
     interval: 1m

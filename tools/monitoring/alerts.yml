@@ -142,11 +142,11 @@ groups:
           summary: "More than 5 % of the HTTP responses of {{ $labels.instance }} are 5xx. The dashboard shows their codes."
           runbook: "docs/operations/overload.md#requests-fail"
       - alert: GenerationMemoryNearlyFull
-        expr: generation_memory_unevictable_ratio > 0.9
+        expr: generation_memory_unevictable_ratio >= 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Entries that cannot be evicted fill over 90 % of the budget of {{ $labels.instance }}. Raise it, or delete keys."
+          summary: "Entries that cannot be evicted fill over 80 % of the budget of {{ $labels.instance }}. Raise it, delete keys, or allow eviction."
           runbook: "docs/operations/out-of-memory.md"
       - alert: GenerationProcessNearMemoryLimit
         expr: generation_process_resident_memory_bytes / generation_process_memory_limit_bytes > 0.95

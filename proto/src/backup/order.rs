@@ -136,7 +136,8 @@ mod tests {
             }),
         };
         let send = |page: &[u8]| {
-            let (mut out, limits) = (BytesMut::new(), Limits::default());
+            let mut out = BytesMut::new();
+            let limits = Limits::default();
             request.encode(&mut out);
             append_page(&mut out, 0, page);
             let mut decoder = Decoder::new(Side::Server, limits.max_frame_len());

@@ -167,7 +167,8 @@ mod tests {
 
     #[test]
     fn a_detail_belongs_to_the_record_before_it() {
-        let (key, mut body) = (Key::new(b"queue"), BytesMut::new());
+        let key = Key::new(b"queue");
+        let mut body = BytesMut::new();
         let large = LargeKey {
             shard: 1,
             value_bytes: 2,

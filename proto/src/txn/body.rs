@@ -44,7 +44,8 @@ impl Layout {
         for _ in 0..head.compares {
             check_compare(&codec::compare(&mut rest).ok_or(malformed)?)?;
         }
-        let (mut starts, mut most_changes) = ([0; 2], 0);
+        let mut starts = [0; 2];
+        let mut most_changes = 0;
         for (start, count) in starts.iter_mut().zip([head.then, head.otherwise]) {
             *start = u32::try_from(bytes.len() - rest.len()).or(Err(malformed))?;
             let mut changes = 0;

@@ -154,7 +154,8 @@ pub(super) fn compare<'a>(rest: &mut &'a [u8]) -> Option<Compare<'a>> {
 
 pub(super) fn step<'a>(rest: &mut &'a [u8]) -> Option<Step<'a>> {
     let &[code, flags]: &[u8; 2] = take(rest)?;
-    let (step_key, condition) = (key(rest)?, test(rest)?);
+    let step_key = key(rest)?;
+    let condition = test(rest)?;
     let allowed = RETURNS_VALUE | if matches!(code, 1 | 7) { MODIFIER } else { 0 };
     if flags & !allowed != 0 {
         return None;

@@ -107,7 +107,8 @@ proptest! {
 
     #[test]
     fn records_are_read_as_they_were_written(id in 1_u128.., group in vec(any::<u8>(), 0..9), text in vec(any::<u8>(), 0..9), number in 0..u64::MAX) {
-        let (id, mut fields) = (Id(id), Vec::new());
+        let id = Id(id);
+        let mut fields = Vec::new();
         Fields::put(&mut fields, &group);
         Fields::put(&mut fields, &text);
         for record in [

@@ -6,11 +6,11 @@ use bytes::BytesMut;
 use generation_proto::cluster::Verb;
 use generation_proto::options::{IGNORABLE, request_tag};
 use generation_proto::peer::{QuiesceVerb, Refusal};
-use generation_proto::request::{Item, ItemList, KeyList, Opcode};
+use generation_proto::request::{Item, ItemList, KeyList};
 use generation_proto::status::{Class, Status};
 use generation_proto::{
-    Frame, Hello, Limits, MAJOR, MINOR, Notice, NoticeKind, Operation, Place, PlaceList, Request, RequestError, Scan,
-    ShardLeader, ShardSession, Watch, close_code, frame, limits, options, peer, reply,
+    Frame, Hello, Limits, MAJOR, MINOR, Notice, NoticeKind, Opcode, Operation, Place, PlaceList, Request, RequestError,
+    Scan, ShardLeader, ShardSession, Watch, close_code, frame, limits, options, peer, reply,
 };
 
 const DOCUMENT: &str = include_str!("../../PROTOCOL.md");
@@ -218,7 +218,8 @@ fn request_options() -> Vec<(u8, &'static str, Vec<u8>)> {
 
 /// The body of some request of each operation.
 fn body(opcode: Opcode) -> Vec<u8> {
-    let (mut keys, mut items) = (BytesMut::new(), BytesMut::new());
+    let mut keys = BytesMut::new();
+    let mut items = BytesMut::new();
     let keys = KeyList::build([&b"k"[..]], &mut keys);
     let item = Item {
         key: b"k",
@@ -269,7 +270,7 @@ fn body(opcode: Opcode) -> Vec<u8> {
         Opcode::Touch => Operation::Touch { key },
         Opcode::Txn => Operation::Txn(txn),
         Opcode::TxnRead => Operation::TxnRead(txn),
-        Opcode::Job => Operation::Job(generation_proto::job::Job {
+        Opcode::Job => Operation::Job(generation_proto::procedure::Procedure {
             slot: None,
             databases: 1,
             program: b"",

@@ -13,9 +13,8 @@ use generation_proto::leaders::ShardLeader;
 use generation_proto::map::Map;
 use generation_proto::peer::{Message, PeerDecoder, PeerHello, Ping, Quiesce};
 use generation_proto::reply::{HelloReply, META_LEN, MultiResult, Page, Stat};
-use generation_proto::request::Opcode;
 use generation_proto::watch::Notice;
-use generation_proto::{Decoder, Frame, Limits, Reply, Request, Side};
+use generation_proto::{Decoder, Frame, Limits, Opcode, Reply, Request, Side};
 
 use crate::vectors;
 
@@ -94,7 +93,7 @@ fn body_of(reply: &Reply<'_>) -> String {
         Some(Opcode::Leaders) => format!("{:?}", ShardLeader::decode_all(body).collect::<Vec<_>>()),
         Some(Opcode::Watch) => format!("{:?}", Notice::decode_all(body).collect::<Vec<_>>()),
         Some(Opcode::Txn | Opcode::TxnRead) => format!("{:?}", generation_proto::txn::TxnReply::decode(body)),
-        Some(Opcode::Job | Opcode::Load) => match generation_proto::job::JobReply::decode(body) {
+        Some(Opcode::Job | Opcode::Load) => match generation_proto::procedure::ProcedureReply::decode(body) {
             Ok(results) => format!("{results:?} {:?}", body.first()),
             Err(_) => format!("{:?}", generation_proto::command::Outcome::decode(body)),
         },
@@ -214,7 +213,8 @@ fn every_file_is_a_vector() {
 
 #[test]
 fn every_operation_has_vectors() {
-    let (mut requested, mut replied) = (BTreeSet::new(), BTreeSet::new());
+    let mut requested = BTreeSet::new();
+    let mut replied = BTreeSet::new();
     vectors::each_request(|_, request| _ = requested.insert(request.operation.opcode().code()));
     vectors::each_reply(|_, reply| _ = replied.insert(reply.opcode));
     let all: BTreeSet<u8> = Opcode::ALL.iter().map(|opcode| opcode.code()).collect();

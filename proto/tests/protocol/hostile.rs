@@ -520,20 +520,21 @@ mod allocator {
 #[test]
 fn a_backup_request_has_a_known_verb_and_zeros_in_what_it_does_not_use() {
     let mut body = [0; 25];
-    for verb in 1..=7 {
+    for verb in 1..=8 {
         body[0] = verb;
         assert_eq!(request(Opcode::Backup, &[], &body[..24]), Ok(()));
     }
     let status = |body: &[u8]| request(Opcode::Backup, &[], body).unwrap_err().status();
     assert_eq!([status(&body), status(&body[..23])], [Status::Malformed; 2]);
     // The third flag of `ImportOrder`.
+    body[0] = 7;
     body[8] = 4;
     assert_eq!(status(&body[..24]), Status::Malformed);
     (body[0], body[8]) = (6, 0);
     assert_eq!([status(&body), status(&body[..23])], [Status::Malformed; 2]);
     body[23] = 1;
     assert_eq!(status(&body[..24]), Status::Malformed);
-    body[0] = 8;
+    body[0] = 9;
     assert_eq!(status(&body[..24]), Status::UnknownOperation);
 }
 

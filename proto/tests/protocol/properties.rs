@@ -38,8 +38,10 @@ struct Owned {
 impl Owned {
     #[expect(clippy::too_many_lines, reason = "one arm for each opcode")]
     fn with<T>(&self, take: impl FnOnce(&Request<'_>) -> T) -> T {
-        let (mut buffer, mut bytes) = (BytesMut::new(), Vec::new());
-        let (key, value) = (&self.key[..], &self.value[..]);
+        let mut buffer = BytesMut::new();
+        let mut bytes = Vec::new();
+        let key = &self.key[..];
+        let value = &self.value[..];
         let scan = Scan {
             shard: self.small.0 % MAX_SHARDS as u16,
             limit: u32::from(self.small.1) + 1,
@@ -87,7 +89,7 @@ impl Owned {
                 };
                 program.build(&Limits::default(), &mut buffer).unwrap().operation()
             }
-            Opcode::Job => Operation::Job(generation_proto::job::Job {
+            Opcode::Job => Operation::Job(generation_proto::procedure::Procedure {
                 slot: (self.number < 0).then_some(scan.shard),
                 databases: self.small.1,
                 program: value,
@@ -481,7 +483,10 @@ proptest! {
 
         body.clear();
         let results: Vec<MultiResult<'_>> = results.iter().map(|((status, consistency, shard, version), times, value)| {
-            let (status, consistency, shard, version) = (*status, *consistency, *shard, *version);
+            let status = *status;
+            let consistency = *consistency;
+            let shard = *shard;
+            let version = *version;
             MultiResult { status, consistency, shard, version, index: times.0, expires_at_ms: times.1, value }
         }).collect();
         for result in &results {

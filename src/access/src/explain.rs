@@ -116,7 +116,8 @@ mod tests {
 
     #[test]
     fn an_explanation_names_what_decides() {
-        let (policy, serial) = (policy(example()), Serial::of(&[10, 11]));
+        let policy = policy(example());
+        let serial = Serial::of(&[10, 11]);
         for (identity, serial, key, now_ms, allowed, wanted) in [
             (
                 "client/web-1",

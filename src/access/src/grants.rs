@@ -95,12 +95,14 @@ struct GrantFields {
 impl Grant {
     /// Allows at least one permission. An empty prefix means every key.
     pub fn new(allow: impl IntoIterator<Item = Permission>, prefix: impl Into<Vec<u8>>) -> Result<Self, Invalid> {
-        let (allow, prefix) = (BTreeSet::from_iter(allow), prefix.into());
+        let allow = BTreeSet::from_iter(allow);
+        let prefix = prefix.into();
         if allow.is_empty() {
             return Err(Invalid("a grant must allow at least one permission".to_owned()));
         }
         if prefix.len() > MAX_PREFIX_BYTES {
-            let (len, limit) = (prefix.len(), MAX_PREFIX_BYTES);
+            let len = prefix.len();
+            let limit = MAX_PREFIX_BYTES;
             return Err(Invalid(format!(
                 "a prefix has {len} bytes, more than the limit of {limit}"
             )));

@@ -4,6 +4,7 @@ use std::borrow::Borrow;
 use std::fmt;
 use std::str::FromStr;
 
+use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 
 use crate::Invalid;
@@ -152,7 +153,7 @@ impl FromStr for Subject {
 impl Serial {
     /// The serial number with these big-endian bytes.
     pub fn of(bytes: &[u8]) -> Self {
-        Self::trimmed(&hex(bytes))
+        Self::trimmed(&HEXLOWER.encode(bytes))
     }
 
     /// A hash of 48 bits (FNV-1a), by which a counter identifies a certificate. It is the same in every release.
@@ -181,11 +182,6 @@ impl FromStr for Serial {
             "invalid serial number {text:?}: expected hexadecimal digits, as `openssl x509 -noout -serial` prints them"
         )))
     }
-}
-
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
 }
 
 #[cfg(test)]

@@ -98,11 +98,6 @@ impl Policy {
         *self == *DEFAULT
     }
 
-    /// Whether a grant lists databases, which a release without them cannot read.
-    pub fn names_databases(&self) -> bool {
-        self.roles.values().flatten().any(|grant| grant.databases().is_some())
-    }
-
     /// Checks what parsing cannot: that its parts agree, that it fits, and that it leaves an administrator.
     pub fn validate(&self) -> Result<(), Invalid> {
         let bound = self

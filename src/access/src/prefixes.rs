@@ -43,7 +43,8 @@ pub(crate) struct PrefixSet {
 impl Member {
     fn new(bytes: &[u8]) -> Self {
         let len = bytes.len().min(8);
-        let (mut head, mut mask) = ([0; 8], [0; 8]);
+        let mut head = [0; 8];
+        let mut mask = [0; 8];
         head[..len].copy_from_slice(&bytes[..len]);
         mask[..len].fill(0xff);
         Self {
@@ -81,11 +82,13 @@ impl PrefixSet {
         // Ranges of members that have no subtree yet, each with the link that is to lead to it. A tree can be too deep for recursion.
         let mut open = Vec::from_iter((!prefixes.is_empty()).then_some((0..prefixes.len(), None)));
         while let Some((range, link)) = open.pop() {
-            let (first, last) = (prefixes[range.start], prefixes[range.end - 1]);
+            let first = prefixes[range.start];
+            let last = prefixes[range.end - 1];
             let mut target = MEMBER | range.start as u32;
             if range.len() > 1 {
                 let offset = first.iter().zip(last).take_while(|(a, b)| a == b).count();
-                let (low, links) = (first[offset], set.links.len());
+                let low = first[offset];
+                let links = set.links.len();
                 target = set.branches.len() as u32;
                 set.branches.push(Branch {
                     offset: offset as u32,

@@ -5,12 +5,13 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::{Duration, UNIX_EPOCH};
 
-use ring::digest::{SHA256, digest};
+use chrono::DateTime;
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
+use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use serde::de::{self, Deserializer, MapAccess, Visitor};
 use serde::{Deserialize, Serialize, Serializer};
 use subtle::ConstantTimeEq as _;
 
-use crate::names::hex;
 use crate::{Invalid, Name};
 
 /// The last second that RFC 3339 can express.
@@ -18,7 +19,7 @@ const MAX_EXPIRY_S: u64 = 253_402_300_799;
 
 /// The token made of these random bytes. Its prefix lets secret scanners find it.
 pub fn token_text(random: [u8; 32]) -> String {
-    format!("gen_{}", hex(&random))
+    format!("gen_{}", HEXLOWER.encode(&random))
 }
 
 /// What a policy keeps of a token.
@@ -42,14 +43,17 @@ pub struct TokenHash([u64; 4]);
 impl TokenHash {
     /// Hashes a token.
     pub fn of(token: &str) -> Self {
-        let hash = digest(&SHA256, token.as_bytes());
-        let (words, _) = hash.as_ref().as_chunks();
+        Self::from_digest(digest(&SHA256, token.as_bytes()).as_ref())
+    }
+
+    fn from_digest(bytes: &[u8]) -> Self {
+        let (words, _) = bytes.as_chunks();
         Self(std::array::from_fn(|index| u64::from_be_bytes(words[index])))
     }
 
     /// Its 64 hexadecimal digits.
     pub fn to_hex(self) -> String {
-        hex(self.0.map(u64::to_be_bytes).as_flattened())
+        HEXLOWER.encode(self.0.map(u64::to_be_bytes).as_flattened())
     }
 }
 
@@ -69,14 +73,14 @@ impl TryFrom<String> for TokenHash {
     type Error = Invalid;
 
     fn try_from(text: String) -> Result<Self, Invalid> {
-        if text.len() != 64 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        let decoded = HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok();
+        let Some(bytes) = decoded.filter(|bytes| bytes.len() == SHA256_OUTPUT_LEN) else {
             // It may be the token itself, so it is not repeated.
             return Err(Invalid(
                 "expected the SHA-256 of the token as 64 hexadecimal digits, not the token itself".to_owned(),
             ));
-        }
-        let word = |index: usize| u64::from_str_radix(&text[index * 16..][..16], 16);
-        let hash = Self(std::array::from_fn(|index| word(index).unwrap_or_default()));
+        };
+        let hash = Self::from_digest(&bytes);
         if hash == Self::of("") {
             return Err(Invalid("this is the SHA-256 of an empty token".to_owned()));
         }
@@ -125,26 +129,10 @@ impl FromStr for Expiry {
     }
 }
 
-/// RFC 3339 as Unix milliseconds. `humantime` knows no offset but zero.
+/// Reads a time in RFC 3339 as Unix milliseconds.
 fn parse_time(text: &str) -> Option<u64> {
-    let parse = |utc: &str| {
-        let since = humantime::parse_rfc3339(utc).ok()?.duration_since(UNIX_EPOCH).ok()?;
-        Some(since.as_millis() as u64)
-    };
-    let text = text.to_ascii_uppercase().replacen(' ', "T", 1);
-    if text.ends_with('Z') {
-        return parse(&text);
-    }
-    let (local, offset) = text.split_at(text.rfind(['+', '-'])?);
-    let (local_ms, offset_ms) = (
-        parse(&format!("{local}Z"))?,
-        parse(&format!("1970-01-01T{}:00Z", &offset[1..]))?,
-    );
-    if offset.starts_with('+') {
-        local_ms.checked_sub(offset_ms)
-    } else {
-        Some(local_ms + offset_ms)
-    }
+    let time = DateTime::parse_from_rfc3339(text).ok()?;
+    u64::try_from(time.timestamp_millis()).ok()
 }
 
 impl Serialize for Expiry {
@@ -204,13 +192,19 @@ mod tests {
             let expiry = Expiry::at_ms(unix_ms);
             assert_eq!(expiry.to_string().parse(), Ok(expiry));
         }
-        for text in ["2030-01-31T17:30:00+05:30", "2030-01-31 07:00:00-05:00"] {
+        for text in [
+            "2030-01-31T17:30:00+05:30",
+            "2030-01-31 07:00:00-05:00",
+            "2030-01-31t12:00:00z",
+            "2030-01-31T11:59:59.001-00:00",
+        ] {
             assert_eq!(text.parse::<Expiry>().unwrap().to_string(), "2030-01-31T12:00:00Z");
         }
         for text in [
             "2030-01-31T12:00:00",
             "2030-01-31",
             "2030-01-31T12:00:00+25:00",
+            "1969-12-31T23:59:59Z",
             "-",
             "",
         ] {

@@ -1,11 +1,11 @@
-//! The access policy in a backup. A backup of a cluster with the default policy has none, so that older releases can restore it.
+//! The access policy in a backup. A backup of a cluster with the default policy has none.
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use generation_access::Policy;
 use generation_access::messages::{self, Current, Source as Origin, Versioned, Whoami, Written};
-use generation_client::{Client, Rejected};
+use generation_client::{Client, NotSent, Rejected};
 use generation_health::revocations::Impact;
 use generation_proto::access::Verb;
 use serde::de::DeserializeOwned;
@@ -48,8 +48,8 @@ pub(crate) struct Plan {
 
 /// The section for a backup of `client`'s cluster.
 pub(crate) async fn section(client: &Client, timeout: Duration) -> Result<Option<Section>, Error> {
-    let policy = current(client, timeout).await?.map(|current| current.policy);
-    Ok(policy.filter(|policy| !policy.is_default()).map(|policy| Section {
+    let policy = current(client, timeout).await?.policy;
+    Ok((!policy.is_default()).then(|| Section {
         required: true,
         data: serde_json::json!(policy),
     }))
@@ -102,7 +102,6 @@ impl Plan {
             ))
         };
         let current = current(client, timeout).await?;
-        let current = current.ok_or_else(|| refused("a node's release has no access control: upgrade all nodes"))?;
         policy
             .revoked
             .names
@@ -128,7 +127,7 @@ impl Plan {
                 "it would lock out {identity}: restore as one of its administrators"
             )));
         }
-        let impact = Impact::of(client, &current.policy, &policy, None).await;
+        let impact = Impact::of(client, &current.policy, &policy).await;
         if let Some(objection) = impact
             .map_err(|error| Error::Unavailable(error.to_string()))?
             .objection()
@@ -156,8 +155,9 @@ impl Plan {
                 "the cluster's access policy has just been changed: try again".to_owned(),
             ));
         }
-        let (start, is_behind) = (Instant::now(), |current: &Current| rank(current) < (2, version));
-        while enforced(client).await.iter().flatten().flatten().any(is_behind) {
+        let start = Instant::now();
+        let is_behind = |current: &Current| rank(current) < (2, version);
+        while enforced(client).await.iter().flatten().any(is_behind) {
             if start.elapsed() >= timeout {
                 let message = "a node does not take over the backup's access policy; see `generation status`";
                 return Err(Error::Unavailable(message.to_owned()));
@@ -168,39 +168,28 @@ impl Plan {
     }
 }
 
-/// The newest policy. `None`: the nodes' release has none.
-async fn current(client: &Client, timeout: Duration) -> Result<Option<Current>, Error> {
+/// The newest policy.
+async fn current(client: &Client, timeout: Duration) -> Result<Current, Error> {
     if let Ok(body) = client.ask_access(None, Verb::Read, &[]).await {
-        return decode(&body).map(Some);
+        return decode(&body);
     }
-    // The controller has no quorum, or the node that was asked is older or has lost its disk.
+    // The controller has no quorum, or the node that was asked has lost its disk.
     persist(timeout, async || {
-        let answers = enforced(client).await;
-        let newest = answers.iter().flatten().max_by_key(|answer| answer.as_ref().map(rank));
-        newest
-            .cloned()
-            .map_or_else(|| answers.into_iter().next().unwrap_or(Ok(None)), Ok)
+        let answers = enforced(client).await.into_iter();
+        // Every policy ranks above every error.
+        let newest = answers.max_by_key(|answer| answer.as_ref().ok().map(rank));
+        newest.unwrap_or_else(|| Err(NotSent::Timeout { after: timeout }.into()))
     })
     .await
 }
 
-/// What each node enforces.
-async fn enforced(client: &Client) -> Vec<Result<Option<Current>, generation_client::Error>> {
+/// The policy that each node enforces.
+async fn enforced(client: &Client) -> Vec<Result<Current, generation_client::Error>> {
     let map = client.known_map();
-    let answers =
-        map.nodes.iter().map(
-            async |node| match client.ask_access(Some(node.id), Verb::Enforced, &[]).await {
-                Ok(body) => messages::decode(&body)
-                    .map(Some)
-                    .map_err(|error| Rejected::InvalidArgument(error.0).into()),
-                Err(generation_client::Error::Rejected(Rejected::Other { status, .. }))
-                    if status == "UnknownOperation" =>
-                {
-                    Ok(None)
-                }
-                Err(error) => Err(error),
-            },
-        );
+    let answers = map.nodes.iter().map(async |node| {
+        let body = client.ask_access(Some(node.id), Verb::Enforced, &[]).await?;
+        messages::decode(&body).map_err(|error| Rejected::InvalidArgument(error.0).into())
+    });
     join_all(answers).await
 }
 

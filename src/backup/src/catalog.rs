@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use generation_client::Client;
+use generation_health::BackupId;
 
 use crate::cluster::{Shard, now_ms, shard_count};
 use crate::destination::{Destination, Stored};
 use crate::listed::is_postdated;
 pub use crate::listed::{Listed, State};
 pub use crate::retention::Retention;
-use crate::{BackupId, Error, Incarnation, Manifest};
+use crate::{Error, Incarnation, Manifest};
 
 /// Manifests that are read at a time.
 const MANIFESTS_IN_FLIGHT: usize = 4;
@@ -97,7 +98,9 @@ fn ambiguous(destination: &dyn Destination, incarnations: &[Incarnation<'_>]) ->
     );
     for (at, incarnation) in incarnations.iter().enumerate().rev().take(MAX_CHOICES) {
         let newest = incarnation.newest();
-        let (id, cluster, entries) = (&newest.id, newest.cluster_label(), newest.entries());
+        let id = &newest.id;
+        let cluster = newest.cluster_label();
+        let entries = newest.entries();
         // Writing to a string does not fail.
         let _ = write!(
             message,

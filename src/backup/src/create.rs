@@ -2,39 +2,46 @@
 //!
 //! A shard whose replica fails or stalls is copied again from another, from its start, so every image is of one index. The next pieces
 //! are downloaded while one is written. Memory holds a few pieces of one image and its [recency levels](crate::recency), whatever the size
-//! of the cluster.
+//! of the cluster. The whole backup starts again if it [may have missed a moved key](crate::moves).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::{StreamExt as _, stream};
-use generation_client::{Client, Map};
+use generation_client::Client;
 use generation_engine::Catalog;
 use generation_engine::databases::Databases;
 use generation_engine::slots::{SLOTS, Slots};
+use generation_health::BackupId;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use crate::catalog::{self, Listed};
 use crate::cluster::{Clock, RETRY_PAUSE, Shard, named};
 use crate::destination::Destination;
 use crate::destination::common::blocking;
 use crate::download::Download;
 use crate::encryption::Recipients;
 use crate::entry::count_keys;
+use crate::images::Images;
 use crate::manifest::{Contents, Image, KeyCounts, Manifest, Section};
+use crate::moves::MoveGuard;
 use crate::origin::{self, Origin};
 use crate::progress::{Limiter, Observer, Progress, Stage};
 use crate::recency::{self, Recency, Summary};
 use crate::restore::settings;
 use crate::storage::Writer;
 use crate::survey::Survey;
-use crate::{BackupId, Error, Item, access, dating, libraries};
+use crate::{Error, Item, access, dating, libraries};
 
 /// Shards whose snapshots are written while an earlier one is copied, unless the rate is limited.
 const LOOK_AHEAD: u16 = 3;
+
+/// How often a backup is begun before it fails for a key that was moved.
+const ATTEMPTS: u32 = 3;
 
 /// Pieces that wait for the destination.
 const PIECES_AHEAD: usize = 2;
@@ -54,6 +61,15 @@ pub struct CreateOptions {
     pub timeout: Duration,
     /// The file of public keys to which the backup is encrypted. It is read for each backup, which fails if it cannot be used.
     pub recipients_file: Option<PathBuf>,
+    /// Whether an unencrypted backup may go to a destination that has encrypted ones.
+    pub allow_unencrypted: bool,
+}
+
+impl CreateOptions {
+    /// Whether the backup is refused where others are encrypted.
+    pub(crate) const fn is_unencrypted_by_default(&self) -> bool {
+        self.recipients_file.is_none() && !self.allow_unencrypted
+    }
 }
 
 /// Takes a backup of `client`'s cluster. After an error the backup is not complete, and is removed if the destination answers.
@@ -64,6 +80,11 @@ pub async fn create(
     observer: Observer<'_>,
 ) -> Result<Manifest, Error> {
     let shards = Shard::describe_all(client, options.timeout).await?;
+    if options.is_unencrypted_by_default() && catalog::list(destination).await?.iter().any(Listed::is_encrypted) {
+        return Err(Error::Refused(format!(
+            "{destination} has encrypted backups, and this one would not be encrypted; pass --recipients-file, or --allow-unencrypted"
+        )));
+    }
     let survey = Survey::take(client).await;
     let clock = dating::confirmed(client).await.unwrap_or(shards[0].clock);
     let subject = Subject {
@@ -97,13 +118,55 @@ pub(crate) async fn take(
     options: &CreateOptions,
     observer: Observer<'_>,
 ) -> Result<Manifest, Error> {
-    let Subject { id, shards, survey, .. } = subject;
     let path = options.recipients_file.clone();
     let recipients = blocking(move || path.as_deref().map(Recipients::read).transpose()).await?;
-    let upload = Writer::begin(destination, id, recipients).await?;
+    let mut attempts = 0;
+    loop {
+        attempts += 1;
+        let upload = Writer::begin(destination, &subject.id, recipients.clone()).await?;
+        let stop = match attempt(client, upload, subject, options, observer).await {
+            Ok(manifest) => return Ok(manifest),
+            Err(stop) => stop,
+        };
+        let removed = destination.remove(&subject.id).await;
+        if let Err(error) = &removed {
+            tracing::debug!(id = %subject.id, %error, "cannot remove an incomplete backup");
+        }
+        match stop {
+            Stop::Failed(error) => return Err(error),
+            Stop::Moved(shard) if attempts == ATTEMPTS => {
+                return Err(Error::Unavailable(format!(
+                    "MOVE took a key out of shard {shard} before that was read, so the backup could lack it. That happened in each of \
+                     {ATTEMPTS} attempts: try again when no node fails, no leader changes and no shard is split"
+                )));
+            }
+            Stop::Moved(shard) => {
+                tracing::info!(
+                    shard,
+                    "a key has left a shard before it was read; the backup starts again"
+                );
+                removed?;
+            }
+        }
+    }
+}
+
+/// Copies all shards once, and completes the backup.
+async fn attempt(
+    client: &Client,
+    upload: Writer,
+    subject: &Subject<'_>,
+    options: &CreateOptions,
+    observer: Observer<'_>,
+) -> Result<Manifest, Stop> {
+    let Subject { shards, survey, .. } = subject;
+    let moves = MoveGuard::begin(client, options.timeout).await?;
+    let images = Images::new(client, survey, &moves, options.timeout);
     let mut copier = Copier {
         client,
         survey,
+        images: &images,
+        moves: &moves,
         options,
         observer,
         spool_directory: subject.spool_directory,
@@ -113,8 +176,6 @@ pub(crate) async fn take(
             entries: 0,
             total: shards.iter().map(|shard| shard.records).sum(),
         },
-        started: BTreeMap::new(),
-        failed_nodes: BTreeSet::new(),
         databases: Databases::default(),
         catalog: Catalog::default(),
         keys: KeyCounts::default(),
@@ -125,30 +186,39 @@ pub(crate) async fn take(
         copied: Vec::new(),
         recency: BTreeMap::new(),
     };
-    let result = copier.run(upload, subject).await;
-    for download in copier.started.into_values() {
-        download.close().await;
-    }
-    if result.is_err()
-        && let Err(error) = destination.remove(id).await
-    {
-        tracing::debug!(%id, %error, "cannot remove an incomplete backup");
-    }
+    let result = tokio::select! {
+        result = Box::pin(copier.run(upload, subject)) => result,
+        never = moves.renew() => match never {},
+        never = images.serve_moves() => match never {},
+    };
+    moves.release_all().await;
+    images.close().await;
     result
+}
+
+/// Why an attempt has ended without a backup.
+enum Stop {
+    /// A key has left this shard before its image began.
+    Moved(u16),
+    Failed(Error),
+}
+
+impl From<Error> for Stop {
+    fn from(error: Error) -> Self {
+        Self::Failed(error)
+    }
 }
 
 struct Copier<'a> {
     client: &'a Client,
     survey: &'a Survey,
+    images: &'a Images<'a>,
+    moves: &'a MoveGuard,
     options: &'a CreateOptions,
     observer: Observer<'a>,
     spool_directory: Option<&'a Path>,
     limiter: Limiter,
     progress: Progress,
-    /// Images that were started ahead of their turn.
-    started: BTreeMap<u16, Download>,
-    /// Nodes that are asked last.
-    failed_nodes: BTreeSet<u64>,
     /// The newest settings in the images so far.
     databases: Databases,
     /// The newest catalog in the images so far.
@@ -174,16 +244,18 @@ enum Failure {
     /// With the time of its last progress.
     Node(Error, Instant),
     Destination(Error),
+    /// A key has left the shard, so no later image of it will do.
+    Moved,
 }
 
 impl Copier<'_> {
-    async fn run(&mut self, mut upload: Writer, subject: &Subject<'_>) -> Result<Manifest, Error> {
+    async fn run(&mut self, mut upload: Writer, subject: &Subject<'_>) -> Result<Manifest, Stop> {
         let shards = subject.shards;
         let count = shards.len() as u16;
         let mut images = Vec::new();
         for shard in 0..count {
             if self.options.rate.is_none() {
-                self.start(shard..count.min(shard + 1 + LOOK_AHEAD)).await;
+                self.images.start(shard..count.min(shard + 1 + LOOK_AHEAD)).await;
             }
             images.push(self.copy(&mut upload, shard).await?);
         }
@@ -214,7 +286,7 @@ impl Copier<'_> {
                 .chain(recency::section(&self.recency))
                 .collect(),
         };
-        upload.commit(manifest).await
+        Ok(upload.commit(manifest).await?)
     }
 
     fn lacks_slots(&self) -> bool {
@@ -224,37 +296,12 @@ impl Copier<'_> {
         copied.iter().fold(0, reach) < SLOTS
     }
 
-    /// Has nodes start on images, or keep those that they have started.
-    async fn start(&mut self, shards: std::ops::Range<u16>) {
-        let map = self.client.known_map();
-        for shard in shards {
-            let download = self.started.remove(&shard).or_else(|| {
-                let node = *sources(&map, shard, self.survey, &self.failed_nodes).first()?;
-                Some(Download::new(self.client, node, shard))
-            });
-            let Some(download) = download.filter(|download| !self.failed_nodes.contains(&download.node)) else {
-                continue;
-            };
-            if download.start(self.options.timeout).await.is_ok() {
-                self.started.insert(shard, download);
-            } else {
-                self.failed_nodes.insert(download.node);
-            }
-        }
-    }
-
     /// Copies a shard from the first replica that delivers it whole.
-    async fn copy(&mut self, upload: &mut Writer, shard: u16) -> Result<Image, Error> {
+    async fn copy(&mut self, upload: &mut Writer, shard: u16) -> Result<Image, Stop> {
         let mut failing_since = None;
         let mut problems = BTreeMap::new();
         loop {
-            let nodes = sources(&self.client.known_map(), shard, self.survey, &self.failed_nodes);
-            let started = self.started.remove(&shard);
-            let started = started.filter(|download| !self.failed_nodes.contains(&download.node));
-            let first = started.as_ref().map(|download| download.node);
-            let others = nodes.into_iter().filter(|node| Some(*node) != first);
-            let fresh = others.map(|node| Download::new(self.client, node, shard));
-            let downloads: Vec<Download> = started.into_iter().chain(fresh).collect();
+            let downloads = self.images.take(shard).await;
             let timeout = match downloads.len() {
                 1 => self.options.timeout,
                 _ => self.options.timeout.min(STALL_TIMEOUT),
@@ -263,20 +310,19 @@ impl Copier<'_> {
                 let node = download.node;
                 match self.copy_from(upload, shard, download, timeout).await {
                     Ok(image) => return Ok(image),
-                    Err(Failure::Destination(error)) => return Err(error),
+                    Err(Failure::Destination(error)) => return Err(error.into()),
+                    Err(Failure::Moved) => return Err(Stop::Moved(shard)),
                     Err(Failure::Node(error, since)) => {
                         tracing::debug!(shard, node, %error, "cannot read an image");
                         failing_since.get_or_insert(since);
-                        self.failed_nodes.insert(node);
+                        self.images.note_failure(node).await;
                         problems.insert(node, format!("; node {node}: {error}"));
                     }
                 }
             }
             if failing_since.get_or_insert_with(Instant::now).elapsed() >= self.options.timeout {
                 let problems: String = problems.into_values().collect();
-                return Err(Error::Unavailable(format!(
-                    "no replica delivers shard {shard}{problems}"
-                )));
+                return Err(Error::Unavailable(format!("no replica delivers shard {shard}{problems}")).into());
             }
             tokio::time::sleep(RETRY_PAUSE).await;
             // Without an answer the known map is used again.
@@ -291,12 +337,15 @@ impl Copier<'_> {
         mut download: Download,
         timeout: Duration,
     ) -> Result<Image, Failure> {
-        let (mut progress, mut contents, mut has_failed) = (self.progress, Contents::default(), false);
+        let mut progress = self.progress;
+        let mut contents = Contents::default();
+        let mut has_failed = false;
         let mut keys = self.keys;
         if shard >= self.founding {
             download.leave_out(self.copied.clone());
         }
         download.spool_in(self.spool_directory);
+        self.moves.follow(shard, download.has_begun());
         let (sender, mut receiver) = mpsc::channel(PIECES_AHEAD);
         let items = stream::poll_fn(|context| receiver.poll_recv(context)).map(|item: Result<Item, Error>| {
             let item = item.inspect_err(|_| has_failed = true)?;
@@ -312,7 +361,9 @@ impl Copier<'_> {
             written = upload.write_items(shard, items.boxed()) => written,
             never = pump(&mut download, &mut self.limiter, timeout, sender) => match never {},
         };
-        let (index, node, progressed_at) = (download.index(), download.node, download.progressed_at);
+        let index = download.index();
+        let node = download.node;
+        let progressed_at = download.progressed_at;
         settings::merge(&mut self.databases, download.databases());
         self.catalog = libraries::newer(&self.catalog, download.catalog()).clone();
         let collections = self.collections + download.collections();
@@ -322,8 +373,10 @@ impl Copier<'_> {
             .slots()
             .or_else(|| (shard < self.founding).then(|| Slots::even(shard, self.founding)));
         let recency = download.take_recency();
+        let unlocked_index = download.unlocked_index();
         download.close().await;
         match written {
+            Ok(()) if !self.moves.finish(shard, slots, unlocked_index) => return Err(Failure::Moved),
             Ok(()) => {
                 (self.progress, self.keys, self.collections) = (progress, keys, collections);
                 self.copied.extend(slots);
@@ -368,75 +421,4 @@ async fn pump(
     }
     drop(sender);
     std::future::pending().await
-}
-
-/// The nodes with a replica of a shard, in the order in which they are asked: healthy followers, in turn by shard; a healthy leader;
-/// unhealthy replicas; nodes that have failed.
-fn sources(map: &Map, number: u16, survey: &Survey, failed: &BTreeSet<u64>) -> Vec<u64> {
-    let Some(shard) = map.shards.get(usize::from(number)) else {
-        return Vec::new();
-    };
-    let mut nodes: Vec<u64> = shard.replicas.iter().map(|replica| replica.node).collect();
-    let turn = usize::from(number) % nodes.len().max(1);
-    nodes.rotate_left(turn);
-    nodes.sort_by_key(|node| {
-        (
-            failed.contains(node),
-            !survey.is_fit(*node, number),
-            *node == shard.leader,
-        )
-    });
-    nodes
-}
-
-#[cfg(test)]
-mod tests {
-    use generation_proto::map::{Replica, Shard};
-
-    use super::*;
-
-    #[test]
-    fn followers_are_asked_in_turn_then_the_leader_then_unhealthy_nodes() {
-        let shard = Shard {
-            epoch: 1,
-            term: 1,
-            leader: 3,
-            replicas: (1..=3)
-                .map(|node| Replica {
-                    id: node,
-                    node,
-                    core: 0,
-                })
-                .collect(),
-        };
-        let map = Map {
-            epoch: 1,
-            cluster: String::new(),
-            ranges: Map::even_ranges(2),
-            shards: vec![shard; 2],
-            nodes: Vec::new(),
-        };
-        let survey = |answers: &[(u64, &str, u64)]| {
-            let mut survey = Survey::default();
-            for &(node, name, value) in answers {
-                let counters = [("shard.0.used_bytes".to_owned(), 500), (name.to_owned(), value)];
-                survey.add(node, &counters.into());
-            }
-            survey
-        };
-        let (well, none) = ([(1, "", 0), (2, "", 0), (3, "", 0)], BTreeSet::new());
-        assert_eq!(sources(&map, 0, &survey(&well), &none), [1, 2, 3]);
-        assert_eq!(sources(&map, 1, &survey(&well), &none), [2, 1, 3]);
-        assert_eq!(sources(&map, 1, &survey(&well), &BTreeSet::from([2])), [1, 3, 2]);
-        assert_eq!(sources(&map, 0, &survey(&well[1..]), &none), [2, 3, 1]);
-        for symptom in [
-            (1, "node.disk_available_bytes", 499),
-            (1, "node.journal_failed", 1),
-            (1, "shard.0.ended", 2),
-            (3, "shard.0.follower.1.lag", 101),
-        ] {
-            let survey = survey(&[&well[..], &[symptom]].concat());
-            assert_eq!(sources(&map, 0, &survey, &none), [2, 3, 1], "{symptom:?}");
-        }
-    }
 }

@@ -162,7 +162,8 @@ impl Snapshot {
                         problem: format!("it belongs to shard {}", header.shard),
                     });
                 }
-                let (epoch, head) = (header.epoch, *head);
+                let epoch = header.epoch;
+                let head = *head;
                 return Ok((
                     header.cluster,
                     Self {

@@ -2,6 +2,6 @@
 
 mod change;
 
-pub use generation_health::databases::{Listed, Report};
+use generation_health::databases::{Listed, Report};
 
 pub use self::change::{ChangeError, change, change_all, change_worker_keys, set_followed};

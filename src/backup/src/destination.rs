@@ -15,16 +15,18 @@ pub(crate) mod shard_file;
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::path::Path;
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryStreamExt as _};
+use generation_health::BackupId;
 
 use self::address::Address;
 pub use self::common::MAX_RECENCY_LEN;
-use crate::{BackupId, Entry, Error, Item};
+use crate::{Entry, Error, Item};
 
 /// A shard's entries, in batches of up to about a mebibyte, or of one longer entry.
 pub type Batches<'a> = BoxStream<'a, Result<Vec<Entry>, Error>>;
@@ -75,6 +77,11 @@ pub trait Destination: Display + Send + Sync {
     ///
     /// Pruning goes through [`catalog::remove`](crate::catalog::remove), which respects protection.
     async fn remove(&self, id: &BackupId) -> Result<(), Error>;
+
+    /// Its path, if it is a directory.
+    fn directory(&self) -> Option<&Path> {
+        None
+    }
 
     /// The backups that no prune may remove.
     async fn protected(&self) -> Result<BTreeSet<BackupId>, Error> {

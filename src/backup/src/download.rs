@@ -1,6 +1,8 @@
 //! Reads one shard's image from one node.
 
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use generation_client::Client;
@@ -13,9 +15,6 @@ use crate::progress::{Limiter, wait_for};
 use crate::recency::Recency;
 use crate::snapshot::Parser;
 use crate::{Error, Item};
-
-/// How long a node may take to write its snapshot, if its release does not report progress.
-const PREPARATION: Duration = Duration::from_mins(30);
 
 /// The longest pause between two requests for a piece that is not ready.
 const MAX_POLL: Duration = Duration::from_millis(50);
@@ -37,6 +36,9 @@ pub(crate) struct Download {
     parser: Parser,
     /// When the node last delivered bytes, or got on with its snapshot.
     pub(crate) progressed_at: Instant,
+    /// The bytes of a snapshot that the node has last reported as written.
+    written_bytes: Option<u64>,
+    has_begun: Arc<AtomicBool>,
 }
 
 impl Download {
@@ -51,12 +53,19 @@ impl Download {
             piece_len: FIRST_PIECE_LEN,
             parser: Parser::new(format!("the image of shard {shard} on node {node}")),
             progressed_at: Instant::now(),
+            written_bytes: None,
+            has_begun: Arc::default(),
         }
     }
 
     /// Has the node start on the image. A failure shows again in [`Download::next`].
-    pub(crate) async fn start(&self, timeout: Duration) -> Result<(), Error> {
+    pub(crate) async fn start(&mut self, timeout: Duration) -> Result<(), Error> {
         self.ask(0, 1, timeout).await.map(drop)
+    }
+
+    /// A flag that is set once the node has begun the image's snapshot, so that later writes are not in it.
+    pub(crate) fn has_begun(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.has_begun)
     }
 
     /// The next entries; `None` after the last. It fails once the node has made no progress for `timeout`.
@@ -66,7 +75,8 @@ impl Download {
         }
         let len = self.piece_len.min(limiter.burst_bytes());
         wait_for(limiter.reserve(0)).await;
-        let (start, mut written) = (Instant::now(), None);
+        let start = Instant::now();
+        let mut written = None;
         self.progressed_at = start;
         loop {
             let sent = Instant::now();
@@ -89,12 +99,10 @@ impl Download {
             if std::mem::replace(&mut written, progress) != progress {
                 self.progressed_at = Instant::now();
             }
-            let is_blind = progress.is_none() && self.offset == 0;
-            let limit = if is_blind { PREPARATION } else { timeout };
-            if self.progressed_at.elapsed() >= limit {
+            if self.progressed_at.elapsed() >= timeout {
                 return Err(Error::Unavailable(format!(
                     "its image has made no progress for {}; its disk may be full, or busy with other backups",
-                    humantime::format_duration(limit)
+                    humantime::format_duration(timeout)
                 )));
             }
             tokio::time::sleep((start.elapsed() / 8).min(MAX_POLL)).await;
@@ -102,7 +110,7 @@ impl Download {
     }
 
     /// Keeps the image open, by reading its last byte again. A failure shows in [`Download::next`].
-    pub(crate) async fn keep_alive(&self) {
+    pub(crate) async fn keep_alive(&mut self) {
         let _ = self.ask(self.offset.saturating_sub(1), 1, REQUEST_TIMEOUT).await;
     }
 
@@ -126,6 +134,11 @@ impl Download {
         self.parser
             .heads()
             .map_or(0, |(_, head)| head.index + head.index_offset)
+    }
+
+    /// The log entry that has ended the last move from the shard to another, once entries have come.
+    pub(crate) const fn unlocked_index(&self) -> u64 {
+        self.parser.unlocked_index
     }
 
     /// The databases' settings in the image, once entries have come.
@@ -167,7 +180,7 @@ impl Download {
         let _ = self.client.ask_backup(Some(self.node), close, QUICK).await;
     }
 
-    async fn ask(&self, offset: u64, len: u64, timeout: Duration) -> Result<bytes::Bytes, Error> {
+    async fn ask(&mut self, offset: u64, len: u64, timeout: Duration) -> Result<bytes::Bytes, Error> {
         let read = Backup::Read {
             shard: self.shard,
             image: self.name,
@@ -176,6 +189,15 @@ impl Download {
         };
         let timeout = timeout.min(REQUEST_TIMEOUT);
         let (_, body) = self.client.ask_backup(Some(self.node), read, timeout).await?;
+        let written = Piece::decode_progress(&body);
+        // The snapshot that was running at the first request is too old for the image.
+        let is_new = |(before, now): (u64, u64)| now > 0 && (before == 0 || now < before);
+        let has_new_snapshot = std::mem::replace(&mut self.written_bytes, written)
+            .zip(written)
+            .is_some_and(is_new);
+        if has_new_snapshot || Piece::decode(&body).is_some_and(|piece| piece.bytes.is_some()) {
+            self.has_begun.store(true, Ordering::Relaxed);
+        }
         Ok(body)
     }
 }

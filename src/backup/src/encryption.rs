@@ -21,16 +21,17 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use generation_health::BackupId;
 use serde::{Deserialize, Serialize};
 
-pub use self::keys::{Identities, Recipients, generate_key, holds_secret_key};
+pub use self::keys::{Identities, Recipients, generate_key};
 pub(crate) use self::streams::{Digest, Hasher, decrypt, encrypt};
 use crate::destination::common::corrupt;
 use crate::destination::{Chunks, Destination};
 use crate::manifest::{
     CIPHERTEXT_SECTION, COLLECTIONS_SECTION, ENCRYPTED_MANIFEST_SECTION, KEYS_SECTION, Manifest, Section,
 };
-use crate::{BackupId, Error, origin};
+use crate::{Error, origin};
 
 /// The sections that stay readable. Every other one is secret, also one that is added later.
 const READABLE_SECTIONS: [&str; 4] = [CIPHERTEXT_SECTION, COLLECTIONS_SECTION, KEYS_SECTION, origin::SECTION];
@@ -105,7 +106,8 @@ pub(crate) fn decrypt_manifest(mut readable: Manifest, part: &str, identities: &
     let section = readable.sections.remove(ENCRYPTED_MANIFEST_SECTION);
     let encrypted = section.and_then(|section| BASE64_STANDARD.decode(section.data.as_str()?).ok());
     let Some(plain) = encrypted.and_then(|encrypted| streams::decrypt_bytes(&encrypted, identities)) else {
-        let (wanted, given) = (readable.recipients(), identities.labels());
+        let wanted = readable.recipients();
+        let given = identities.labels();
         if given.iter().any(|label| wanted.contains(label)) {
             return Err(streams::undecryptable(part));
         }

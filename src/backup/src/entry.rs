@@ -180,7 +180,8 @@ mod tests {
     use super::*;
 
     fn entry(key: &'static str, part: Option<(u32, bool)>) -> Entry {
-        let (kind, elements) = (Kind::List, &[0, 1, b'x'][..]);
+        let kind = Kind::List;
+        let elements = &[0, 1, b'x'][..];
         let (number, is_last) = part.unwrap_or_default();
         Entry {
             key: key.into(),
@@ -201,7 +202,8 @@ mod tests {
     #[test]
     fn parts_are_admitted_only_in_their_order() {
         let [first, second, last] = [(0, false), (1, false), (2, true)].map(|part| entry("list", Some(part)));
-        let (string, other) = (entry("string", None), entry("other", Some((1, true))));
+        let string = entry("string", None);
+        let other = entry("other", Some((1, true)));
         let admits = |entries: &[&Entry]| {
             let mut sequence = Sequence::default();
             entries.iter().all(|entry| sequence.admits(entry))

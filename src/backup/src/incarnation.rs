@@ -5,11 +5,11 @@
 //! if the shards of the earlier one have kept their epochs, and they have a data directory in common, also by way of
 //! the backups between them. Splitting shards, and replacing nodes one at a time, keeps it.
 //!
-//! A backup without data directories, which an older release takes or gives, is compared by its indexes, which never fall.
+//! A backup without data directories, as 0.2.0 wrote it, is [compared by its indexes](old_formats::continues).
 
-use crate::Manifest;
 use crate::listed::Listed;
 use crate::origin::Origin;
+use crate::{Manifest, old_formats};
 
 /// The complete backups of one incarnation.
 #[derive(Debug)]
@@ -29,7 +29,11 @@ impl<'a> Incarnation<'a> {
             let is_alike = |known: &Self| known.is_of(&manifest.cluster, &manifest.cluster_id);
             let certain = found.iter().rposition(|known| is_alike(known) && known.has(&origin));
             let latest = found.iter().rposition(is_alike);
-            let Some(at) = certain.or(latest.filter(|at| found[*at].may_lead_to(manifest, &origin))) else {
+            let continues = |at: &usize| {
+                let previous = position(found[*at].newest(), &found[*at].origin);
+                old_formats::continues(&previous, &position(manifest, &origin))
+            };
+            let Some(at) = certain.or(latest.filter(continues)) else {
                 let backups = vec![manifest];
                 found.push(Self { backups, origin });
                 continue;
@@ -91,15 +95,12 @@ impl<'a> Incarnation<'a> {
         self.origin.has_epochs_of(self.newest().shards.len(), origin)
             && !self.origin.directories.is_disjoint(&origin.directories)
     }
+}
 
-    /// Whether `next` counts as its continuation although one of the two has no data directories.
-    fn may_lead_to(&self, next: &Manifest, origin: &Origin) -> bool {
-        let (before, after) = (&self.newest().shards, &next.shards);
-        match (self.origin.is_known(), origin.is_known()) {
-            (true, true) => false,
-            (false, false) => true,
-            _ => before.len() <= after.len() && before.iter().zip(after).all(|(a, b)| a.index <= b.index),
-        }
+fn position(manifest: &Manifest, origin: &Origin) -> old_formats::Position {
+    old_formats::Position {
+        has_directories: origin.is_known(),
+        indexes: manifest.shards.iter().map(|shard| shard.index).collect(),
     }
 }
 
@@ -108,8 +109,9 @@ pub(crate) mod tests {
     use std::collections::BTreeMap;
     use std::time::{Duration, UNIX_EPOCH};
 
+    use generation_health::BackupId;
+
     use super::*;
-    use crate::BackupId;
     use crate::catalog::State;
     use crate::manifest::{Contents, Image, Section};
     use crate::origin::SECTION;
@@ -180,7 +182,7 @@ pub(crate) mod tests {
             listed
         };
         let all = [
-            // As the last release has written it.
+            // As 0.4.0 wrote it.
             backup(1, "a", 1, &[1], 10),
             of_shards(2, &[1, 2]),
             of_shards(3, &[1, 2, 2, 3]),
@@ -190,12 +192,12 @@ pub(crate) mod tests {
         assert_eq!(hours(&all), [vec![1, 2, 3], vec![4], vec![5]]);
     }
 
-    generation_engine::planted! {
+    generation_mutants::planted! {
         a_split_keeps_an_incarnation_and_a_recovery_of_any_shard_ends_it: SplitEndsIncarnation,
     }
 
     #[test]
-    fn backups_of_an_older_release_are_continued_unless_the_indexes_fall() {
+    fn backups_without_data_directories_are_continued_unless_the_indexes_fall() {
         let after = |index| {
             hours(&[
                 backup(1, "a", 0, &[], 30),

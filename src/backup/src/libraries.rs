@@ -1,6 +1,6 @@
 //! The libraries of Redis functions, as a backup holds them. This crate does not read them.
 //!
-//! A manifest's section `functions` has the catalog (`generation_redis::libraries`) in base64. It is required, so that
+//! A manifest's section `functions` has the catalog (`generation_commands::libraries`) in base64. It is required, so that
 //! an older release does not restore an application without its functions.
 
 use base64::Engine as _;
@@ -17,7 +17,8 @@ pub(crate) fn newer<'a>(one: &'a Catalog, other: &'a Catalog) -> &'a Catalog {
 
 /// The section of a backup with this catalog, with its name.
 pub(crate) fn section(catalog: &Catalog) -> Option<(String, Section)> {
-    let (required, data) = (true, BASE64_STANDARD.encode(catalog.bytes()).into());
+    let required = true;
+    let data = BASE64_STANDARD.encode(catalog.bytes()).into();
     (!catalog.bytes().is_empty()).then(|| (FUNCTIONS_SECTION.to_owned(), Section { required, data }))
 }
 

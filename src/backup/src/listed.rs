@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use crate::{BackupId, Error, Manifest};
+use generation_health::BackupId;
+
+use crate::{Error, Manifest};
 
 /// How old an incomplete backup must be before it counts as abandoned. A younger one may still be running.
 const ABANDONED_AFTER: Duration = Duration::from_hours(24);
@@ -37,6 +39,11 @@ impl Listed {
             State::Complete(manifest) => Some(manifest),
             State::Incomplete | State::Unreadable(_) => None,
         }
+    }
+
+    /// Whether it is complete and encrypted.
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.manifest().is_some_and(Manifest::is_encrypted)
     }
 
     /// Whether it is incomplete, and too old to be still running.

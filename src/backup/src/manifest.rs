@@ -12,6 +12,7 @@
 use std::collections::BTreeMap;
 use std::hash::Hasher as _;
 
+use generation_health::BackupId;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use siphasher::sip128::{Hasher128 as _, SipHasher13};
@@ -19,7 +20,7 @@ use siphasher::sip128::{Hasher128 as _, SipHasher13};
 use crate::destination::Destination;
 use crate::entry::count_keys;
 use crate::origin::{self, Origin};
-use crate::{BackupId, Entry, Error, Item};
+use crate::{Entry, Error, Item};
 
 /// The name of the section that holds the access policy.
 pub(crate) const ACCESS_SECTION: &str = "access";
@@ -129,26 +130,30 @@ struct Envelope<'a> {
 impl Section {
     /// The section of a backup with `count` collections, with its name. The backup's format makes older releases refuse it.
     pub(crate) fn of_collections(count: u64) -> Option<(String, Self)> {
-        let (required, data) = (false, count.into());
+        let required = false;
+        let data = count.into();
         (count > 0).then(|| (COLLECTIONS_SECTION.to_owned(), Self { required, data }))
     }
 
     /// The section of a backup with fields that expire, with its name. An older release would take their index for
     /// fields.
     pub(crate) fn of_expiring_fields() -> (String, Self) {
-        let (required, data) = (true, true.into());
+        let required = true;
+        let data = true.into();
         (EXPIRING_FIELDS_SECTION.to_owned(), Self { required, data })
     }
 
     /// The section of a backup with pinned collections, with its name. An older release would take them for damage.
     pub(crate) fn of_pinned_collections() -> (String, Self) {
-        let (required, data) = (true, true.into());
+        let required = true;
+        let data = true.into();
         (PINNED_COLLECTIONS_SECTION.to_owned(), Self { required, data })
     }
 
     /// The section with the databases' sizes, with its name. Only retention reads it.
     pub(crate) fn of_keys(counts: &KeyCounts) -> (String, Self) {
-        let (required, data) = (false, counts.as_slice().into());
+        let required = false;
+        let data = counts.as_slice().into();
         (KEYS_SECTION.to_owned(), Self { required, data })
     }
 

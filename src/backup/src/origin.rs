@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::Shard;
+use crate::old_formats;
 use crate::survey::Survey;
 
 /// The name of the manifest's section.
@@ -17,7 +18,7 @@ pub(crate) const SECTION: &str = "origin";
 pub(crate) struct Origin {
     /// The sum of the shards' epochs.
     pub(crate) epochs: u64,
-    /// The epoch of each shard. Older releases leave it out.
+    /// The epoch of each shard. It is empty in [old manifests](old_formats).
     pub(crate) shard_epochs: Vec<u32>,
     /// The data directories of the nodes that answered.
     pub(crate) directories: BTreeSet<u64>,
@@ -38,14 +39,13 @@ impl Origin {
     /// Whether no shard was recovered between a backup of so many `shards` and a `later` state. The shards that splits
     /// have added meanwhile come last, and have epochs of their own.
     pub(crate) fn has_epochs_of(&self, shards: usize, later: &Self) -> bool {
-        if later.shard_epochs.is_empty() || active(Mutant::SplitEndsIncarnation) {
+        if active(Mutant::SplitEndsIncarnation) {
             return self.epochs == later.epochs;
         }
-        if !self.shard_epochs.is_empty() {
-            return later.shard_epochs.starts_with(&self.shard_epochs);
+        if self.shard_epochs.is_empty() || later.shard_epochs.is_empty() {
+            return old_formats::sum_of_epochs(shards, later.epochs, &later.shard_epochs) == Some(self.epochs);
         }
-        let sum = |epochs: &[u32]| epochs.iter().copied().map(u64::from).sum::<u64>();
-        later.shard_epochs.get(..shards).map(sum) == Some(self.epochs)
+        later.shard_epochs.starts_with(&self.shard_epochs)
     }
 
     pub(crate) fn is_known(&self) -> bool {

@@ -153,7 +153,8 @@ impl Recency {
 
 /// The section that announces the levels of these shards, with its name, if there are any.
 pub(crate) fn section(shards: &BTreeMap<u16, Summary>) -> Option<(String, Section)> {
-    let (required, data) = (false, serde_json::json!(shards));
+    let required = false;
+    let data = serde_json::json!(shards);
     (!shards.is_empty()).then(|| (SECTION.to_owned(), Section { required, data }))
 }
 
@@ -165,7 +166,8 @@ mod tests {
 
     #[tokio::test]
     async fn levels_come_back_as_stored_and_damage_is_noticed() {
-        let (directory, levels) = (tempfile::tempdir().unwrap(), [7, 0, 3, 4, 1]);
+        let directory = tempfile::tempdir().unwrap();
+        let levels = [7, 0, 3, 4, 1];
         let place = open_with(directory.path().to_str().unwrap(), &|_| None).unwrap();
         let mut recency = Recency::new(Scale::S3Fifo);
         for level in levels {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! read and check everything ─▶ check capacity ─▶ apply the policy ─▶ raise versions ─▶ delete what is replaced
-//!   ─▶ set databases and libraries ─▶ write ─▶ hand over the eviction order
+//!   ─▶ set databases and libraries ─▶ write ─▶ count what was evicted ─▶ hand over the eviction order
 //! ```
 //! Nothing is changed before the third step. Strings are written as ordinary puts and large collections through a [`crate::Staging`] key. Both can be repeated, so a restore that was
 //! interrupted continues with the shards of the source that it had not finished.
@@ -10,8 +10,10 @@
 mod capacity;
 mod checkpoint;
 mod collections;
+mod counters;
 mod databases;
 mod fill;
+mod losses;
 mod order;
 pub(crate) mod settings;
 mod writer;
@@ -26,22 +28,23 @@ use generation_proto::Map;
 use generation_proto::backup::Backup;
 use serde::{Deserialize, Serialize};
 
-use self::capacity::{Demand, Fit, max_value_len};
+use self::capacity::{Fit, max_value_len};
 use self::checkpoint::Checkpoint;
 pub use self::databases::occupied_databases;
 use self::databases::{Rounds, covered, occupied};
+use self::losses::{Audit, Losses};
 use self::order::Order;
 use self::writer::Writer;
 use crate::access::{Plan, PolicyChoice, PolicyOutcome};
-use crate::cluster::{REQUEST_TIMEOUT, RETRY_PAUSE, Shard, named, persist};
+use crate::cluster::{REQUEST_TIMEOUT, Shard, named, persist};
 use crate::progress::Observer;
 use crate::{Entry, Error, Source, libraries};
 
 /// Shards of the source that are written at once. Where the cluster has as many shards as the source, each goes to one leader.
 const CONCURRENT_SHARDS: usize = 4;
 
-/// Pauses in which a cluster that has just started may still agree on its format.
-const FORMAT_PAUSES: usize = 15;
+/// How often the shards are described before a restore fails because their number keeps changing.
+const DESCRIBE_ATTEMPTS: usize = 15;
 
 /// What becomes of the entries that a cluster has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,7 +79,8 @@ pub struct RestoreOptions {
     pub existing: Existing,
     /// What becomes of the cluster's access policy.
     pub policy: PolicyChoice,
-    /// Whether the cluster may evict entries, restored ones or others, to make room.
+    /// Whether the cluster may evict entries, restored ones or others, to make room, and its databases may get the backup's
+    /// policies that evict.
     pub allow_eviction: bool,
     /// Whether entries are deleted although the source has none to put in their place.
     pub allow_emptying: bool,
@@ -120,12 +124,14 @@ impl RestoreOptions {
 /// What a restore did, or would do.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Restored {
-    /// Entries that were written. Those of the shards that were finished before a resume are not counted.
+    /// Entries that were written, and not evicted meanwhile. Those of the shards that were finished before a resume are not counted.
     pub written: u64,
     /// Entries that were left out because they have expired.
     pub expired: u64,
     /// Entries that were deleted to be replaced.
     pub deleted: u64,
+    /// Entries that the cluster has evicted meanwhile, restored ones or others. Unless eviction is allowed, the restore has then failed.
+    pub evicted: u64,
     /// Whether the entries do not all fit, so that the cluster evicts some.
     pub evicts: bool,
     /// What became of the access policy.
@@ -183,25 +189,28 @@ pub async fn restore(
     let deletes = resumed
         .as_ref()
         .map_or(options.existing == Existing::Replace, |resumed| resumed.has_to_delete);
-    let settings = settings::Plan::new(client, source, options, deletes).await?;
+    let settings = settings::Plan::new(client, source, options, target[0].policy(), deletes).await?;
     // Libraries serve all keys, so a restore of some leaves them alone.
     let is_whole = options.prefix.is_empty() && options.database.is_none();
     let catalog = Some(libraries::of_source(source)?).filter(|catalog| is_whole && !catalog.is_empty());
     let demand = capacity::measure(map, source, &shards, options, (&target, &settings), observer).await?;
-    let fit = match resumed {
-        Some(_) => Fit::Ample,
-        None => demand.check(client, source, options, &target, observer).await?,
+    let fit = if resumed.is_some() {
+        Fit::Ample
+    } else {
+        let checked = demand.check(client, source, options, &target, observer).await;
+        checked.map_err(|error| settings.explain(error))?
     };
-    let evicts = fit == Fit::Evicting;
-    let only_deletes = deletes && resumed.is_none() && demand.entries() == 0;
-    if only_deletes && !options.allow_emptying && count_keys(client, &options.prefix, 1, options).await? > 0 {
-        return Err(Error::Usage(format!(
-            "{source} has no entry to restore, so --replace would only delete. Check the backup, --prefix and --database; if that is \
-             intended, name the backup with --id"
-        ))
-        .into());
+    if deletes && resumed.is_none() && demand.entries() == 0 {
+        refuse_emptying(client, source, options).await?;
     }
-    let differing_settings = [differing_settings(source, &target), settings.differing.clone()].concat();
+    let planned = Restored {
+        evicts: fit == Fit::Evicting,
+        policy: policy.outcome,
+        new_tokens: policy.new_tokens.clone(),
+        differing_settings: [differing_settings(source, &target), settings.differing.clone()].concat(),
+        set_databases: settings.changed(),
+        ..Restored::default()
+    };
     if options.dry_run {
         return Ok(Restored {
             written: demand.entries(),
@@ -211,15 +220,9 @@ pub async fn restore(
             } else {
                 0
             },
-            evicts,
-            policy: policy.outcome,
-            new_tokens: policy.new_tokens,
-            differing_settings,
-            set_databases: settings.changed(),
-            order_failure: None,
+            ..planned
         });
     }
-    await_features(client, &demand, options.timeout).await?;
     let may_have_policy = policy.outcome == PolicyOutcome::Applied;
     let applied = policy.apply(client, options.timeout).await;
     applied.map_err(|error| RestoreError {
@@ -251,20 +254,22 @@ pub async fn restore(
         }
     };
     let order = Order::new(client, source, options, (&target[0], &settings.after));
-    let written = write((&writer, &order), source, &shards, checkpoint, prepare).await;
-    written.map_err(|error| RestoreError {
+    let audit = Audit::new(
+        client,
+        source,
+        options,
+        (&target[0], &settings.after, &demand),
+        observer,
+    );
+    let losses = write((&writer, &order, &audit), source, &shards, checkpoint, prepare).await;
+    let losses = losses.map_err(|error| RestoreError {
         error,
         is_partial: true,
         may_have_policy,
     })?;
     Ok(Restored {
-        evicts,
-        policy: policy.outcome,
-        new_tokens: policy.new_tokens,
-        differing_settings,
-        set_databases: settings.changed(),
         order_failure: order.failure(),
-        ..writer.counts()
+        ..writer.add_counts(planned, losses)
     })
 }
 
@@ -282,42 +287,34 @@ async fn require_empty(client: &Client, options: &RestoreOptions) -> Result<(), 
     Ok(())
 }
 
-/// A map and all of its shards, once every node supports restores.
-async fn describe_target(client: &Client, timeout: Duration) -> Result<(Map, Vec<Shard>), Error> {
-    for _ in 0..FORMAT_PAUSES {
-        let map = client.known_map();
-        let target = Shard::describe_all(client, timeout).await?;
-        if target.len() == map.shards.len() && target.iter().all(|shard| shard.can_restore) {
-            return Ok((map, target));
-        }
-        tokio::time::sleep(RETRY_PAUSE).await;
+/// Fails if a restore without entries would delete keys, unless that is allowed.
+async fn refuse_emptying(client: &Client, source: &Source, options: &RestoreOptions) -> Result<(), Error> {
+    if !options.allow_emptying && count_keys(client, &options.prefix, 1, options).await? > 0 {
+        return Err(Error::Usage(format!(
+            "{source} has no entry to restore, so --replace would only delete. Check the backup, --prefix and --database; if that is \
+             intended, name the backup with --id"
+        )));
     }
-    let message =
-        "a restore needs every node to run this release: start the nodes that are down, and upgrade the older ones";
-    Err(Error::Refused(message.to_owned()))
+    Ok(())
 }
 
-/// Returns once every node supports what the entries need.
-async fn await_features(client: &Client, demand: &Demand, timeout: Duration) -> Result<(), Error> {
-    let mut missing = "";
-    for _ in 0..FORMAT_PAUSES {
-        missing = if demand.has_collections && !collections::are_supported(client, timeout).await? {
-            "collections"
-        } else if demand.is_extended && !databases::are_supported(client, timeout).await? {
-            "pinned entries or numbered databases"
-        } else {
-            return Ok(());
-        };
-        tokio::time::sleep(RETRY_PAUSE).await;
+/// A map and all of its shards. It starts again if a shard is split in between.
+async fn describe_target(client: &Client, timeout: Duration) -> Result<(Map, Vec<Shard>), Error> {
+    for _ in 0..DESCRIBE_ATTEMPTS {
+        let map = client.known_map();
+        let target = Shard::describe_all(client, timeout).await?;
+        if target.len() == map.shards.len() {
+            return Ok((map, target));
+        }
     }
-    Err(Error::Refused(format!(
-        "the backup has {missing}, which need every node to run this release: start the nodes that are down, and upgrade the older ones"
-    )))
+    let message = "the number of shards keeps changing: try again when the splits have ended";
+    Err(Error::Unavailable(message.to_owned()))
 }
 
 /// Counts the cluster's keys with a prefix in the databases that are restored, until there are `enough`.
 async fn count_keys(client: &Client, prefix: &[u8], enough: u64, options: &RestoreOptions) -> Result<u64, Error> {
-    let (mut count, mut rounds) = (0, Rounds::default());
+    let mut count = 0;
+    let mut rounds = Rounds::default();
     while let Some(shards) = rounds.next(client)? {
         for (shard, database) in covered(client, shards, options).await? {
             let scan = client.keys().prefix(prefix).shard(shard).database(database);
@@ -335,7 +332,8 @@ async fn count_keys(client: &Client, prefix: &[u8], enough: u64, options: &Resto
 /// Raises the versions of all shards, and writes the first checkpoint.
 async fn begin(client: &Client, source: &Source, options: &RestoreOptions, fit: Fit) -> Result<Checkpoint, Error> {
     let known_index = source.indexes().into_values().max().unwrap_or(0);
-    let (mut raised, mut rounds) = (Vec::new(), Rounds::default());
+    let mut raised = Vec::new();
+    let mut rounds = Rounds::default();
     while let Some(shards) = rounds.next(client)? {
         let round = stream::iter(shards).map(async |shard| {
             let raise = Backup::RaiseVersions { shard, known_index };
@@ -353,12 +351,12 @@ async fn begin(client: &Client, source: &Source, options: &RestoreOptions, fit: 
 }
 
 async fn write(
-    (writer, order): (&Writer<'_>, &Order<'_>),
+    (writer, order, audit): (&Writer<'_>, &Order<'_>, &Audit<'_>),
     source: &Source,
     shards: &[u16],
     mut checkpoint: Checkpoint,
     prepare: impl Future<Output = Result<(), Error>>,
-) -> Result<(), Error> {
+) -> Result<Losses, Error> {
     if checkpoint.has_to_delete {
         writer.delete_existing().await?;
         checkpoint.has_to_delete = false;
@@ -380,12 +378,13 @@ async fn write(
         }
         Ok(())
     };
-    writer.with_room(Box::pin(all)).await?;
-    let skipped = source.shards().into_iter().filter(|shard| !shards.contains(shard));
-    Box::pin(order.collect_written(skipped)).await;
+    let mut skipped = source.shards();
+    skipped.retain(|shard| !shards.contains(shard));
+    let losses = Box::pin(audit.run(writer.with_room(Box::pin(all)), shards, &skipped)).await?;
+    Box::pin(order.collect_written(skipped.into_iter())).await;
     Box::pin(order.hand_over()).await;
     checkpoint.remove();
-    Ok(())
+    Ok(losses)
 }
 
 /// The settings that change what clients see. Whether the entries fit is checked by itself.

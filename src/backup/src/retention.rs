@@ -10,9 +10,10 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use generation_engine::DATABASES;
+use generation_health::BackupId;
 
 use crate::listed::{DATE_SLACK_MS, Listed, age, is_postdated};
-use crate::{BackupId, Incarnation, Manifest};
+use crate::{Incarnation, Manifest};
 
 /// The most flushes whose backups are kept.
 const MAX_FLUSHES: usize = 3;
@@ -91,7 +92,8 @@ impl Retention {
             ranked.extend(flushes.into_iter().enumerate());
         }
         ranked.sort_by_key(|(rank, flush)| (*rank, Reverse(flush.lost_keys)));
-        let (mut ends, mut kept) = (BTreeSet::new(), BTreeSet::new());
+        let mut ends = BTreeSet::new();
+        let mut kept = BTreeSet::new();
         for (_, Flush { backups, .. }) in ranked {
             // A flush of several databases counts once.
             if ends.len() < MAX_FLUSHES || ends.contains(backups.end()) {
@@ -133,7 +135,8 @@ impl Flush {
             return None;
         }
         let keys = |at: usize| database.map_or_else(|| Some(series[at].entries()), |number| series[at].keys_in(number));
-        let (had, left) = (keys(before)?, keys(after)?);
+        let had = keys(before)?;
+        let left = keys(after)?;
         let lost_keys = had.checked_sub(left).filter(|lost| *lost > left)?;
         // A backup that ran during the flush has only the shards that it had copied by then.
         let fuller = before.checked_sub(1).filter(|at| keys(*at) > Some(had + had / 64));
@@ -173,7 +176,8 @@ mod tests {
     fn left_after(retention: Retention, last: u64, keys: impl Fn(u64) -> [u64; 2]) -> Vec<u64> {
         let mut series = Vec::new();
         for hour in 0..=last {
-            let (mut manifest, mut counts) = (listed(hour, "a").manifest().unwrap().clone(), KeyCounts::default());
+            let mut manifest = listed(hour, "a").manifest().unwrap().clone();
+            let mut counts = KeyCounts::default();
             counts[..2].copy_from_slice(&keys(hour));
             manifest.shards[0].contents.entries = counts.iter().sum();
             manifest.sections.extend((hour > 0).then(|| Section::of_keys(&counts)));

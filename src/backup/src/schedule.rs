@@ -3,12 +3,16 @@
 //! Every node with a schedule runs it, as a client of its own cluster. The node with the lowest id among those that answer and do not
 //! keep failing is [`responsible`], so the role stays in one place until that node fails. It starts a backup when the destination's
 //! newest backup of this incarnation is older than the interval, a majority of the nodes answers, and none of them is taking one. The
-//! destination is the only lasting state, so a restart or a takeover neither skips nor repeats a backup.
+//! destination alone says what is due, so a restart or a takeover neither skips nor repeats a backup.
+//!
+//! A node neither writes nor removes anything if the destination has lost its file system, or if its backup would be the unencrypted one
+//! among encrypted ones.
 //!
 //! A schedule removes only backups that a schedule took in the running [`Incarnation`]. It takes the time from [`dating`].
 //!
 //! Nothing here runs on a core, and no request waits for it.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -16,7 +20,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use generation_access::NOT_A_MEMBER;
 use generation_client::{Client, ClientBuilder};
-pub use generation_health::schedule_report::{Report, responsible};
+use generation_health::BackupId;
+use generation_health::schedule_report::{Report, responsible};
 use tokio::time::Instant;
 
 use crate::catalog::{self, Listed, Retention};
@@ -26,7 +31,7 @@ use crate::dating::{self, Dates, ScheduleClock};
 use crate::destination::Destination;
 use crate::origin::Origin;
 use crate::survey::Survey;
-use crate::{BackupId, CreateOptions, Error, Incarnation, Manifest, verify_without_key};
+use crate::{CreateOptions, Error, Incarnation, Manifest, verify_without_key, volume};
 
 /// How often a node checks whether it has to take over, unless the interval is shorter.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -57,8 +62,8 @@ pub struct Schedule {
     pub retention: Retention,
     /// How they are taken.
     pub options: CreateOptions,
-    /// The directory in which long values wait for the destination.
-    pub spool_directory: PathBuf,
+    /// The node's data directory. Long values wait in it for the destination, and it records the destination's file system.
+    pub data_dir: PathBuf,
     /// Where the node reads what it reports.
     pub state: State,
 }
@@ -88,20 +93,41 @@ impl State {
     }
 }
 
+/// The other nodes whose last report said that they encrypt their backups. Their destinations may not be this node's.
+#[derive(Default)]
+struct EncryptingNodes(BTreeSet<u64>);
+
+impl EncryptingNodes {
+    /// Takes note of a node's answer. A node that does not answer stays as it was.
+    fn note(&mut self, node: u64, answer: &Result<Option<Report>, generation_client::Error>) {
+        match answer {
+            Ok(Some(report)) if report.is_encrypted => self.0.insert(node),
+            Ok(_) => self.0.remove(&node),
+            Err(_) => false,
+        };
+    }
+
+    /// One of them that is still in the cluster.
+    fn member(&self, client: &Client) -> Option<u64> {
+        let map = client.known_map();
+        self.0.iter().copied().find(|node| map.node(*node).is_some())
+    }
+}
+
 /// The running incarnation of the cluster.
 struct Running {
     name: String,
     shards: Vec<Shard>,
     survey: Survey,
+    /// Another node that encrypts its backups.
+    encrypting_node: Option<u64>,
 }
 
 impl Running {
     /// Its complete backups among `all`, oldest first.
     fn backups<'a>(&self, all: &'a [Listed]) -> Vec<&'a Manifest> {
-        let (cluster_id, origin) = (
-            self.shards[0].cluster_id(),
-            Origin::new(&self.shards, &self.survey, true),
-        );
+        let cluster_id = self.shards[0].cluster_id();
+        let origin = Origin::new(&self.shards, &self.survey, true);
         let is_own = |known: &Incarnation<'_>| known.is_of(&self.name, &cluster_id) && known.has(&origin);
         let own = Incarnation::all(all).into_iter().rfind(is_own);
         own.map_or_default(|own| own.backups().to_vec())
@@ -114,12 +140,14 @@ impl Schedule {
         self.state.update(|report| {
             report.destination = self.destination.to_string();
             report.interval_ms = self.interval.as_millis() as u64;
-            report.failures = Some(0);
+            report.is_encrypted = self.options.recipients_file.is_some();
         });
-        let (mut unready_since, mut clock) = (None, ScheduleClock::default());
+        let mut encrypting = EncryptingNodes::default();
+        let mut unready_since = None;
+        let mut clock = ScheduleClock::default();
         loop {
             let start = Instant::now();
-            let pause = match self.step(&mut clock).await {
+            let pause = match self.step(&mut clock, &mut encrypting).await {
                 Ok(pause) => {
                     unready_since = None;
                     pause
@@ -138,35 +166,46 @@ impl Schedule {
     /// Does what is due, and returns how long to wait. An error means that the cluster cannot be described.
     ///
     /// It connects anew each time, so that it uses renewed certificates.
-    async fn step(&self, clock: &mut ScheduleClock) -> Result<Duration, Error> {
+    async fn step(&self, clock: &mut ScheduleClock, encrypting: &mut EncryptingNodes) -> Result<Duration, Error> {
         let client = match self.client.clone().connect().await {
             Ok(client) => client,
             // A node refuses its own certificate until it is in a cluster, however long that takes.
             Err(error) if error.to_string().contains(NOT_A_MEMBER) => return Ok(CHECK_INTERVAL),
             Err(error) => return Err(Error::Unavailable(format!("cannot connect to this node: {error}"))),
         };
-        let result = self.step_with(&client, clock).await;
+        let result = self.step_with(&client, clock, encrypting).await;
         client.close().await;
         result
     }
 
-    async fn step_with(&self, client: &Client, clock: &mut ScheduleClock) -> Result<Duration, Error> {
-        if !self.may_start(client).await {
+    async fn step_with(
+        &self,
+        client: &Client,
+        clock: &mut ScheduleClock,
+        encrypting: &mut EncryptingNodes,
+    ) -> Result<Duration, Error> {
+        // Every node must know the file system before it takes over.
+        let mounted = self.check_volume().await;
+        if !self.may_start(client, encrypting).await {
             return Ok(CHECK_INTERVAL);
         }
         let cluster = Running {
             name: client.known_map().cluster,
             shards: Shard::describe_all(client, self.options.timeout).await?,
             survey: Survey::take(client).await,
+            encrypting_node: encrypting.member(client),
         };
-        let result = self.back_up_if_due(client, &cluster, clock).await;
+        let result = match mounted {
+            Ok(()) => self.back_up_if_due(client, &cluster, clock).await,
+            Err(error) => Err(error),
+        };
         let pause = result.unwrap_or_else(|error| self.failed(&error));
         self.state.update(|report| report.is_running = false);
         Ok(pause)
     }
 
     /// Whether this node is responsible, a majority of its cluster answers, and no other node is taking a backup.
-    async fn may_start(&self, client: &Client) -> bool {
+    async fn may_start(&self, client: &Client, encrypting: &mut EncryptingNodes) -> bool {
         let map = client.known_map();
         if map.epoch == 0 || map.node(self.node).is_none() {
             return false;
@@ -178,13 +217,18 @@ impl Schedule {
             .map(|node| node.id)
             .min()
             .filter(|first| *first < self.node)
-            && let Ok(Some(report)) = Report::of(client, first).await
-            && report.failing_at_ms().is_none()
         {
-            return false;
+            let answer = Report::of(client, first).await;
+            encrypting.note(first, &answer);
+            if matches!(answer, Ok(Some(report)) if report.failing_at_ms().is_none()) {
+                return false;
+            }
         }
         let others = map.nodes.iter().filter(|node| node.id != self.node);
         let answers = join_all(others.map(async |node| (node.id, Report::of(client, node.id).await))).await;
+        for (node, answer) in &answers {
+            encrypting.note(*node, answer);
+        }
         let answered = answers.iter().filter(|(_, answer)| answer.is_ok()).count();
         let reports = answers
             .into_iter()
@@ -223,6 +267,7 @@ impl Schedule {
         if !cluster.shards.iter().any(|shard| shard.is_written) {
             return Ok(CHECK_INTERVAL);
         }
+        self.check_encryption(cluster, &all)?;
         self.state.update(|report| report.is_running = true);
         if let Err(error) = self.make_room(cluster, &mut all, pruning).await {
             tracing::warn!(destination = %self.destination, %error, "cannot remove old backups");
@@ -234,14 +279,20 @@ impl Schedule {
             shards: &cluster.shards,
             survey: &cluster.survey,
             is_scheduled: true,
-            spool_directory: Some(&self.spool_directory),
+            spool_directory: Some(&self.data_dir),
         };
         let manifest = create::take(client, &*self.destination, &subject, &self.options, &|_| ()).await?;
         let id = subject.id;
-        let (entries, encrypted) = (manifest.entries(), manifest.is_encrypted());
+        // The file system may have gone between the first check and the first write.
+        if let Err(error) = self.check_volume().await {
+            self.destination.remove(&id).await?;
+            return Err(error);
+        }
+        let entries = manifest.entries();
+        let encrypted = manifest.is_encrypted();
         tracing::info!(%id, entries, encrypted, destination = %self.destination, "backup finished");
         self.state
-            .update(|report| (report.last_good, report.failures) = (Some(id.clone()), Some(0)));
+            .update(|report| (report.last_good, report.failures) = (Some(id.clone()), 0));
         all.push(Listed {
             id: id.clone(),
             state: catalog::State::Complete(manifest),
@@ -254,9 +305,31 @@ impl Schedule {
         Ok(self.until_due(&id, clock))
     }
 
+    async fn check_volume(&self) -> Result<(), Error> {
+        match self.destination.directory() {
+            Some(directory) => volume::check(directory, &self.data_dir).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Fails if this node's backup would be unencrypted although others are encrypted, as when a change has not reached every node.
+    fn check_encryption(&self, cluster: &Running, all: &[Listed]) -> Result<(), Error> {
+        let evidence = match cluster.encrypting_node {
+            _ if !self.options.is_unencrypted_by_default() => return Ok(()),
+            _ if all.iter().any(Listed::is_encrypted) => format!("{} has encrypted backups", self.destination),
+            Some(node) => format!("node {node} encrypts its backups"),
+            None => return Ok(()),
+        };
+        Err(Error::Refused(format!(
+            "{evidence}, and this node's would not be encrypted; set `backup.recipients_file` on every node, or \
+             `backup.allow_unencrypted`"
+        )))
+    }
+
     /// Removes what is surplus already, since a full destination has no successful backup to prune after.
     async fn make_room(&self, cluster: &Running, all: &mut Vec<Listed>, pruning: Option<Clock>) -> Result<(), Error> {
-        let (own, directories) = (cluster.survey.directory(self.node), cluster.survey.directories());
+        let own = cluster.survey.directory(self.node);
+        let directories = cluster.survey.directories();
         // This node is taking no backup. Another may be, unseen.
         let is_leftover = |listed: &&Listed| {
             let is_of = |directory: &u64| listed.id.is_owned_by(*directory);
@@ -304,7 +377,7 @@ impl Schedule {
         tracing::error!(destination = %self.destination, %error, "scheduled backup failed");
         self.state.note(error.to_string());
         self.state
-            .update(|report| report.failures = report.failures.map(|count| count.saturating_add(1)));
+            .update(|report| report.failures = report.failures.saturating_add(1));
         RETRY_INTERVAL
     }
 
@@ -320,8 +393,8 @@ mod tests {
     use super::*;
 
     /// The responsible one of nodes 1, 2 and so on, each with its failures and the time of the last.
-    fn chosen(nodes: &[(Option<u32>, u64)]) -> u64 {
-        let report = |&(failures, at_ms): &(Option<u32>, u64)| Report {
+    fn chosen(nodes: &[(u32, u64)]) -> u64 {
+        let report = |&(failures, at_ms): &(u32, u64)| Report {
             failures,
             last_error: Some((at_ms, String::new())),
             ..Report::default()
@@ -332,15 +405,8 @@ mod tests {
 
     #[test]
     fn nodes_that_keep_failing_take_turns_after_the_others() {
-        assert_eq!(chosen(&[(Some(1), 9), (Some(0), 0)]), 1);
-        assert_eq!(chosen(&[(Some(2), 9), (Some(0), 0), (Some(0), 0)]), 2);
-        assert_eq!(chosen(&[(Some(2), 9), (Some(50), 7), (Some(3), 8)]), 2);
-    }
-
-    #[test]
-    fn an_older_release_is_counted_on_only_where_it_would_act() {
-        assert_eq!(chosen(&[(None, 9), (Some(0), 0)]), 1);
-        assert_eq!(chosen(&[(Some(2), 9), (None, 0)]), 1);
-        assert_eq!(chosen(&[(Some(2), 9), (None, 0), (Some(0), 0)]), 3);
+        assert_eq!(chosen(&[(1, 9), (0, 0)]), 1);
+        assert_eq!(chosen(&[(2, 9), (0, 0), (0, 0)]), 2);
+        assert_eq!(chosen(&[(2, 9), (50, 7), (3, 8)]), 2);
     }
 }

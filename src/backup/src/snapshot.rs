@@ -32,6 +32,8 @@ pub(crate) struct Parser {
     pub(crate) databases: Databases,
     /// The shard's catalog, once the head has come.
     pub(crate) catalog: Catalog,
+    /// The log entry that has ended the last move from the shard to another, once the head has come.
+    pub(crate) unlocked_index: u64,
     /// Which slots the shard has, once the head has come.
     pub(crate) ownership: Ownership,
     /// The slots whose entries come from other snapshots, on the other side of a split.
@@ -61,6 +63,7 @@ impl Parser {
             head: None,
             databases: Databases::default(),
             catalog: Catalog::default(),
+            unlocked_index: 0,
             ownership: Ownership::default(),
             taken: Vec::new(),
             sequence: Sequence::default(),
@@ -93,7 +96,8 @@ impl Parser {
             return Err(self.corrupt("it is truncated"));
         }
         self.buffer.extend_from_slice(bytes);
-        let (mut items, mut entries) = (Vec::new(), Vec::new());
+        let mut items = Vec::new();
+        let mut entries = Vec::new();
         while self.buffer.len() >= CHUNK_HEADER_BYTES {
             let offset = self.reader.decoder().resume().map_or(0, |resume| resume.offset);
             let len = chunk_len(&self.buffer).map_err(|fault| self.fault(fault.into(), offset))?;
@@ -106,9 +110,11 @@ impl Parser {
                 (Contents::State(heads), _) => {
                     let (state, head) = *heads;
                     self.head = Some(head);
+                    self.unlocked_index = state.moves.unlocked_index;
                     self.databases = state.rules.map(|rule| rule.database);
                     (self.ownership, self.catalog) = (state.ownership, state.catalog);
-                    let (policy, databases) = (head.configuration.policy, &self.databases);
+                    let policy = head.configuration.policy;
+                    let databases = &self.databases;
                     let evicts = databases.iter().any(|database| database.retention.evicts(policy));
                     self.recency = evicts.then(|| Recency::new(Scale::of(policy)));
                 }
@@ -167,10 +173,8 @@ impl Parser {
 
     /// Keeps the bytes of an entry, if they are of a long string or element. Returns whether more of that follow.
     fn absorb(&mut self, entry: &SnapshotEntry<'_>, lead_ms: i64) -> Result<bool, Error> {
-        let (string, directory) = (
-            entry.part.filter(|part| part.kind == STRING),
-            self.spool_directory.as_deref(),
-        );
+        let string = entry.part.filter(|part| part.kind == STRING);
+        let directory = self.spool_directory.as_deref();
         let begins_string = string.is_some_and(|part| part.is_first);
         match &mut self.unfinished {
             None if begins_string => self
@@ -257,7 +261,8 @@ impl Parser {
 
 /// The elements of a marked hash with their times on the wall clock, which shard time is `lead_ms` ahead of.
 fn on_wall_clock(run: &[u8], lead_ms: i64) -> Vec<u8> {
-    let (mut shifted, shift) = (Vec::new(), |at_ms: u64| wall_time(at_ms, lead_ms));
+    let mut shifted = Vec::new();
+    let shift = |at_ms: u64| wall_time(at_ms, lead_ms);
     for (name, value) in element::each(run) {
         let (name, value) = match Indexed::decode(name, value) {
             Some(Indexed::ByTime(at_ms, field)) => Indexed::ByTime(shift(at_ms), field).encode(),

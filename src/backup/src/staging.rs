@@ -119,7 +119,8 @@ fn time(unix_ms: u64) -> SystemTime {
 
 /// The start of `key`, and the first suffix that puts it into the same slot.
 fn staging_key(key: &[u8]) -> Vec<u8> {
-    let (slot, start) = (slot_of(key), &key[..key.len().min(PREFIX_BYTES)]);
+    let slot = slot_of(key);
+    let start = &key[..key.len().min(PREFIX_BYTES)];
     // Keys with one tag may differ only beyond their start.
     let mut name = [start, format!(":staging:{:08x}:", crc32c::crc32c(key)).as_bytes()].concat();
     let len = name.len();

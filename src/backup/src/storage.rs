@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use generation_health::BackupId;
 
 use crate::destination::common::{recency_file, too_long};
 use crate::destination::{Batches, Chunks, Destination, Items, MAX_RECENCY_LEN, Upload, shard_file};
 use crate::encryption::{self, Ciphertext, Digest, Hasher, Identities, Recipients};
-use crate::{BackupId, Error, Manifest};
+use crate::{Error, Manifest};
 
 /// A backup that is being written. Its methods are those of [`Upload`].
 pub(crate) struct Writer {
@@ -69,7 +70,7 @@ impl Writer {
 impl Encryption {
     async fn write(&mut self, upload: &mut dyn Upload, number: u16, plain: Chunks<'_>) -> Result<(), Error> {
         let mut hasher = Hasher::new();
-        let encrypted = encryption::encrypt(plain, &self.recipients)?.inspect_ok(|chunk| hasher.add(chunk));
+        let encrypted = encryption::encrypt(plain, &self.recipients).inspect_ok(|chunk| hasher.add(chunk));
         upload.write_file(number, encrypted.boxed()).await?;
         self.files.insert(number, hasher.finish());
         Ok(())
@@ -95,7 +96,8 @@ impl Reader {
         mut manifest: Manifest,
         identities: Option<&Identities>,
     ) -> Result<(Self, Manifest), Error> {
-        let (id, mut decryption) = (manifest.id.clone(), None);
+        let id = manifest.id.clone();
+        let mut decryption = None;
         if manifest.is_encrypted() {
             let identities = identities.cloned().ok_or_else(|| {
                 Error::Usage(format!(
@@ -142,7 +144,8 @@ impl Reader {
         let Some(decryption) = &self.decryption else {
             return self.destination.recency(&self.id, shard).await;
         };
-        let (mut plain, mut levels) = (self.decrypt(decryption, recency_file(shard)).await?, Vec::new());
+        let mut plain = self.decrypt(decryption, recency_file(shard)).await?;
+        let mut levels = Vec::new();
         while let Some(piece) = plain.try_next().await? {
             levels.extend_from_slice(&piece);
             if levels.len() > MAX_RECENCY_LEN {

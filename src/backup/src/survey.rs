@@ -19,8 +19,8 @@ const MAX_LAG: u64 = 100;
 /// The answers of the nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Survey {
-    /// The nodes that answered, each with the id of its data directory unless its release does not report one.
-    nodes: BTreeMap<u64, Option<u64>>,
+    /// The nodes that answered, each with the id of its data directory.
+    nodes: BTreeMap<u64, u64>,
     /// The node and shard of each replica that has failed, lags, or has no room for a snapshot.
     unfit: BTreeSet<(u64, u16)>,
 }
@@ -30,7 +30,8 @@ impl Survey {
     pub(crate) async fn take(client: &Client) -> Self {
         let map = client.known_map();
         let mut answers: FuturesUnordered<_> = map.nodes.iter().map(|node| client.stats_of(node.id)).collect();
-        let (mut survey, mut deadline) = (Self::default(), Instant::now() + REQUEST_TIMEOUT);
+        let mut survey = Self::default();
+        let mut deadline = Instant::now() + REQUEST_TIMEOUT;
         while let Ok(Some(answer)) = timeout_at(deadline, answers.next()).await {
             if let Ok(answer) = answer {
                 survey.add(answer.node, &answer.stats.into_iter().collect());
@@ -44,12 +45,12 @@ impl Survey {
 
     /// The id of a node's data directory.
     pub(crate) fn directory(&self, node: u64) -> Option<u64> {
-        *self.nodes.get(&node)?
+        self.nodes.get(&node).copied()
     }
 
     /// The ids of all data directories that were reported.
     pub(crate) fn directories(&self) -> BTreeSet<u64> {
-        self.nodes.values().flatten().copied().collect()
+        self.nodes.values().copied().collect()
     }
 
     /// Whether a node answered, and nothing speaks against its replica of a shard.
@@ -59,7 +60,7 @@ impl Survey {
 
     pub(crate) fn add(&mut self, node: u64, counters: &BTreeMap<String, u64>) {
         let get = |name: &str| counters.get(name).copied();
-        self.nodes.insert(node, get("node.directory_id"));
+        self.nodes.extend(get("node.directory_id").map(|id| (node, id)));
         let has_failed = get("node.journal_failed") == Some(1);
         let room_bytes = get("node.disk_available_bytes").unwrap_or(u64::MAX);
         let unfit = counters.iter().filter_map(|(name, &value)| {

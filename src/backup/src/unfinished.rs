@@ -46,7 +46,8 @@ impl Unfinished {
         };
         let (name, after) = rest.split_at(NAME_START_LEN.min(name_len).min(rest.len()));
         let lengths = &first[..first.len() - rest.len()];
-        let (mut unfinished, mut start) = (Self::string(directory)?, name.to_vec());
+        let mut unfinished = Self::string(directory)?;
+        let mut start = name.to_vec();
         unfinished.element_len = Some(lengths.len() + name_len + value_len);
         match lead_ms.zip(Indexed::decode(name, &[0; TIME_LEN])) {
             Some((lead_ms, Indexed::ByTime(at_ms, field))) => {
@@ -101,7 +102,8 @@ mod tests {
         let field = &[7; 100][..];
         for index in [Indexed::ByTime, Indexed::ByField] {
             let [stored, wanted] = [5_000, 4_000].map(|at_ms| {
-                let ((name, value), mut run) = (index(at_ms, field).encode(), Vec::new());
+                let (name, value) = index(at_ms, field).encode();
+                let mut run = Vec::new();
                 element::put(&mut run, (&name, &value));
                 run
             });

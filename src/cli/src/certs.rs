@@ -1,7 +1,7 @@
 //! `generation certs`: a certificate authority, certificates and gossip keys in files.
 //!
 //! Private keys and gossip keys are written with mode 0600, through a temporary file in the same directory, so that no moment shows a key to
-//! others or half a file to a reader. Nothing that exists is replaced without `--force`.
+//! others or half a file to a reader. Git ignores them. Nothing that exists is replaced without `--force`.
 
 mod renew;
 
@@ -13,6 +13,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use clap::Subcommand;
+use data_encoding::HEXLOWER;
+use generation_backup::gitignore;
 use generation_host::gossip_keys::{KEY_BYTES, KeyRing};
 use generation_host::tls::identity::Role;
 use generation_host::tls::issue::{Authority, IssueError};
@@ -131,7 +133,8 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
             sign(signing, Role::Admin(name.clone()), &[], &format!("admin-{name}"))?
         }
     };
-    let (certificate, key) = (written.certificate.display(), written.key.display());
+    let certificate = written.certificate.display();
+    let key = written.key.display();
     let text = if globals.json {
         serde_json::json!({ "identity": identity, "certificate": written.certificate, "key": written.key }).to_string()
     } else {
@@ -152,12 +155,8 @@ fn draw_gossip_key(id: u16, text: &mut String) -> Result<(), Failure> {
     if !text.ends_with('\n') {
         text.push('\n');
     }
-    let _ = write!(text, "{id}: ");
-    for byte in key {
-        // Writing to a string cannot fail.
-        let _ = write!(text, "{byte:02x}");
-    }
-    text.push('\n');
+    // Writing to a string cannot fail.
+    let _ = writeln!(text, "{id}: {}", HEXLOWER.encode(&key));
     Ok(())
 }
 
@@ -174,7 +173,7 @@ pub fn ensure_gossip_keys(path: &Path) -> Result<(), Failure> {
 /// Draws a gossip key, into a new file or behind the keys of one.
 fn gossip_key(add: bool, output: &Output, globals: &Globals) -> Result<Exit, Failure> {
     let path = output.out.join("gossip.keys");
-    fs::create_dir_all(&output.out).map_err(|error| Failure::usage(format!("{}: {error}", output.out.display())))?;
+    prepare_secret(&path)?;
     let (mut text, ids) = if add {
         let ring = KeyRing::load(&path).map_err(|error| Failure::usage(error.to_string()))?;
         let text = fs::read_to_string(&path).map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
@@ -250,7 +249,7 @@ fn write_pair(output: &Output, stem: &str, certificate_pem: &str, key_pem: &str)
         certificate: output.out.join(format!("{stem}.pem")),
         key: output.out.join(format!("{stem}.key")),
     };
-    fs::create_dir_all(&output.out).map_err(|error| Failure::usage(format!("{}: {error}", output.out.display())))?;
+    prepare_secret(&pair.key)?;
     if !output.force {
         // Both are looked at before either is written: half a pair would be worse than none.
         for path in [&pair.certificate, &pair.key] {
@@ -262,6 +261,14 @@ fn write_pair(output: &Output, stem: &str, certificate_pem: &str, key_pem: &str)
     write_file(&pair.key, key_pem.as_bytes(), 0o600, output.force)?;
     write_file(&pair.certificate, certificate_pem.as_bytes(), 0o644, output.force)?;
     Ok(pair)
+}
+
+/// Creates the directory of a secret's file if it is missing, and makes Git ignore the file. Other users may read certificates beside it.
+fn prepare_secret(path: &Path) -> Result<(), Failure> {
+    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+    gitignore::create_directory(directory.unwrap_or(Path::new(".")), 0o755)
+        .and_then(|_| gitignore::add_file(path))
+        .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
 }
 
 fn exists(path: &Path) -> Failure {
@@ -300,15 +307,17 @@ pub(crate) fn write_file(path: &Path, bytes: &[u8], mode: u32, replace: bool) ->
 }
 
 /// Replaces a file atomically. It keeps its owner and mode, so that a running node can still read it; a new one gets `mode`.
+/// If that is a secret's, other users lose any access that they had.
 pub(crate) fn replace_file(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
     let path = &fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let old = fs::metadata(path).ok();
-    write_file(
-        path,
-        text.as_bytes(),
-        old.as_ref().map_or(mode, |old| old.mode() & 0o777),
-        true,
-    )?;
+    let mut kept = 0o777;
+    if mode == 0o600 {
+        prepare_secret(path)?;
+        kept = 0o750;
+    }
+    let mode = old.as_ref().map_or(mode, |old| old.mode() & kept);
+    write_file(path, text.as_bytes(), mode, true)?;
     if let Some(old) = old {
         // Only root may give a file away, and only for root can the owner have changed.
         let _ = std::os::unix::fs::chown(path, Some(old.uid()), Some(old.gid()));

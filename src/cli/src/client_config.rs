@@ -74,7 +74,8 @@ mod tests {
     #[test]
     fn it_is_looked_for_in_the_documented_order() {
         let root = tempfile::tempdir().unwrap();
-        let (current, home) = (root.path().join("current"), root.path().join("home"));
+        let current = root.path().join("current");
+        let home = root.path().join("home");
         let look = |named: Option<&str>, variable: Option<&str>| {
             locate(
                 named.map(Path::new),

@@ -4,14 +4,16 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use generation_backup::databases::{self, ChangeError, Listed, Report};
+use generation_backup::databases::{self, ChangeError};
 use generation_client::{Client, Error, Rejected};
 use generation_engine::databases::{KeyPatterns, KeyRole, LeaseUse, Retention, Setting, WorkerKeys};
+use generation_health::databases::{Listed, Report};
 use generation_health::following::Following;
 use generation_proto::cluster::Verb;
 use generation_proto::keyspace::DATABASES;
 
 use crate::connection::{Connection, administrative, block_on, positive_duration};
+use crate::eviction::Consent;
 use crate::{Exit, Failure, Globals, serve, shell};
 
 /// Options of `generation database`.
@@ -69,8 +71,8 @@ struct Set {
     /// through that node.
     #[arg(long, group = "settings", value_name = "linearizable|session", value_parser = setting("reads"))]
     reads: Option<Setting>,
-    /// Whether a leader answers its reads on a lease, which saves a round trip and trusts the rate of clocks. `default` is on if it
-    /// evicts, and off in a cluster that an earlier release created. `cluster.lease_reads` overrides this.
+    /// Whether a leader answers its reads on a lease, which saves a round trip and trusts the rate of clocks. `default` is off in a
+    /// store, and on in a cache. `cluster.lease_reads` overrides this.
     #[arg(long, group = "settings", value_name = "on|off|default", value_parser = setting("lease"))]
     lease: Option<Setting>,
     /// The keys with which the workers of its queues keep their books, and which may therefore exceed a full quota. Commas separate the
@@ -83,6 +85,8 @@ struct Set {
     /// Give up an import that follows a server: keys expire and are evicted again, and the import cannot be resumed.
     #[arg(long, group = "settings", conflicts_with_all = ["unsharded", "sharded", "policy", "quota", "reads", "lease", "worker_keys", "result_keys"])]
     unfollow: bool,
+    #[command(flatten)]
+    consent: Consent,
     /// How long to wait for the nodes to apply the change.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = positive_duration)]
     wait: Duration,
@@ -162,6 +166,7 @@ impl Set {
             .into_iter()
             .flatten()
             .collect();
+        self.consent.check_database(client, self.number, &settings).await?;
         let config = self.connection.config_option()?;
         let changing = async {
             let listed = databases::change(client, self.number, &settings, self.wait).await?;
@@ -201,7 +206,8 @@ impl Set {
 
     /// Shell commands that empty the database, make this whole change, and put the keys back. `config` selects the cluster.
     fn commands_to_move_keys(&self, config: &str) -> String {
-        let (number, placement) = (self.number, Setting::Unsharded(self.unsharded).text().1);
+        let number = self.number;
+        let placement = Setting::Unsharded(self.unsharded).text().1;
         let settings = [self.policy, self.quota, self.reads, self.lease]
             .into_iter()
             .flatten()
@@ -238,7 +244,9 @@ pub(crate) fn unchanged(error: ChangeError) -> Failure {
 }
 
 fn print(client: &Client, rows: &[(u8, Listed)], report: &Report, globals: &Globals) -> Result<Exit, Failure> {
-    let (map, mut text, mut footnotes) = (client.known_map(), String::new(), Footnotes::default());
+    let map = client.known_map();
+    let mut text = String::new();
+    let mut footnotes = Footnotes::default();
     let titles = [
         "database",
         "placement",
@@ -256,7 +264,8 @@ fn print(client: &Client, rows: &[(u8, Listed)], report: &Report, globals: &Glob
     let mut lines = vec![titles.map(str::to_owned)];
     for (number, listed) in rows {
         let shard = listed.shard(&map);
-        let (mut json, keys) = (listed.json(*number, &map), report.worker_keys(*number));
+        let mut json = listed.json(*number, &map);
+        let keys = report.worker_keys(*number);
         let is_for_queues = listed.settings.retention == Retention::NoEvict || keys != WorkerKeys::default();
         for role in KeyRole::ALL {
             json[role.name()] = keys.get(role).iter().collect();
@@ -320,7 +329,8 @@ impl Footnotes {
     fn text(&self) -> String {
         let mut text = String::from(if self.0.is_empty() { "" } else { "\n" });
         for ((role, patterns), numbers) in &self.0 {
-            let (name, plural) = (role.name().replace('_', " "), if numbers.len() > 1 { "s" } else { "" });
+            let name = role.name().replace('_', " ");
+            let plural = if numbers.len() > 1 { "s" } else { "" };
             let _ = writeln!(text, "{name} of database{plural} {}: {patterns}", numbers.join(", "));
         }
         text

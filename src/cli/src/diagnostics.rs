@@ -129,7 +129,8 @@ fn slow(all: &Diagnostics) -> Table {
 fn hot(all: &Diagnostics) -> Table {
     let rate = |per_ks| format!("{:.1}", per_second(per_ks));
     let rows = all.hot.iter().map(|(hot, detail)| {
-        let (reads, writes) = (rate(hot.reads_per_ks), rate(hot.writes_per_ks));
+        let reads = rate(hot.reads_per_ks);
+        let writes = rate(hot.writes_per_ks);
         vec![
             reads,
             writes,

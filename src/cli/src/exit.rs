@@ -143,13 +143,14 @@ impl Failure {
 
     /// Writes it to standard error: a line for people, or `{"error":{"code","message","state"}}`.
     pub fn report(&self, json: bool) {
+        let message = crate::secrets::hide_given(&self.message);
         let text = if json {
             let error = serde_json::json!({
-                "error": { "code": self.code, "message": self.message, "state": self.state.name() }
+                "error": { "code": self.code, "message": message, "state": self.state.name() }
             });
             error.to_string()
         } else {
-            format!("generation: {}", self.message)
+            format!("generation: {message}")
         };
         // Standard error may be closed; then there is nobody to tell.
         let _ = writeln!(std::io::stderr(), "{text}");

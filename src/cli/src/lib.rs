@@ -15,6 +15,7 @@ pub mod connection;
 pub mod database;
 pub mod dev;
 pub mod diagnostics;
+mod eviction;
 pub mod exit;
 mod first_process;
 pub mod kv;
@@ -22,6 +23,7 @@ mod libraries;
 pub mod lock;
 pub mod man;
 pub mod repair;
+mod secrets;
 pub mod serve;
 pub mod setup;
 mod shell;
@@ -105,7 +107,7 @@ pub fn main(commit: &str, serve: fn(&serve::Args, &Globals) -> Result<Exit, Fail
     let version = format!(
         "{} (commit {commit}, format {})",
         env!("CARGO_PKG_VERSION"),
-        generation_engine::format::NEWEST
+        generation_proto::format::NEWEST
     );
     let mut command = Cli::command().version(&*version.leak());
     let matches = command.try_get_matches_from_mut(std::env::args_os());
@@ -114,9 +116,10 @@ pub fn main(commit: &str, serve: fn(&serve::Args, &Globals) -> Result<Exit, Fail
     let cli = match parsed {
         Ok(cli) => cli,
         Err(error) => {
-            if error.use_stderr() && std::env::args_os().any(|argument| argument == "--json") {
-                let text = error.to_string();
-                Failure::usage(text.trim_start_matches("error: ").trim_end()).report(true);
+            let text = error.to_string();
+            let json = std::env::args_os().any(|argument| argument == "--json");
+            if error.use_stderr() && (json || secrets::hide_given(&text) != text) {
+                Failure::usage(text.trim_start_matches("error: ").trim_end()).report(json);
                 return Exit::Usage.into();
             }
             // `--help` and `--version` come this way too and are no failures. The pipe may be closed; nobody is left to tell.

@@ -4,16 +4,13 @@ use std::time::Duration;
 
 use generation_backup::{Error, malformed, persist};
 use generation_client::{Client, Rejected};
-use generation_redis::libraries::{Answer, Change, Libraries, Policy, Request, SLOT};
+use generation_commands::libraries::{Answer, Change, Libraries, Policy, Request, SLOT};
 
-/// Reads the cluster's libraries. One that is not upgraded yet has none, and a client without a key to read or write
-/// sees none.
+/// Reads the cluster's libraries. A client without a key to read or write sees none.
 pub(crate) async fn read(client: &Client, timeout: Duration) -> Result<Libraries, Error> {
     let program = Request::Read(None).program();
     let ask = async || match client.ask_procedure((0, SLOT), &program).await {
-        Err(generation_client::Error::Rejected(Rejected::InvalidArgument(_) | Rejected::PermissionDenied(_))) => {
-            Ok(None)
-        }
+        Err(generation_client::Error::Rejected(Rejected::PermissionDenied(_))) => Ok(None),
         other => other.map(Some),
     };
     match persist(timeout, ask).await?.map(|body| Answer::decode(&body)) {

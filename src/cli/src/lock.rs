@@ -1,27 +1,32 @@
 //! `generation lock`: runs a command while holding a lock.
 //!
-//! The command must not outlive the lock. Without a renewal it gets SIGTERM early enough for SIGKILL to precede the lock's expiry, and the
-//! kernel kills it if this process dies. Both signals also go to its descendants. Unless standard input is a terminal, it gets a process
-//! group of its own.
+//! The command must not outlive the lock. Without a renewal it gets SIGTERM early enough for SIGKILL to precede the lock's expiry. Both
+//! signals also go to its descendants. They come from a second process, the guard, which also acts if this one is killed or suspended.
+//! Unless standard input is a terminal, the command gets a process group of its own.
 
 mod descendants;
+mod guard;
 
 use std::ffi::OsString;
-use std::io::{self, IsTerminal as _};
+use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
-use std::process::{Child, Command, ExitCode, ExitStatus};
+use std::process::{Command, ExitCode, ExitStatus};
 use std::time::Duration;
 
-use futures_util::{Stream, StreamExt as _, stream};
+use futures_util::StreamExt as _;
 use generation_client::{Lock, LockGuard, LockLost};
 use generation_proto::keyspace::DATABASES;
 use rustix::process::{Pid, Signal};
 use tokio::signal::unix::{self, SignalKind};
 use tokio::time::{Instant, sleep_until};
 
+use self::guard::{Guard, SIGNALLED};
 use super::connection::{Connection, block_on, positive_duration};
 use super::{Exit, Failure, Globals, State};
+
+/// A wait in which the runtime delivers the signals that the process has already received.
+const SIGNAL_DELIVERY: Duration = Duration::from_millis(1);
 
 /// Options of `generation lock`.
 #[derive(Debug, clap::Args)]
@@ -52,6 +57,9 @@ pub struct Args {
     /// The database of the lock's key, from 0 to 15.
     #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = clap::value_parser!(u8).range(..=i64::from(DATABASES - 1)))]
     database: u8,
+    /// Be the guard of the command, with this time between SIGTERM and SIGKILL.
+    #[arg(long, hide = true, value_name = "DURATION", value_parser = positive_duration)]
+    guard: Option<Duration>,
     /// Become the command, and die with this parent process.
     #[arg(long, hide = true, value_name = "PID")]
     child_of: Option<i32>,
@@ -76,6 +84,10 @@ pub fn run(args: &Args, globals: &Globals) -> Result<ExitCode, Failure> {
         return Ok(become_command(parent, &args.command, globals));
     }
     block_on(async {
+        if let Some(grace) = args.guard {
+            let code = guard::run(&args.command, grace, globals.json).await;
+            return Ok(exit_code(Some(code.map_err(|error| cannot_run(&error))?)));
+        }
         let client = args.connection.in_database(args.database).connect_for_data().await?;
         let owner = args.owner.clone().unwrap_or_else(|| {
             format!(
@@ -120,7 +132,7 @@ async fn hold(args: &Args, lock: &Lock, globals: &Globals) -> Result<ExitCode, F
     let status = match ended {
         Ok(Ok(status)) => status,
         Ok(Err(reason)) => return Err(lost(format!("{reason}; the command was stopped"))),
-        Err(error) => return Err(Failure::new(Exit::Rejected, format!("cannot run the command: {error}"))),
+        Err(error) => return Err(cannot_run(&error)),
     };
     if !was_held || released == Ok(false) {
         return Err(lost(format!("the lock was lost before the command ended ({status})")));
@@ -134,127 +146,66 @@ async fn hold(args: &Args, lock: &Lock, globals: &Globals) -> Result<ExitCode, F
         .report(globals.json);
     }
     // As a shell reports it.
-    let code = status.code().or(status.signal().map(|signal| 128 + signal));
-    Ok(ExitCode::from(
-        code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1),
-    ))
+    let signalled = status.signal().map(|signal| SIGNALLED + signal);
+    Ok(exit_code(status.code().or(signalled)))
 }
 
 /// Runs the command to its end, passes signals on to it, and stops it if the lock is lost.
-async fn supervise(args: &Args, guard: &LockGuard, globals: &Globals) -> io::Result<Result<ExitStatus, LockLost>> {
+async fn supervise(args: &Args, lock: &LockGuard, globals: &Globals) -> io::Result<Result<ExitStatus, LockLost>> {
     let mut exited = unix::signal(SignalKind::child())?;
-    let mut signals = forwarded_signals()?;
-    let mut job = Job::start(args, guard.token(), globals)?;
-    let (mut lost, mut kill_at, grace) = (None, None, args.grace());
+    let mut signals = guard::forwarded_signals()?;
+    let grace = args.grace();
+    let option = format!("--guard={}ms", grace.as_millis().max(1));
+    let mut command = guard::this_program(&option, &args.command, globals.json);
+    command.env("GENERATION_LOCK_NAME", &args.name);
+    command.env("GENERATION_LOCK_TOKEN", lock.token().to_string());
+    let mut guard = Guard::start(command)?;
+    let mut lost = None;
+    let mut is_interrupted = false;
     let mut valid_until = Instant::now();
     loop {
-        if let Some(status) = job.child.try_wait()? {
-            if lost.is_some() {
-                job.stop_remains();
+        if let Some(status) = guard.try_wait()? {
+            // A terminal signals the command directly, so it can end before the guard has heard of that signal.
+            let late_signal = tokio::time::timeout(SIGNAL_DELIVERY, signals.next()).await;
+            if is_interrupted || matches!(late_signal, Ok(Some(_))) {
+                guard::end_descendants(grace).await;
             }
             return Ok(lost.map_or(Ok(status), Err));
         }
-        valid_until = guard.valid_until().map_or(valid_until, Instant::from_std);
+        if let Some(until) = lock.valid_until().filter(|until| *until > valid_until.into_std()) {
+            valid_until = until.into();
+            guard.set_deadline(valid_until);
+        }
         let term_at = valid_until.checked_sub(grace).unwrap_or(valid_until);
         let reason = tokio::select! {
             _ = exited.recv() => continue,
             Some(signal) = signals.next() => {
-                // A terminal sends these two to the whole group itself.
-                if job.has_group || ![Signal::INT, Signal::QUIT].contains(&signal) {
-                    job.signal(signal);
-                }
+                is_interrupted = true;
+                guard.forward(signal);
                 continue;
             }
-            () = sleep_until(kill_at.unwrap_or(valid_until)), if kill_at.is_some() => {
-                job.stop(Signal::KILL);
-                kill_at = None;
-                continue;
-            }
-            reason = guard.lost(), if lost.is_none() => reason,
-            () = sleep_until(term_at), if lost.is_none() => {
-                if guard.valid_until().is_some_and(|until| until > valid_until.into_std()) {
+            reason = lock.lost(), if lost.is_none() => reason,
+            // The guard learns of a renewal long before its deadline.
+            () = sleep_until(term_at.min(Instant::now() + args.ttl / 10)), if lost.is_none() => {
+                if Instant::now() < term_at || lock.valid_until().is_some_and(|until| until > valid_until.into_std()) {
                     continue;
                 }
                 LockLost::NotRenewed { cause: None }
             }
         };
-        (lost, kill_at) = (Some(reason), Some(valid_until.min(Instant::now() + grace)));
-        job.stop(Signal::TERM);
+        lost = Some(reason);
+        guard.set_deadline(valid_until);
+        guard.stop();
     }
 }
 
-/// The signals that are meant for the command. One that is ignored, as under `nohup`, stays ignored in both processes.
-fn forwarded_signals() -> io::Result<impl Stream<Item = Signal> + Unpin> {
-    let status = std::fs::read_to_string("/proc/self/status")?;
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let ignored = mask
-        .and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
-        .unwrap_or(0);
-    let mut streams = Vec::new();
-    for signal in [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM] {
-        if ignored & (1 << (signal.as_raw() - 1)) == 0 {
-            let mut received = unix::signal(SignalKind::from_raw(signal.as_raw()))?;
-            streams.push(stream::poll_fn(move |cx| received.poll_recv(cx)).map(move |()| signal));
-        }
-    }
-    Ok(stream::select_all(streams))
+/// An exit code as this process can have it.
+fn exit_code(code: Option<i32>) -> ExitCode {
+    ExitCode::from(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1))
 }
 
-/// The running command.
-struct Job {
-    child: Child,
-    /// Whether it leads a process group of its own.
-    has_group: bool,
-}
-
-impl Job {
-    /// Starts this program again, which asks for the parent-death signal and then becomes the command.
-    fn start(args: &Args, token: u64, globals: &Globals) -> io::Result<Self> {
-        // Only the foreground group may read from a terminal.
-        let has_group = !io::stdin().is_terminal();
-        let mut command = Command::new("/proc/self/exe");
-        command
-            .args(["lock", "-", "--child-of", &std::process::id().to_string()])
-            .args(globals.json.then_some("--json"))
-            .arg("--")
-            .args(&args.command)
-            .env("GENERATION_LOCK_NAME", &args.name)
-            .env("GENERATION_LOCK_TOKEN", token.to_string());
-        if has_group {
-            command.process_group(0);
-        }
-        Ok(Self {
-            child: command.spawn()?,
-            has_group,
-        })
-    }
-
-    /// Signals the command and all its descendants.
-    fn stop(&self, signal: Signal) {
-        descendants::adopt_orphans();
-        self.signal(signal);
-        // The command and its group have it already, and a second SIGTERM can mean "skip the clean-up".
-        let pid = Pid::from_child(&self.child);
-        descendants::signal(signal, |process| process.pid != pid && process.group != Some(pid));
-    }
-
-    /// Kills what the command has left behind.
-    fn stop_remains(&self) {
-        if self.has_group {
-            self.signal(Signal::KILL);
-        }
-        descendants::signal(Signal::KILL, |_| true);
-    }
-
-    fn signal(&self, signal: Signal) {
-        let pid = Pid::from_child(&self.child);
-        // It may have ended.
-        let _ = if self.has_group {
-            rustix::process::kill_process_group(pid, signal)
-        } else {
-            rustix::process::kill_process(pid, signal)
-        };
-    }
+fn cannot_run(error: &io::Error) -> Failure {
+    Failure::new(Exit::Rejected, format!("cannot run the command: {error}"))
 }
 
 /// Replaces this process by the command. It returns only on failure, with a shell's exit code for it.

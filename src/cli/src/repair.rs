@@ -71,7 +71,8 @@ fn core_of(data: &Path, file: &Path) -> Result<String, Failure> {
         let real = fs::canonicalize(path);
         real.map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
     };
-    let (data_path, file_path) = (real(data)?, real(file)?);
+    let data_path = real(data)?;
+    let file_path = real(file)?;
     let inner = file_path.strip_prefix(&data_path).ok();
     let core = inner
         .and_then(|inner| inner.components().next())

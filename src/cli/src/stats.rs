@@ -35,7 +35,8 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         client.close().await;
         Ok(answers)
     })?;
-    let (mut text, mut silence) = (String::new(), None);
+    let mut text = String::new();
+    let mut silence = None;
     for (node, answer) in answers {
         match answer {
             Ok(answer) if globals.json => {

@@ -32,6 +32,9 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         if let Some(relay) = client.detours().over_tcp.values().next().filter(|_| !globals.json) {
             eprintln!("note: UDP does not get through, so the nodes are reached over TCP through {relay}");
         }
+        if let Some(advice) = crate::access::guard::revoked_nodes(&client).filter(|_| !globals.json) {
+            eprintln!("warning: {advice}");
+        }
         client.close().await;
         Ok(status)
     })?;

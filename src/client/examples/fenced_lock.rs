@@ -26,7 +26,8 @@ impl Storage {
 }
 
 pub(crate) async fn run(client: &Client) -> Result<(), Error> {
-    let (lock, mut storage) = (client.lock("example:locks/report"), Storage::default());
+    let lock = client.lock("example:locks/report");
+    let mut storage = Storage::default();
 
     let first = lock.acquire().await?;
     assert!(storage.write(first.token(), "the first holder's draft"));

@@ -20,7 +20,8 @@ const JOBS: &str = "every job is delivered until one of these three workers has 
 
 /// Works until no job is left. Returns how many it has done.
 async fn work(client: &Client, words: &Queue<Utf8>) -> Result<u64, QueueError> {
-    let (mut worker, mut done) = (words.worker(), 0);
+    let mut worker = words.worker();
+    let mut done = 0;
     loop {
         // Giving up on `recv` loses no job.
         match timeout(Duration::from_millis(500), worker.recv()).await {

@@ -78,17 +78,39 @@
 //!
 //! # Features
 //!
-//! The default feature `tokio` provides [`Client`], on tokio and quinn. With `default-features = false` only the sans-IO module `core` remains,
-//! for the simulator and for other runtimes. `tokio-aws-lc-rs` replaces `tokio` in a program that uses rustls with aws-lc-rs instead of
-//! ring. `json` adds the codec `cache::Json`, and `zstd` the codec `cache::Zstd`.
+//! The default feature `tokio` provides [`Client`], on tokio and quinn. `tokio-aws-lc-rs` replaces it in a program that uses rustls with
+//! aws-lc-rs instead of ring. With neither, only the types that need no runtime remain, such as [`Error`] and [`Transaction`]. `json` adds
+//! the codec `cache::Json`, and `zstd` the codec `cache::Zstd`. `internal` is for Generation's own crates: what it adds may change in any
+//! release.
 
 #![forbid(unsafe_code)]
 
-// For the simulator and for other runtimes. What programs need of it is re-exported below.
+// The simulator drives the core directly. What programs need of it is re-exported below.
+#[cfg(feature = "internal")]
 #[doc(hidden)]
 pub mod core;
+#[cfg(not(feature = "internal"))]
+#[allow(
+    dead_code,
+    unused_imports,
+    unreachable_pub,
+    reason = "the feature `internal` exports all of it"
+)]
+mod core;
 #[cfg(feature = "_front")]
 mod front;
+#[cfg(feature = "internal")]
+#[doc(hidden)]
+pub mod secret;
+#[cfg(all(feature = "_front", not(feature = "internal")))]
+#[allow(dead_code, unreachable_pub, reason = "the feature `internal` exports all of it")]
+mod secret;
+
+// The codecs are part of a front.
+#[cfg(all(feature = "zstd", not(feature = "_front")))]
+use zstd as _;
+#[cfg(all(feature = "json", not(feature = "_front")))]
+use {serde as _, serde_json as _};
 
 pub use self::core::breaker::BreakerState;
 pub use self::core::collection::{Collection, CollectionItem, ListedCollection};
@@ -103,13 +125,15 @@ pub use self::core::retryable::Retryable;
 pub use self::core::session::{ParseTokenError, SessionToken};
 pub use self::core::transaction::{Condition, Op, OpResult, Transaction, TransactionReply};
 pub use self::core::watch::WatchToken;
+#[cfg(all(feature = "_front", feature = "internal"))]
+pub use self::front::crypto_provider;
 #[cfg(feature = "_front")]
 pub use self::front::{
     Change, ChangeKind, Client, ClientBuilder, ClientConfig, ConfigError, Credential, Cursor, Delete, DeletePrefix,
     DeletePrefixError, Election, Get, Holder, Incr, Item, Listing, LoadCollection, Lock, LockGuard, LockLost,
     MultiDelete, MultiGet, MultiPut, Observer, ParseCursorError, Put, PutItem, ReadCollection, Refused, Resolve,
     Resolving, Scan, ScanPage, ScanStream, Touch, Transact, Transport, Update, Watch, WatchEvent, WatchStream,
-    crypto_provider, probed_udp_payload,
+    probed_udp_payload,
 };
 #[cfg(feature = "_front")]
 pub use self::front::{blocking, cache, cache::Cache, command, queue, queue::Queue};

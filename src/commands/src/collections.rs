@@ -129,10 +129,6 @@ pub trait Keyspace {
     /// The bytes of a range in a key's string, as far as it has them.
     fn read(&self, key: usize, range: Range<usize>) -> Cow<'_, [u8]>;
 
-    /// Whether writes follow format 8: they copy only the pages that they change, a sorted set holds a long member
-    /// once, and fields may expire.
-    fn has_page_edits(&self) -> bool;
-
     /// What a key counts against its shard's budget, and whether it is stored in one piece.
     fn footprint(&self, key: usize) -> (u64, bool);
 
@@ -247,8 +243,6 @@ enum Shape {
 pub struct Setting {
     /// The selected database.
     pub database: u8,
-    /// The cluster's format. Only a write may rely on it.
-    pub format: u8,
     /// The wall clock, in milliseconds since the Unix epoch.
     pub unix_ms: u64,
     /// The longest key and value.
@@ -553,7 +547,8 @@ impl<'a> Call<'a> {
         let at = 1 + usize::from(has_timeout);
         let keys = at_least(1, self.args.at(at), "ERR numkeys should be greater than 0")? as usize;
         let end = self.end((at + 1).saturating_add(keys), ends)?;
-        let (mut count, mut rest) = (None, self.args.from(at + keys + 2));
+        let mut count = None;
+        let mut rest = self.args.from(at + keys + 2);
         while let Some(option) = rest.next() {
             let value = rest
                 .next()
@@ -652,10 +647,6 @@ impl Keyspace for NoKeys {
 
     fn read(&self, _: usize, _: Range<usize>) -> Cow<'_, [u8]> {
         Cow::default()
-    }
-
-    fn has_page_edits(&self) -> bool {
-        false
     }
 
     fn footprint(&self, _: usize) -> (u64, bool) {

@@ -13,14 +13,11 @@ mod tips;
 pub use self::classify::{Class, classify};
 pub use self::describe::describe;
 pub use self::events::Change;
-use generation_proto::format::Feature;
-
 use self::keys::Keys;
 pub use self::spec::{Flags, Kind, Price, Spec};
 pub use self::table::Command;
 use self::table::SPECS;
 use crate::collections::Access;
-use crate::collections::stream::read::Reading;
 use crate::parser::{Args, OwnedArgs};
 use crate::value::{Error, PAGE, shown};
 use crate::word::database;
@@ -30,7 +27,8 @@ const BUCKETS: usize = 1_024;
 
 /// The commands by the hash of their name, with linear probing.
 static BY_NAME: [Option<Command>; BUCKETS] = {
-    let (mut table, mut row) = ([None; BUCKETS], 0);
+    let mut table = [None; BUCKETS];
+    let mut row = 0;
     while row < SPECS.len() {
         assert!(SPECS[row].name.len() >= 3 && 2 * row < BUCKETS);
         let mut bucket = Outline::of(SPECS[row].name.as_bytes()).bucket();
@@ -45,10 +43,12 @@ static BY_NAME: [Option<Command>; BUCKETS] = {
 
 /// The outline of each command's name, and whether no other text has it but that name in another case.
 static OUTLINES: [(Outline, bool); Command::ALL.len()] = {
-    let (mut outlines, mut row) = ([(Outline::of(&[]), false); Command::ALL.len()], 0);
+    let mut outlines = [(Outline::of(&[]), false); Command::ALL.len()];
+    let mut row = 0;
     while row < SPECS.len() {
         let name = SPECS[row].name.as_bytes();
-        let (mut letters, mut rest) = (0, name);
+        let mut letters = 0;
+        let mut rest = name;
         while let [b'a'..=b'z', others @ ..] = rest {
             (letters, rest) = (letters + 1, others);
         }
@@ -130,22 +130,6 @@ impl Command {
         self.spec().kind == Kind::Write || self.has(Flags::FLUSHES) || self.publishes()
     }
 
-    /// No command has a later [feature](Self::feature).
-    pub const NEWEST_FEATURE: Feature = Feature::ExpiringFields;
-
-    /// The feature with which leaders have learnt it.
-    #[cold]
-    pub fn feature(self, args: Args<'_>) -> Feature {
-        let wants_last = |reading: Reading<'_>| args.from(reading.keys.end).any(|id| id == b"+");
-        if self.has(Flags::SINCE_FIELDS) {
-            Feature::ExpiringFields
-        } else if self.has(Flags::SINCE_QUEUES) || (self == Self::Xread && Reading::new(args).is_ok_and(wants_last)) {
-            Feature::QueueCommands
-        } else {
-            Feature::Transactions
-        }
-    }
-
     /// The command of this name, in any case.
     #[inline]
     pub fn find(name: &[u8]) -> Option<Self> {
@@ -197,7 +181,8 @@ impl Command {
     /// The keys that its function uses, in order, each with its database and what the caller must be allowed.
     #[inline]
     pub fn uses(self, args: Args<'_>, database: u8) -> impl Iterator<Item = (u8, &[u8], Access)> {
-        let (spec, target) = (self.spec(), self.target(args).unwrap_or(database));
+        let spec = self.spec();
+        let target = self.target(args).unwrap_or(database);
         spec.keys.used_positions(args).enumerate().map(move |(place, index)| {
             let access = spec.permission.of_key(place == 0);
             (if place == 0 { database } else { target }, args.at(index), access)
@@ -278,7 +263,8 @@ pub fn selected(args: Args<'_>) -> Result<u8, Error> {
 /// The error for a command that is not in the table.
 #[cold]
 pub fn unknown(args: Args<'_>) -> Error {
-    let (word, name) = (Word::new(args.at(0)), shown(args.at(0)));
+    let word = Word::new(args.at(0));
+    let name = shown(args.at(0));
     let feature = UNSUPPORTED
         .iter()
         .find(|(_, names)| names.split(' ').any(|name| name == word.as_str()));

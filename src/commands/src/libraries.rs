@@ -96,8 +96,10 @@ pub enum Change {
 impl Libraries {
     /// Runs the top level of each source. Its limit counts steps, so the instant stands for any.
     pub fn compile<'a>(sources: impl IntoIterator<Item = &'a [u8]>, now: Instant) -> Result<Self, Refusal> {
-        let (mut interpreter, mut slices) = (Interpreter::new(Rc::new(move || now)), LOAD_SLICES);
-        let (mut all, mut len_bytes) = (Self::default(), 0);
+        let mut interpreter = Interpreter::new(Rc::new(move || now));
+        let mut slices = LOAD_SLICES;
+        let mut all = Self::default();
+        let mut len_bytes = 0;
         for source in sources {
             len_bytes += source.len();
             check_size(all.0.len() + 1, len_bytes)?;
@@ -153,7 +155,8 @@ impl Libraries {
         let mut all = Self::default();
         while !bytes.is_empty() {
             let (name, script) = Script::library(take_string(&mut bytes)?).ok()?;
-            let (mut rest, mut functions) = (take_string(&mut bytes)?, Vec::new());
+            let mut rest = take_string(&mut bytes)?;
+            let mut functions = Vec::new();
             while let Some(&flags) = rest.split_off_first() {
                 functions.push(Function {
                     flags,
@@ -213,7 +216,8 @@ impl Libraries {
             Policy::Keep => added.0.retain(|name, _| !self.0.contains_key(name)),
             Policy::Flush => self.0.clear(),
         }
-        let (libraries, mut names) = (self.0.values().chain(added.0.values()), BTreeSet::new());
+        let libraries = self.0.values().chain(added.0.values());
+        let mut names = BTreeSet::new();
         for Function { name, .. } in libraries.flat_map(|library| &library.functions) {
             if !names.insert(name.to_ascii_lowercase()) {
                 return Err(format!("Function {name} already exists").into());
@@ -226,7 +230,8 @@ impl Libraries {
 
 /// How many libraries and how many functions a catalog has. Unlike [`Libraries::decode`], it reads no source.
 pub fn count(mut catalog: &[u8]) -> [u64; 2] {
-    let (mut libraries, mut functions) = (0, 0);
+    let mut libraries = 0;
+    let mut functions = 0;
     while let Some(mut rest) = take_string(&mut catalog).and_then(|_| take_string(&mut catalog)) {
         libraries += 1;
         while skip_function(&mut rest).is_some() {
@@ -277,14 +282,12 @@ mod tests {
     fn ask(catalog: &mut Vec<u8>, request: &Request) -> Answer {
         let executed = execute(&request.program(), catalog, 7);
         *catalog = executed.catalog.unwrap_or_else(|| catalog.clone());
-        let (reply, mut body) = (
-            ProcedureReply {
-                applied: 1,
-                refusal: None,
-                results: Some(&executed.results),
-            },
-            bytes::BytesMut::new(),
-        );
+        let reply = ProcedureReply {
+            applied: 1,
+            refusal: None,
+            results: Some(&executed.results),
+        };
+        let mut body = bytes::BytesMut::new();
         reply.encode(&mut body);
         Answer::decode(&body).unwrap()
     }
@@ -330,8 +333,10 @@ mod tests {
     #[test]
     fn loading_the_same_again_is_logged_only_as_a_retry() {
         let program = Request::Change(Change::Add(library("a", "f"), Policy::Replace)).program();
-        let (catalog, retry) = (execute(&program, &[], 0).catalog.unwrap(), as_retry(&program).unwrap());
-        let (again, retried) = (execute(&program, &catalog, 1), execute(&retry, &catalog, 1));
+        let catalog = execute(&program, &[], 0).catalog.unwrap();
+        let retry = as_retry(&program).unwrap();
+        let again = execute(&program, &catalog, 1);
+        let retried = execute(&retry, &catalog, 1);
         assert_eq!((again.catalog, again.is_retry, retried.is_retry), (None, false, true));
         assert!(is_change(&retry) && !is_change(&Request::Read(None).program()));
         assert!((0..program.len() - catalog.len()).all(|len| execute(&program[..len], &[], 0).catalog.is_none()));

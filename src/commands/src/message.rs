@@ -3,7 +3,7 @@
 //! ```text
 //! u8 kind, u8 the publisher's database, u32 place of its count (see Message::count_at), u32 length and the channel,
 //! u32 length and the payload
-//! kind  0 a channel, 1 a shard channel, and in a procedure's results from format 7 on, 2 a keyspace event (see crate::notifications)
+//! kind  0 a channel, 1 a shard channel, and in a procedure's results, 2 a keyspace event (see crate::notifications)
 //! ```
 
 use bytes::Buf as _;
@@ -90,7 +90,8 @@ pub struct Message<'a> {
 impl<'a> Message<'a> {
     /// The message of `PUBLISH` or `SPUBLISH`.
     pub fn new(command: Command, args: Args<'a>, database: u8, cx: &Context) -> Result<Self, Error> {
-        let (channel, payload) = (check_channel(args.at(1))?, args.at(2));
+        let channel = check_channel(args.at(1))?;
+        let payload = args.at(2);
         if is_sentinel_channel(channel) {
             return Err(format!(
                 "ERR the channel '{}' is reserved for a Sentinel's events",

@@ -1,11 +1,11 @@
 //! Keyspace notifications: which are switched on, the channels that they go to, and how they travel.
 //!
 //! # Format
-//! Nodes of format 7 and later exchange them. Numbers are little-endian, and a *string* is a u32 length and as many bytes.
+//! Nodes exchange them. Numbers are little-endian, and a *string* is a u32 length and as many bytes.
 //! ```text
 //! event  a record as that of a [message](crate::message), of kind 2: its channel is the class's flag and the name, its payload the key.
 //!        The class `-` marks a change without an event, and `!` that events are missing.
-//!        From format 8 on, `r` marks a key that a script has read, and with the empty key that it has read more.
+//!        `r` marks a key that a script has read, and with the empty key that it has read more.
 //!        Those go into no label.
 //! label  u16 shard, u64 lowest and u64 highest version of the changes of one request, its events as a string
 //! ```
@@ -37,7 +37,8 @@ pub const MISSING: u8 = b'!';
 pub(crate) const READ: u8 = b'r';
 
 const fn bits(flags: &[u8]) -> u16 {
-    let (mut bits, mut place) = (0, 0);
+    let mut bits = 0;
+    let mut place = 0;
     while place < flags.len() * FLAGS.len() {
         if flags[place / FLAGS.len()] == FLAGS.as_bytes()[place % FLAGS.len()] {
             bits |= 1 << (place % FLAGS.len());
@@ -287,11 +288,9 @@ impl<'a> Label<'a> {
     /// The labels in some bytes, up to the first that cannot be read.
     pub fn decode_all(mut rest: &'a [u8]) -> impl Iterator<Item = Self> {
         std::iter::from_fn(move || {
-            let (shard, first, last) = (
-                rest.try_get_u16_le().ok()?,
-                rest.try_get_u64_le().ok()?,
-                rest.try_get_u64_le().ok()?,
-            );
+            let shard = rest.try_get_u16_le().ok()?;
+            let first = rest.try_get_u64_le().ok()?;
+            let last = rest.try_get_u64_le().ok()?;
             let len = rest.try_get_u32_le().ok()?;
             Some(Self {
                 shard,

@@ -40,7 +40,9 @@ pub(crate) fn put_i64(out: &mut Vec<u8>, number: i64) {
 /// Appends a natural number in decimal.
 #[inline]
 pub(crate) fn put_u64(out: &mut Vec<u8>, number: u64) {
-    let (mut digits, mut at, mut left) = ([0; 20], 20, number);
+    let mut digits = [0; 20];
+    let mut at = 20;
+    let mut left = number;
     while left >= 10 {
         at -= 1;
         digits[at] = b'0' + (left % 10) as u8;

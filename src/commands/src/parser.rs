@@ -290,7 +290,8 @@ impl Parser {
             (self.at, self.missing) = (end + 2, self.missing - 1);
         }
         let len = std::mem::take(&mut self.at);
-        let (bytes, spans) = (&input[..len], &self.spans[..]);
+        let bytes = &input[..len];
+        let spans = &self.spans[..];
         Ok(Some((Args { bytes, spans }, len)))
     }
 
@@ -370,7 +371,8 @@ impl Parser {
         if self.spans.len() > limits.arguments {
             return Err(ProtocolError::ArrayLength);
         }
-        let (bytes, spans) = (&self.inline[..], &self.spans[..]);
+        let bytes = &self.inline[..];
+        let spans = &self.spans[..];
         Ok(Some((Args { bytes, spans }, end + 1)))
     }
 }
@@ -460,7 +462,9 @@ mod tests {
 
     /// The commands in `input`, which arrives `step` bytes at a time.
     fn parse(input: &[u8], step: usize) -> Result<Vec<String>, ProtocolError> {
-        let (mut parser, mut commands, mut start) = (Parser::default(), Vec::new(), 0);
+        let mut parser = Parser::default();
+        let mut commands = Vec::new();
+        let mut start = 0;
         for end in (step..input.len()).step_by(step).chain([input.len()]) {
             while let Some((args, len)) = parser.parse(&input[start..end], LIMITS)? {
                 let words: Vec<_> = args.iter().map(String::from_utf8_lossy).collect();

@@ -4,7 +4,6 @@ use std::borrow::Cow;
 
 use generation_proto::Limits;
 use generation_proto::collection::Kind;
-use generation_proto::format::Feature;
 use generation_proto::txn::{Action, ExpireIf, Expiry, Outcome, Relation, Step, StepResult, Test, TxnReply};
 
 use crate::collections::bits::range;
@@ -95,40 +94,17 @@ pub struct Context {
     pub max_long_len: usize,
     /// As [`Setting::budget_bytes`].
     pub budget_bytes: u64,
-    /// The cluster's format.
-    pub format: u8,
     /// As [`Setting::free_bytes`].
     pub free_bytes: usize,
-    /// The replica that serves a read can cut a part out of a string.
+    /// A short range of a string is read by a function, at the replica. Otherwise a step reads the whole string.
     pub has_partial_reads: bool,
 }
 
 impl Context {
-    /// Whether every node has a feature.
-    #[inline]
-    pub const fn supports(&self, feature: Feature) -> bool {
-        generation_proto::format::supports(self.format, feature)
-    }
-
     /// Whether values may be longer than one message.
     #[inline]
     pub const fn has_long_values(self) -> bool {
         self.max_long_len > self.limits.max_value_len
-    }
-
-    /// Whether a unit and its reply may be longer than one message.
-    #[inline]
-    pub const fn has_large_units(&self) -> bool {
-        self.supports(Feature::LargeUnits) || self.has_long_values()
-    }
-
-    /// The bytes by which a unit's reply may exceed one message. Gateways that know long values can fetch it.
-    pub(crate) const fn max_parcel_bytes(&self) -> usize {
-        if self.supports(Feature::LongValues) {
-            generation_proto::limits::MAX_LONG_VALUE_LEN
-        } else {
-            0
-        }
     }
 
     /// The longest value of any kind.
@@ -147,7 +123,6 @@ impl Context {
     pub const fn setting(self, database: u8, seed: u64) -> Setting {
         Setting {
             database,
-            format: self.format,
             unix_ms: self.unix_ms,
             limits: self.limits,
             seed,
@@ -186,7 +161,8 @@ impl Context {
 
     #[inline]
     fn put<'a>(self, key: &'a [u8], value: &'a [u8], expiry: Expiry) -> Result<Step<'a>, Error> {
-        let (value, pin) = (self.value(value)?, false);
+        let value = self.value(value)?;
+        let pin = false;
         Ok(Step::new(self.key(key)?, Action::Put { value, expiry, pin }))
     }
 
@@ -379,7 +355,8 @@ impl Each {
     }
 
     const fn puts(first: usize, len: usize, expiry: Expiry, condition: Option<Test<'static>>) -> Self {
-        let (value, pin) = (&[], false);
+        let value = &[];
+        let pin = false;
         Self {
             first,
             len,
@@ -409,7 +386,8 @@ impl Each {
     pub fn step(self, args: Args<'_>, index: usize) -> Step<'_> {
         match self.action {
             Action::Put { expiry, pin, .. } => {
-                let (key, value) = (args.at(self.first + 2 * index), args.at(self.first + 2 * index + 1));
+                let key = args.at(self.first + 2 * index);
+                let value = args.at(self.first + 2 * index + 1);
                 Step::new(key, Action::Put { value, expiry, pin })
             }
             _ if self.shape == Shape::Values => Step::get(args.at(self.first + index)),
@@ -435,7 +413,9 @@ fn single(command: Command, args: Args<'_>, cx: Context) -> Result<(Step<'_>, Sh
         (step(Action::Get), Shape::Ttl { unit_ms, is_absolute })
     };
     let add = |delta| {
-        let (min, max, expiry) = (i64::MIN, i64::MAX, Expiry::Never);
+        let min = i64::MIN;
+        let max = i64::MAX;
+        let expiry = Expiry::Never;
         (
             step(Action::Incr {
                 delta,
@@ -585,8 +565,10 @@ struct Options<'a> {
 
 impl<'a> Options<'a> {
     fn parse(command: Command, mut rest: impl Iterator<Item = &'a [u8]>, cx: Context) -> Result<Self, Error> {
-        let (is_set, is_single) = (command != Command::GetEx, command == Command::Set);
-        let (mut options, mut time) = (Self::default(), None);
+        let is_set = command != Command::GetEx;
+        let is_single = command == Command::Set;
+        let mut options = Self::default();
+        let mut time = None;
         // An option may be repeated, but not combined with another of its kind.
         while let Some(option) = rest.next() {
             match (Word::new(option).as_str(), options.condition) {
@@ -709,7 +691,7 @@ impl Shape {
 }
 
 /// The length of the reply to a transaction that has aborted.
-pub const ABORT_LEN: usize = 4;
+const ABORT_LEN: usize = 4;
 
 /// Whether this is the reply of a transaction that would have returned too much.
 #[inline]

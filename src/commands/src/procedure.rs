@@ -1,5 +1,5 @@
 //! A *procedure* is what a shard's leader runs on its own state: one connection's scripts, blocks and writes for one slot,
-//! or a batch of single commands for the shard.
+//! or for several slots of the shard in turn, or a batch of single commands for the shard.
 //!
 //! It is a list of *units*. Each is one command, block or script, and takes effect as a whole, with versions and events of its own. The
 //! leader may stop after any unit, and the gateway then sends the rest again.
@@ -19,6 +19,7 @@ pub mod query;
 mod run;
 #[cfg(test)]
 mod tests;
+pub mod timing;
 pub mod transfer;
 mod uses;
 
@@ -44,9 +45,6 @@ pub use crate::collections::waiting::Awaited;
 pub use crate::collections::{Access, Clock, Element, Held, Keyspace, Setting};
 pub use crate::rope::LongString;
 pub use crate::value::{EMPTY_KEY, out_of_memory};
-
-/// The error for a command that a leader of an earlier release cannot run.
-pub const NEEDS_UPGRADE: &str = "ERR this command needs every node to run this release: finish the upgrade first";
 
 /// A request for the keys of an unsharded database.
 #[derive(Debug, Clone, Copy)]
@@ -88,24 +86,15 @@ pub trait Draft {
     }
 
     /// Runs a step that adds a piece to what the last one has written, and so needs no rights of its own.
-    fn continue_step(&mut self, _database: u8, _step: &Step<'_>) -> Result<StepResult<'static>, String> {
-        Err(NEEDS_UPGRADE.to_owned())
-    }
+    fn continue_step(&mut self, database: u8, step: &Step<'_>) -> Result<StepResult<'static>, String>;
 
     /// A key's string as the current unit sees it, if it has one. Later writes do not change it.
-    fn share(&mut self, _database: u8, _key: &[u8]) -> Result<Option<Rc<dyn LongString>>, String> {
-        Err(NEEDS_UPGRADE.to_owned())
-    }
+    fn share(&mut self, database: u8, key: &[u8]) -> Result<Option<Rc<dyn LongString>>, String>;
 
     /// Calls `run` with some keys as the current unit sees them, each given with its database and with what the caller must be allowed.
     /// Its edits are a part of that unit.
-    fn with_keys(
-        &mut self,
-        _keys: &[(u8, &[u8], Access)],
-        _run: &mut dyn FnMut(&mut dyn Keyspace),
-    ) -> Result<(), String> {
-        Err(NEEDS_UPGRADE.to_owned())
-    }
+    fn with_keys(&mut self, keys: &[(u8, &[u8], Access)], run: &mut dyn FnMut(&mut dyn Keyspace))
+    -> Result<(), String>;
 
     /// [`Draft::with_keys`] for one key that `run` only describes, which does not count as a use.
     fn inspect_key(&mut self, database: u8, key: &[u8], run: &mut dyn FnMut(&mut dyn Keyspace)) -> Result<(), String> {
@@ -118,13 +107,11 @@ pub trait Draft {
     /// Whether the procedure's caller may run a transaction, in whichever slot.
     fn permits(&self, database: u8, txn: Txn<'_>) -> bool;
 
-    /// Whether the procedure has come with its caller's grants for a database. An error is the reply to the script that has selected it.
-    fn covers(&self, database: u8) -> Result<bool, String>;
+    /// Whether the procedure has come with its caller's grants for a database.
+    fn covers(&self, database: u8) -> bool;
 
     /// Checks that the procedure's caller may publish on a channel.
-    fn check_publish(&mut self, _database: u8, _channel: &[u8]) -> Result<(), String> {
-        Err(stopped(&"it may publish once every node runs this release"))
-    }
+    fn check_publish(&mut self, database: u8, channel: &[u8]) -> Result<(), String>;
 
     /// Checks that the procedure's caller may empty a database, and logs that it does.
     fn admit_flush(&mut self, database: u8) -> Result<(), String>;
@@ -139,16 +126,18 @@ pub trait Draft {
         true
     }
 
-    /// Makes the current unit a batch's member. Returns whether it can run at once: the shard has its slot, and no long
-    /// unit has locked that.
+    /// Whether a unit can run at once in another slot than the procedure's: the shard has that slot, and no long unit has locked it.
+    fn admit_slot(&self, _slot: u16) -> bool {
+        false
+    }
+
+    /// Makes the current unit a batch's member. Returns whether its slot is [admitted](Self::admit_slot).
     fn admit_member(&mut self, _member: Member) -> bool {
         false
     }
 
     /// Executes a step of a move between shards as a part of the current unit, and returns its reply.
-    fn move_step(&mut self, _database: u8, _step: moves::MoveStep<'_>) -> Result<i64, String> {
-        Err(NEEDS_UPGRADE.to_owned())
-    }
+    fn move_step(&mut self, database: u8, step: moves::MoveStep<'_>) -> Result<i64, String>;
 
     /// Lets the current unit use the reserve above a quota, so that a full queue can be drained.
     fn admit_to_reserve(&mut self) {}

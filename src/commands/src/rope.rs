@@ -61,7 +61,8 @@ impl Rope<'_> {
 
     /// Appends the bytes of a range, as far as it has them.
     pub(crate) fn read(self, wanted: Range<usize>, out: &mut Vec<u8>) {
-        let (mut position, mut from) = (0, 0);
+        let mut position = 0;
+        let mut from = 0;
         let mut within = |part: Range<usize>| {
             let clamp = |at: usize| part.start + at.saturating_sub(position).min(part.len());
             let found = clamp(wanted.start)..clamp(wanted.end);
@@ -124,7 +125,9 @@ mod tests {
             string: Rc::clone(&string),
             range,
         });
-        let (bytes, inserts, whole) = (&b"abcde"[..], &inserts[..], b"01ab34569cde");
+        let bytes = &b"abcde"[..];
+        let inserts = &inserts[..];
+        let whole = b"01ab34569cde";
         let rope = Rope { bytes, inserts };
         assert_eq!(rope.len_bytes(), whole.len());
         for (start, end) in (0..=14).flat_map(|end| (0..=end).map(move |start| (start, end))) {

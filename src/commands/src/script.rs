@@ -16,9 +16,7 @@ mod task;
 
 use std::rc::Rc;
 
-pub use generation_lua::Clock;
-pub use generation_lua::MEMORY_BYTES;
-use generation_lua::{Event, Machine, Stack};
+use generation_lua::{Clock, Event, MEMORY_BYTES, Machine, Stack};
 
 pub use self::cache::{CACHE_BYTES, ScriptOwner, Tenure};
 pub use self::cache::{ScriptCache, Sharing};
@@ -112,9 +110,12 @@ impl Interpreter {
         }
     }
 
-    /// Unless it `is_bounded`, a script is stopped for its memory alone.
-    pub(crate) fn bounded(self, is_bounded: bool) -> Self {
-        Self { is_bounded, ..self }
+    /// An interpreter that stops a script for its memory alone.
+    pub(crate) fn unbounded(self) -> Self {
+        Self {
+            is_bounded: false,
+            ..self
+        }
     }
 
     /// The work of all compilations and runs so far, in instructions. Slow ones count as several. It wraps.
@@ -400,7 +401,9 @@ mod tests {
     #[test]
     #[expect(clippy::disallowed_methods, reason = "an instant cannot be made otherwise")]
     fn the_clock_is_read_after_every_call() {
-        let (mut fixture, start, readings) = (Fixture::new(), Instant::now(), Cell::new(0));
+        let mut fixture = Fixture::new();
+        let start = Instant::now();
+        let readings = Cell::new(0);
         // Each reading is a slice later than the last.
         let clock = move || start + Duration::from_millis(2) * readings.replace(readings.get() + 1);
         fixture.interpreter = Interpreter::new(Rc::new(clock));

@@ -712,7 +712,9 @@ impl Arena {
 
     /// Panics on a broken invariant; returns the number of live cells.
     pub(crate) fn check(&self) -> u64 {
-        let (mut live_cells, mut live_bytes, mut page_bytes) = (0, 0, 0);
+        let mut live_cells = 0;
+        let mut live_bytes = 0;
+        let mut page_bytes = 0;
         let mut found = [(0u32, 0u64); classes::CLASSES];
         let mut at = 0;
         while let Some(Cells { page, used, .. }) = self.page_from(at) {
@@ -747,7 +749,9 @@ impl Arena {
         for (class, &(pages, live)) in (0u8..).zip(&found) {
             let of = &self.classes[class as usize];
             assert_eq!((pages, live), (of.pages, of.live), "class {class} is miscounted");
-            let (mut page, mut previous, mut partial) = (of.first, NO_PAGE, 0);
+            let mut page = of.first;
+            let mut previous = NO_PAGE;
+            let mut partial = 0;
             while page != NO_PAGE {
                 let at = self.page(page);
                 assert_eq!(

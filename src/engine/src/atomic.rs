@@ -8,7 +8,7 @@
 //! After the code, flags and session of [`crate::batch`], little-endian:
 //! ```text
 //! 5 Txn           u8 database, i64 lead_ms, u32 max_value_len, u32 max_len, u32 body length, body
-//! 6 DeletePrefix  u8 database, u8 flags (1 dry run, 2 confined: needs format 8), u16 limit, u64 cursor,
+//! 6 DeletePrefix  u8 database, u8 flags (1 dry run, 2 confined: from format 8), u16 limit, u64 cursor,
 //!                 u16 prefix length, prefix
 //! 7, 8 Effects    as drawn in `effects`
 //! ```
@@ -23,13 +23,11 @@ mod tests;
 
 pub use answer::Answer;
 pub use effects::{Effects, EffectsWriter, MAX_EFFECTS, Scope, Stage};
-pub use generation_proto::txn::{
-    Action, Body as Program, ExpireIf, Expiry, Outcome as StepOutcome, Relation, Step, StepResult, Test,
-};
+
+use generation_proto::txn::{Action, Body as Program, Outcome as StepOutcome, Step, StepResult};
 
 use crate::codec::{Reader, code};
 use crate::config::{DATABASES, MAX_KEY_BYTES};
-use crate::format::Feature;
 use crate::sequence::SessionWrite;
 
 /// Most comparisons and steps in one transaction.
@@ -62,7 +60,7 @@ pub enum Request<'a> {
     Txn(Txn<'a>),
     /// One step of a deletion by prefix.
     DeletePrefix(DeletePrefix<'a>),
-    /// What a procedure did at the leader. Each effect names its own database. Needs [`Feature::Procedures`].
+    /// What a procedure did at the leader. Each effect names its own database.
     Effects(Effects<'a>),
 }
 
@@ -129,7 +127,8 @@ pub struct DeletePrefix<'a> {
     pub limit: u16,
     /// Counts and deletes nothing.
     pub dry_run: bool,
-    /// Examines only the entries of its database, and may be a [flush](Self::is_flush). Needs [`Feature::Flushes`].
+    /// Examines only the entries of its database, and may be a [flush](Self::is_flush). Only logs of formats 5 to 7
+    /// have a step without it.
     pub is_confined: bool,
 }
 
@@ -209,24 +208,6 @@ impl<'a> Atomic<'a> {
         }
     }
 
-    /// The feature that its log encoding needs.
-    pub(crate) const fn feature(&self) -> Feature {
-        match self.request {
-            Request::DeletePrefix(DeletePrefix { is_confined: true, .. }) => Feature::Flushes,
-            Request::Txn(_) | Request::DeletePrefix(_) => Feature::Transactions,
-            Request::Effects(Effects {
-                stage: Stage::Checked, ..
-            }) => Feature::Procedures,
-            Request::Effects(Effects {
-                stage: Stage::Catalog, ..
-            }) => Feature::Functions,
-            Request::Effects(Effects {
-                stage: Stage::Moves, ..
-            }) => Feature::RecordedMoves,
-            Request::Effects(_) => Feature::LongUnits,
-        }
-    }
-
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.push(self.database);
         match &self.request {
@@ -252,7 +233,10 @@ impl<'a> Atomic<'a> {
     pub(crate) fn decode(code: u8, session: Option<SessionWrite>, reader: &mut Reader<'a>) -> Option<Self> {
         let database = reader.u8()?;
         let request = if code == code::TXN {
-            let (lead_ms, max_value_len, max_len, len) = (reader.i64()?, reader.u32()?, reader.u32()?, reader.u32()?);
+            let lead_ms = reader.i64()?;
+            let max_value_len = reader.u32()?;
+            let max_len = reader.u32()?;
+            let len = reader.u32()?;
             Request::Txn(Txn {
                 program: Program::parse(reader.take(len as usize)?)?,
                 lead_ms,
@@ -263,7 +247,9 @@ impl<'a> Atomic<'a> {
             Request::Effects(Effects::decode(reader, code == code::STAGED_EFFECTS)?)
         } else {
             let flags = reader.u8().filter(|flags| *flags <= 3)?;
-            let (limit, cursor, len) = (reader.u16()?, reader.u64()?, reader.u16()?);
+            let limit = reader.u16()?;
+            let cursor = reader.u64()?;
+            let len = reader.u16()?;
             Request::DeletePrefix(DeletePrefix {
                 prefix: reader.take(len.into())?,
                 cursor,

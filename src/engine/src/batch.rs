@@ -5,10 +5,10 @@
 //! the entry's bytes, so that applying copies nothing but what the store keeps.
 //!
 //! # Format
-//! All numbers are little-endian. Nothing is aligned. An entry has version 3 if it holds code 52, else 2 if it holds 50 or 51, else 1.
+//! All numbers are little-endian. Nothing is aligned. The module `versions` has the version that each operation needs.
 //! ```text
 //! entry      0  u8   format version
-//!            1  u8   1 if its strings are edited page by page, which makes it one of version 8; else 0
+//!            1  u8   1 if its strings are edited page by page, else 0
 //!            2  u16  reserved, 0
 //!            4  u32  number of operations, at most 65,536
 //!            8  u64  time: Unix milliseconds, the leader's max(own clock, shard time)
@@ -16,24 +16,25 @@
 //!
 //! operation  0  u8   code
 //!            1  u8   flags: bit 0 session, bits 1-2 condition (0 none, 1 if-absent, 2 if-version), bit 3 expiry,
-//!                    bit 4 idempotency key (only with a session; it makes the entry one of version 6), others 0
+//!                    bit 4 idempotency key (only with a session),
+//!                    bit 5 dated (only with bit 4, or of a KeyClaim), others 0
 //!            2  if session:  u128 session, u64 seq, u16 seq - first_unacked (under 1,024)
-//!               if idempotency key:  u32 owner, u32 limit in KiB
+//!               if idempotency key:  u32 owner, u32 limit in KiB, [u32 date of the claim, not 0]
 //!               then by code:
 //!    1 Put            u16 key length, u32 value length, [u64 if-version], [u64 expires_at_ms], key, value
 //!    2 Delete         u16 key length, [u64 if-version], key
 //!    3 Incr           u16 key length, i64 delta, key
 //!    4 Touch          u16 key length, u64 expires_at_ms, key
-//!    5 Txn            as drawn in `crate::atomic`; this and the next make the entry one of version 5
+//!    5 Txn            as drawn in `crate::atomic`
 //!    6 DeletePrefix
-//!    7 Effects        as drawn in `crate::atomic`; it makes the entry one of version 6
-//!    8 StagedEffects  likewise; it makes the entry one of version 7
+//!    7 Effects        as drawn in `crate::atomic`
+//!    8 StagedEffects  likewise
 //!   16 Evict          u64 key hash, u64 version
 //!   17 Expire         u64 key hash, u64 version
 //!   32 SessionOpen    u128 session
 //!   33 SessionExpire  u128 session
 //!   34 SessionClose   u128 session
-//!   35 KeyClaim       u128 key, u64 request, u32 owner, u32 limit in KiB; this and the next make the entry one of version 6
+//!   35 KeyClaim       u128 key, u64 request, u32 owner, u32 limit in KiB, [u32, not 0]
 //!   36 KeysExpire
 //!   48 Configure      u8 policy (0 lru, 1 s3-fifo, 2 no-evict), u8 1 if records are limited, u64 budget_bytes, u64 max_records,
 //!                     u64 session idle_ms, u32 max_sessions, u64 session max_bytes
@@ -41,10 +42,10 @@
 //!   50 Reconfigure    as Configure
 //!   51 SetClockOffset i64 milliseconds
 //!   52 RaiseIndex     u64 index
-//!   57 SetDatabase    u8 database, its rule as drawn in `databases`; it makes the entry one of version 6
+//!   57 SetDatabase    u8 database, its rule as drawn in `databases`
+//!   72 Split          as drawn in `crate::split`
 //!
-//!    72 Split          as drawn in `crate::split`; it makes the entry one of version 6, or 10 if it divides
-//! prefix     0  u8   64: the command that follows is in another database than 0. It makes the entry one of version 5.
+//! prefix     0  u8   64: the command that follows is in another database than 0
 //!            1  u8   database, 1 to 15
 //! ```
 //!
@@ -61,21 +62,20 @@
 mod decode;
 #[cfg(test)]
 mod tests;
+mod versions;
 
 pub use decode::{Batch, BatchError, Spare};
+
+use generation_proto::format;
 
 use crate::atomic::Atomic;
 use crate::codec::{code, put_at};
 use crate::command::{Command, Condition};
 use crate::config::{DATABASES, MAX_KEY_BYTES, MAX_VALUE_BYTES, Policy};
 use crate::databases::Rule;
-use crate::format::{self, Feature};
 use crate::session::keys::Claim;
-use crate::session::{SESSION_WINDOW, SessionLimits, SessionWrite};
+use crate::session::{KeyShare, SESSION_WINDOW, SessionLimits, SessionWrite};
 use crate::split::Split;
-
-/// The format version of entries that the first release can read.
-pub const BATCH_VERSION: u8 = format::FIRST;
 
 /// Most operations in one log entry.
 pub const MAX_OPERATIONS: usize = 1 << 16;
@@ -89,7 +89,7 @@ pub const MAX_RAISED_INDEX: u64 = crate::Version::MAX_INDEX / 4 * 3;
 pub(crate) const HEADER_BYTES: usize = 16;
 
 /// The most an operation takes beside its key and value: database, code, flags, session and key share, lengths, version, expiry.
-const MAX_OPERATION_OVERHEAD: usize = 2 + 2 + 34 + 6 + 16;
+const MAX_OPERATION_OVERHEAD: usize = 2 + 2 + 38 + 6 + 16;
 
 const _: () = assert!(MAX_KEY_BYTES <= u16::MAX as usize, "key lengths are 16-bit in an entry");
 const _: () = assert!(
@@ -108,6 +108,7 @@ pub(crate) mod flag {
     pub(crate) const CONDITION: u8 = 3 << 1;
     pub(crate) const EXPIRY: u8 = 1 << 3;
     pub(crate) const KEY: u8 = 1 << 4;
+    pub(crate) const DATED: u8 = 1 << 5;
 }
 
 /// The part of a shard's configuration that is replicated and can change.
@@ -133,10 +134,10 @@ pub enum Operation<'a> {
         command: Command<'a>,
         /// Its number in its client's session.
         session: Option<SessionWrite>,
-        /// The database of its keys, below [`DATABASES`]. Any but 0 needs [`Feature::Databases`].
+        /// The database of its keys, below [`DATABASES`].
         database: u8,
     },
-    /// A transaction, a step of a deletion by prefix, or a procedure's effects. Needs at least [`Feature::Transactions`].
+    /// A transaction, a step of a deletion by prefix, or a procedure's effects.
     Atomic(Atomic<'a>),
     /// Opens a session; opening an open one again changes nothing but its activity.
     OpenSession {
@@ -153,24 +154,23 @@ pub enum Operation<'a> {
         /// The session.
         session: u128,
     },
-    /// Binds an idempotency key to a request, unless it stands for another. Needs [`Feature::IdempotencyKeys`].
+    /// Binds an idempotency key to a request, unless it stands for another.
     ClaimKey(Claim),
-    /// Forgets some of the idempotency keys that have expired. Needs [`Feature::IdempotencyKeys`].
+    /// Keeps the time of idempotency keys running, and forgets some that have expired.
     ExpireKeys,
     /// Replaces the configuration, unless that would change the policy of a shard that holds entries.
     Configure(Configuration),
     /// Draws the next replica id of the shard.
     AllocateReplicaId,
-    /// Replaces the configuration, including the policy. Needs [`Feature::ClusterSettings`].
+    /// Replaces the configuration, including the policy.
     Reconfigure(Configuration),
-    /// Records by how many milliseconds shard time is ahead of the wall clock. Needs [`Feature::ClockOffset`], and
-    /// [`Feature::NegativeClockOffset`] if it is behind.
+    /// Records by how many milliseconds shard time is ahead of the wall clock. It is negative if shard time is behind.
     SetClockOffset(i64),
-    /// Raises the index that versions are made from to this one, unless it is higher. Needs [`Feature::Restore`].
+    /// Raises the index that versions are made from to this one, unless it is higher.
     RaiseIndex(u64),
-    /// Replaces the rule of the database with this number. Needs [`Feature::DatabaseSettings`].
+    /// Replaces the rule of the database with this number.
     SetDatabase(u8, Rule),
-    /// A step of a split. Needs its [feature](Split::feature).
+    /// A step of a split.
     Split(Split<'a>),
 }
 
@@ -347,14 +347,14 @@ impl BatchWriter {
             operations: 0,
             positions: 0,
             max_bytes: max_bytes.min(MAX_BATCH_BYTES),
-            version: BATCH_VERSION,
+            version: format::FIRST,
             has_page_edits: false,
         }
     }
 
-    /// Has every replica execute the entry with [page edits](crate::Shard::set_page_edits). Needs [`Feature::LongValues`].
+    /// Has every replica execute the entry with [page edits](crate::Shard::set_page_edits).
     pub fn mark_page_edits(&mut self) {
-        self.require(Feature::LongValues);
+        self.require(versions::PAGE_EDITS);
         self.has_page_edits = true;
     }
 
@@ -384,7 +384,8 @@ impl BatchWriter {
         let most = MAX_OPERATION_OVERHEAD + payload;
         let positions = self.positions + operation.positions();
         if positions > MAX_OPERATIONS || self.len_bytes() + most > self.max_bytes {
-            let (len, limit) = (HEADER_BYTES + most, self.max_bytes);
+            let len = HEADER_BYTES + most;
+            let limit = self.max_bytes;
             return Err(if len > limit {
                 PushError::EntryLength { len, limit }
             } else {
@@ -395,14 +396,16 @@ impl BatchWriter {
             self.buffer.resize(HEADER_BYTES, 0);
         }
         self.buffer.reserve(most);
-        if let database @ 1.. = operation.database() {
-            self.require(Feature::Databases);
-            self.buffer.extend([code::DATABASE, database]);
+        // The most frequent operation has the lowest version and no prefix.
+        if !matches!(operation, Operation::Command { database: 0, .. }) {
+            self.require(versions::of_operation(operation));
+            if let database @ 1.. = operation.database() {
+                self.buffer.extend([code::DATABASE, database]);
+            }
         }
         match operation {
             Operation::Command { command, session, .. } => self.command(command, session.as_ref()),
             Operation::Atomic(atomic) => {
-                self.require(atomic.feature());
                 self.open(atomic.code(), 0, atomic.session.as_ref());
                 atomic.encode(&mut self.buffer);
             }
@@ -410,13 +413,13 @@ impl BatchWriter {
             Operation::ExpireSession { session } => self.about_session(code::SESSION_EXPIRE, *session),
             Operation::CloseSession { session } => self.about_session(code::SESSION_CLOSE, *session),
             Operation::ClaimKey(claim) => {
-                self.require(Feature::IdempotencyKeys);
-                self.about_session(code::KEY_CLAIM, claim.key);
+                let flags = self.admit_share(claim.share);
+                self.buffer.extend([code::KEY_CLAIM, flags]);
+                self.buffer.extend(claim.key.to_le_bytes());
                 self.buffer.extend(claim.request.to_le_bytes());
                 claim.share.encode(&mut self.buffer);
             }
             Operation::ExpireKeys => {
-                self.require(Feature::IdempotencyKeys);
                 self.buffer.extend([code::KEYS_EXPIRE, 0]);
             }
             Operation::Configure(configuration) => {
@@ -425,31 +428,22 @@ impl BatchWriter {
             }
             Operation::AllocateReplicaId => self.buffer.extend([code::ALLOCATE_REPLICA_ID, 0]),
             Operation::Reconfigure(configuration) => {
-                self.require(Feature::ClusterSettings);
                 self.buffer.extend([code::RECONFIGURE, 0]);
                 configuration.encode(&mut self.buffer);
             }
             Operation::SetClockOffset(offset_ms) => {
-                self.require(if *offset_ms < 0 {
-                    Feature::NegativeClockOffset
-                } else {
-                    Feature::ClockOffset
-                });
                 self.buffer.extend([code::SET_CLOCK_OFFSET, 0]);
                 self.buffer.extend(offset_ms.to_le_bytes());
             }
             Operation::SetDatabase(number, rule) => {
-                self.require(Feature::DatabaseSettings);
                 self.buffer.extend([code::SET_DATABASE, 0, *number]);
                 rule.encode(&mut self.buffer);
             }
             Operation::Split(split) => {
-                self.require(split.feature());
                 self.buffer.extend([code::SPLIT, 0]);
                 split.encode(&mut self.buffer);
             }
             Operation::RaiseIndex(index) => {
-                self.require(Feature::Restore);
                 self.buffer.extend([code::RAISE_INDEX, 0]);
                 self.buffer.extend(index.min(&MAX_RAISED_INDEX).to_le_bytes());
             }
@@ -556,7 +550,7 @@ impl BatchWriter {
             self.buffer.extend([code, flags]);
             return;
         };
-        let key = write.share.map_or(0, |_| flag::KEY);
+        let key = write.share.map_or(0, |share| flag::KEY | self.admit_share(share));
         let mut head = [0; 28];
         put_at(&mut head, 0, [code, flags | flag::SESSION | key]);
         put_at(&mut head, 2, write.session.to_le_bytes());
@@ -564,9 +558,15 @@ impl BatchWriter {
         put_at(&mut head, 26, ((write.seq - write.first_unacked) as u16).to_le_bytes());
         self.buffer.extend_from_slice(&head);
         if let Some(share) = write.share {
-            self.require(Feature::IdempotencyKeys);
             share.encode(&mut self.buffer);
         }
+    }
+
+    /// Raises the entry's version for a share, and returns the flag that its date needs.
+    #[cold]
+    fn admit_share(&mut self, share: KeyShare) -> u8 {
+        self.require(versions::of_share(share));
+        if share.is_dated() { flag::DATED } else { 0 }
     }
 
     fn key_len(&mut self, key: &[u8]) {
@@ -579,10 +579,10 @@ impl BatchWriter {
         }
     }
 
-    /// Raises the entry's version to a format that has `feature`.
+    /// Raises the entry's version to at least `version`.
     #[inline]
-    fn require(&mut self, feature: Feature) {
-        self.version = self.version.max(feature.format());
+    fn require(&mut self, version: u8) {
+        self.version = self.version.max(version);
     }
 
     fn about_session(&mut self, code: u8, session: u128) {

@@ -7,7 +7,7 @@
 //! # Format
 //! A little-endian u64 revision, a u32 length, and the bytes.
 //!
-//! Not here: what the bytes mean (`generation_redis::libraries`).
+//! Not here: what the bytes mean (`generation_commands::libraries`).
 
 use std::sync::Arc;
 
@@ -64,7 +64,8 @@ impl Catalog {
     }
 
     pub(crate) fn decode(reader: &mut Reader<'_>) -> Option<Self> {
-        let (revision, len) = (reader.u64()?, reader.u32()?);
+        let revision = reader.u64()?;
+        let len = reader.u32()?;
         Some(Self::new(revision, reader.take(len as usize)?))
     }
 }

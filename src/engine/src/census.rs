@@ -38,10 +38,8 @@ pub(crate) struct Census {
 impl Census {
     #[inline]
     pub(crate) fn add(&mut self, database: u8, flags: u8, cost: u64) {
-        let (count, usage) = (
-            &mut self.databases[usize::from(database)],
-            &mut self.usage[usize::from(database)],
-        );
+        let count = &mut self.databases[usize::from(database)];
+        let usage = &mut self.usage[usize::from(database)];
         count.keys += 1;
         usage.bytes += cost;
         if flags & (EXPIRES | PINNED) == 0 {
@@ -63,10 +61,8 @@ impl Census {
 
     #[inline]
     pub(crate) fn remove(&mut self, database: u8, flags: u8, cost: u64) {
-        let (count, usage) = (
-            &mut self.databases[usize::from(database)],
-            &mut self.usage[usize::from(database)],
-        );
+        let count = &mut self.databases[usize::from(database)];
+        let usage = &mut self.usage[usize::from(database)];
         count.keys -= 1;
         usage.bytes -= cost;
         if flags & (EXPIRES | PINNED) == 0 {

@@ -40,7 +40,8 @@ const STRIDES: [(u16, u8); CLASSES] = {
 /// The class of each size, by its granules rounded up.
 static CLASS_OF: [u8; MAX_STRIDE / GRANULE_BYTES + 1] = {
     let mut table = [0; MAX_STRIDE / GRANULE_BYTES + 1];
-    let (mut granules, mut class) = (0, 0);
+    let mut granules = 0;
+    let mut class = 0;
     while granules < table.len() {
         while (STRIDES[class].0 as usize) < granules * GRANULE_BYTES {
             class += 1;
@@ -57,7 +58,9 @@ const _: () = assert!(UNIT_BYTES / MIN_STRIDE <= 256, "a cell number is a byte")
 
 const fn build() -> ([(u16, u8); 256], usize) {
     let mut all = [(0, 0); 256];
-    let (mut count, mut order, mut last) = (0, 0, 0);
+    let mut count = 0;
+    let mut order = 0;
+    let mut last = 0;
     while order < ORDERS {
         let page = UNIT_BYTES << (2 * order);
         let mut cells = if order == 0 { UNIT_BYTES / MIN_STRIDE } else { 63 };

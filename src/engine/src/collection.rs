@@ -27,12 +27,13 @@ mod tree;
 
 use std::ops::Range;
 
+use generation_mutants::mutants::{Mutant, active};
+
 use self::element::{Bookmark, Element, put_varint, take_varint};
 pub use self::tree::SharedBytes;
 pub(crate) use self::tree::{Arriving, LongElement, Scrap, Tree};
 use self::tree::{Cut, Order};
 use crate::codec::u64_at;
-use crate::mutants::{Mutant, active};
 
 /// The most elements of a packed collection, and their bytes.
 pub const PACKED_ELEMENTS: u64 = 128;
@@ -88,7 +89,8 @@ impl Size {
     }
 
     pub(crate) const fn of_tree(tree: &Tree) -> Self {
-        let (count, bytes) = (tree.sum.count, tree.sum.bytes);
+        let count = tree.sum.count;
+        let bytes = tree.sum.bytes;
         Self { count, bytes }
     }
 
@@ -207,7 +209,8 @@ impl Collection {
     /// Replaces the elements of these ranks by one that is too long for a packed collection.
     #[cold]
     pub(crate) fn splice_long(&mut self, ranks: Range<u64>, element: LongElement, scrap: &mut Scrap) {
-        let (rank, order) = (ranks.start.min(self.elements().size().count), order_of(self.kind));
+        let rank = ranks.start.min(self.elements().size().count);
+        let order = order_of(self.kind);
         self.splice(ranks, &[], scrap, None);
         if let Body::Packed(value) = &self.body {
             self.body = Body::Tree(Tree::new(&value[HEAD_LEN..], order));
@@ -243,7 +246,8 @@ impl Collection {
         scrap: &mut Scrap,
         removed: Option<&mut Vec<u8>>,
     ) {
-        let (count, order) = (self.elements().size().count, order_of(self.kind));
+        let count = self.elements().size().count;
+        let order = order_of(self.kind);
         let ranks = ranks.start.min(count)..ranks.end.min(count);
         let bookmark = if bookmark.rank == ranks.start {
             bookmark
@@ -257,7 +261,9 @@ impl Collection {
                     count: count - (ranks.end - ranks.start) + element::each(added).count() as u64,
                     bytes: (value.len() - HEAD_LEN - span.len() + added.len()) as u64,
                 };
-                let (start, end, len) = (HEAD_LEN + span.start, HEAD_LEN + span.end, value.len());
+                let start = HEAD_LEN + span.start;
+                let end = HEAD_LEN + span.end;
+                let len = value.len();
                 if let Some(removed) = removed {
                     removed.extend_from_slice(&value[start..end]);
                 }
@@ -382,7 +388,8 @@ impl<'a> Elements<'a> {
 
     /// Appends about `bytes` of the elements from `rank` on, which is 0 or what an earlier call has returned. Returns the rank after them.
     pub(crate) fn copy_from(self, mut rank: u64, bytes: usize, out: &mut Vec<u8>) -> u64 {
-        let (ranks, enough) = (rank..self.size().count, out.len().saturating_add(bytes));
+        let ranks = rank..self.size().count;
+        let enough = out.len().saturating_add(bytes);
         let mut copy = |run: &[u8], ranks: Range<u64>| {
             out.extend_from_slice(run);
             rank += ranks.end;
@@ -486,6 +493,8 @@ pub(crate) fn are_edits(mut edits: &[u8]) -> bool {
 }
 
 fn take_edit<'a>(edits: &mut &'a [u8]) -> Option<(Range<u64>, &'a [u8])> {
-    let (start, removed, len) = (take_varint(edits)?, take_varint(edits)?, take_varint(edits)?);
+    let start = take_varint(edits)?;
+    let removed = take_varint(edits)?;
+    let len = take_varint(edits)?;
     Some((start..start + removed, edits.split_off(..usize::try_from(len).ok()?)?))
 }

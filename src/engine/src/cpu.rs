@@ -73,7 +73,8 @@ mod tests {
                 .wrapping_mul(6_364_136_223_846_793_005)
                 .wrapping_add(1_442_695_040_888_963_407);
             // Few different bytes, so that many are equal.
-            let (low, high) = (state >> 7 & 0x0303_0303_0303_0303, (state >> 40) as u32 & 0x0303_0303);
+            let low = state >> 7 & 0x0303_0303_0303_0303;
+            let high = (state >> 40) as u32 & 0x0303_0303;
             for byte in [0, 1, 2, 3, 0xff] {
                 assert_eq!(
                     equal_bytes(low, high, byte),

@@ -225,7 +225,8 @@ impl Curve {
     pub(crate) fn estimate(&self, lookups: Lookups) -> Option<MissCurve> {
         let simulation = self.simulation.as_ref()?;
         let (Lookups { reads, misses }, counts) = (simulation.real(lookups), &simulation.counts);
-        let (present, prior) = (counts.misses[PRESENT], PRIOR_MISSES << simulation.shift);
+        let present = counts.misses[PRESENT];
+        let prior = PRIOR_MISSES << simulation.shift;
         let scale =
             |sampled: u64| (u128::from(sampled) * u128::from(misses + prior) / u128::from(present + prior)) as u64;
         Some(MissCurve {
@@ -320,7 +321,8 @@ impl Simulation {
         let Some(slot) = self.keys.find(hash) else {
             return self.write(now_ms, hash, stored);
         };
-        let (now, mut has_missed) = (self.time(now_ms), false);
+        let now = self.time(now_ms);
+        let mut has_missed = false;
         self.counts.sampled_reads += u64::from(is_counted);
         for size in 0..SIZES {
             if !self.miniatures[size].read(&mut self.keys, slot, now) {
@@ -334,7 +336,8 @@ impl Simulation {
     }
 
     fn miss(&mut self, now_ms: u64, hash: u64) {
-        let (slot, now) = (self.keys.find(hash), self.time(now_ms));
+        let slot = self.keys.find(hash);
+        let now = self.time(now_ms);
         self.counts.sampled_reads += 1;
         for (miniature, misses) in self.miniatures.iter_mut().zip(&mut self.counts.misses) {
             if !slot.is_some_and(|slot| miniature.read(&mut self.keys, slot, now)) {
@@ -348,7 +351,8 @@ impl Simulation {
     }
 
     fn write(&mut self, now_ms: u64, hash: u64, stored: Stored) {
-        let (now, lifetime) = (self.time(now_ms), self.lifetime(now_ms, stored));
+        let now = self.time(now_ms);
+        let lifetime = self.lifetime(now_ms, stored);
         self.writes_since_sweep += 1;
         if self.writes_since_sweep >= WRITES_PER_SWEEP && self.earliest <= now {
             self.sweep(now);
@@ -356,11 +360,10 @@ impl Simulation {
         let Some(slot) = self.keys.find(hash).or_else(|| self.keys.add(hash, stored.database)) else {
             return;
         };
-        let (key, cost) = (&mut self.keys[slot], u32::try_from(stored.cost).unwrap_or(u32::MAX));
-        let (old_cost, is_fill) = (
-            std::mem::replace(&mut key.cost, cost),
-            std::mem::take(&mut key.awaits_fill),
-        );
+        let key = &mut self.keys[slot];
+        let cost = u32::try_from(stored.cost).unwrap_or(u32::MAX);
+        let old_cost = std::mem::replace(&mut key.cost, cost);
+        let is_fill = std::mem::take(&mut key.awaits_fill);
         key.lifetime = lifetime;
         for miniature in &mut self.miniatures {
             miniature.resize(&self.keys, slot, old_cost);

@@ -28,13 +28,12 @@ mod shortage;
 mod workers;
 
 pub use lease::LeaseUse;
-pub use room::{AT_QUOTA_PERMILLE, NEAR_QUOTA_PERMILLE, SHARD_REMEDY};
+pub use room::{AT_QUOTA_PERMILLE, NEAR_QUOTA_PERMILLE, RECORDS_REMEDY, SHARD_REMEDY};
 pub use shortage::Shortage;
 pub use workers::{KeyPatterns, KeyRole, WorkerKeys};
 
 use crate::codec::Reader;
 use crate::config::{DATABASES, Policy, SHARD_BYTES};
-use crate::format::Feature;
 use crate::slots::{SLOTS, Slots};
 use crate::units::{parse_size, size_text};
 
@@ -65,14 +64,6 @@ impl Retention {
             Self::Evict => "evict",
             Self::NoEvict => "no-evict",
             Self::Volatile => "volatile",
-        }
-    }
-
-    /// The first format that has it.
-    pub const fn format(self) -> u8 {
-        match self {
-            Self::Default | Self::Evict | Self::NoEvict => Feature::DatabaseSettings.format(),
-            Self::Volatile => Feature::VolatileRetention.format(),
         }
     }
 
@@ -174,18 +165,6 @@ impl Setting {
             Self::Lease(lease) => ("lease", lease.name().to_owned()),
         }
     }
-
-    /// The first format that can hold it.
-    pub const fn format(self) -> u8 {
-        match self {
-            Self::Retention(retention) => retention.format(),
-            Self::Followed(_) => Feature::FollowedDatabases.format(),
-            Self::Lease(LeaseUse::On | LeaseUse::Off) => Feature::Leases.format(),
-            Self::Unsharded(_) | Self::Quota(_) | Self::SessionReads(_) | Self::Lease(LeaseUse::Default) => {
-                Feature::DatabaseSettings.format()
-            }
-        }
-    }
 }
 
 /// What a shard has applied of a change of placement.
@@ -277,7 +256,8 @@ impl Database {
     /// The settings that end its change of placement, once every shard has voted or one is against it. `votes` has each shard's.
     /// With `is_late` a missing vote counts as against.
     pub fn settled(&self, votes: impl Iterator<Item = Option<Vote>>, is_late: bool) -> Option<Self> {
-        let (mut is_complete, mut is_refused) = (true, false);
+        let mut is_complete = true;
+        let mut is_refused = false;
         for vote in votes {
             match vote.filter(|vote| vote.revision == self.revision) {
                 Some(vote) => is_refused |= !vote.is_closed,
@@ -308,8 +288,11 @@ impl Database {
     /// Reads what [`Database::encode`] wrote.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut reader = Reader::new(bytes);
-        let (revision, quota_bytes, slot) = (reader.u64()?, reader.u64()?, reader.u16()?);
-        let (retention, flags) = (*Retention::ALL.get(usize::from(reader.u8()?))?, reader.u8()?);
+        let revision = reader.u64()?;
+        let quota_bytes = reader.u64()?;
+        let slot = reader.u16()?;
+        let retention = *Retention::ALL.get(usize::from(reader.u8()?))?;
+        let flags = reader.u8()?;
         let is_valid = slot < SLOTS || (slot == NO_SLOT && flags.trailing_zeros() >= 2);
         (is_valid && reader.remaining() == 0).then_some(Self {
             revision,
@@ -391,7 +374,8 @@ pub fn encode_all(databases: &Databases, out: &mut Vec<u8>) {
 
 /// Reads what [`encode_all`] wrote, and ignores what follows it.
 pub fn decode_all(bytes: &[u8]) -> Option<Databases> {
-    let (mut databases, mut reader) = (Databases::default(), Reader::new(bytes));
+    let mut databases = Databases::default();
+    let mut reader = Reader::new(bytes);
     for database in &mut databases {
         *database = Database::decode(reader.take(Database::BYTES)?)?;
     }

@@ -118,8 +118,8 @@ mod tests {
 
     #[test]
     fn short_values_have_the_same_digest_either_way() {
-        let (id, reply): ([u8; 16], [u8; 33]) =
-            (std::array::from_fn(|at| at as u8), std::array::from_fn(|at| at as u8));
+        let id: [u8; 16] = std::array::from_fn(|at| at as u8);
+        let reply: [u8; 33] = std::array::from_fn(|at| at as u8);
         assert_eq!(short_entry(&id, 7, 9), entry(0, &id, 7, 9));
         assert_eq!(short_entry(&reply, 7, 0), entry(0, &reply, 7, 0));
     }

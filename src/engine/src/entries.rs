@@ -338,7 +338,8 @@ impl Entries {
         expires_at_ms: u64,
         flags: u8,
     ) -> Ref {
-        let (expires, tag) = (expires_at_ms != 0, database | form as u8);
+        let expires = expires_at_ms != 0;
+        let tag = database | form as u8;
         let flags = flags & !(entry::EXPIRES | entry::TAGGED)
             | if expires { entry::EXPIRES } else { 0 }
             | if tag == 0 { 0 } else { entry::TAGGED };

@@ -26,7 +26,8 @@ const FINGERPRINT: Bucket = (1 << FINGERPRINT_BITS) - 1;
 /// A bucket with the lowest bit of every position set. Multiplying a fingerprint by it repeats the fingerprint in all
 /// positions.
 const LOWEST: Bucket = {
-    let (mut lowest, mut place) = (0, 0);
+    let mut lowest = 0;
+    let mut place = 0;
     while place < HELD {
         lowest |= 1 << (place * FINGERPRINT_BITS);
         place += 1;

@@ -1,19 +1,19 @@
-//! From a database and a hash to references: an extendible hash [table](Table) for each database, over one [pool](Pool)
-//! of segments.
+//! From a database and a hash to references: an extendible hash [table](Table) for each database, over one
+//! [heap](SegmentHeap) of segments.
 //!
 //! So walking a database costs only its own size, and a table can be [detached](Index::detach) as a whole. The tables
-//! share the pool because each region of memory reserves gigabytes of addresses.
+//! share the heap because each region of memory reserves gigabytes of addresses.
 //!
 //! The tables hold no hashes: whoever asks for a split or a walk provides them ([`Entries`]).
 //!
 //! Invariants ([`Index::check`]): every segment belongs to one table, detached or not; a database that is not
 //! *populated* has none.
 
-mod pool;
+mod heap;
 mod scanned;
 mod table;
 
-use self::pool::Pool;
+use self::heap::SegmentHeap;
 pub(crate) use self::scanned::Group;
 use self::scanned::Scanned;
 pub(crate) use self::table::Entries;
@@ -26,7 +26,7 @@ use crate::segment::{Bucket, Segment};
 
 #[derive(Debug)]
 pub(crate) struct Index {
-    pool: Pool,
+    heap: SegmentHeap,
     tables: [Table; DATABASES as usize],
     /// The databases whose tables have segments, a bit for each.
     populated: u16,
@@ -45,7 +45,7 @@ impl Index {
     /// An empty one, of a shard with this budget.
     pub(crate) fn new(budget_bytes: u64) -> Self {
         Self {
-            pool: Pool::new(budget_bytes),
+            heap: SegmentHeap::new(budget_bytes),
             tables: std::array::from_fn(|database| Table::new(database as u8)),
             populated: 0,
             scanned: Scanned::default(),
@@ -55,7 +55,7 @@ impl Index {
     /// Lays an empty index out as it would have grown to with so many entries of a database, so that they come in
     /// without a split.
     pub(crate) fn reserve(&mut self, database: u8, entries: u64) {
-        if self.tables[place(database)].reserve(&mut self.pool, entries) {
+        if self.tables[place(database)].reserve(&mut self.heap, entries) {
             self.populated |= 1 << database;
         }
     }
@@ -75,7 +75,7 @@ impl Index {
     /// right, not all.
     #[inline]
     pub(crate) fn find(&self, database: u8, hash: u64, accept: impl FnMut(Ref) -> bool) -> Option<Ref> {
-        self.tables[place(database)].find(&self.pool, hash, accept)
+        self.tables[place(database)].find(&self.heap, hash, accept)
     }
 
     /// The bucket that a search for `hash` begins with.
@@ -106,9 +106,9 @@ impl Index {
     pub(crate) fn insert(&mut self, database: u8, hash: u64, entry: Ref, entries: &impl Entries) {
         self.scanned.note_change(database, hash);
         let table = &mut self.tables[place(database)];
-        if !table.try_insert(&mut self.pool, hash, entry) {
+        if !table.try_insert(&mut self.heap, hash, entry) {
             self.populated |= 1 << database;
-            table.grow_for(&mut self.pool, hash, entry, entries);
+            table.grow_for(&mut self.heap, hash, entry, entries);
         }
     }
 
@@ -123,8 +123,8 @@ impl Index {
     ) -> Option<Ref> {
         self.scanned.note_change(database, hash);
         let table = &mut self.tables[place(database)];
-        let (removed, is_sparse) = table.remove(&mut self.pool, hash, accept)?;
-        if is_sparse && table.join(&mut self.pool, hash, entries) {
+        let (removed, is_sparse) = table.remove(&mut self.heap, hash, accept)?;
+        if is_sparse && table.join(&mut self.heap, hash, entries) {
             self.pack();
         }
         Some(removed)
@@ -133,7 +133,7 @@ impl Index {
     /// The entry has moved.
     pub(crate) fn replace(&mut self, database: u8, hash: u64, old: Ref, new: Ref) {
         self.scanned.note_change(database, hash);
-        self.tables[place(database)].replace(&mut self.pool, hash, old, new);
+        self.tables[place(database)].replace(&mut self.heap, hash, old, new);
     }
 
     /// [`Index::unsorted_from`], in ascending order.
@@ -150,10 +150,11 @@ impl Index {
             let wanted = self.populated_from(0).filter(|database| databases >> database & 1 == 1);
             wanted.map(|database| &self.tables[place(database)])
         };
-        let last = tables().map(|table| table.last_beside(&self.pool, hash)).min();
-        let (last, mut group) = (last.unwrap_or(u64::MAX), Vec::new());
+        let last = tables().map(|table| table.last_beside(&self.heap, hash)).min();
+        let last = last.unwrap_or(u64::MAX);
+        let mut group = Vec::new();
         for table in tables() {
-            group.extend(table.within(&self.pool, hash..=last, entries));
+            group.extend(table.within(&self.heap, hash..=last, entries));
         }
         (group, last)
     }
@@ -177,7 +178,8 @@ impl Index {
     /// Gives a database without entries the table that it had, which has not been drained.
     pub(crate) fn attach(&mut self, database: u8, Detached { table, next }: Detached) {
         assert_eq!(next, Some(0), "invariant: a table that returns is whole");
-        let (mut interim, mut left) = (self.detach(database), Vec::new());
+        let mut interim = self.detach(database);
+        let mut left = Vec::new();
         while self.drain(&mut interim, &mut left) {}
         assert!(left.is_empty(), "invariant: later writes are taken back first");
         self.tables[place(database)] = table;
@@ -186,14 +188,14 @@ impl Index {
 
     /// The entries of the segment that is [drained](Index::drain) next, with their hashes.
     pub(crate) fn next_drained(&self, Detached { table, next }: &Detached, entries: &impl Entries) -> Vec<(u64, Ref)> {
-        let within = |hash| table.within(&self.pool, hash..=table.last_beside(&self.pool, hash), entries);
+        let within = |hash| table.within(&self.heap, hash..=table.last_beside(&self.heap, hash), entries);
         next.map_or_default(within)
     }
 
     /// Frees one segment of a detached table, and appends its entries to `out`. Returns whether there are more.
     pub(crate) fn drain(&mut self, detached: &mut Detached, out: &mut Vec<Ref>) -> bool {
         if let Some(hash) = detached.next {
-            detached.next = detached.table.drain(&mut self.pool, hash, out).checked_add(1);
+            detached.next = detached.table.drain(&mut self.heap, hash, out).checked_add(1);
         }
         detached.next.is_some()
     }
@@ -201,49 +203,50 @@ impl Index {
     /// An entry of a detached table has moved, or with `None` is gone.
     pub(crate) fn replace_detached(&mut self, detached: &mut Detached, hash: u64, old: Ref, new: Option<Ref>) {
         if let Some(new) = new {
-            return detached.table.replace(&mut self.pool, hash, old, new);
+            return detached.table.replace(&mut self.heap, hash, old, new);
         }
-        let removed = detached.table.remove(&mut self.pool, hash, |found| found == old);
+        let removed = detached.table.remove(&mut self.heap, hash, |found| found == old);
         assert!(removed.is_some(), "invariant: an entry that is removed is in its table");
     }
 
-    /// Moves the last segment into a gap, so that a pool that has shrunk gives its chunks back. Returns whether it has.
+    /// Moves the last segment into a gap, so that a heap that has shrunk gives its chunks back. Returns whether it has.
     pub(crate) fn pack(&mut self) -> bool {
-        let Some((last, database)) = self.pool.movable() else {
+        let Some((last, database)) = self.heap.movable() else {
             return false;
         };
-        self.tables[place(database)].relocate(&mut self.pool, last)
+        self.tables[place(database)].relocate(&mut self.heap, last)
     }
 
     /// Takes a chunk that is in use all over, and for which no huge page has been asked.
     pub(crate) fn take_plain_chunk(&mut self) -> Option<PlainChunk> {
-        self.pool.take_plain_chunk()
+        self.heap.take_plain_chunk()
     }
 
     pub(crate) fn resident_bytes(&self) -> u64 {
-        (self.pool.resident_bytes() + self.tables.iter().map(Table::resident_bytes).sum::<usize>()) as u64
+        (self.heap.resident_bytes() + self.tables.iter().map(Table::resident_bytes).sum::<usize>()) as u64
     }
 
     #[inline]
     fn segment(&self, database: u8, hash: u64) -> &Segment {
-        self.pool.segment(self.tables[place(database)].locate(hash))
+        self.heap.segment(self.tables[place(database)].locate(hash))
     }
 
     /// Panics on a broken invariant; returns the number of entries, with those of all `detached` tables.
     pub(crate) fn check<'a>(&self, detached: impl Iterator<Item = &'a Detached>, entries: &impl Entries) -> u64 {
-        let (mut seen, mut count) = (std::collections::BTreeSet::new(), 0);
+        let mut seen = std::collections::BTreeSet::new();
+        let mut count = 0;
         for (database, table) in self.tables.iter().enumerate() {
             let before = seen.len();
-            count += table.check(&self.pool, 0, &mut seen, entries);
+            count += table.check(&self.heap, 0, &mut seen, entries);
             assert!(
                 seen.len() == before || self.populated >> database & 1 == 1,
                 "a table with segments is not populated"
             );
         }
         for Detached { table, next } in detached {
-            count += next.map_or(0, |next| table.check(&self.pool, next, &mut seen, entries));
+            count += next.map_or(0, |next| table.check(&self.heap, next, &mut seen, entries));
         }
-        assert_eq!(seen.len(), self.pool.used(), "a segment was lost");
+        assert_eq!(seen.len(), self.heap.used(), "a segment was lost");
         count
     }
 }

@@ -35,6 +35,7 @@ mod list;
 mod memo;
 mod memory;
 mod moves;
+mod old_formats;
 mod progress;
 mod repack;
 mod s3_fifo;
@@ -70,8 +71,6 @@ pub use config::{
 };
 pub use curve::{CURVE_SIZES, MissCurve};
 pub use databases::Rule;
-pub use generation_mutants::{mutants, planted};
-pub use generation_proto::format;
 pub use memory::PlainChunk;
 pub use moves::{Departure, Moves};
 pub use progress::Progress;

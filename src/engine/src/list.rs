@@ -34,7 +34,8 @@ impl List {
     #[inline]
     pub(crate) fn unlink(&mut self, entries: &mut Entries, entry: Ref) {
         let header = entries.header(entry);
-        let (newer, older) = (header.newer.get(), header.older.get());
+        let newer = header.newer.get();
+        let older = header.older.get();
         if newer == NIL {
             self.newest = older;
         } else {
@@ -88,7 +89,8 @@ impl List {
     /// The entry `old` of this list, with its header, is at `new` now.
     pub(crate) fn moved(&mut self, entries: &mut Entries, old: Ref, new: Ref) {
         let header = entries.header(new);
-        let (newer, older) = (header.newer.get(), header.older.get());
+        let newer = header.newer.get();
+        let older = header.older.get();
         if newer == NIL {
             self.newest = new;
         } else {
@@ -122,7 +124,8 @@ impl List {
     /// The entries from the newest to the oldest, panicking on a link that does not lead back.
     pub(crate) fn checked(self, entries: &Entries) -> impl Iterator<Item = Ref> {
         let oldest = self.oldest;
-        let (mut newer, mut at) = (NIL, self.newest);
+        let mut newer = NIL;
+        let mut at = self.newest;
         std::iter::from_fn(move || {
             if at == NIL {
                 assert_eq!(oldest, newer, "a list does not end at its oldest entry");

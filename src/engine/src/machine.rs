@@ -28,11 +28,12 @@
 
 mod ahead;
 mod keyed;
-mod legacy;
 mod lookahead;
 mod splitting;
 #[cfg(test)]
 mod tests;
+
+use generation_mutants::mutants::{Mutant, active};
 
 use self::ahead::Ahead;
 pub use self::ahead::Standing;
@@ -44,7 +45,6 @@ use crate::codec::{Reader, put_at};
 use crate::command::{Command, Outcome};
 use crate::config::ShardConfig;
 use crate::digest;
-use crate::mutants::{Mutant, active};
 use crate::session::keys::Receipt;
 use crate::session::{Opening, SessionLimits, SessionTable, SessionWrite, Verdict};
 use crate::shard::{Change, Notifier, Shard};
@@ -85,7 +85,11 @@ pub enum Reply {
     KeyTaken,
     /// Not executed: the owner of the idempotency key has no room for it.
     KeysFull,
-    /// The session is open, or the idempotency key is claimed.
+    /// Not executed now: the write has no receipt, but that of an earlier attempt may have expired.
+    ReceiptLost,
+    /// The idempotency key is claimed, with this [date](crate::session::KeyShare::claimed_at_s).
+    KeyClaimed(u32),
+    /// The session is open.
     SessionOpened,
     /// The session is gone: closed, or removed because it had expired.
     SessionEnded,
@@ -260,6 +264,11 @@ impl Machine {
     /// By how much the shard's index is ahead of the log's.
     pub const fn index_offset(&self) -> u64 {
         self.index_offset
+    }
+
+    /// Sets the index offset of a shard that begins to take its index from its own log.
+    pub(crate) const fn set_index_offset(&mut self, index_offset: u64) {
+        self.index_offset = index_offset;
     }
 
     /// Declares that no log has the entries which were applied since the log index was `log_index`, by adding them to the index offset.
@@ -543,7 +552,8 @@ impl Machine {
         if matches!(atomic.request, Request::Txn(_)) && self.shard.is_closed(atomic.database) {
             return Reply::Closed;
         }
-        let (now_ms, mut is_throttled) = (self.shard.shard_time_ms(), false);
+        let now_ms = self.shard.shard_time_ms();
+        let mut is_throttled = false;
         let notify = |change: Change<'_>| notify.iter_mut().for_each(|notify| notify(change));
         let run = || {
             let answer = self.shard.in_database(atomic.database, |shard| match &atomic.request {

@@ -79,7 +79,8 @@ impl Moves {
     }
 
     pub(crate) fn decode(reader: &mut Reader<'_>) -> Option<Self> {
-        let (cancellations, unlocked_index) = (reader.u64()?, reader.u64()?);
+        let cancellations = reader.u64()?;
+        let unlocked_index = reader.u64()?;
         let arrivals = (0..reader.u16()?).map(|_| reader.u16().zip(reader.u64()));
         let arrivals = arrivals.collect::<Option<_>>()?;
         let departure = match reader.u8()? {

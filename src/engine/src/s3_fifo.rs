@@ -108,7 +108,8 @@ mod tests {
             [0, 1, PROMOTE_AT, 3, 3].map(Some)
         );
         let spared = |cost, uses| {
-            let (weight, mut rounding) = (Weight::new(cost, 1_000, 10), 0);
+            let weight = Weight::new(cost, 1_000, 10);
+            let mut rounding = 0;
             (0..100)
                 .filter(|_| weight.spare(true, uses, &mut rounding).is_some())
                 .count()

@@ -197,7 +197,8 @@ impl Bucket {
     /// The lanes with this tag, one bit each.
     #[inline]
     fn matches(&self, tag: u8) -> u32 {
-        let (low, high) = (self.tags.first_chunk::<8>(), self.tags.last_chunk::<4>());
+        let low = self.tags.first_chunk::<8>();
+        let high = self.tags.last_chunk::<4>();
         let (low, high) = low.zip(high).expect("invariant: there are twelve tags");
         cpu::equal_bytes(u64::from_le_bytes(*low), u32::from_le_bytes(*high), tag)
     }

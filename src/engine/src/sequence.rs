@@ -13,6 +13,9 @@ pub struct KeyShare {
     pub owner: u32,
     /// The room of all owners in this shard, in KiB.
     pub limit_kib: u32,
+    /// Of a write: when its key was claimed, in Unix seconds on the wall clock. Of a claim: not 0 if it is to be dated. Any other value
+    /// than 0 needs [`generation_proto::format::Feature::DatedClaims`].
+    pub claimed_at_s: u32,
 }
 
 impl KeyShare {
@@ -20,9 +23,16 @@ impl KeyShare {
         (self.limit_kib as u64) << 10
     }
 
+    pub(crate) const fn is_dated(self) -> bool {
+        self.claimed_at_s != 0
+    }
+
     pub(crate) fn encode(self, out: &mut Vec<u8>) {
         out.extend(self.owner.to_le_bytes());
         out.extend(self.limit_kib.to_le_bytes());
+        if self.is_dated() {
+            out.extend(self.claimed_at_s.to_le_bytes());
+        }
     }
 }
 
@@ -35,7 +45,7 @@ pub struct SessionWrite {
     pub seq: u64,
     /// The lowest number whose reply the client has not seen, from 1, at most `seq`.
     pub first_unacked: u64,
-    /// Of a write under an idempotency key, which leaves a receipt and needs no open session. Needs [`crate::format::JOBS`].
+    /// Of a write under an idempotency key, which leaves a receipt and needs no open session.
     pub share: Option<KeyShare>,
 }
 

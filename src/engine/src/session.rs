@@ -58,6 +58,7 @@ pub(crate) use undo::Undo;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use generation_mutants::mutants::{Mutant, active};
 use image::Image;
 use keys::{KeyTable, Retention};
 use undo::{Change, Recorder};
@@ -65,7 +66,6 @@ use undo::{Change, Recorder};
 use crate::atomic::Answer;
 use crate::command::Outcome;
 use crate::digest;
-use crate::mutants::{Mutant, active};
 
 /// What one session counts, in bytes, without its replies.
 pub const SESSION_BYTES: u64 = 192;
@@ -248,14 +248,13 @@ impl SessionTable {
         &mut self.keys
     }
 
-    /// Whether an idempotency key will be due for removal once shard time is `now_ms`.
-    pub fn has_expired_keys(&self, now_ms: u64) -> bool {
-        self.keys.is_due(self.retention(now_ms))
+    /// Whether the idempotency keys need the operation that expires them once shard time is `now_ms`.
+    pub fn are_keys_due(&self, now_ms: u64) -> bool {
+        self.keys.needs_sweep(now_ms, self.limits.idle_ms)
     }
 
-    pub(crate) const fn retention(&self, now_ms: u64) -> Retention {
-        let idle_ms = self.limits.idle_ms;
-        Retention { now_ms, idle_ms }
+    pub(crate) fn retention(&self, now_ms: u64) -> Retention {
+        self.keys.retention(now_ms, self.limits.idle_ms)
     }
 
     /// Whether a session is in the table and has not expired.
@@ -277,12 +276,6 @@ impl SessionTable {
     /// Whether a session is in the table. It may have expired.
     pub fn contains(&self, id: u128) -> bool {
         self.sessions.contains_key(&id)
-    }
-
-    /// Whether three quarters of the sessions or half of the bytes are taken.
-    pub fn is_nearly_full(&self) -> bool {
-        self.sessions.len() >= self.limits.max_sessions as usize / 4 * 3
-            || self.used_bytes() >= self.limits.max_bytes / 2
     }
 
     /// How many replies are kept.
@@ -395,7 +388,8 @@ impl SessionTable {
         (bare_len, reply_len): (usize, usize),
         run: impl FnOnce() -> Option<Answer>,
     ) -> Verdict<Answer> {
-        let (reply_bytes, room) = (reply_len as u64, ANSWER_BYTES.min(self.limits.max_bytes));
+        let reply_bytes = reply_len as u64;
+        let room = ANSWER_BYTES.min(self.limits.max_bytes);
         if reply_bytes == 0 || reply_bytes > room / 2 {
             return self.execute_atomic(now_ms, write, bare_len, run);
         }
@@ -527,7 +521,8 @@ impl SessionTable {
     /// # Panics
     /// On a broken invariant: a bug, or broken memory.
     pub fn check(&self) {
-        let (mut replies, mut digest) = (0, 0u128);
+        let mut replies = 0;
+        let mut digest = 0u128;
         for (id, session) in &self.sessions {
             assert!(
                 self.by_activity.contains(&(session.active_ms, *id)),

@@ -164,6 +164,12 @@ impl Settings {
         self.get(Key::Policy).and_then(policy).map(|(policy, _)| policy)
     }
 
+    /// The same settings, with `policy` if they have none.
+    #[must_use]
+    pub fn or_policy(self, policy: Option<Policy>) -> Self {
+        self.or(Self::default().with(Key::Policy, policy.map_or(0, policy_code)))
+    }
+
     /// The same settings with `key` set to `value`; 0 unsets it.
     #[must_use]
     pub const fn with(mut self, key: Key, value: u64) -> Self {
@@ -296,7 +302,8 @@ mod tests {
 
     #[test]
     fn the_halves_of_a_shard_share_its_limit_on_entries() {
-        let (settings, half) = (Settings::default().with(Key::MaxRecords, 20_000), Slots::even(0, 8));
+        let settings = Settings::default().with(Key::MaxRecords, 20_000);
+        let half = Slots::even(0, 8);
         let limits = [None, Some(20_000), Some(10_300), Some(9_700)];
         let limits = limits.map(|applied| settings.max_records_after_split(4, half, applied));
         assert_eq!(limits, [10_000, 10_000, 10_300, 9_700].map(Some));

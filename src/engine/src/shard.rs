@@ -24,7 +24,7 @@
 //! - A leader executes a log entry before it is committed. Meanwhile its shard is *ahead*, and keeps an *undo log*.
 //! - A *procedure* is a request that carries Redis commands. Each command, `MULTI` block or script in it is a *unit*,
 //!   which takes effect as a whole. A *long unit* spans several log entries.
-//! - A *format* is a numbered version of the encodings that the nodes of a cluster share. The module `crate::format`
+//! - A *format* is a numbered version of the encodings that the nodes of a cluster share. The module `generation_proto::format`
 //!   lists them.
 //! - Keys refer to the *selected database*, unless a method takes a database. A *mask* of databases has bit `n` set for
 //!   database `n`.
@@ -73,6 +73,8 @@ mod uses;
 mod victims;
 mod weights;
 
+use generation_mutants::mutants::{Mutant, active};
+
 use self::ahead::Ahead;
 use self::closed_undo::Name;
 use self::collections::{FREED_PER_ENTRY, Readers};
@@ -91,7 +93,6 @@ use crate::entries::{Pin, View};
 use crate::entry::Form;
 use crate::hash::KeyHasher;
 use crate::memory::PlainChunk;
-use crate::mutants::{Mutant, active};
 use crate::progress::Progress;
 use crate::repack::Repack;
 use crate::s3_fifo::PROMOTE_AT;
@@ -111,6 +112,7 @@ pub use opened::{Held, Opened};
 pub use quota::ByDatabase;
 pub use restore::{Restore, RestoreError};
 pub use survey::Surveyed;
+pub(crate) use txn::draft::{Contents, Draft, Value};
 pub(crate) use undo::Undo;
 pub use unit::{Admission, Claim, Claimant, Mark, Met, Misfit, Unit, UnitLimit};
 pub use uses::Purpose;
@@ -124,7 +126,7 @@ const HASHED: usize = 64;
 const GROUP: usize = 16;
 
 /// The latest possible expiry. Entries store it in 48 bits.
-const MAX_EXPIRY_MS: u64 = (1 << 48) - 1;
+pub(crate) const MAX_EXPIRY_MS: u64 = (1 << 48) - 1;
 
 /// A read-only view of an entry. It borrows from the shard, so copy whatever must outlive it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -561,7 +563,8 @@ impl Shard {
                 .next()
                 .map_or([NIL; GROUP], |hashes| store.guess(store.database, hashes))
         };
-        let (mut next, mut after) = (guess(&self.store), guess(&self.store));
+        let mut next = guess(&self.store);
+        let mut after = guess(&self.store);
         self.store.prefetch_guessed(&next);
         for (number, (keys, hashes)) in keys.chunks(GROUP).zip(hashes.chunks(GROUP)).enumerate() {
             let guesses = next;
@@ -572,7 +575,8 @@ impl Shard {
                 let found = self.store.find_guessed(guess, hash, key.as_ref());
                 let position = number * GROUP + place;
                 if self.ahead.is_recording() && self.may_have_changed(hash, found) {
-                    let (database, key) = (self.store.database, key.as_ref());
+                    let database = self.store.database;
+                    let key = key.as_ref();
                     if self.get_committed(Name { database, hash, key }, found, |entry| {
                         each(position, entry).into()
                     }) {
@@ -634,7 +638,8 @@ impl Shard {
 
     /// Offers victims like [`Shard::propose_victims`], but stops when `victims` has `max_victims`.
     fn propose_victims_within(&mut self, incoming: (u64, u64), max_victims: usize, victims: &mut Vec<Victim>) {
-        let ((incoming_bytes, incoming_records), (bytes, records)) = (incoming, self.store.offered());
+        let (incoming_bytes, incoming_records) = incoming;
+        let (bytes, records) = self.store.offered();
         for count in 0..max_victims.saturating_sub(victims.len()) {
             if !self.over_budget(incoming_bytes, incoming_records) {
                 return;
@@ -829,7 +834,9 @@ impl Shard {
             return None;
         }
         let position = |hash: u64| hash >> coarse_bits << coarse_bits;
-        let (mut entries, mut bytes, mut work) = (0, 0, 0);
+        let mut entries = 0;
+        let mut bytes = 0;
+        let mut work = 0;
         let mut last = None;
         let mut at = cursor.0;
         loop {
@@ -843,7 +850,8 @@ impl Shard {
                     return Some(Cursor(hash.wrapping_add(active(Mutant::CursorSkips).into())));
                 }
                 last = Some(hash);
-                let (key, view) = (self.store.key(entry), self.store.view(entry));
+                let key = self.store.key(entry);
+                let view = self.store.view(entry);
                 if key.starts_with(prefix) && !self.expired(&view) && !self.is_leftover(database, key) {
                     entries += 1;
                     bytes += key.len() + view.value.len();
@@ -1033,7 +1041,8 @@ impl Shard {
 
     /// Returns the counters and gauges of one database.
     pub fn database_stats(&self, database: u8) -> DatabaseStats {
-        let (census, place) = (self.store.census(), usize::from(database));
+        let census = self.store.census();
+        let place = usize::from(database);
         DatabaseStats {
             records: census.databases[place].keys,
             used_bytes: census.usage[place].bytes,
@@ -1060,12 +1069,16 @@ impl Shard {
     /// If one is broken, which means a bug or corrupted memory.
     pub fn check(&self) {
         self.store.check();
-        let (mut used, mut sum, mut records) = (0, Digests::default(), 0);
-        let (mut at, mut previous) = (0, 0);
+        let mut used = 0;
+        let mut sum = Digests::default();
+        let mut records = 0;
+        let mut at = 0;
+        let mut previous = 0;
         loop {
             let (group, end) = self.store.group_from(u16::MAX, at);
             for (hash, entry) in group {
-                let (key, view) = (self.store.key(entry), self.store.view(entry));
+                let key = self.store.key(entry);
+                let view = self.store.view(entry);
                 assert!(
                     hash >= previous && hash >= at && hash <= end,
                     "entries are not in hash order"
@@ -1220,7 +1233,8 @@ impl Shard {
         {
             self.remember_removal(hash, entry);
         }
-        let (mut digest, mut is_queue) = (0, false);
+        let mut digest = 0;
+        let mut is_queue = false;
         let Some(database) = self.store.evict(hash, expected, |last| {
             digest = view_digest(hash, last);
             is_queue = last.is_collection && crate::collection::is_queue(last.stored());

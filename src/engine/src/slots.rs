@@ -10,9 +10,11 @@ pub const SLOTS: u16 = 16_384;
 
 /// CRC-16/XMODEM of each byte.
 const TABLE: [u16; 256] = {
-    let (mut table, mut byte) = ([0; 256], 0);
+    let mut table = [0; 256];
+    let mut byte = 0;
     while byte < table.len() {
-        let (mut crc, mut bit) = ((byte as u16) << 8, 0);
+        let mut crc = (byte as u16) << 8;
+        let mut bit = 0;
         while bit < 8 {
             crc = (crc << 1) ^ ((crc >> 15) * 0x1021);
             bit += 1;

@@ -15,11 +15,12 @@ pub(crate) mod record;
 
 use std::collections::VecDeque;
 
+use generation_mutants::mutants::{Mutant, active};
+
 use self::precopy::Precopy;
 use crate::collection::pages::{Pages, StringLoader};
 use crate::collection::{Collection, Elements, STRING, Scrap};
 use crate::config::MAX_VALUE_BYTES;
-use crate::mutants::{Mutant, active};
 use crate::version::Version;
 
 /// What a snapshot begins with: the replicated state that is not in entries.
@@ -281,12 +282,15 @@ impl Snapshot {
         scrap: &mut Scrap,
         visit: &mut impl FnMut(SnapshotEntry<'_>),
     ) -> (usize, usize) {
-        let (mut taken, mut bytes, mut run) = (0, self.drain_removals(visit), Vec::new());
+        let mut taken = 0;
+        let mut bytes = self.drain_removals(visit);
+        let mut run = Vec::new();
         while taken < limit
             && bytes < SLICE_BYTES
             && let Some(mut image) = self.images.pop_front()
         {
-            let ((key, mut value), mut part) = (image.bytes.split_at(image.key_len), image.part);
+            let (key, mut value) = image.bytes.split_at(image.key_len);
+            let mut part = image.part;
             if let (Some((tree, rank)), Some(part)) = (image.tree.as_deref_mut(), &mut part) {
                 (*part, *rank) = Part::of_collection(tree.elements(), *rank, PART_BYTES, &mut run);
                 value = &run;

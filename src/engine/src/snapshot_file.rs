@@ -241,7 +241,9 @@ impl Encoder {
     /// # Panics
     /// Never: a footer fits a chunk.
     pub fn finish(mut self, state_hash: u128, out: &mut Vec<u8>) {
-        let (chunks, bytes, digest) = (self.ordinal + 1, self.offset, self.digest);
+        let chunks = self.ordinal + 1;
+        let bytes = self.offset;
+        let digest = self.digest;
         let footer = self.chunk(ChunkKind::Footer, out, |payload| {
             payload.extend(chunks.to_le_bytes());
             payload.extend(bytes.to_le_bytes());

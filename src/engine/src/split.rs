@@ -11,17 +11,7 @@
 //! - A write to a slot that the shard does not have is refused before its session is looked at, so its retry is decided by the owner.
 //! - Entries of other slots are invisible from the moment of the change, and their removal is no event.
 //!
-//! # Splits before format 10
-//! Their logs are still applied, and one that is under way is finished or cancelled. The child is a whole copy, which follows the parent:
-//! ```text
-//! parent   serves ── Seal ──▶ sealed ── Commit ──▶ has the lower half ── Prune … ──▶ holds only that
-//!            ▲                  │
-//!            └─ Unseal, Cancel ─┘
-//! child    a copy of the parent ── Replay … ──▶ sealed too ── Activate ──▶ has the upper half ── Prune … ──▶ holds only that
-//! ```
-//! - Nothing changes in a sealed shard, not even its time. `Commit` names the `Seal` that the child has replayed, and the child's digest
-//!   at that point.
-//! - Such a child serves no slot until `Activate`, which its leader logs only after it has learnt of the `Commit`.
+//! Formats 6 to 9 split a shard by copying it. Their operations and states are encoded here, and applied in `old_formats::copying_split`.
 //!
 //! # Encoding
 //! Little-endian. *Slots* are u16 first, u16 end; both 0 for none.
@@ -38,7 +28,6 @@
 //! Not here: choosing a split (`cluster::splits`), and starting the child's group.
 
 use crate::codec::Reader;
-use crate::format::Feature;
 use crate::slots::{SLOTS, Slots};
 
 /// The kind of [`Split::Divide`] in the encoding.
@@ -53,22 +42,22 @@ pub type Attempt = u16;
 /// A log operation of a split. It is alone in its entry, except that replays may follow each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Split<'a> {
-    /// The parent stops changing.
+    /// In a copying split: the parent stops changing.
     Seal(Attempt),
-    /// It goes on, and may be sealed again.
+    /// In a copying split: the parent goes on, and may be sealed again.
     Unseal(Attempt),
-    /// It goes on, and the attempt is over unless it was committed.
+    /// Ends the attempt, unless it was committed. A sealed parent goes on.
     Cancel(Attempt),
-    /// It keeps only these slots, if it is still under this seal.
+    /// In a copying split: the parent keeps only these slots, if it is still under this seal.
     Commit(Seal, Slots),
-    /// The child applies an entry of the parent's log, if that is the next one.
+    /// In a copying split: the child applies an entry of the parent's log, if that is the next one.
     Replay {
         /// The entry's index.
         index: u64,
         /// Its bytes; empty if it has no operations.
         entry: &'a [u8],
     },
-    /// The child begins to serve.
+    /// In a copying split: the child begins to serve.
     Activate(Attempt),
     /// Removes some entries of other slots. The first one also says that the cluster's map shows the split.
     Prune,
@@ -113,13 +102,14 @@ impl Division<'_> {
     pub fn voters(&self) -> impl Iterator<Item = Voter> {
         let mut reader = Reader::new(self.voters);
         std::iter::from_fn(move || {
-            let (id, node) = (reader.u64()?, reader.u64()?);
+            let id = reader.u64()?;
+            let node = reader.u64()?;
             Some(Voter { id, node })
         })
     }
 }
 
-/// The state in which a parent was sealed.
+/// The state in which the parent of a copying split was sealed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Seal {
     /// The attempt.
@@ -251,15 +241,6 @@ impl<'a> Split<'a> {
         }
     }
 
-    /// What a cluster needs for it.
-    #[must_use]
-    pub const fn feature(&self) -> Feature {
-        match self {
-            Self::Divide(_) => Feature::SplitsInPlace,
-            _ => Feature::Splits,
-        }
-    }
-
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let mut head = |kind: u8, attempt: Attempt| {
             out.push(kind);
@@ -306,7 +287,8 @@ impl<'a> Split<'a> {
             (2, attempt) => Self::Unseal(attempt),
             (3, attempt) => Self::Cancel(attempt),
             (5, 0) => {
-                let (index, len) = (reader.u64()?, reader.u32()?);
+                let index = reader.u64()?;
+                let len = reader.u32()?;
                 let entry = reader.take(len as usize)?;
                 Self::Replay { index, entry }
             }

@@ -51,7 +51,6 @@ mod order;
 mod own;
 mod packing;
 mod precopy;
-mod recency;
 mod removals;
 mod sweep;
 mod victims;
@@ -291,7 +290,8 @@ impl Store {
         self.ages = Ages::default();
         self.update_tracking();
         for first in std::iter::once(FIRST).chain((0..DATABASES).map(own_queues)) {
-            let (small, mut all) = (self.lists[first], self.lists[first + 1]);
+            let small = self.lists[first];
+            let mut all = self.lists[first + 1];
             all.append_older(&mut self.entries, small);
             (self.lists[first], self.lists[first + 1]) = (all, List::EMPTY);
             (self.kept[first], self.kept[first + 1]) = (all.oldest, NIL);
@@ -453,7 +453,8 @@ impl Store {
     #[inline]
     pub(crate) fn guess<const N: usize>(&self, database: u8, hashes: &[u64]) -> [Ref; N] {
         let mut guesses = [NIL; N];
-        let (mut strays, mut strayed) = ([0; N], 0);
+        let mut strays = [0; N];
+        let mut strayed = 0;
         for (place, &hash) in hashes.iter().enumerate().take(N) {
             let home = self.index.home(database, hash);
             if let Some(entry) = home.guess(hash) {
@@ -853,7 +854,8 @@ impl Store {
             entry
         } else {
             let view = self.entries.view(entry);
-            let (key, value) = (self.entries.key(entry).to_vec(), view.value.to_vec());
+            let key = self.entries.key(entry).to_vec();
+            let value = view.value.to_vec();
             // Only a value in one piece gets here: the cell of a tree or a paged string always has room for an expiry.
             let form = if view.is_collection { Form::Packed } else { Form::String };
             let entry = self.recreate(hash, entry, &key, (form, Text::Flat(&value)), version, expires_at_ms);
@@ -1041,7 +1043,8 @@ impl Store {
         let header = self.entries.header_mut(entry);
         header.set(OFFERED, true);
         let header = *header;
-        let (list, cost) = (self.list_of(entry), self.entries.cost_by(&header, entry));
+        let list = self.list_of(entry);
+        let cost = self.entries.cost_by(&header, entry);
         if self.is_tracking {
             self.vacate(list, entry, cost);
         }
@@ -1398,7 +1401,8 @@ impl Store {
 
     /// Adds a linked entry to the counts of its list.
     fn count_in(&mut self, entry: Ref) {
-        let (account, cost) = (self.account_of(entry), self.entries.cost(entry));
+        let account = self.account_of(entry);
+        let cost = self.entries.cost(entry);
         if account == PINS
             && let Some(own) = self.list_of(entry).checked_sub(OWN)
         {
@@ -1428,10 +1432,14 @@ impl Store {
             live,
             "index and cells hold different numbers of entries"
         );
-        let (mut listed, mut bytes, mut records) = (0, [0; 4], [0; 4]);
-        let (mut census, mut flushed) = (Census::default(), (0, 0));
+        let mut listed = 0;
+        let mut bytes = [0; 4];
+        let mut records = [0; 4];
+        let mut census = Census::default();
+        let mut flushed = (0, 0);
         for (number, list) in self.lists.iter().enumerate() {
-            let (mut kept, offered) = (NIL, records[GIVEN_UP]);
+            let mut kept = NIL;
+            let offered = records[GIVEN_UP];
             for entry in list.checked(&self.entries) {
                 assert!(self.entries.arena.is_live(entry), "a list names a free cell");
                 let flags = self.entries.header(entry).flags();

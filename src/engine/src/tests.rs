@@ -4,3 +4,4 @@ mod bulk;
 pub(crate) mod cache;
 mod model;
 mod operations;
+pub(crate) mod splits;

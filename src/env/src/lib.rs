@@ -19,7 +19,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use futures_util::future::LocalBoxFuture;
-pub use generation_engine::PlainChunk;
+use generation_engine::PlainChunk;
 
 use self::disk::Disk;
 pub use crate::types::datagram::Datagram;
@@ -104,7 +104,7 @@ pub trait Environment: 'static {
 
     /// The newest format that the node announces. A simulation lowers it, to run what a cluster does until all its nodes are upgraded.
     fn newest_format(&self) -> u8 {
-        generation_engine::format::NEWEST
+        generation_proto::format::NEWEST
     }
 
     /// Heap allocations of this core's thread since its start; 0 where they are not counted.

@@ -22,6 +22,7 @@ pub mod mesh;
 pub mod origin;
 pub mod paths;
 pub mod peers;
+pub mod policy;
 pub mod progress;
 pub mod queue;
 pub mod splits;

@@ -57,7 +57,8 @@ impl BackupId {
 }
 
 fn start(id: &str) -> Option<Duration> {
-    let (date, time) = (&id[..8], &id[9..20]);
+    let date = &id[..8];
+    let time = &id[9..20];
     let text = format!(
         "{}-{}-{}T{}:{}:{}",
         &date[..4],

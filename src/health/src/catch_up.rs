@@ -52,7 +52,8 @@ impl CatchUps {
     /// A line about all of a node's replicas that are behind.
     pub(crate) fn text(&self, node: u64) -> Option<String> {
         let sum = |of: fn(&CatchUp) -> u64| ByteSize::b(self.of_node(node).map(|(_, one)| of(one)).sum());
-        let (sent, all) = (sum(|one| one.snapshot_sent_bytes), sum(|one| one.snapshot_bytes));
+        let sent = sum(|one| one.snapshot_sent_bytes);
+        let all = sum(|one| one.snapshot_bytes);
         let snapshots = if all.as_u64() == 0 {
             String::new()
         } else {
@@ -62,7 +63,8 @@ impl CatchUps {
                 all.display().iec()
             )
         };
-        let (count, lag) = (self.of_node(node).count(), sum(|one| one.lag_bytes).display().iec());
+        let count = self.of_node(node).count();
+        let lag = sum(|one| one.lag_bytes).display().iec();
         let plural = if count == 1 { "" } else { "s" };
         (count > 0).then(|| format!("catching up in {count} shard{plural}: {snapshots}lacks {lag} of log"))
     }

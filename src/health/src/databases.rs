@@ -96,7 +96,8 @@ impl Report {
             let late = |_| Error::from(NotSent::Timeout { after });
             tokio::time::timeout(after, stats).await.map_err(late)?
         });
-        let (mut report, mut failure) = (Self::default(), None);
+        let mut report = Self::default();
+        let mut failure = None;
         let answers = join_all(answers).await;
         let is_up = |id| map.node(id).is_some_and(|node| node.state != NodeState::Down);
         let has_majority = 2 * answers.iter().flatten().filter(|answer| is_up(answer.node)).count() > map.nodes.len();
@@ -242,6 +243,26 @@ impl Report {
         sum
     }
 
+    /// The entries of a database that were evicted since an `earlier` report.
+    ///
+    /// Each replica counts from its own start, so it is compared with itself. A replica of a node that did not answer earlier counts only
+    /// if its shard has no other, because its evictions may be older.
+    pub fn evictions_since(&self, earlier: &Self, number: u8) -> u64 {
+        let count = |replica: &Replica| {
+            let listed = replica.databases.get(&usize::from(number));
+            listed.map_or(0, |listed| listed.evictions)
+        };
+        let of_shard = |(shard, replicas): (&u64, &BTreeMap<u64, Replica>)| {
+            let increases = replicas.iter().map(|(node, replica)| {
+                let before = earlier.replicas.get(shard).and_then(|all| all.get(node));
+                let has_answered = earlier.worker_keys.contains_key(node);
+                (has_answered, count(replica).saturating_sub(before.map_or(0, count)))
+            });
+            increases.max().map_or(0, |(_, increase)| increase)
+        };
+        self.replicas.iter().map(of_shard).sum()
+    }
+
     /// Whether a database is known to have had keys. A replica knows only of those since the snapshot that it started from.
     pub fn has_had_keys(&self, number: u8) -> bool {
         self.emptied[usize::from(number)] || self.database(number).keys > 0
@@ -337,6 +358,22 @@ mod tests {
         );
         report.add(2, [("shard.0.index", 8), ("shard.0.pruning", 1)].into_iter());
         assert!(report.pruning_shards().eq([1]));
+    }
+
+    #[test]
+    fn new_evictions_are_found_although_the_replica_with_most_of_them_has_gone() {
+        let report = |nodes: &[(u64, u64)]| {
+            let mut report = Report::default();
+            for (node, evictions) in nodes {
+                report.add(*node, [("shard.0.database.3.evictions", *evictions)].into_iter());
+            }
+            report
+        };
+        let earlier = report(&[(1, 900), (2, 10)]);
+        assert_eq!(report(&[(2, 15)]).evictions_since(&earlier, 3), 5);
+        assert_eq!(report(&[(1, 0), (2, 15)]).evictions_since(&earlier, 3), 5);
+        assert_eq!(report(&[(2, 10), (3, 900)]).evictions_since(&earlier, 3), 0);
+        assert_eq!(report(&[(3, 7)]).evictions_since(&earlier, 3), 7);
     }
 
     #[test]

@@ -63,8 +63,10 @@ impl Diagnostics {
     /// Merges the reports of nodes.
     pub fn merge(reports: impl IntoIterator<Item = (u64, Result<Report, Error>)>) -> Self {
         let mut all = Self::default();
-        let (mut hot, mut large, mut groups, mut audiences) =
-            (BTreeMap::new(), BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let mut hot = BTreeMap::new();
+        let mut large = BTreeMap::new();
+        let mut groups = BTreeMap::new();
+        let mut audiences = BTreeMap::new();
         for (node, report) in reports {
             let report = match report {
                 Ok(report) => report,
@@ -165,7 +167,8 @@ impl Diagnostics {
             with_key(fields, &slow.key)
         });
         let hot = self.hot.iter().map(|(hot, detail)| {
-            let (reads, writes) = (per_second(hot.reads_per_ks), per_second(hot.writes_per_ks));
+            let reads = per_second(hot.reads_per_ks);
+            let writes = per_second(hot.writes_per_ks);
             let fields = json!({ "shard": hot.shard, "database": detail.database, "reads_per_s": reads, "writes_per_s": writes });
             with_key(fields, &hot.key)
         });

@@ -1,7 +1,5 @@
 //! The shards whose eviction order a stop would lose, because the replicas that stay have restarted and are still fetching it.
 
-use generation_engine::format::{self, Feature};
-
 use crate::survey::{self, Group, Health, Survey};
 
 /// A shard with fewer entries hands its order over faster than a node stops.
@@ -11,12 +9,8 @@ const MIN_RECORDS: u64 = 32 << 10;
 pub(crate) fn reasons_against(survey: &Survey, groups: &[Health], nodes: &[u64]) -> Vec<String> {
     let is_lost = |group: Group| {
         let pending = |node: u64| Some(survey.of_group(node, group, "recency_pending")? == 1);
-        let is_source = |&node: &u64| {
-            let format = survey.get(node, "node.format").unwrap_or(0) as u8;
-            pending(node) == Some(false)
-                && survey.of_group(node, group, "records") >= Some(MIN_RECORDS)
-                && format::supports(format, Feature::PagedEvictionOrders)
-        };
+        let is_source =
+            |&node: &u64| pending(node) == Some(false) && survey.of_group(node, group, "records") >= Some(MIN_RECORDS);
         let staying: Vec<bool> = survey
             .nodes()
             .filter(|node| !nodes.contains(node))
@@ -37,11 +31,7 @@ mod tests {
     fn the_last_replica_with_the_order_stays() {
         let reasons = |pending: [u64; 3], stopped| {
             let counters = |pending| {
-                let counters = [
-                    ("node.format", format::NEWEST.into()),
-                    ("shard.0.records", MIN_RECORDS),
-                    ("shard.0.recency_pending", pending),
-                ];
+                let counters = [("shard.0.records", MIN_RECORDS), ("shard.0.recency_pending", pending)];
                 counters.map(|(name, value)| (name.to_owned(), value)).into()
             };
             let survey = Survey::of_nodes((1..).zip(pending.map(counters)).collect());

@@ -1,8 +1,10 @@
 //! The format that a cluster uses, the nodes that keep it from switching to a newer one, and the features that wait for that.
+//!
+//! The format is whatever the nodes report. It may be below 11, because `cluster.max_format` can hold a cluster of 0.8.0 there.
 
 use std::fmt::Write as _;
 
-use generation_engine::format::{FIRST, NEWEST};
+use generation_proto::format::{FIRST, NEWEST};
 use serde::Serialize;
 
 use crate::survey::{self, Survey};
@@ -19,6 +21,7 @@ const ADDITIONS: [&str; (NEWEST - FIRST) as usize] = [
     "leases",
     "splits in place, the hand-over of the whole eviction order",
     "queues that are never evicted, keyspace events of all nodes, shared quotas",
+    "notices of newer access policies, shared log entries for writes across slots, idempotency keys that outlast an outage",
 ];
 
 /// The field `format` of a status.
@@ -41,9 +44,10 @@ impl Formats {
     /// Judges a cluster of `nodes`. Returns `None` if none of them reports a format.
     pub fn of(survey: &Survey, nodes: impl Iterator<Item = u64>) -> Option<Self> {
         let highest = |counter| survey.nodes().filter_map(|node| survey.get(node, counter)).max();
-        let (in_use, newest) = (highest("node.format")?, highest("node.newest_format")?);
-        let below = |counter, default: u64, format: u64| {
-            let is_below = |node: &u64| survey.get(*node, counter).unwrap_or(default) < format;
+        let in_use = highest("node.format")?;
+        let newest = highest("node.newest_format")?;
+        let below = |counter, format: u64| {
+            let is_below = |node: &u64| survey.get(*node, counter).is_some_and(|value| value < format);
             survey.nodes().filter(is_below).collect()
         };
         let additions = (u64::from(FIRST) + 1..).zip(ADDITIONS);
@@ -51,9 +55,9 @@ impl Formats {
         Some(Self {
             in_use,
             newest,
-            capped_nodes: below("node.max_format", u64::MAX, in_use.saturating_add(1)),
-            exceeded_nodes: below("node.max_format", u64::MAX, in_use),
-            older_nodes: below("node.newest_format", FIRST.into(), newest),
+            capped_nodes: below("node.max_format", in_use.saturating_add(1)),
+            exceeded_nodes: below("node.max_format", in_use),
+            older_nodes: below("node.newest_format", newest),
             unreachable_nodes: nodes.filter(|node| !survey.responds(*node)).collect(),
             waiting_features: waiting.flat_map(|(_, features)| features.split(", ")).collect(),
         })
@@ -97,10 +101,10 @@ impl Formats {
 mod tests {
     use super::*;
 
-    fn text(in_use: u64, cap: u64) -> String {
+    fn text(in_use: u64, newest: u64, cap: u64) -> String {
         let counters = [
             ("node.format", in_use),
-            ("node.newest_format", 8),
+            ("node.newest_format", newest),
             ("node.max_format", cap),
         ];
         Formats::of(&Survey::of_counters(1, counters), 1..=2).unwrap().text()
@@ -108,12 +112,20 @@ mod tests {
 
     #[test]
     fn a_held_switch_names_its_nodes_and_features() {
-        let held = text(7, 7);
-        for part in ["response from node 2", "that setting of node 1", "switch: functions"] {
+        let held = text(11, 12, 11);
+        for part in ["response from node 2", "that setting of node 1", "switch: notices"] {
             assert!(held.contains(part), "{held}");
         }
-        assert_eq!(text(8, 8), "format 8, held by `cluster.max_format` on node 1\n");
-        assert_eq!(text(8, 9), "format 8\n");
-        assert!(text(8, 7).contains("cannot return"));
+        assert_eq!(text(12, 12, 12), "format 12, held by `cluster.max_format` on node 1\n");
+        assert_eq!(text(12, 12, 13), "format 12\n");
+        assert!(text(12, 12, 11).contains("cannot return"));
+    }
+
+    #[test]
+    fn a_cluster_of_0_8_0_that_is_held_below_format_11_is_shown_as_it_is() {
+        let held = text(7, 11, 7);
+        for part in ["format 7, held by", "switch to format 11 waits", "switch: functions"] {
+            assert!(held.contains(part), "{held}");
+        }
     }
 }

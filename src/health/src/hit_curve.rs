@@ -33,7 +33,8 @@ struct Point {
 impl HitCurve {
     /// `None` if no replica that evicts has been read lately.
     pub(crate) fn of(survey: &Survey) -> Option<Self> {
-        let (mut sums, mut keys) = (BTreeMap::<&str, u64>::new(), BTreeMap::<&str, u64>::new());
+        let mut sums = BTreeMap::<&str, u64>::new();
+        let mut keys = BTreeMap::<&str, u64>::new();
         for (name, value) in survey.nodes().flat_map(|node| survey.counters(node)) {
             match name.strip_prefix("shard.").and_then(|rest| rest.split_once(".curve.")) {
                 // The replicas of a shard follow the same keys.
@@ -43,7 +44,9 @@ impl HitCurve {
             }
         }
         let sum = |counter: &str| sums.get(counter).copied().unwrap_or(0);
-        let (reads, sampled_reads, sampled_keys) = (sum("reads"), sum("sampled_reads"), keys.values().sum());
+        let reads = sum("reads");
+        let sampled_reads = sum("sampled_reads");
+        let sampled_keys = keys.values().sum();
         #[expect(clippy::cast_precision_loss, reason = "it is an estimate")]
         let point = |memory_percent| Point {
             memory_percent,
@@ -97,7 +100,8 @@ mod tests {
 
     #[test]
     fn the_estimate_needs_enough_samples() {
-        let (enough, few) = (curve(MIN_SAMPLED_KEYS).unwrap(), curve(MIN_SAMPLED_KEYS - 1).unwrap());
+        let enough = curve(MIN_SAMPLED_KEYS).unwrap();
+        let few = curve(MIN_SAMPLED_KEYS - 1).unwrap();
         assert_eq!(
             enough.text(),
             "cache: 75.0 % of recent reads hit; half the memory would hit 60.0 %, and twice the memory 87.7 %\n"

@@ -11,6 +11,7 @@ mod evicted_queues;
 mod eviction_orders;
 pub mod following;
 pub mod formats;
+mod fullness;
 mod hit_curve;
 mod memory;
 pub mod monitor;

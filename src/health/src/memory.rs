@@ -28,8 +28,7 @@ const PARTS: [&str; 16] = [
 /// The memory of one node.
 pub(crate) struct Memory {
     resident_bytes: u64,
-    /// `None`: its release has only the limits of the parts.
-    limit_bytes: Option<u64>,
+    limit_bytes: u64,
     /// The least limit for its budget.
     needed_bytes: u64,
     /// Name, limit, and use where that is measured.
@@ -37,7 +36,7 @@ pub(crate) struct Memory {
 }
 
 impl Memory {
-    /// `None`: the node did not answer, or its release states no bound.
+    /// `None`: the node did not answer.
     pub(crate) fn of(survey: &Survey, node: u64) -> Option<Self> {
         let get = |name: &str| survey.get(node, &format!("node.memory.{name}"));
         let part = |name| {
@@ -46,15 +45,10 @@ impl Memory {
         };
         Some(Self {
             resident_bytes: get("resident_bytes")?,
-            limit_bytes: get("limit_bytes"),
-            needed_bytes: get("needed_bytes").unwrap_or(0),
+            limit_bytes: get("limit_bytes")?,
+            needed_bytes: get("needed_bytes")?,
             parts: PARTS.into_iter().filter_map(part).collect(),
         })
-    }
-
-    fn bound_bytes(&self) -> u64 {
-        let sum = || self.parts.iter().fold(0_u64, |sum, part| sum.saturating_add(part.1));
-        self.limit_bytes.unwrap_or_else(sum)
     }
 
     pub(crate) fn json(&self) -> Value {
@@ -65,7 +59,7 @@ impl Memory {
         });
         json!({
             "resident_bytes": self.resident_bytes.to_string(),
-            "bound_bytes": self.bound_bytes().to_string(),
+            "bound_bytes": self.limit_bytes.to_string(),
             "parts": Value::Object(parts.collect()),
         })
     }
@@ -73,8 +67,9 @@ impl Memory {
     /// Indented lines: the total, and `with_parts` the measured parts and the others.
     pub(crate) fn text(&self, with_parts: bool) -> String {
         let iec = |bytes| ByteSize::b(bytes).display().iec();
-        let (resident, bound) = (iec(self.resident_bytes), iec(self.bound_bytes()));
-        let shortage = if self.needed_bytes > self.bound_bytes() {
+        let resident = iec(self.resident_bytes);
+        let bound = iec(self.limit_bytes);
+        let shortage = if self.needed_bytes > self.limit_bytes {
             format!("; too little for its budget, which needs {}", iec(self.needed_bytes))
         } else {
             String::new()
@@ -83,9 +78,11 @@ impl Memory {
         if !with_parts {
             return total;
         }
-        let (mut measured, mut reserved) = (Vec::new(), Vec::new());
+        let mut measured = Vec::new();
+        let mut reserved = Vec::new();
         for &(name, limit, used) in &self.parts {
-            let (name, limit) = (name.replace('_', " "), iec(limit));
+            let name = name.replace('_', " ");
+            let limit = iec(limit);
             match used {
                 Some(used) => measured.push(format!("{name} {} of {limit}", iec(used))),
                 None => reserved.push(format!("{name} {limit}")),

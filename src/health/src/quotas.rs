@@ -31,7 +31,8 @@ pub(crate) fn of(report: &Report) -> Vec<FullQuota> {
         .in_use()
         .filter(|(_, listed)| listed.quota_permille >= NEAR_QUOTA_PERMILLE);
     let each = near.map(|(database, listed)| {
-        let (percent, is_reached) = (listed.quota_permille / 10, listed.quota_permille >= AT_QUOTA_PERMILLE);
+        let percent = listed.quota_permille / 10;
+        let is_reached = listed.quota_permille >= AT_QUOTA_PERMILLE;
         let quota = listed.settings.quota_text(listed.fullest_shard);
         let outcome = if is_reached {
             "so writes that add to it are refused"

@@ -20,19 +20,17 @@ const POLL: Duration = Duration::from_millis(200);
 pub struct Impact {
     /// The nodes that are cut off afterwards. It is empty unless the change adds one.
     pub cut_off: Vec<u64>,
-    /// The nodes whose release does not report its certificate.
-    pub unchecked: Vec<u64>,
     reasons: Vec<String>,
 }
 
 impl Impact {
-    /// Asks the nodes, if `new` revokes a serial number that `old` does not. `named` is the node to which that certificate was issued, if
-    /// the caller knows it. It is taken to use the certificate unless it reports another.
+    /// Asks the nodes, if `new` revokes a serial number that `old` does not.
     ///
     /// # Errors
     /// If no node answers.
-    pub async fn of(client: &Client, old: &Policy, new: &Policy, named: Option<u64>) -> Result<Self, Error> {
-        let (old, new) = (&old.revoked.serials, &new.revoked.serials);
+    pub async fn of(client: &Client, old: &Policy, new: &Policy) -> Result<Self, Error> {
+        let old = &old.revoked.serials;
+        let new = &new.revoked.serials;
         let mut impact = Self::default();
         if new.is_subset(old) {
             return Ok(impact);
@@ -41,15 +39,10 @@ impl Impact {
         loop {
             let check = StopCheck::take(client, &client.map().await?).await?;
             let survey = check.survey();
-            impact.unchecked = survey
-                .nodes()
-                .filter(|node| fingerprint(survey, *node).is_none())
-                .collect();
-            let assumed = named.filter(|node| impact.unchecked.contains(node));
-            if impact.cut_off.is_empty() && assumed.is_none() && holders(survey, new.difference(old)).is_empty() {
+            if impact.cut_off.is_empty() && holders(survey, new.difference(old)).is_empty() {
                 return Ok(impact);
             }
-            impact.cut_off.extend(holders(survey, new).into_iter().chain(assumed));
+            impact.cut_off.extend(holders(survey, new));
             impact.cut_off.sort_unstable();
             impact.cut_off.dedup();
             impact.reasons = check.reasons_against(&impact.cut_off);
@@ -74,7 +67,7 @@ impl Impact {
 }
 
 /// The nodes that report a certificate with one of these serial numbers.
-pub fn holders<'a>(survey: &Survey, serials: impl IntoIterator<Item = &'a Serial>) -> Vec<u64> {
+fn holders<'a>(survey: &Survey, serials: impl IntoIterator<Item = &'a Serial>) -> Vec<u64> {
     let wanted: Vec<u64> = serials.into_iter().map(Serial::fingerprint).collect();
     let holds = |node: &u64| fingerprint(survey, *node).is_some_and(|own| wanted.contains(&own));
     survey.nodes().filter(holds).collect()

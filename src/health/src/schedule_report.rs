@@ -23,18 +23,20 @@ pub struct Report {
     pub destination: String,
     /// The interval.
     pub interval_ms: u64,
+    /// Whether this node encrypts its backups.
+    pub is_encrypted: bool,
     /// Whether this node is taking a backup.
     pub is_running: bool,
     /// The newest complete backup that this node has seen.
     pub last_good: Option<BackupId>,
     /// When this node last failed, in milliseconds since the Unix epoch, and why.
     pub last_error: Option<(u64, String)>,
-    /// Attempts that have failed since this node last took a backup. `None`: its release neither hands over nor takes over after failures.
-    pub failures: Option<u32>,
+    /// Attempts that have failed since this node last took a backup.
+    pub failures: u32,
 }
 
 impl Report {
-    /// Asks a node. `None`: it has no schedule, or its release has none.
+    /// Asks a node. `None`: it has no schedule.
     pub async fn of(client: &Client, node: u64) -> Result<Option<Self>, generation_client::Error> {
         match client.ask_backup(Some(node), Backup::Schedule, ASK_TIMEOUT).await {
             Ok((_, body)) => Ok(serde_json::from_slice(&body).ok()),
@@ -46,15 +48,13 @@ impl Report {
     /// When the node last failed, if it keeps failing.
     pub fn failing_at_ms(&self) -> Option<u64> {
         let (at_ms, _) = self.last_error.as_ref()?;
-        (self.failures >= Some(MAX_FAILURES)).then_some(*at_ms)
+        (self.failures >= MAX_FAILURES).then_some(*at_ms)
     }
 }
 
 /// The node that takes the backups: the lowest that does not keep failing, or else the one whose last attempt is the oldest.
 pub fn responsible(reports: &[(u64, Report)]) -> Option<&(u64, Report)> {
-    let lowest = reports.iter().map(|(node, _)| *node).min();
-    let willing = reports
+    reports
         .iter()
-        .filter(|(node, report)| report.failures.is_some() || Some(*node) == lowest);
-    willing.min_by_key(|(node, report)| (report.failing_at_ms(), *node))
+        .min_by_key(|(node, report)| (report.failing_at_ms(), *node))
 }

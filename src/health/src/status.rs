@@ -92,7 +92,7 @@ impl Status {
         }
     }
 
-    /// What a node uses for files and TCP, if it answers and its release reports that.
+    /// What a node uses for files and TCP, if it answers.
     fn io_backend(&self, node: u64) -> Option<&'static str> {
         let uses_io_uring = self.survey.get(node, "node.io_uring")? == 1;
         Some(if uses_io_uring { "io_uring" } else { "epoll" })
@@ -264,7 +264,8 @@ impl Status {
     }
 
     fn report(&self, with_memory: bool) -> String {
-        let (map, mut text) = (&self.map, String::new());
+        let map = &self.map;
+        let mut text = String::new();
         let views: Vec<ShardView> = map
             .shards
             .iter()
@@ -281,7 +282,10 @@ impl Status {
             map.epoch
         );
         for node in &map.nodes {
-            let (id, address, cores, state) = (node.id, node.addr, node.cores, self.state(node));
+            let id = node.id;
+            let address = node.addr;
+            let cores = node.cores;
+            let state = self.state(node);
             let led = views.iter().filter(|view| view.leader == Some(id)).count();
             let io = self.io_backend(id).map_or_default(|name| format!(" on {name}"));
             let _ = writeln!(

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 
 use generation_client::{Client, Error};
-use generation_engine::format::{self, Feature};
 use generation_placement::cluster::preflight::{Removal, removal_with};
 use generation_placement::cluster::{Cluster, Observed};
 use generation_proto::map::Map;
@@ -61,14 +60,15 @@ impl StopCheck {
             .filter(is_leaderless)
             .map(|health| (health.group, "no leader".to_owned()));
         let mut lost = self.groups.clone();
-        // A node of a cache moves its replicas to the others before it stops.
+        // A node of a cache moves its replicas to the others before it stops, and gives up its votes.
         let can_evacuate = self.survey.is_cache() && self.survey.nodes().any(|node| !stopped.contains(&node));
         let unreliable: Vec<u64> = excluded.keys().copied().collect();
-        let can_shrink = |health: &Health| self.follows_stops() && 2 * health.left_without(&unreliable) > health.voters;
+        let can_shrink = |health: &Health| 2 * health.left_without(&unreliable) > health.voters;
         let moves = |health: &Health| can_evacuate && (is_single_copy(health) || can_shrink(health));
         lost.retain(|health| 2 * health.left_without(&stopped) <= health.voters && !moves(health));
         let mut reasons = survey::summarise(leaderless.chain(lost.iter().map(|health| {
-            let (left, voters) = (health.left_without(&stopped), health.voters);
+            let left = health.left_without(&stopped);
+            let voters = health.voters;
             let text = format!("{left} of {voters} voting replicas would be left, which is no majority");
             (health.group, text)
         })));
@@ -103,17 +103,7 @@ impl StopCheck {
     /// Whether this is a cache whose nodes move their shards to the others before they stop.
     #[must_use]
     pub fn moves_shards(&self) -> bool {
-        self.follows_stops() || (self.survey.is_cache() && self.groups.iter().any(is_single_copy))
-    }
-
-    /// Whether this is a cache whose stopping nodes also give up their votes in the controller and in shards with several copies.
-    fn follows_stops(&self) -> bool {
-        let format = |node| self.survey.get(node, "node.format").unwrap_or(0) as u8;
         self.survey.is_cache()
-            && self
-                .survey
-                .nodes()
-                .any(|node| format::supports(format(node), Feature::LiveMembers))
     }
 
     /// What the other nodes would evict for the shards that these nodes [move](Self::moves_shards) to them. `None`: nothing moves, or
@@ -121,7 +111,8 @@ impl StopCheck {
     #[must_use]
     pub fn eviction(&self, nodes: &[u64]) -> Option<Removal> {
         let records = self.records.as_ref().filter(|_| self.moves_shards())?;
-        let (mut seen, mut absent) = (Observed::default(), nodes.to_vec());
+        let mut seen = Observed::default();
+        let mut absent = nodes.to_vec();
         for node in records.nodes().map(|node| node.id) {
             match self.survey.get(node, "node.memory_budget_bytes") {
                 Some(bytes) if self.exclusion(node).is_none() => {
@@ -224,16 +215,12 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_of_a_cache_may_stop_once_its_groups_follow_stops() {
-        for (format, may_stop) in [(format::CACHES, false), (format::NEWEST, true)] {
-            let mut check = check("node.cache", 1);
-            let connections = (1..=3).map(|peer| (format!("core.0.peer.{peer}.connections"), 1));
-            let counters = [("node.cache".to_owned(), 1), ("node.format".to_owned(), format.into())];
-            let counters: BTreeMap<_, _> = connections.chain(counters).collect();
-            check.survey = Survey::of_nodes((1..=3).map(|node| (node, counters.clone())).collect());
+    fn a_majority_may_stop_only_in_a_cache() {
+        for is_cache in [false, true] {
+            let mut check = check("node.cache", is_cache.into());
             for group in [Group::Shard(0), Group::Controller] {
                 check.groups[0].group = group;
-                assert_eq!(check.reasons_against(&[1, 2]).is_empty(), may_stop);
+                assert_eq!(check.reasons_against(&[1, 2]).is_empty(), is_cache);
                 assert!(!check.reasons_against(&[1, 2, 3]).is_empty());
             }
         }

@@ -2,7 +2,7 @@
 //!
 //! The map and the controller's progress describe what one node believes, and are outdated exactly when it matters: a follower keeps
 //! naming a dead leader, and a lost replica keeps its vote. So `status`, `cluster status`, `cluster can-stop` and `--wait` ask each
-//! node for its counters and count only replicas that answer. This needs no majority, and works with nodes of every release.
+//! node for its counters and count only replicas that answer. This needs no majority.
 //!
 //! Liveness is judged from the connections that all of them report, because a node that is cut off lists every other node as down.
 
@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use generation_client::{Client, Error, NotSent};
-use generation_engine::format::{self, Feature};
 use generation_proto::map::{Map, NodeState, Replica, Shard};
 
 use self::partitions::Partitions;
@@ -167,7 +166,8 @@ impl Survey {
             };
             Ok((node.id, answer?.stats.into_iter().collect()))
         });
-        let (mut survey, mut failure) = (Self::default(), None);
+        let mut survey = Self::default();
+        let mut failure = None;
         for answer in join_all(asked).await {
             match answer {
                 Ok(counters) => survey.counters.extend([counters]),
@@ -354,9 +354,8 @@ impl Survey {
         }
         let counter = |name| self.of_group(node, group, name);
         match (counter("replica"), counter("index")) {
-            // A standalone node has no group, and the first release does not report its controller replica.
+            // A standalone node has no group.
             (None, Some(_)) => Member::Voter,
-            (None, None) if group == Group::Controller => Member::Voter,
             (None | Some(0), _) => Member::Absent,
             _ if counter("ended") > Some(0) => Member::Failed,
             _ if group != Group::Controller && self.get(node, "node.journal_failed") == Some(1) => Member::Failed,
@@ -423,20 +422,12 @@ impl Survey {
             return;
         };
         let follows = |node: &u64| self.of_group(leader, group, &format!("follower.{node}.lag")).is_some();
-        let followers: Vec<u64> = self
-            .nodes()
-            .chain(self.silent.iter().copied())
-            .filter(follows)
-            .collect();
-        // The first release names no followers.
-        if followers.is_empty() {
-            return;
-        }
+        let followers = self.nodes().chain(self.silent.iter().copied()).filter(follows);
         let replica_on = |node| {
             let listed = shard.replicas.iter().find(|replica| replica.node == node);
             listed.copied().unwrap_or(Replica { id: 0, node, core: 0 })
         };
-        shard.replicas = followers.into_iter().chain([leader]).map(replica_on).collect();
+        shard.replicas = followers.chain([leader]).map(replica_on).collect();
     }
 
     /// Every shard, with the replicas that the map lists.
@@ -454,12 +445,7 @@ impl Survey {
         let mut problems = Vec::new();
         let (hidden, missing): (Vec<u64>, Vec<u64>) = self.silent.iter().partition(|node| self.is_up(**node));
         if !missing.is_empty() {
-            let format_of = |node| u8::try_from(self.get(node, "node.format").unwrap_or(0)).unwrap_or(u8::MAX);
-            let forgets = self.is_cache()
-                && self
-                    .nodes()
-                    .any(|node| format::supports(format_of(node), Feature::LiveMembers));
-            let outlook = if forgets {
+            let outlook = if self.is_cache() {
                 "; after a planned stop this needs no action, because a cache forgets a node that stays down for five minutes"
             } else {
                 ""
@@ -552,7 +538,8 @@ fn majority_remedy<'a>(groups: impl IntoIterator<Item = &'a Health>) -> &'static
 /// The groups that have no majority, one line for each count of replicas.
 pub(crate) fn without_majority(groups: &[Health]) -> Vec<String> {
     summarise(groups.iter().filter(|health| !health.has_majority()).map(|health| {
-        let (available, voters) = (health.available(), health.voters);
+        let available = health.available();
+        let voters = health.voters;
         let text = format!("no majority, with {available} of {voters} voting replicas available");
         (health.group, text)
     }))

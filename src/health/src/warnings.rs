@@ -96,6 +96,7 @@ pub fn of_node(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
         let expiry = survey.get(node, &format!("node.{kind}_certificate_expires_s"));
         warnings.extend(expiry.and_then(|expiry| of_expiry(kind, expiry)));
     }
+    warnings.extend(crate::fullness::of_node(survey, node, shards));
     warnings.extend(of_access(survey, node));
     warnings.extend(of_replicas(survey, node, shards));
     warnings.extend(of_catch_up(survey, node));
@@ -189,7 +190,8 @@ pub fn needed_relays(survey: &Survey, stopped: &[u64]) -> Vec<String> {
         stopped.contains(&relay) && !stopped.contains(&peer) && !has_relay(node, peer)
     });
     let texts = lost.map(|(node, (peer, relay))| {
-        let (one, other) = (node.min(peer), node.max(peer));
+        let one = node.min(peer);
+        let other = node.max(peer);
         format!("the link between nodes {one} and {other} is broken, and only node {relay} can relay their traffic")
     });
     Vec::from_iter(texts.collect::<BTreeSet<_>>())
@@ -220,10 +222,9 @@ fn of_catch_up(survey: &Survey, node: u64) -> Option<String> {
 }
 
 fn of_access(survey: &Survey, node: u64) -> Option<String> {
-    /// The versions of policy files are at least this. They are hashes, so they have no order.
-    const FILE_VERSIONS: u64 = 1 << 31;
     let version_of = |node| survey.get(node, "node.access_policy_version");
-    let (version, age_ms) = (version_of(node)?, survey.get(node, "node.access_policy_age_ms")?);
+    let version = version_of(node)?;
+    let age_ms = survey.get(node, "node.access_policy_age_ms")?;
     let seconds = age_ms / 1000;
     if survey.get(node, "node.access_policy_error") == Some(1) {
         return Some(format!(
@@ -237,7 +238,7 @@ fn of_access(survey: &Survey, node: u64) -> Option<String> {
     }
     let differs = |other: &u64| version_of(*other).is_some_and(|other| other != version);
     let others: Vec<u64> = survey.nodes().filter(differs).collect();
-    (version >= FILE_VERSIONS && !others.is_empty()).then(|| {
+    (version >= generation_proto::access::FIRST_FILE_VERSION && !others.is_empty()).then(|| {
         format!(
             "its `access.policy_file` differs from the policy of {}",
             survey::nodes(others)

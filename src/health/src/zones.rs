@@ -66,7 +66,8 @@ impl Zones {
     #[must_use]
     pub fn text(&self) -> String {
         let lines = self.all.iter().map(|zone| {
-            let (nodes, budget) = (survey::nodes(zone.nodes.iter().copied()), iec(zone.budget_bytes));
+            let nodes = survey::nodes(zone.nodes.iter().copied());
+            let budget = iec(zone.budget_bytes);
             let stopped = dependents(zone).unwrap_or_else(|| "nothing".to_owned());
             format!("zone {:?}: {nodes}, {budget}; its loss stops {stopped}\n", zone.name)
         });

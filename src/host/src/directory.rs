@@ -12,7 +12,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use generation_env::types::host::Layout;
 use rustix::fs::Access;
 
+use generation_backup::gitignore;
+
 use crate::config::Durability;
+
+/// Patterns of the names that hold entries or a secret: the directories of cores, also removed and discarded ones, and one file.
+const PRIVATE: [&str; 3] = ["core-[0-9]*", "*-core-[0-9]*", "secret"];
 
 /// Name of the file with the last epoch taken.
 const EPOCH: &str = "epoch";
@@ -35,7 +40,8 @@ pub fn layout_of(directory: &Path) -> Result<Option<Layout>, DirectoryError> {
     }
     let text = read(&path)?.unwrap_or_default();
     let layout = text.split_once(' ').and_then(|(shards, epoch)| {
-        let (shards, epoch) = (shards.parse().ok()?, epoch.parse().ok()?);
+        let shards = shards.parse().ok()?;
+        let epoch = epoch.parse().ok()?;
         (shards > 0 && epoch > 0).then_some(Layout { shards, epoch })
     });
     layout.map(Some).ok_or(DirectoryError::Layout { path, text })
@@ -129,13 +135,17 @@ impl DataDirectory {
         &self.path
     }
 
-    /// Makes the directory if it does not exist, and locks it.
+    /// Makes the directory if it does not exist, for this user alone, and locks it. Git ignores the data in it.
     pub fn open(path: &Path) -> Result<Self, DirectoryError> {
         let at = |path: &Path| {
             let path = path.to_owned();
             move |error| DirectoryError::NotWritable { path, error }
         };
-        fs::create_dir_all(path).map_err(at(path))?;
+        gitignore::create_directory(path, 0o700).map_err(at(path))?;
+        // A member must be able to restart on a full disk.
+        if let Err(error) = gitignore::add(path, &PRIVATE) {
+            tracing::warn!(path = %path.display(), %error, "Git does not ignore the data directory");
+        }
         let file = path.join("lock");
         let mut lock = File::options()
             .read(true)

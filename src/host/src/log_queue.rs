@@ -132,7 +132,8 @@ mod tests {
 
     #[test]
     fn a_full_queue_counts_what_it_drops_and_has_room_for_more_urgent_lines() {
-        let (queue, line) = (Queue::new(), [[b'x'; 1_023].as_slice(), b"\n"].concat());
+        let queue = Queue::new();
+        let line = [[b'x'; 1_023].as_slice(), b"\n"].concat();
         for urgency in [Urgency::Ordinary, Urgency::Error] {
             (0..2_000).for_each(|_| queue.push(&line, urgency));
         }

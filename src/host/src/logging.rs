@@ -29,7 +29,7 @@ const OPENRAFT: &str = "openraft::raft::raft_inner=off,openraft=error";
 
 /// The filter of some rules. The error is what is wrong with them.
 fn filter(rules: &str) -> Result<EnvFilter, String> {
-    let rules = &with_re_exported(rules);
+    let rules = &with_node_layers(rules);
     let rules = if rules.contains("openraft") {
         rules.to_owned()
     } else {
@@ -39,33 +39,17 @@ fn filter(rules: &str) -> Result<EnvFilter, String> {
     EnvFilter::try_new(rules).map_err(|error| error.to_string())
 }
 
-/// Extends each rule to the crates and modules that its target re-exports.
-fn with_re_exported(rules: &str) -> String {
-    /// The released path of a module, and the path that its events carry.
-    const MOVED: [(&str, &str); 7] = [
-        ("generation_server", "generation_host"),
-        ("generation_server", "generation_runtime"),
-        ("generation_server::cli", "generation_cli"),
-        ("generation_node::env", "generation_env"),
-        ("generation_node::types", "generation_env::types"),
-        ("generation_node::peers", "generation_peers"),
-        ("generation_node::raft", "generation_raft"),
-    ];
+/// Extends a rule for `generation_node` to the crates that a node is built on.
+fn with_node_layers(rules: &str) -> String {
+    const LAYERS: [&str; 3] = ["generation_env", "generation_peers", "generation_raft"];
     let mut extended = Vec::new();
     for rule in rules.split(',') {
-        extended.push(rule.to_owned());
         let (target, rest) = rule.split_at(rule.find(['[', '=']).unwrap_or(rule.len()));
-        for (released, moved) in MOVED {
-            if let Some(below) = target.strip_prefix(released) {
-                extended.push(format!("{moved}{below}{rest}"));
-            } else if released
-                .strip_prefix(target)
-                .is_some_and(|below| below.starts_with("::"))
-            {
-                // In front, so that a rule for the module itself wins wherever it stands.
-                extended.insert(0, format!("{moved}{rest}"));
-            }
+        if target == "generation_node" {
+            // In front, so that a rule for one of those crates wins wherever it stands.
+            extended.splice(..0, LAYERS.map(|layer| format!("{layer}{rest}")));
         }
+        extended.push(rule.to_owned());
     }
     extended.join(",")
 }
@@ -126,7 +110,8 @@ fn install(log: &Log, filter: EnvFilter, writer: impl for<'a> MakeWriter<'a> + S
 
 /// Writes the queue to standard error for as long as the process runs, and logs each gap.
 fn write_queue() {
-    let (mut batch, mut reported) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut reported = 0;
     loop {
         // A report to an output that refuses lines would be dropped itself, and so cause the next one.
         let is_accepted = QUEUE.write_batch(&mut batch, &mut io::stderr());
@@ -140,7 +125,8 @@ fn write_queue() {
 
 /// Writes the message of a panic behind the lines that were logged before it. The process may abort as soon as this returns.
 fn report_panic(info: &PanicHookInfo<'_>) {
-    let (thread, backtrace) = (std::thread::current(), Backtrace::capture());
+    let thread = std::thread::current();
+    let backtrace = Backtrace::capture();
     let name = thread.name().unwrap_or("<unnamed>");
     QUEUE.push(format!("thread '{name}' {info}\n").as_bytes(), Urgency::Fatal);
     if backtrace.status() == BacktraceStatus::Captured {
@@ -185,17 +171,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rule_covers_the_crates_that_its_target_re_exports() {
+    fn a_rule_for_the_node_covers_the_crates_below_it() {
         for (rules, added) in [
-            ("warn,generation_server=debug", "generation_cli=debug"),
-            ("warn,generation_server=debug", "generation_host=debug"),
-            ("generation_server::gossip=debug", "generation_runtime::gossip=debug"),
-            ("generation_server::cli::dev=off", "generation_cli::dev=off"),
             ("info,generation_node=debug", "generation_raft=debug"),
             ("info,generation_node=debug", "generation_peers=debug"),
-            ("info,generation_node=debug", "generation_env::types=debug"),
-            ("generation_node::raft::journal=off", "generation_raft::journal=off"),
-            ("generation_node::raft=off,generation_node=debug", "generation_raft=off"),
+            ("info,generation_node=debug", "generation_env=debug"),
+            ("generation_raft=off,generation_node=debug", "generation_raft=off"),
         ] {
             let filter = filter(rules).unwrap().to_string();
             assert!(filter.split(',').any(|rule| rule == added), "{rules}: {filter}");

@@ -43,17 +43,28 @@ fn read(path: &Path) -> Result<String, PolicyFileError> {
     String::from_utf8(bytes).map_err(|_| failed(&"it is not UTF-8; save it in that encoding"))
 }
 
+/// A parser's message quotes the value that it did not expect.
+fn without_secret(message: &str) -> &str {
+    if generation_client::secret::holds_key(message) {
+        "a token or key does not belong here; a token is `sha256` and `roles` under [tokens.NAME]"
+    } else {
+        message
+    }
+}
+
 fn parse(path: &Path, text: &str) -> Result<Policy, PolicyFileError> {
-    let (path, text) = (path.display(), text.trim_start_matches('\u{feff}'));
+    let path = path.display();
+    let text = text.trim_start_matches('\u{feff}');
     let policy: Policy = if text.trim_start().starts_with('{') {
-        serde_json::from_str(text).map_err(|error| PolicyFileError(format!("{path}: {error}")))?
+        serde_json::from_str(text)
+            .map_err(|error| PolicyFileError(format!("{path}: {}", without_secret(&error.to_string()))))?
     } else {
         toml::from_str(text).map_err(|error| {
             let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
             PolicyFileError(format!(
                 "{path}:{}: {}",
                 before.matches('\n').count() + 1,
-                error.message()
+                without_secret(error.message())
             ))
         })?
     };
@@ -79,7 +90,8 @@ impl Reloaded {
     pub fn start(path: &Path) -> Result<Arc<Self>, PolicyFileError> {
         let text = read(path)?;
         let reloaded = Arc::new(Self(Mutex::new(State::of(parse(path, &text)?))));
-        let (weak, path) = (Arc::downgrade(&reloaded), PathBuf::from(path));
+        let weak = Arc::downgrade(&reloaded);
+        let path = PathBuf::from(path);
         let thread = std::thread::Builder::new().name("policy".into());
         thread
             .spawn(move || Self::follow(&weak, &path, text))
@@ -88,7 +100,8 @@ impl Reloaded {
     }
 
     fn follow(weak: &Weak<Self>, path: &Path, text: String) {
-        let (mut previous, mut handled) = (Ok(text.clone()), Ok(text));
+        let mut previous = Ok(text.clone());
+        let mut handled = Ok(text);
         loop {
             std::thread::sleep(INTERVAL);
             let Some(this) = weak.upgrade() else { return };

@@ -185,7 +185,8 @@ pub fn check(config: &Config, cores: u16) -> Result<(), PreflightError> {
             have_bytes,
         });
     }
-    let (need, have) = (FILES + FILES_PER_CORE * u64::from(cores), raise_open_files());
+    let need = FILES + FILES_PER_CORE * u64::from(cores);
+    let have = raise_open_files();
     if have < need {
         return Err(PreflightError::Files { cores, need, have });
     }
@@ -195,7 +196,8 @@ pub fn check(config: &Config, cores: u16) -> Result<(), PreflightError> {
 /// Checks that io_uring can be used.
 pub fn io_uring() -> Result<(), PreflightError> {
     ring()?;
-    let (need_bytes, have_bytes) = (LOCKED_BYTES, raise(Resource::Memlock));
+    let need_bytes = LOCKED_BYTES;
+    let have_bytes = raise(Resource::Memlock);
     if have_bytes < need_bytes {
         return Err(PreflightError::Locked { need_bytes, have_bytes });
     }

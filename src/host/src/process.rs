@@ -1,11 +1,11 @@
 //! The CPU time, the age and the memory of this process.
 
 use std::fs::File;
-use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::FileExt as _;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
+use rustix::param::page_size;
 use rustix::time::{ClockId, clock_gettime};
 
 static START: LazyLock<Instant> = LazyLock::new(Instant::now);
@@ -31,19 +31,9 @@ pub fn program_bytes() -> u64 {
 
 fn statm_bytes(column: usize) -> u64 {
     static SIZES: LazyLock<Option<File>> = LazyLock::new(|| File::open("/proc/self/statm").ok());
-    static PAGE_BYTES: LazyLock<u64> = LazyLock::new(|| page_bytes().unwrap_or(4 << 10));
     let mut text = [0; 128];
     let len = SIZES.as_ref().and_then(|file| file.read_at(&mut text, 0).ok());
     let sizes = len.and_then(|len| str::from_utf8(&text[..len]).ok());
     let pages = sizes.and_then(|sizes| sizes.split(' ').nth(column)?.parse::<u64>().ok());
-    pages.unwrap_or(0) * *PAGE_BYTES
-}
-
-/// The size of a page, as the first mapping of this process has it.
-fn page_bytes() -> Option<u64> {
-    let mut lines = BufReader::new(File::open("/proc/self/smaps").ok()?)
-        .lines()
-        .map_while(Result::ok);
-    let line = lines.find(|line| line.starts_with("KernelPageSize:"))?;
-    Some(line.split_whitespace().nth(1)?.parse::<u64>().ok()? << 10)
+    pages.unwrap_or(0) * page_size() as u64
 }

@@ -81,21 +81,21 @@ impl Accounts {
     }
 }
 
-/// The memory of all clients.
+/// Counts the buffered bytes of all clients against one limit.
 #[derive(Debug)]
-pub(crate) struct Pool {
+pub(crate) struct Ledger {
     accounts: Mutex<Accounts>,
     /// One upload at a time may end beyond the limit. Otherwise uploads that each hold a part could all wait for each other.
     overdraft: Arc<Semaphore>,
 }
 
-/// One client's way to a pool.
+/// One client's handle on a [`Ledger`].
 #[derive(Debug, Clone)]
 pub(crate) struct Budget {
-    pool: Arc<Pool>,
+    ledger: Arc<Ledger>,
     holder: Holder,
     purpose: Purpose,
-    /// A lower limit than the pool's, for this use.
+    /// A lower limit than the ledger's, for this use.
     most_bytes: usize,
 }
 
@@ -110,12 +110,12 @@ pub(crate) struct Upload {
     overdraft: Option<OwnedSemaphorePermit>,
 }
 
-impl Pool {
+impl Ledger {
     pub(crate) fn new(limit: usize) -> Arc<Self> {
         Self::within(Arc::default(), limit)
     }
 
-    /// A pool whose bodies also follow the node's free memory.
+    /// A ledger whose bodies also follow the node's free memory.
     pub(crate) fn within(node: Arc<NodeShare>, limit: usize) -> Arc<Self> {
         Arc::new(Self {
             accounts: Mutex::new(Accounts {
@@ -135,7 +135,7 @@ impl Pool {
 
     pub(crate) fn of(self: &Arc<Self>, holder: Holder) -> Budget {
         Budget {
-            pool: Arc::clone(self),
+            ledger: Arc::clone(self),
             holder,
             purpose: Purpose::Bodies,
             most_bytes: usize::MAX,
@@ -152,7 +152,7 @@ impl Budget {
         }
     }
 
-    /// The same budget, as if the pool had at most `most_bytes`.
+    /// The same budget, as if the ledger's limit were at most `most_bytes`.
     pub(crate) fn within(&self, most_bytes: usize) -> Self {
         Self {
             most_bytes,
@@ -165,7 +165,7 @@ impl Budget {
         if len < CHUNK_BYTES {
             return self.try_charge(len).unwrap_or_default();
         }
-        lock(&self.pool.accounts).change(self.purpose, self.most_bytes, |shares| shares.take(&self.holder, len));
+        lock(&self.ledger.accounts).change(self.purpose, self.most_bytes, |shares| shares.take(&self.holder, len));
         Charge(Some((self.clone(), len)))
     }
 
@@ -174,7 +174,7 @@ impl Budget {
         if len < SMALL_BYTES {
             return Ok(Charge::default());
         }
-        if lock(&self.pool.accounts).change(self.purpose, self.most_bytes, |shares| {
+        if lock(&self.ledger.accounts).change(self.purpose, self.most_bytes, |shares| {
             shares.try_take(&self.holder, len)
         }) {
             return Ok(Charge(Some((self.clone(), len))));
@@ -204,7 +204,7 @@ impl Upload {
         tokio::select! {
             biased;
             charge = budget.reserve(len, deadline) => self.charges.push(charge?),
-            permit = Arc::clone(&budget.pool.overdraft).acquire_owned() => self.overdraft = permit.ok(),
+            permit = Arc::clone(&budget.ledger.overdraft).acquire_owned() => self.overdraft = permit.ok(),
         }
         Ok(())
     }
@@ -213,7 +213,7 @@ impl Upload {
 impl Drop for Charge {
     fn drop(&mut self) {
         if let Some((budget, len)) = &self.0 {
-            lock(&budget.pool.accounts).change(budget.purpose, budget.most_bytes, |shares| {
+            lock(&budget.ledger.accounts).change(budget.purpose, budget.most_bytes, |shares| {
                 shares.give_back(&budget.holder, *len);
             });
         }
@@ -224,32 +224,32 @@ impl Drop for Charge {
 mod tests {
     use super::*;
 
-    fn of(pool: &Arc<Pool>, name: &str) -> Budget {
-        pool.of(Holder::Identity(name.into()))
+    fn of(ledger: &Arc<Ledger>, name: &str) -> Budget {
+        ledger.of(Holder::Identity(name.into()))
     }
 
     #[test]
     fn a_full_budget_refuses_large_bodies_only_and_recovers() {
-        let pool = Pool::new(1 << 20);
-        let budget = of(&pool, "a");
+        let ledger = Ledger::new(1 << 20);
+        let budget = of(&ledger, "a");
         let oversized = budget.try_charge(3 << 20).unwrap();
         assert_eq!(budget.try_charge(SMALL_BYTES).unwrap_err().code, "busy");
         assert!(budget.try_charge(SMALL_BYTES - 1).is_ok());
         drop(oversized);
-        assert_eq!(pool.used(), 0);
+        assert_eq!(ledger.used(), 0);
     }
 
     #[test]
     fn stalled_streams_stay_within_their_share() {
-        let pool = Pool::new(1 << 20);
-        let _chunks: Vec<_> = (0..100).map(|_| of(&pool, "a").charge(32 << 10)).collect();
-        assert!(of(&pool, "a").try_charge(SMALL_BYTES).is_err());
-        assert!(of(&pool, "b").try_charge(100 << 10).is_ok());
+        let ledger = Ledger::new(1 << 20);
+        let _chunks: Vec<_> = (0..100).map(|_| of(&ledger, "a").charge(32 << 10)).collect();
+        assert!(of(&ledger, "a").try_charge(SMALL_BYTES).is_err());
+        assert!(of(&ledger, "b").try_charge(100 << 10).is_ok());
     }
 
     #[tokio::test]
     async fn uploads_that_fill_the_budget_together_all_end() {
-        let budget = of(&Pool::new(1 << 20), "a");
+        let budget = of(&Ledger::new(1 << 20), "a");
         let upload = async |_| {
             let mut upload = Upload::default();
             for _ in 0..32 {
@@ -259,13 +259,13 @@ mod tests {
             }
         };
         futures_util::future::join_all((0..8).map(upload)).await;
-        assert_eq!(budget.pool.used(), 0);
+        assert_eq!(budget.ledger.used(), 0);
     }
 
     #[test]
     fn bodies_follow_the_free_memory_of_the_node_and_one_always_passes() {
         let node = Arc::<NodeShare>::default();
-        let budget = of(&Pool::within(Arc::clone(&node), 32 << 20), "a");
+        let budget = of(&Ledger::within(Arc::clone(&node), 32 << 20), "a");
         node.set_limit(1 << 20);
         let first = budget.try_charge(2 << 20).unwrap();
         assert_eq!(node.held_bytes(), 2 << 20);

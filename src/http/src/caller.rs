@@ -103,7 +103,8 @@ impl Caller {
 
     /// Its identity and grants, as the node describes them.
     pub(crate) async fn whoami(&self) -> Result<Value, ApiError> {
-        let (verb, body) = (Verb::Whoami, &[][..]);
+        let verb = Verb::Whoami;
+        let body = &[][..];
         let answer = self.ask(Operation::Access { verb, body }).await?;
         serde_json::from_slice(&answer.body()).map_err(|_| ReplyError("identity").into())
     }
@@ -186,7 +187,9 @@ impl Caller {
             options,
             operation,
         };
-        let (mut pause, mut doubt, mut refusal) = (FIRST_PAUSE, None, None);
+        let mut pause = FIRST_PAUSE;
+        let mut doubt = None;
+        let mut refusal = None;
         loop {
             if matches!(operation.scope(), Scope::Key(_) | Scope::Multi(_)) {
                 let placement = self.routing().placement;
@@ -287,6 +290,11 @@ impl Caller {
         let sent = sent.map_err(|_| timed_out(self.timeout))?;
         let reply = sent.map_err(|closed| ApiError::of_closed(&closed))?;
         match timeout_at(if is_write { deadline + WRITE_GRACE } else { deadline }, reply).await {
+            Ok(Ok(answer))
+                if request.options.idempotency.is_some() && answer.status() == Some(Status::SessionExpired) =>
+            {
+                Err(ApiError::outcome_unknown())
+            }
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(_)) => {
                 let closed = self.pipe.closed().await;
@@ -432,7 +440,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_request_is_resent_only_where_that_is_safe() {
-        let (read, write) = (Operation::Get { key: b"k" }, Operation::Delete { key: b"k" });
+        let read = Operation::Get { key: b"k" };
+        let write = Operation::Delete { key: b"k" };
         let session = Some(Session {
             id: 1,
             seq: 1,

@@ -8,10 +8,17 @@ use reqwest::Url;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Where spans are sent.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct Collector {
     url: Url,
     client: reqwest::Client,
+}
+
+/// Leaves out the URL, whose query may hold a secret.
+impl std::fmt::Debug for Collector {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Collector").finish_non_exhaustive()
+    }
 }
 
 impl Collector {

@@ -148,7 +148,8 @@ impl Connection {
         let active = Active::new(Arc::clone(&self));
         let is_public = !request.uri().path().starts_with("/v1/");
         let permitted = Permitted::of(&request, &self.state.config().cors_origins);
-        let (tenant, version) = (Tenant::new(&self.peer.permit), request.version());
+        let tenant = Tenant::new(&self.peer.permit);
+        let version = request.version();
         let anonymous_budget = || self.state.budget_of(true, self.peer.permit.address());
         let admitted = self.admission.admit(&request, anonymous_budget).await;
         let (mut request, rest) = Upload::wrap(request);
@@ -238,8 +239,10 @@ impl Connection {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let opened = Instant::now();
-        let (mut busy_at, mut requests) = (opened, 0);
-        let (mut progress_at, mut written) = (opened, 0_usize);
+        let mut busy_at = opened;
+        let mut requests = 0;
+        let mut progress_at = opened;
+        let mut written = 0_usize;
         loop {
             ticks.tick().await;
             let now = Instant::now();

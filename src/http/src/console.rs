@@ -70,7 +70,9 @@ async fn databases(
     let databases =
         databases.ok_or_else(|| ApiError::invalid("the only parameter is `mask`, with a bit for each database"))?;
     let count = |shard| caller.ask(Operation::Count { shard, databases });
-    let (mut totals, mut counted, mut epoch) = ([0; DATABASES as usize], 0, 0);
+    let mut totals = [0; DATABASES as usize];
+    let mut counted = 0;
+    let mut epoch = 0;
     // A split takes keys from a shard, so all are counted again if the replies show one.
     while let shards = state.routes(&caller, epoch).await?.map.shards.len() as u16
         && shards > counted

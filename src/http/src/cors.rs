@@ -15,7 +15,8 @@ pub(crate) struct Permitted(HeaderValue);
 
 impl Permitted {
     pub(crate) fn of<B>(request: &Request<B>, origins: &[String]) -> Option<Self> {
-        let (origin, path) = (request.headers().get(header::ORIGIN)?, request.uri().path());
+        let origin = request.headers().get(header::ORIGIN)?;
+        let path = request.uri().path();
         let is_listed = |known: &String| known == "*" || known.as_bytes().eq_ignore_ascii_case(origin.as_bytes());
         let is_api = path.starts_with("/v1/") || path == "/openapi.json";
         (is_api && origins.iter().any(is_listed)).then(|| Self(origin.clone()))

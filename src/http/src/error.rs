@@ -101,6 +101,21 @@ impl ApiError {
         }
     }
 
+    /// 410: a write under an idempotency key has no receipt, but may have had one. A retry would get the same answer.
+    pub(crate) fn outcome_unknown() -> Self {
+        let message = "an earlier attempt with this Idempotency-Key may have been executed, but its reply is no longer kept, so the \
+                       request is not executed again: read the data to find out, and use a new key";
+        Self {
+            state: Outcome::InDoubt,
+            ..Self::new(StatusCode::GONE, "outcome_unknown", message)
+        }
+    }
+
+    /// Whether the request is in doubt, and no repetition can change that.
+    pub(crate) fn is_final(&self) -> bool {
+        self.status == StatusCode::GONE
+    }
+
     /// The same error for a request with an idempotency key. A caller without access cannot look for its receipt, so the refusal says
     /// nothing about earlier attempts.
     pub(crate) fn under_key(self) -> Self {
@@ -156,7 +171,9 @@ impl ApiError {
             Some(Status::OutOfMemory) => (
                 Http::INSUFFICIENT_STORAGE,
                 "out_of_memory",
-                "the shard's memory budget or the database's quota is used up; delete entries, or raise the limit",
+                "the shard's memory budget or the database's quota is used up; delete entries, raise the limit with `generation cluster \
+                 config set memory_budget SIZE` or `generation database set N --quota SIZE`, or allow eviction with `generation database \
+                 set N --policy evict`",
             ),
             Some(Status::KeyTooLarge) => (Http::PAYLOAD_TOO_LARGE, "key_too_large", "the key is too long"),
             Some(Status::ValueTooLarge | Status::FrameTooLarge) => {
@@ -255,7 +272,9 @@ impl From<generation_client::ConnectError> for ApiError {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let (status, state, delay) = (self.status, self.state, self.retry_after.unwrap_or_default());
+        let status = self.status;
+        let state = self.state;
+        let delay = self.retry_after.unwrap_or_default();
         let denial = self.is_denial().then(|| self.clone());
         let mut response = (status, Json(ErrorBody { error: self })).into_response();
         if let Some(denial) = denial {

@@ -76,7 +76,8 @@ impl Check {
         if state.is_stopping() {
             return Err("the node is stopping\n".to_owned());
         }
-        let (this, state) = (self.clone(), state.clone());
+        let this = self.clone();
+        let state = state.clone();
         let check = async move {
             let verdict = this.run(&state).await;
             this.has_passed.fetch_or(verdict.is_ok(), Ordering::Relaxed);
@@ -122,7 +123,9 @@ impl Health {
     }
 
     pub(crate) fn routes(&self) -> Router<AppState> {
-        let (live, ready, strict) = (self.clone(), self.clone(), self.clone());
+        let live = self.clone();
+        let ready = self.clone();
+        let strict = self.clone();
         Router::new()
             .route(LIVEZ, get(async move || respond(live.liveness().await)))
             .route(READYZ, get(async move || respond(ready.readiness().await)))

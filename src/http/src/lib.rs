@@ -44,8 +44,6 @@ pub use api::{CommandResult, JsonItem, TransactionResults, parse_transaction};
 pub use caller::Caller;
 pub use collector::Collector;
 pub use error::{ApiError, Outcome};
-#[doc(hidden)]
-pub use generation_client::crypto_provider;
 pub use pipe::{Answer, Mailbox};
 pub use server::{Listener, Running, Server};
 pub use state::{AppState, Config, Counters, NodeInfo};

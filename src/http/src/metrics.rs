@@ -69,7 +69,8 @@ impl Scraper {
         let schedule = local.ask(Operation::Backup(Backup::Schedule)).await;
         let stats: Vec<Stat<'_>> = Stat::decode_all(answer.reply().body).collect::<Result<_, _>>()?;
 
-        let (mut out, node) = (Families::default(), self.state.node());
+        let mut out = Families::default();
+        let node = self.state.node();
         let labels = [
             ("cluster", &node.cluster),
             ("node", &node.id.to_string()),

@@ -27,7 +27,8 @@ pub struct Answer(Frame);
 impl Answer {
     /// An answer that is made on this side.
     pub(crate) fn of(reply: &Reply<'_>) -> Self {
-        let (mut encoded, mut decoder) = (BytesMut::new(), Decoder::new(Side::Client, usize::MAX));
+        let mut encoded = BytesMut::new();
+        let mut decoder = Decoder::new(Side::Client, usize::MAX);
         reply.encode(&mut encoded);
         decoder.feed(encoded.freeze());
         let frame = decoder.next_frame().ok().flatten();

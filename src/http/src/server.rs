@@ -133,7 +133,8 @@ impl Server {
             )
         };
         let handles: Vec<_> = self.threads.iter().enumerate().map(exchange).collect();
-        let (first, max_connections) = (handles[0].0.clone(), self.config.max_connections);
+        let first = handles[0].0.clone();
+        let max_connections = self.config.max_connections;
         let state = AppState::new(
             self.config,
             node,
@@ -262,7 +263,8 @@ impl Acceptor {
                 tunnels: bound.tunnels.clone(),
                 peer,
             };
-            let (tls, state) = (bound.tls.clone(), self.state.clone());
+            let tls = bound.tls.clone();
+            let state = self.state.clone();
             runtime.spawn(async move {
                 state.counters().connections.fetch_add(1, Relaxed);
                 if let Err(error) = client.serve(stream, tls).await {
@@ -325,7 +327,8 @@ impl Client {
 
     /// Waits for the first byte on a plaintext listener, for as long as a silent connection may stay.
     async fn begins_with_tls(&mut self, stream: &TcpStream, allowed: Duration) -> io::Result<bool> {
-        let (is_spare, mut first) = (self.peer.permit.is_spare(), [0]);
+        let is_spare = self.peer.permit.is_spare();
+        let mut first = [0];
         let allowed = if is_spare { allowed.min(CLOSE_TIMEOUT) } else { allowed };
         tokio::select! {
             peeked = timeout(allowed, stream.peek(&mut first)) => {

@@ -17,7 +17,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::backend::{Backend, Credentials, Starting};
-use crate::budget::{Budget, Pool};
+use crate::budget::{Budget, Ledger};
 use crate::caller::Caller;
 use crate::collector::Collector;
 use crate::error::ApiError;
@@ -144,9 +144,9 @@ struct Shared {
     backend: Arc<dyn Backend>,
     /// The first thread's, for the node's own pipe.
     exchange: Arc<Exchange>,
-    budget: Arc<Pool>,
+    budget: Arc<Ledger>,
     /// For responses that need no credentials, so that anonymous clients cannot take the API's memory.
-    public_budget: Arc<Pool>,
+    public_budget: Arc<Ledger>,
     watchers: Watchers,
     counters: Counters,
     is_stopping: AtomicBool,
@@ -168,8 +168,8 @@ impl AppState {
         mailbox: &Mailbox,
     ) -> Self {
         Self(Arc::new(Shared {
-            budget: Pool::within(Arc::clone(&mailbox.memory), config.buffer_bytes),
-            public_budget: Pool::new(config.buffer_bytes),
+            budget: Ledger::within(Arc::clone(&mailbox.memory), config.buffer_bytes),
+            public_budget: Ledger::new(config.buffer_bytes),
             watchers: Watchers::new(),
             config,
             node,

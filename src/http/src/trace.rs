@@ -46,7 +46,8 @@ pub(crate) fn start(state: &AppState) -> Arc<ExportCounters> {
 
 async fn export(state: AppState, collector: Collector, counters: Arc<ExportCounters>) {
     let mut queue: VecDeque<Span> = VecDeque::new();
-    let (mut backoff, mut resume) = (Duration::ZERO, Instant::now());
+    let mut backoff = Duration::ZERO;
+    let mut resume = Instant::now();
     loop {
         tokio::time::sleep(INTERVAL).await;
         // A node that is busy or stopping keeps them.
@@ -108,7 +109,8 @@ fn encode<'a>(node: &NodeInfo, spans: impl Iterator<Item = &'a Span>) -> Vec<u8>
 }
 
 fn convert(span: &Span) -> otlp::Span {
-    let (operation, outcome) = (operation_name(span.opcode), outcome_name(span.status));
+    let operation = operation_name(span.opcode);
+    let outcome = outcome_name(span.status);
     let mut attributes = vec![
         text("db.system.name", "generation"),
         text("db.operation.name", &operation),

@@ -81,20 +81,22 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::budget::Pool;
+    use crate::budget::Ledger;
 
     #[test]
     fn a_value_counts_once_and_its_pieces_are_json() {
-        let (pool, values) = (Pool::new(1 << 20), Values::default());
-        let budget = pool.of(Holder::Identity("a".into()));
-        let (text, binary) = ("\"€\n".repeat(30_001), vec![0xff; 100_000]);
+        let ledger = Ledger::new(1 << 20);
+        let values = Values::default();
+        let budget = ledger.of(Holder::Identity("a".into()));
+        let text = "\"€\n".repeat(30_001);
+        let binary = vec![0xff; 100_000];
         for (bytes, wanted) in [
             (text.as_bytes(), json!({ "value": text })),
             (&binary[..], json!({ "value_b64": BASE64_STANDARD.encode(&binary) })),
         ] {
             let share = |_| values.share((0, 1), &Bytes::copy_from_slice(bytes), &budget).unwrap();
             let mut shared: Vec<_> = (0..20).map(share).collect();
-            assert_eq!(pool.used(), bytes.len());
+            assert_eq!(ledger.used(), bytes.len());
             let member = shared.remove(0).member().collect::<Vec<_>>().concat();
             let object = [b"{", &member[..], b"}"].concat();
             assert_eq!(serde_json::from_slice::<serde_json::Value>(&object).unwrap(), wanted);

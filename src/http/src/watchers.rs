@@ -1,5 +1,4 @@
-//! The native clients that serve HTTP watches. At a node of 0.5.0 or earlier a watch takes one of a connection's 64 streams, so a
-//! client serves only a few watches.
+//! The node's limit on HTTP watches, and the native client that serves all of them.
 
 use std::sync::{Arc, Weak};
 
@@ -16,15 +15,12 @@ use crate::values::Values;
 /// Watches of a node.
 pub(crate) const MAX_WATCHES: usize = 1_024;
 
-/// Watches of one client. Each may hold a second stream while a leader moves.
-const WATCHES_PER_CLIENT: usize = 24;
-
 /// See the module.
 pub(crate) struct Watchers {
     permits: Arc<std::sync::Mutex<Shares>>,
     values: Arc<Values>,
-    /// A client ends with its last watch.
-    clients: Mutex<Vec<Weak<Client>>>,
+    /// The client ends with its last watch.
+    client: Mutex<Weak<Client>>,
 }
 
 /// Marks the response of an established watch, as an extension.
@@ -51,7 +47,7 @@ impl Watchers {
         Self {
             permits: Arc::new(Shares::new(MAX_WATCHES).into()),
             values: Arc::default(),
-            clients: Mutex::default(),
+            client: Mutex::default(),
         }
     }
 
@@ -67,16 +63,12 @@ impl Watchers {
             ));
         }
         let permit = Permit(Arc::clone(&self.permits), holder);
-        let mut clients = self.clients.lock().await;
-        clients.retain(|client| client.strong_count() > 0);
-        let mut with_room = clients
-            .iter()
-            .filter(|client| client.strong_count() < WATCHES_PER_CLIENT);
-        let client = if let Some(client) = with_room.find_map(Weak::upgrade) {
+        let mut shared = self.client.lock().await;
+        let client = if let Some(client) = shared.upgrade() {
             client
         } else {
             let client = Arc::new(backend.client().connect().await?);
-            clients.push(Arc::downgrade(&client));
+            *shared = Arc::downgrade(&client);
             client
         };
         Ok(Lease {
@@ -86,8 +78,8 @@ impl Watchers {
         })
     }
 
-    /// Makes later watches use new clients.
+    /// Makes later watches use a new client.
     pub(crate) async fn forget(&self) {
-        self.clients.lock().await.clear();
+        *self.client.lock().await = Weak::new();
     }
 }

@@ -635,7 +635,8 @@ impl Stack<'_> {
             .take_while(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(byte))
             .count();
         self.charge(16 + len);
-        let (text, mut end) = (c_string(&text[..len]), ptr::null_mut());
+        let text = c_string(&text[..len]);
+        let mut end = ptr::null_mut();
         // SAFETY: the text ends with a zero, and `strtod` points `end` into it.
         let number = unsafe { ffi::strtod(text.as_ptr(), &raw mut end) };
         let used = end.addr() - text.as_ptr().addr();

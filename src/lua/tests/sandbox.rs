@@ -74,7 +74,8 @@ fn assert_ends(cases: &[(&str, &str)]) {
 fn assert_is_paused_inside(setup: &str, operation: &str) {
     let slices = |source: &str| {
         let mut sandbox = Sandbox::new();
-        let (mut event, mut count) = (sandbox.start(source), 0);
+        let mut event = sandbox.start(source);
+        let mut count = 0;
         while event == Event::Paused && count < 12 {
             (event, count) = (sandbox.machine.resume(), count + 1);
         }
@@ -199,7 +200,8 @@ fn strings_that_differ_in_a_few_bytes_at_any_place_do_not_collide() {
             return 'done'"
         );
         let mut sandbox = Sandbox::new();
-        let (mut event, mut steps) = (sandbox.start(&source), 0);
+        let mut event = sandbox.start(&source);
+        let mut steps = 0;
         while event == Event::Paused {
             steps += sandbox.machine.slice().0;
             event = sandbox.machine.resume();
@@ -233,7 +235,8 @@ fn time_bounds_slow_steps_and_pauses_do_not_count() {
     let elapsed = Rc::new(Cell::new(Duration::ZERO));
     let read = Rc::clone(&elapsed);
     let mut sandbox = Sandbox::with_clock(clock(move || read.replace(read.get() + Duration::from_millis(1))));
-    let (mut event, mut slices) = (sandbox.start("while true do end"), 1);
+    let mut event = sandbox.start("while true do end");
+    let mut slices = 1;
     while event == Event::Paused {
         elapsed.set(elapsed.get() + Duration::from_secs(1));
         (event, slices) = (sandbox.machine.resume(), slices + 1);

@@ -485,7 +485,7 @@ mutants! {
     /// A Redis listener follows only the shards of which its node has a replica.
     ChangesUnpolled = "changes-unpolled",
     /// A shard that was split takes the whole of its former part of a quota, whatever the other half holds.
-    PoolOvercommitted = "pool-overcommitted",
+    QuotaOvercommitted = "quota-overcommitted",
     /// The slots of a shard are checked when a write arrives, and not when it is applied.
     RangeUnchecked = "range-unchecked",
     /// A sealed shard applies the writes that were on their way.
@@ -567,7 +567,7 @@ pub fn fails_with(bug: Mutant, script: impl Fn()) {
 }
 
 /// Names tests of the enclosing module, each with the bugs under which it must fail. With the feature `mutants` that gives a test
-/// `planted::TEST::BUG` for each, which `tests/mutants` counts.
+/// `planted::TEST::BUG` for each, which `tests/simulation/mutants` counts.
 #[macro_export]
 macro_rules! planted {
     ($($test:ident: $($bug:ident)|+,)+) => {

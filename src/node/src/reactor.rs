@@ -15,6 +15,7 @@ mod budgets;
 mod control;
 mod evacuation;
 mod peer_handler;
+pub mod raise;
 mod socket;
 mod startup;
 mod stop;
@@ -26,10 +27,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::LocalBoxFuture;
-use generation_engine::format::Feature;
+use generation_commands::procedure::Runner;
 use generation_proto::close_code;
 use generation_quic::Event;
-use generation_redis::procedure::Runner;
 
 use self::budgets::BudgetDriver;
 use self::control::Control;
@@ -288,10 +288,8 @@ impl Core {
         else {
             return false;
         };
-        let (context, cores) = (
-            self.service.groups().map(Rc::as_ref),
-            (self.env.core(), self.env.cores()),
-        );
+        let context = self.service.groups().map(Rc::as_ref);
+        let cores = (self.env.core(), self.env.cores());
         self.stop
             .farewell
             .send((context, &self.peers), cores, behind, self.env.now());
@@ -355,7 +353,8 @@ impl Core {
     /// Serves the native clients, if nothing else is due. Returns whether there is more to do at once, or `None` if a whole turn must follow.
     #[inline]
     fn short_turn(&mut self, input: &Input) -> Option<bool> {
-        let (moment, now) = (input.moment, input.moment.now);
+        let moment = input.moment;
+        let now = input.moment.now;
         if self.short_until.is_none_or(|until| until <= now)
             || !input.is_of_clients
             || input.has_more
@@ -398,7 +397,8 @@ impl Core {
         let mut more = self.socket.fetch(&self.env, self.service.stats());
         more |= self.env.mesh_receive(MESSAGES_PER_TURN, &mut self.messages) == MESSAGES_PER_TURN;
         // No message of this turn was sent after this reading, on which the followers' leases rely.
-        let (now, now_ms) = (self.env.now(), self.env.unix_ms());
+        let now = self.env.now();
+        let now_ms = self.env.unix_ms();
         let clock = self.clock.read(now_ms, self.env.since_boot().as_millis() as u64);
         self.tasks.begin(now);
         self.last_turn = self.env.begin_turn(now);
@@ -477,7 +477,8 @@ impl Core {
             }
         }
         if self.env.stopping() {
-            let (control, driver) = (self.control.as_ref(), &mut self.socket.driver);
+            let control = self.control.as_ref();
+            let driver = &mut self.socket.driver;
             self.stop.advance(now, &mut self.service, control, driver);
             moment.stopping = self.stop.refuses();
         }
@@ -585,7 +586,9 @@ impl Core {
                 }
             });
         while let Some((node, addr)) = self.peers.next_probe() {
-            let (env, peers, wake) = (self.env.clone(), self.peers.clone(), self.tasks.turn_waker());
+            let env = self.env.clone();
+            let peers = self.peers.clone();
+            let wake = self.tasks.turn_waker();
             spawn(self.tasks.ambient(), async move {
                 if env.is_port_closed(addr).await {
                     peers.port_closed(node);
@@ -706,8 +709,7 @@ impl Core {
 
     fn set_agreed(&mut self, agreed: Option<&Agreed>) {
         if let Some(agreed) = agreed {
-            self.peers.set_relaying(agreed.supports(Feature::Relays));
-            self.clock.allow_lag(agreed.supports(Feature::NegativeClockOffset));
+            self.peers.set_format(agreed.format);
         }
         if let Some(max_value_len) = agreed.and_then(|agreed| self.service.set_agreed(agreed)) {
             self.connections.allow_values(max_value_len);

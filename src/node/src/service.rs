@@ -51,6 +51,7 @@ mod listener;
 mod map;
 mod memory;
 mod messages;
+mod move_holds;
 mod observe;
 mod openings;
 mod outcome;
@@ -76,15 +77,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use generation_access::{Permission, Policy};
+use generation_commands::procedure::Runner;
 use generation_engine::databases::{KeyRole, Retention};
-use generation_engine::format::Feature;
 use generation_engine::settings::Key;
+use generation_env::types::ids::PeerId;
+use generation_peers::{Kind, Peers};
 use generation_placement::cluster::databases as record;
 use generation_proto::limits::DEFAULT_MAX_VALUE_LEN;
 use generation_proto::placement::Routing;
+use generation_proto::submission::Chunks;
 use generation_proto::{Limits, Operation, Request, Status};
-use generation_redis::procedure::Runner;
-use generation_redis::{Chunks, Wait, Wake};
+use generation_redis::{Wait, Wake};
 
 use self::access::Access;
 pub(crate) use self::accounts::Account;
@@ -116,7 +119,6 @@ use generation_env::types::stats::NodeStats;
 use generation_env::types::time::{Reading, ShardTime, earlier};
 use generation_env::types::view::View;
 use generation_env::{CoreId, Env};
-use generation_peers::{Kind, PeerId, Peers};
 use generation_raft::history::Histories;
 
 use self::map::ShardMap;
@@ -381,6 +383,12 @@ impl Service {
         }
     }
 
+    /// The databases that do not evict, a bit for each.
+    #[inline]
+    pub(crate) fn non_evicting(&self) -> u16 {
+        self.databases.non_evicting(self.eviction_policy != "no-evict")
+    }
+
     /// Whether a key is one with which the workers of a database's queues keep their books.
     pub(crate) fn is_workers_key(&self, database: u8, key: &[u8]) -> bool {
         self.databases.role_of(database, key) == Some(KeyRole::Bookkeeping)
@@ -455,7 +463,8 @@ impl Service {
             .as_ref()
             .is_some_and(|context| !context.shards.resident().is_empty());
 
-        let (mut clients, mut replies) = (Clients::new(config), Replies::new(cores, config));
+        let mut clients = Clients::new(config);
+        let mut replies = Replies::new(cores, config);
         let mailbox = groups.as_ref().map(|(_, mailbox)| Rc::clone(mailbox));
         let forwarder = groups.map(|(context, mailbox)| {
             let client = clients.connect(Frontend::Forwarder, Principal::unchecked("forwarder"), config.addr);
@@ -475,7 +484,7 @@ impl Service {
         let router = Router::new(databases.partition(), core, cores, assignment);
         let mut service = Self {
             budgets: Budgets::default(),
-            procedures: Procedures::new(runner.unbounded().slicing(config.node_limits.script_slice)),
+            procedures: Procedures::new(runner.slicing(config.node_limits.script_slice)),
             blocking: Blocking::new((config.node, core), peers.clone(), mailbox.clone()),
             limits: config.limits,
             node_limits: NodeLimits {
@@ -615,7 +624,8 @@ impl Service {
         let stats = &mut self.counters.stats;
         (stats.requests, stats.streams_paused) = (self.inbox.submitted(), self.inbox.pauses());
         stats.streams = (self.replies.channels().len() - usize::from(self.forwarder.is_some())) as u64;
-        let (requests, channels) = (self.inbox.requests_mut(), self.replies.channels_mut());
+        let requests = self.inbox.requests_mut();
+        let channels = self.replies.channels_mut();
         self.observer.begin(&moment, requests, channels, &self.limits);
         let dispatcher = Dispatcher {
             moment,
@@ -673,7 +683,7 @@ impl Service {
         (&mut self.budgets, &mut self.shards)
     }
 
-    /// Executes the writes that no longer wait for a loan. Returns whether there were any.
+    /// Executes the writes that no longer wait for an increase. Returns whether there were any.
     pub(crate) fn execute_released(&mut self, moment: Moment) -> bool {
         let released = std::mem::take(&mut self.budgets.released);
         for (shard, held) in &released {
@@ -827,7 +837,7 @@ impl Service {
         if !self.has_announcements() {
             return false;
         }
-        let meta = self.replies.meta(Status::Ok);
+        let meta = self.replies.meta_with_policy(self.access.version());
         let sent = self.map.announcer().publish(self.replies.channels_mut(), &meta);
         self.counters.stats.leaders_told += sent;
         sent > 0
@@ -863,6 +873,7 @@ impl Service {
     pub(crate) fn tick(&mut self, now: Instant, elapsed: Duration, reading: &Reading, env: &Env) {
         self.counters.reply_bytes = self.replies.buffered_bytes();
         self.access.tick(&mut self.clients, &mut self.counters.stats);
+        self.map.announcer().note_policy(self.access.version());
         self.replies.copy_counters(&mut self.counters.stats);
         self.overload.tick(now, &mut self.counters.stats);
         self.tick_accounts(now);
@@ -937,13 +948,14 @@ impl Service {
         self.limits.max_value_len = agreed.effective.get(Key::MaxValue)? as usize;
         self.replies.set_limits(self.limits);
         // Any other setting than the default limits all values.
-        let is_allowed = self.limits.max_value_len == DEFAULT_MAX_VALUE_LEN && agreed.supports(Feature::LongValues);
+        let is_allowed = self.limits.max_value_len == DEFAULT_MAX_VALUE_LEN;
         self.node_limits.max_long_len = if is_allowed { self.own_long_len } else { 0 };
         self.procedures
             .runner()
             .allow_long_values(self.node_limits.max_long_len);
         if let Some(context) = self.shards.context() {
-            let (limits, max_long_len) = (self.limits, self.node_limits.max_long_len);
+            let limits = self.limits;
+            let max_long_len = self.node_limits.max_long_len;
             context
                 .histories
                 .limit_values(atomic::Lengths { limits, max_long_len }.in_reply());
@@ -978,7 +990,14 @@ impl Service {
         self.access.doubt_stored();
     }
 
+    /// Serves only administrators while a peer is known to have a newer policy.
+    pub(crate) fn set_policy_behind(&mut self, is_behind: bool) {
+        self.access.set_behind(is_behind);
+        self.review_clients();
+    }
+
     fn review_clients(&mut self) {
+        self.map.announcer().note_policy(self.access.version());
         self.clients.accounts.follow(self.access.policy());
         self.access.review(&mut self.clients, &mut self.counters.stats);
     }
@@ -1083,9 +1102,7 @@ impl Service {
             }
         }
         if let Some(agreement) = self.shards.context().map(|context| &context.agreement) {
-            agreement
-                .leases
-                .follow(&agreement.get(), &self.databases.get(), &self.databases.file);
+            agreement.leases.follow(&self.databases.get(), &self.databases.file);
         }
         if self
             .router
@@ -1121,7 +1138,7 @@ impl Service {
         {
             let cx = &mut forward::Context {
                 now,
-                procedure_time: procedures::WAIT_FACTOR * self.node_limits.script_time,
+                procedure_time: generation_commands::procedure::timing::WAIT_FACTOR * self.node_limits.script_time,
                 map: &self.map,
                 inbox: &mut self.inbox,
                 replies: &mut self.replies,

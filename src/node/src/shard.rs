@@ -3,7 +3,7 @@
 pub(crate) mod allotment;
 pub(crate) mod assignment;
 pub(crate) mod balancer;
-pub mod beat;
+pub(crate) mod beat;
 pub(crate) mod bundled;
 pub(crate) mod confirmer;
 pub(crate) mod entry;
@@ -11,7 +11,7 @@ mod evictions;
 pub(crate) mod group;
 pub(crate) mod local;
 mod meter;
-pub mod proposer;
+pub(crate) mod proposer;
 pub(crate) mod redistribution;
 pub(crate) mod relocator;
 pub(crate) mod standalone;

@@ -4,8 +4,7 @@
 //! fragment each, so a long message of one shard delays those of the others by about a window and not by its whole length. The messages
 //! of one shard stay in order. A request that nobody waits for any more is dropped from the backlog, also in the middle.
 //!
-//! The receiver reports how far it has read ([`control::RECEIVED`]), and its first report shows that it reassembles fragments. A peer
-//! that never reports is sent whole messages, as fast as QUIC's flow control takes them.
+//! The receiver reports how far it has read ([`control::RECEIVED`]).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -62,8 +61,8 @@ pub(super) struct Backlog {
     bytes: usize,
     /// By shard: the lane's offset at the end of its last piece.
     ends: BTreeMap<u16, u64>,
-    /// Bytes of the lane that the peer has read, once it has reported any.
-    received: Option<u64>,
+    /// Bytes of the lane that the peer has reported as read.
+    received: u64,
 }
 
 impl Backlog {
@@ -71,25 +70,19 @@ impl Backlog {
         self.bytes
     }
 
-    /// Whether the peer reassembles fragments.
-    pub(super) fn interleaves(&self) -> bool {
-        self.received.is_some()
-    }
-
     /// The peer has read the lane up to `offset`.
     pub(super) fn acknowledge(&mut self, offset: u64) {
-        self.received = self.received.max(Some(offset));
+        self.received = self.received.max(offset);
     }
 
     /// How far the lane is delivered, while something of `shard` is not. It grows whenever that comes closer to its delivery.
-    pub(super) fn progress(&self, shard: u16, output: &Output) -> Option<u64> {
-        let delivered = self.received.unwrap_or(output.taken());
+    pub(super) fn progress(&self, shard: u16) -> Option<u64> {
         // Less than an interval may never be reported.
         let is_in_lane = self
             .ends
             .get(&shard)
-            .is_some_and(|end| end.saturating_sub(delivered) >= RECEIPT_INTERVAL);
-        (is_in_lane || self.turns.iter().any(|(of, _)| *of == shard)).then_some(delivered)
+            .is_some_and(|end| end.saturating_sub(self.received) >= RECEIPT_INTERVAL);
+        (is_in_lane || self.turns.iter().any(|(of, _)| *of == shard)).then_some(self.received)
     }
 
     pub(super) fn push(&mut self, class: Class, kind: u8, shard: u16, id: u64, payload: Payload) {
@@ -126,18 +119,14 @@ impl Backlog {
     /// Moves the next piece into the lane, if there is one and `window` has room. `completed` is told of a call whose request is in
     /// the lane whole, and at which offset it ends.
     pub(super) fn advance(&mut self, output: &mut Output, window: u64, completed: impl FnOnce(u64, u64)) -> bool {
-        let is_full = match self.received {
-            Some(received) => output.appended().saturating_sub(received) >= window,
-            None => output.waiting() >= MAX_FRAGMENT_LEN,
-        };
-        if is_full {
+        if output.appended().saturating_sub(self.received) >= window {
             return false;
         }
         let Some((shard, mut queue)) = self.turns.pop_front() else {
             return false;
         };
         let message = queue.front_mut().expect("invariant: no queue is empty");
-        let end = if self.received.is_none() || message.len() <= MAX_FRAGMENT_LEN {
+        let end = if message.len() <= MAX_FRAGMENT_LEN {
             message.sent = message.payload.len();
             output.push(&message.header, message.payload.slice(0..message.sent))
         } else {

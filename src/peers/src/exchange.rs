@@ -1,11 +1,11 @@
-//! One core's traffic with other nodes: a [`Pool`] of connections, the mechanisms that govern it, and the order in which they act.
+//! One core's traffic with other nodes: a [`Connector`] with its connections, the mechanisms that govern it, and the order in which they act.
 //!
-//! Nothing here calls the replica layer: arrivals are left in [`Pool::deliveries`], and completed calls leave their wakers in
-//! [`Pool::calls`]. A mechanism borrows the pool for each call, and knows no other mechanism.
+//! Nothing here calls the replica layer: arrivals are left in [`Connector::deliveries`], and completed calls leave their wakers in
+//! [`Connector::calls`]. A mechanism borrows the connector for each call, and knows no other mechanism.
 //!
 //! | type | modules | mechanism |
 //! |---|---|---|
-//! | [`Pool`] | `pool`, `nodes`, `links`, `connections`, `timers`, `reporting` | tables and calls |
+//! | [`Connector`] | `connector`, `nodes`, `links`, `connections`, `timers`, `reporting` | tables and calls |
 //! | | `connecting`, `locating` | dialling and closing |
 //! | | `writing`, `linger`, `datagrams` | output |
 //! | [`Greeter`] | `greeting`, `certificates`, `strangers`, `expulsion`, `history` | authentication, hellos, unlisted nodes |
@@ -18,6 +18,7 @@ mod certificates;
 mod clock_sync;
 mod connecting;
 mod connections;
+mod connector;
 mod datagrams;
 mod expulsion;
 mod greeting;
@@ -29,7 +30,6 @@ mod locating;
 mod membership;
 mod monitor;
 mod nodes;
-mod pool;
 mod reading;
 mod relay;
 mod renewal;
@@ -56,10 +56,10 @@ use generation_env::types::config::CoreConfig;
 use generation_env::types::mesh::PeerLiveness;
 use generation_env::types::time::earlier;
 
+use self::connector::Connector;
 use self::greeting::{Greeter, lane_opened};
 use self::guests::Guests;
 use self::monitor::Monitor;
-use self::pool::Pool;
 use self::relay::{Relays, relayed_greeted};
 use self::renewal::Renewal;
 use super::lane::{BULK, PROMPT};
@@ -94,7 +94,7 @@ pub(super) enum Delivery {
 
 /// See the module.
 pub(super) struct Exchange {
-    pub(super) pool: Pool,
+    pub(super) connector: Connector,
     pub(super) greeter: Greeter,
     pub(super) monitor: Monitor,
     pub(super) relays: Relays,
@@ -107,7 +107,7 @@ pub(super) struct Exchange {
 impl Exchange {
     pub(super) fn new(config: &CoreConfig, core: CoreId, cores: CoreId, random: u64, now: Instant) -> Self {
         let mut exchange = Self {
-            pool: Pool::new(config, (core, cores), random, now),
+            connector: Connector::new(config, (core, cores), random, now),
             greeter: Greeter::new(config),
             monitor: Monitor::new(core, &config.peers.limits, now),
             relays: Relays::default(),
@@ -121,23 +121,23 @@ impl Exchange {
 
     /// Whether the reactor must be woken for what was queued.
     pub(super) fn needs_wake(&mut self) -> bool {
-        if self.pool.timers.is_awake() {
+        if self.connector.timers.is_awake() {
             return false;
         }
-        let has_work = self.pool.connections.has_dirty()
-            || !self.pool.datagrams.is_empty()
-            || self.pool.links.has_dial_requests()
-            || self.pool.nodes.has_disconnects()
+        let has_work = self.connector.connections.has_dirty()
+            || !self.connector.datagrams.is_empty()
+            || self.connector.links.has_dial_requests()
+            || self.connector.nodes.has_disconnects()
             || self.monitor.has_gossip();
-        has_work && self.pool.timers.wake()
+        has_work && self.connector.timers.wake()
     }
 
     pub(super) fn event(&mut self, now: Instant, driver: &mut Driver, key: ConnectionKey, event: &Event) -> Routed {
-        self.pool.now = now;
-        let Some(index) = self.pool.connections.index_of(key) else {
+        self.connector.now = now;
+        let Some(index) = self.connector.connections.index_of(key) else {
             return match event {
                 Event::Connected if driver.alpn(key).as_deref() == Some(ALPN_PEER) => {
-                    self.greeter.accept(&mut self.pool, driver, key)
+                    self.greeter.accept(&mut self.connector, driver, key)
                 }
                 _ if self.greeter.strangers.event(now, driver, key, event) => {
                     if let Some(node) = self.greeter.strangers.take_applicant() {
@@ -149,16 +149,16 @@ impl Exchange {
             };
         };
         match *event {
-            Event::Connected => self.greeter.opened(&mut self.pool, driver, index),
-            Event::Opened(id) => lane_opened(&mut self.pool, driver, index, id),
+            Event::Connected => self.greeter.opened(&mut self.connector, driver, index),
+            Event::Opened(id) => lane_opened(&mut self.connector, driver, index, id),
             Event::Readable(id) => {
-                if let Some(lane) = self.pool.connections[index].lane_of(id) {
-                    self.pool.connections.mark_readable(index, lane);
+                if let Some(lane) = self.connector.connections[index].lane_of(id) {
+                    self.connector.connections.mark_readable(index, lane);
                 }
             }
-            Event::Writable(_) => self.pool.connections.mark_dirty(index),
+            Event::Writable(_) => self.connector.connections.mark_dirty(index),
             Event::Stopped(..) | Event::Finished(_) => {
-                self.pool
+                self.connector
                     .violation(driver, key, close_code::PROTOCOL, "a lane was closed");
             }
             Event::Closed(ref reason) => self.closed(driver, key, reason),
@@ -169,15 +169,15 @@ impl Exchange {
 
     /// Reads the lanes that have data, each once. Returns whether there is more.
     pub(super) fn receive(&mut self, now: Instant, now_ms: u64, driver: &mut Driver) -> bool {
-        self.pool.now = now;
-        self.pool.timers.set_awake(true);
-        for _ in 0..self.pool.connections.readable_lanes() {
-            if let Some((index, lane)) = self.pool.connections.next_readable() {
+        self.connector.now = now;
+        self.connector.timers.set_awake(true);
+        for _ in 0..self.connector.connections.readable_lanes() {
+            if let Some((index, lane)) = self.connector.connections.next_readable() {
                 self.read(now_ms, driver, index, lane);
             }
         }
         self.read_datagrams(now_ms, driver);
-        self.relays.take_delivered() || self.pool.connections.readable_lanes() > 0
+        self.relays.take_delivered() || self.connector.connections.readable_lanes() > 0
     }
 
     /// Runs due timers, and hands all queued output to the transport. Returns whether there is more to do at once.
@@ -188,50 +188,60 @@ impl Exchange {
         driver: &mut Driver,
         notify_cores: impl FnMut(PeerLiveness),
     ) -> bool {
-        self.pool.now = now;
+        self.connector.now = now;
         if self.has_upkeep(now) {
             self.upkeep(now_ms, driver);
         }
-        self.pool.write_queued(now, driver);
+        self.connector.write_queued(now, driver);
         let more = self.monitor.drain_updates(notify_cores)
-            || !self.pool.deliveries.is_empty()
-            || self.pool.connections.has_dirty();
-        self.pool.timers.set_awake(more);
+            || !self.connector.deliveries.is_empty()
+            || self.connector.connections.has_dirty();
+        self.connector.timers.set_awake(more);
         more
     }
 
     #[inline]
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        earlier(self.pool.next_deadline(), self.monitor.next_overdue())
+        earlier(self.connector.next_deadline(), self.monitor.next_overdue())
     }
 
     pub(super) fn next_pings(&self, interval: Duration) -> Option<Instant> {
         self.monitor
             .next_step()
-            .filter(|_| self.pool.config.limits.ping_interval == interval)
+            .filter(|_| self.connector.config.limits.ping_interval == interval)
     }
 
     pub(super) fn stats(&self, node: u64) -> Option<PeerStats> {
-        let index = self.pool.nodes.index_of(node)?;
-        let mut stats = self.pool.nodes[index].stats;
-        for link in self.pool.nodes.links_of(index).map(|link| &self.pool.links[link]) {
+        let index = self.connector.nodes.index_of(node)?;
+        let mut stats = self.connector.nodes[index].stats;
+        for link in self
+            .connector
+            .nodes
+            .links_of(index)
+            .map(|link| &self.connector.links[link])
+        {
             stats.calls_in_flight += link.calls as u64;
             stats.queued_bytes += link.pending_bytes.iter().sum::<usize>() as u64;
         }
-        for (_, connection) in self.pool.connections.iter().filter(|(_, other)| other.node == index) {
+        for (_, connection) in self
+            .connector
+            .connections
+            .iter()
+            .filter(|(_, other)| other.node == index)
+        {
             stats.connections += u64::from(connection.greeted);
             stats.connecting += u64::from(!connection.greeted);
             stats.queued_bytes += (connection.waiting(PROMPT) + connection.waiting(BULK)) as u64;
         }
         stats.relay_node = self
-            .pool
+            .connector
             .nodes
             .links_of(index)
-            .find_map(|link| self.relays.relay_of(&self.pool, link))
+            .find_map(|link| self.relays.relay_of(&self.connector, link))
             .unwrap_or(0);
-        stats.rtt_us = self.pool.rtt(index).as_micros() as u64;
+        stats.rtt_us = self.connector.rtt(index).as_micros() as u64;
         stats.rtt_limit_us = self
-            .pool
+            .connector
             .local
             .timing
             .map_or(0, |timing| timing.max_round_trip().as_micros() as u64);
@@ -239,7 +249,7 @@ impl Exchange {
     }
 
     pub(super) fn encode_stats(&self, core: CoreId, out: &mut BytesMut) {
-        for node in self.pool.nodes.iter().filter(|node| !node.is_removed()) {
+        for node in self.connector.nodes.iter().filter(|node| !node.is_removed()) {
             let stats = self.stats(node.id).expect("invariant: the node is listed");
             for (name, value) in PeerStats::NAMES.iter().zip(stats.values()) {
                 Stat {
@@ -253,166 +263,171 @@ impl Exchange {
 
     /// The peer's hello has arrived on every lane of a connection.
     fn greeted(&mut self, driver: &mut Driver, index: usize, link: usize) {
-        let connection = &mut self.pool.connections[index];
-        let (key, node, incarnation) = (connection.key, connection.node, connection.incarnation);
+        let connection = &mut self.connector.connections[index];
+        let key = connection.key;
+        let node = connection.node;
+        let incarnation = connection.incarnation;
         let remote = driver.remote(key);
         connection.greeted = true;
-        let (dialled, is_relayed) = (connection.dialled, connection.is_relayed);
-        self.pool.connections.mark_dirty(index);
-        self.pool.nodes[node].stats.connects += 1;
+        let dialled = connection.dialled;
+        let is_relayed = connection.is_relayed;
+        self.connector.connections.mark_dirty(index);
+        self.connector.nodes[node].stats.connects += 1;
         if self.monitor.has_detector() && !is_relayed {
-            self.pool.nodes[node].answers_at = remote;
+            self.connector.nodes[node].answers_at = remote;
         }
         if dialled && !is_relayed {
-            self.pool.nodes[node].reached = remote;
+            self.connector.nodes[node].reached = remote;
         }
-        self.pool.links[link].succeeded();
-        self.monitor.set_incarnation(&mut self.pool, driver, node, incarnation);
+        self.connector.links[link].succeeded();
+        self.monitor
+            .set_incarnation(&mut self.connector, driver, node, incarnation);
         if !dialled {
-            self.pool.retire_outdated(driver, link, key);
+            self.connector.retire_outdated(driver, link, key);
             // A peer that dials again has abandoned its previous connection.
-            if let Some(old) = self.pool.links[link].accepted.replace(key) {
-                self.pool
+            if let Some(old) = self.connector.links[link].accepted.replace(key) {
+                self.connector
                     .close(driver, old, close_code::NONE, "replaced by another connection");
-                self.pool.links[link].accepted = Some(key);
+                self.connector.links[link].accepted = Some(key);
             }
-            self.pool.send_pending(link);
+            self.connector.send_pending(link);
         }
         if is_relayed {
-            relayed_greeted(&mut self.pool, driver, link, key, dialled);
+            relayed_greeted(&mut self.connector, driver, link, key, dialled);
         }
-        self.monitor.note_relayed(&mut self.pool, driver, link);
-        if self.pool.links[link].dialled.is_some() && self.pool.links[link].accepted.is_some() {
-            self.pool
+        self.monitor.note_relayed(&mut self.connector, driver, link);
+        if self.connector.links[link].dialled.is_some() && self.connector.links[link].accepted.is_some() {
+            self.connector
                 .timers
-                .tick_by(self.pool.now + self.pool.config.limits.dial_timeout);
+                .tick_by(self.connector.now + self.connector.config.limits.dial_timeout);
         }
     }
 
     /// Handles the driver's report that a connection has closed.
     fn closed(&mut self, driver: &mut Driver, key: ConnectionKey, reason: &CloseReason) {
-        let Some(connection) = self.pool.connections.get_mut(key) else {
+        let Some(connection) = self.connector.connections.get_mut(key) else {
             return;
         };
-        let (node, incarnation) = (connection.node, connection.incarnation);
+        let node = connection.node;
+        let incarnation = connection.incarnation;
         let code = match *reason {
             CloseReason::Application { code, .. } => u32::try_from(code).ok(),
             _ => None,
         };
-        let id = self.pool.nodes[node].id;
+        let id = self.connector.nodes[node].id;
         self.greeter
             .expulsion
-            .note_closed(self.pool.now, &self.pool.nodes, id, reason);
-        self.pool.history.note_closed(self.pool.now, reason);
+            .note_closed(self.connector.now, &self.connector.nodes, id, reason);
+        self.connector.history.note_closed(self.connector.now, reason);
         match code {
             Some(close_code::WRONG_NODE) => {
                 tracing::warn!(node = id, %reason, "a peer reports an identity mismatch with this node");
             }
-            Some(close_code::UNAUTHORIZED) if self.greeter.expulsion.keeps_refusing(id, self.pool.now) => {
+            Some(close_code::UNAUTHORIZED) if self.greeter.expulsion.keeps_refusing(id, self.connector.now) => {
                 tracing::info!(node = id, %reason, "a peer refused this node");
             }
             _ => tracing::debug!(node = id, %reason, "peer connection ended"),
         }
-        self.pool.count_loss(key, code.unwrap_or(close_code::PROTOCOL));
-        self.pool.remove_connection(key);
+        self.connector.count_loss(key, code.unwrap_or(close_code::PROTOCOL));
+        self.connector.remove_connection(key);
         let Some(code) = code else { return };
         let leaves = [close_code::SHUTTING_DOWN, close_code::STOPPED].contains(&code);
-        if leaves && incarnation != 0 && incarnation == self.pool.nodes[node].incarnation {
-            self.pool.nodes[node].ended_incarnation = Some(incarnation);
-            self.monitor.set_exited(&mut self.pool, driver, node);
+        if leaves && incarnation != 0 && incarnation == self.connector.nodes[node].incarnation {
+            self.connector.nodes[node].ended_incarnation = Some(incarnation);
+            self.monitor.set_exited(&mut self.connector, driver, node);
         }
     }
 
     /// Whether a timer is due, or a connection is to be made or closed.
     fn has_upkeep(&self, now: Instant) -> bool {
         self.next_deadline().is_some_and(|at| at <= now)
-            || self.pool.timers.is_measurement_due(now)
-            || self.pool.nodes.has_disconnects()
-            || self.pool.links.has_dial_requests()
+            || self.connector.timers.is_measurement_due(now)
+            || self.connector.nodes.has_disconnects()
+            || self.connector.links.has_dial_requests()
             || self.monitor.has_reports()
             || self.greeter.strangers.has_waiting()
     }
 
     #[cold]
     fn upkeep(&mut self, now_ms: u64, driver: &mut Driver) {
-        let now = self.pool.now;
-        self.pool.expire();
-        for index in self.pool.nodes.take_disconnects() {
-            self.pool
+        let now = self.connector.now;
+        self.connector.expire();
+        for index in self.connector.nodes.take_disconnects() {
+            self.connector
                 .close_all(driver, index, close_code::NONE, "the node is no longer a peer", |_| {
                     true
                 });
         }
-        self.monitor.apply_liveness_reports(&mut self.pool, driver);
-        self.monitor.find_overdue(&mut self.pool);
-        if self.pool.timers.take_tick(now) {
+        self.monitor.apply_liveness_reports(&mut self.connector, driver);
+        self.monitor.find_overdue(&mut self.connector);
+        if self.connector.timers.take_tick(now) {
             self.tick(now_ms, driver);
-        } else if self.pool.timers.is_measurement_due(now) {
-            self.monitor.measure(&mut self.pool, now_ms, driver);
+        } else if self.connector.timers.is_measurement_due(now) {
+            self.monitor.measure(&mut self.connector, now_ms, driver);
         }
         if let Some(deadline) = self.greeter.strangers.expire(now, driver) {
-            self.pool.timers.tick_by(deadline);
+            self.connector.timers.tick_by(deadline);
         }
-        for link in self.pool.links.take_dial_requests() {
-            self.pool.dial(driver, link);
+        for link in self.connector.links.take_dial_requests() {
+            self.connector.dial(driver, link);
         }
-        for key in self.pool.linger.take_due(now) {
-            if let Some(index) = self.pool.connections.index_of(key) {
-                self.pool.connections.mark_dirty(index);
+        for key in self.connector.linger.take_due(now) {
+            if let Some(index) = self.connector.connections.index_of(key) {
+                self.connector.connections.mark_dirty(index);
             }
         }
     }
 
     /// Reviews refusals and renewals, and closes the connections whose certificates are no longer valid under `policy`.
     pub(super) fn review(&mut self, now: Instant, now_ms: u64, driver: &mut Driver, policy: &Arc<Policy>) {
-        self.greeter.expulsion.review(now, &self.pool.nodes);
-        self.greeter.strangers.review(now, &self.pool.nodes);
+        self.greeter.expulsion.review(now, &self.connector.nodes);
+        self.greeter.strangers.review(now, &self.connector.nodes);
         self.review_guests(now);
         self.renewal
-            .follow_renewals(&mut self.pool, now, driver, self.greeter.renewals());
+            .follow_renewals(&mut self.connector, now, driver, self.greeter.renewals());
         self.greeter
-            .review_certificates(&mut self.pool, (now, now_ms), driver, policy);
+            .review_certificates(&mut self.connector, (now, now_ms), driver, policy);
     }
 
     /// See [`expulsion::Expulsion::is_expelled`].
     pub(super) fn is_expelled(&self) -> bool {
-        self.greeter.expulsion.is_expelled(&self.pool.nodes)
+        self.greeter.expulsion.is_expelled(&self.connector.nodes)
     }
 
     pub(super) fn shut_down(&mut self, now: Instant, driver: &mut Driver) {
         self.greeter.strangers.stop();
-        self.pool.shut_down(now, driver);
+        self.connector.shut_down(now, driver);
     }
 
     /// Times out hellos, steps the failure detector, checks every link, and schedules the next tick.
     fn tick(&mut self, now_ms: u64, driver: &mut Driver) {
-        let now = self.pool.now;
-        self.monitor.measure(&mut self.pool, now_ms, driver);
+        let now = self.connector.now;
+        self.monitor.measure(&mut self.connector, now_ms, driver);
         let late: Vec<ConnectionKey> = self
-            .pool
+            .connector
             .connections
             .iter()
-            .filter(|(index, connection)| !connection.greeted && self.pool.hello_deadline(*index) <= now)
+            .filter(|(index, connection)| !connection.greeted && self.connector.hello_deadline(*index) <= now)
             .map(|(_, connection)| connection.key)
             .collect();
         for key in late {
-            self.pool
+            self.connector
                 .close(driver, key, close_code::TIMEOUT, "timed out waiting for hello");
         }
-        self.monitor.detect(&mut self.pool, now_ms, driver);
-        for link_index in 0..self.pool.links.len() {
-            self.pool.tick_link(driver, link_index);
-            self.relays.seek_relay(&mut self.pool, driver, link_index);
-            self.monitor.note_relayed(&mut self.pool, driver, link_index);
+        self.monitor.detect(&mut self.connector, now_ms, driver);
+        for link_index in 0..self.connector.links.len() {
+            self.connector.tick_link(driver, link_index);
+            self.relays.seek_relay(&mut self.connector, driver, link_index);
+            self.monitor.note_relayed(&mut self.connector, driver, link_index);
         }
         let waiting = self
-            .pool
+            .connector
             .connections
             .iter()
             .filter(|(_, connection)| !connection.greeted);
-        let next = waiting.map(|(index, _)| self.pool.hello_deadline(index)).min();
+        let next = waiting.map(|(index, _)| self.connector.hello_deadline(index)).min();
         for at in next.into_iter().chain(self.monitor.next_step()) {
-            self.pool.timers.tick_by(at);
+            self.connector.timers.tick_by(at);
         }
     }
 }

@@ -76,6 +76,8 @@ kinds! {
     Admin = 71,
     /// A node reports its state to the controller.
     Report = 72,
+    /// A node announces the version of its access policy's record to one that has returned, as u64.
+    PolicyNotice = 73,
     /// Two nodes exchange their formats and settings.
     Agreement = 80,
     /// A node reports faults that make it or its peers unfit to lead.
@@ -96,7 +98,7 @@ kinds! {
     Broadcast = 98,
     /// Notices and reports of memory budgets, between cores 0.
     Budgets = 100,
-    /// A replica asks for a page of another's eviction order, or below format 10 for its hot end.
+    /// A replica asks for a page of another's eviction order.
     EvictionOrder = 105,
     /// A step of a split.
     Split = 114,

@@ -1,7 +1,7 @@
 //! One lane: what waits to be written to its stream, and what of its stream was read and not yet understood.
 
 use bytes::{Bytes, BytesMut};
-use generation_proto::peer::{MAX_PROMPT_LEN, PeerDecoder};
+use generation_proto::peer::PeerDecoder;
 use generation_quic::{ConnectionKey, Driver, StreamError, StreamId};
 
 use super::Payload;
@@ -13,13 +13,12 @@ pub(super) const BULK: usize = 1;
 /// Lanes of a connection.
 pub(super) const LANES: usize = 2;
 
-/// Longest payload on the first lane where the second interleaves its messages. Every shard may have one in front of a heartbeat.
+/// Longest payload on the first lane. Every shard may have one in front of a heartbeat.
 const SHORT_LEN: usize = 4 << 10;
 
-/// The lane a payload of `len` bytes takes. Unless the second lane `interleaves`, a message there may wait for a whole large value.
-pub(super) fn of(len: usize, interleaves: bool) -> usize {
-    let longest = if interleaves { SHORT_LEN } else { MAX_PROMPT_LEN };
-    if len <= longest { PROMPT } else { BULK }
+/// The lane that a payload of `len` bytes takes.
+pub(super) const fn of(len: usize) -> usize {
+    if len <= SHORT_LEN { PROMPT } else { BULK }
 }
 
 /// Messages not yet taken by the transport, in order.

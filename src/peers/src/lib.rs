@@ -38,7 +38,7 @@
 //! Two cores whose link is broken connect through a third node (`exchange::relay`), and count each other as alive.
 //!
 //! # Bounds
-//! [`PeerLimits`] bounds what waits for, and what is under way with, each core of each node separately, so that a slow one is
+//! [`PeerLimits`](generation_env::types::peers::PeerLimits) bounds what waits for, and what is under way with, each core of each node separately, so that a slow one is
 //! `Busy` and touches no other. A peer that floods is refused, one that takes no answers or breaks the protocol is disconnected.
 //!
 //! # Identity
@@ -58,8 +58,8 @@ mod link;
 mod loss;
 mod payload;
 pub mod quiesce;
+pub mod relayed;
 pub(crate) mod stats;
-pub mod tunnel;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -71,12 +71,12 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use generation_env::types::ids::PeerId;
+use generation_env::types::peers::PeerNode;
 use generation_proto::peer::Refusal;
 use generation_quic::{ConnectionKey, Driver, Event};
 
 pub use self::loss::PacketCounts;
-pub use generation_env::types::ids::PeerId;
-pub use generation_env::types::peers::{PeerLimits, PeerNode, PeersConfig};
 pub use payload::Payload;
 pub use stats::PeerStats;
 
@@ -294,7 +294,8 @@ impl Peers {
         let mut seed = [0; 8];
         env.fill_random(&mut seed);
         let exchange = Exchange::new(config, env.core(), env.cores(), u64::from_le_bytes(seed), env.now());
-        let (clock, waker) = (env.clone(), env.clone());
+        let clock = env.clone();
+        let waker = env.clone();
         Self {
             shared: Rc::new(Shared {
                 exchange: RefCell::new(exchange),
@@ -339,12 +340,12 @@ impl Peers {
     fn call_by(&self, service: Service, to: PeerId, about: (u16, u8), payload: Payload, deadline: Instant) -> Call {
         let now = self.now();
         let mut exchange = self.shared.exchange.borrow_mut();
-        let state = match exchange.pool.call(to, about, payload, service, deadline, now) {
+        let state = match exchange.connector.call(to, about, payload, service, deadline, now) {
             Ok(id) => State::Waiting(id),
             Err(error) => State::Failed(error),
         };
-        let Exchange { monitor, pool, .. } = &mut *exchange;
-        monitor.called(pool, to.node, now);
+        let Exchange { monitor, connector, .. } = &mut *exchange;
+        monitor.called(connector, to.node, now);
         drop(exchange);
         self.wake();
         Call {
@@ -357,7 +358,7 @@ impl Peers {
     pub fn send(&self, to: PeerId, shard: u16, kind: u8, payload: Bytes) -> Result<(), PeerError> {
         let now = self.now();
         let mut exchange = self.shared.exchange.borrow_mut();
-        let sent = exchange.pool.send(to, shard, kind, payload, Service::Prompt, now);
+        let sent = exchange.connector.send(to, shard, kind, payload, Service::Prompt, now);
         drop(exchange);
         self.wake();
         sent
@@ -368,12 +369,14 @@ impl Peers {
     pub fn send_along(&self, to: PeerId, shard: u16, kind: u8, payload: Bytes) -> Result<(), PeerError> {
         let now = self.now();
         let mut exchange = self.shared.exchange.borrow_mut();
-        exchange.pool.send(to, shard, kind, payload, Service::Lingering, now)
+        exchange
+            .connector
+            .send(to, shard, kind, payload, Service::Lingering, now)
     }
 
     /// The state of the connection to a core, if there is one.
     pub fn link_state(&self, to: PeerId, shard: u16) -> Option<LinkState> {
-        self.shared.exchange.borrow().pool.link_state(to, shard)
+        self.shared.exchange.borrow().connector.link_state(to, shard)
     }
 
     /// Has these be the other nodes from now on: connections to those that were and are not listed are closed in the reactor's next turn,
@@ -397,7 +400,7 @@ impl Peers {
 
     /// Takes in what others say of a node: whether it lives. On core 0, which tells the others; it counts for nodes that are not near.
     pub fn report_liveness(&self, node: u64, alive: bool) {
-        self.with(|exchange| exchange.monitor.report_liveness(&exchange.pool, node, alive));
+        self.with(|exchange| exchange.monitor.report_liveness(&exchange.connector, node, alive));
         self.wake();
     }
 
@@ -419,7 +422,7 @@ impl Peers {
 
     /// When this core last met a node of another [history](Peers::set_history).
     pub fn history_conflict_at(&self) -> Option<Instant> {
-        self.shared.exchange.borrow().pool.history.conflict_at
+        self.shared.exchange.borrow().connector.history.conflict_at
     }
 
     /// Sets whether unlisted nodes of this cache become peers of core 0 when they dial it, so that they can ask to join.
@@ -452,50 +455,55 @@ impl Peers {
         self.shared.exchange.borrow_mut().greeter.strangers.take_reported()
     }
 
-    /// Sets whether a node that does not respond is probed through other nodes.
-    pub fn set_relaying(&self, is_enabled: bool) {
-        self.shared.exchange.borrow_mut().pool.may_relay = is_enabled;
+    /// Sets the format that this node uses. From format 12 on, no earlier release accepts its new connections.
+    pub fn set_format(&self, format: u8) {
+        self.shared.exchange.borrow_mut().connector.format = format;
     }
 
-    /// Takes a datagram that the driver has addressed to a [`tunnel`] address. It leaves with the next flush.
+    /// Takes a datagram that the driver has addressed to a [`relayed`] address. It leaves with the next flush.
     pub fn send_relayed(&self, now: Instant, to: PeerId, datagram: &[u8]) {
-        self.with(|exchange| exchange.relays.send_relayed(&mut exchange.pool, now, to, datagram));
+        self.with(|exchange| exchange.relays.send_relayed(&mut exchange.connector, now, to, datagram));
     }
 
     /// Grows whenever [`Peers::is_alive`] may say something else of some node.
     pub fn liveness_version(&self) -> u64 {
-        self.shared.exchange.borrow().pool.liveness_version()
+        self.shared.exchange.borrow().connector.liveness_version()
+    }
+
+    /// Whether this node [keeps a connection](Self::set_near) with another.
+    pub fn is_near(&self, node: u64) -> bool {
+        self.shared.exchange.borrow().connector.is_near(node)
     }
 
     /// Whether a node was heard of lately, as core 0 of this node sees it. Of an unknown node: no.
     pub fn is_alive(&self, node: u64) -> bool {
-        self.shared.exchange.borrow().pool.is_alive(node)
+        self.shared.exchange.borrow().connector.is_alive(node)
     }
 
     /// How many milliseconds the wall clock of a node is ahead of this one's (negative: behind), give or take half a round trip,
     /// as the last pong of it to core 0 said.
     pub fn clock_offset_ms(&self, node: u64) -> Option<i64> {
-        self.shared.exchange.borrow().pool.clock_offset_ms(node)
+        self.shared.exchange.borrow().connector.clock_offset_ms(node)
     }
 
     /// The same of all nodes that live and have said it lately, as core 0 sees them. `unix_ms` is this node's wall clock.
     pub fn clock_offsets(&self, now: Instant, unix_ms: u64) -> Vec<(u64, i64)> {
-        self.shared.exchange.borrow().pool.clock_offsets(now, unix_ms)
+        self.shared.exchange.borrow().connector.clock_offsets(now, unix_ms)
     }
 
     /// The source address of a live node's connections, on core 0.
     pub fn answers_at(&self, node: u64) -> Option<std::net::SocketAddr> {
-        self.shared.exchange.borrow().pool.answers_at(node)
+        self.shared.exchange.borrow().connector.answers_at(node)
     }
 
     /// The present address of a node that is listed by name.
     pub fn locate(&self, node: u64) -> Option<std::net::SocketAddr> {
-        self.shared.exchange.borrow().pool.locate(node)
+        self.shared.exchange.borrow().connector.locate(node)
     }
 
     /// Identity of the node's data directory, once a connection has told it.
     pub fn directory(&self, node: u64) -> Option<u128> {
-        self.shared.exchange.borrow().pool.directory(node)
+        self.shared.exchange.borrow().connector.directory(node)
     }
 
     /// Counters of what this core and a node have had to do with each other.
@@ -532,7 +540,7 @@ impl Peers {
     /// The live nodes that are monitored. Only core 0 hears from all of them regularly.
     pub fn contacts(&self) -> Vec<Contact> {
         let exchange = self.shared.exchange.borrow();
-        exchange.monitor.contacts(&exchange.pool)
+        exchange.monitor.contacts(&exchange.connector)
     }
 
     /// Reports, on core 0, that a silent node is silent for another node too. It is down from the next flush on.
@@ -542,7 +550,7 @@ impl Peers {
 
     /// Whether a node is down and that is confirmed: see [`PeerLiveness::has_exited`].
     pub fn has_exited(&self, node: u64) -> bool {
-        self.shared.exchange.borrow().pool.has_exited(node)
+        self.shared.exchange.borrow().connector.has_exited(node)
     }
 
     /// Takes in what core 0 says of a node.
@@ -550,7 +558,7 @@ impl Peers {
         self.with(|exchange| {
             exchange
                 .monitor
-                .adopt_liveness(&mut exchange.pool, now, driver, liveness);
+                .adopt_liveness(&mut exchange.connector, now, driver, liveness);
         });
     }
 
@@ -558,8 +566,11 @@ impl Peers {
     pub fn receive(&self, now: Instant, now_ms: u64, driver: &mut Driver) -> bool {
         let (more, deliveries) = self.with(|exchange| {
             let more = exchange.receive(now, now_ms, driver);
-            let has_any = !exchange.pool.deliveries.is_empty();
-            (more, has_any.then(|| std::mem::take(&mut exchange.pool.deliveries)))
+            let has_any = !exchange.connector.deliveries.is_empty();
+            (
+                more,
+                has_any.then(|| std::mem::take(&mut exchange.connector.deliveries)),
+            )
         });
         let Some(mut deliveries) = deliveries else { return more };
         let handler = self.shared.handler.borrow().clone();
@@ -583,7 +594,7 @@ impl Peers {
                 (Delivery::Message(..) | Delivery::Liveness(..), None) => {}
             }
         }
-        self.shared.exchange.borrow_mut().pool.recycle(deliveries);
+        self.shared.exchange.borrow_mut().connector.recycle(deliveries);
         more
     }
 
@@ -595,7 +606,7 @@ impl Peers {
 
     /// Hands what is queued to the transport, ahead of the turn's [`flush`](Self::flush). Returns whether there was anything.
     pub fn write_queued(&self, now: Instant, driver: &mut Driver) -> bool {
-        self.with(|exchange| exchange.pool.write_queued(now, driver))
+        self.with(|exchange| exchange.connector.write_queued(now, driver))
     }
 
     /// When [`flush`](Self::flush) is due, at the latest.
@@ -611,7 +622,7 @@ impl Peers {
     /// Lets the failure detector wait until this time after its next step, for at most [`REST_INTERVAL`], provided that every node answers.
     /// `None` returns it to its ordinary interval.
     pub fn rest_until(&self, until: Option<Instant>) {
-        self.with(|exchange| exchange.monitor.rest_until(&mut exchange.pool, until));
+        self.with(|exchange| exchange.monitor.rest_until(&mut exchange.connector, until));
     }
 
     /// Whether the failure detector runs on this core, and does not [rest](Self::rest_until).
@@ -632,7 +643,7 @@ impl Peers {
 
     /// The time of the turn, or between turns the clock's.
     fn now(&self) -> Instant {
-        let of_turn = self.shared.exchange.borrow().pool.turn_time();
+        let of_turn = self.shared.exchange.borrow().connector.turn_time();
         of_turn.unwrap_or_else(&self.shared.clock)
     }
 
@@ -640,22 +651,22 @@ impl Peers {
     fn with<T>(&self, work: impl FnOnce(&mut Exchange) -> T) -> T {
         let mut exchange = self.shared.exchange.borrow_mut();
         let result = work(&mut exchange);
-        if exchange.pool.calls.wakers.is_empty() {
+        if exchange.connector.calls.wakers.is_empty() {
             return result;
         }
-        let mut wakers = std::mem::take(&mut exchange.pool.calls.wakers);
+        let mut wakers = std::mem::take(&mut exchange.connector.calls.wakers);
         drop(exchange);
         wakers.drain(..).for_each(std::task::Waker::wake);
         let mut exchange = self.shared.exchange.borrow_mut();
-        if exchange.pool.calls.wakers.is_empty() {
+        if exchange.connector.calls.wakers.is_empty() {
             // The memory is used again.
-            exchange.pool.calls.wakers = wakers;
+            exchange.connector.calls.wakers = wakers;
         }
         result
     }
 
     fn answer(&self, reply_to: &exchange::ReplyTo, outcome: Result<Bytes, Refusal>) {
-        self.shared.exchange.borrow_mut().pool.answer(reply_to, outcome);
+        self.shared.exchange.borrow_mut().connector.answer(reply_to, outcome);
         self.wake();
     }
 
@@ -693,7 +704,7 @@ impl Future for Call {
         let outcome = match self.state {
             State::Waiting(id) => {
                 let mut exchange = self.peers.shared.exchange.borrow_mut();
-                match exchange.pool.calls.poll(id, context.waker()) {
+                match exchange.connector.calls.poll(id, context.waker()) {
                     Poll::Pending => return Poll::Pending,
                     Poll::Ready(outcome) => outcome,
                 }
@@ -709,7 +720,7 @@ impl Future for Call {
 impl Drop for Call {
     fn drop(&mut self) {
         if let State::Waiting(id) = self.state {
-            self.peers.shared.exchange.borrow_mut().pool.forget(id);
+            self.peers.shared.exchange.borrow_mut().connector.forget(id);
         }
     }
 }

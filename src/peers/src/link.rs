@@ -103,7 +103,7 @@ impl Link {
 
     /// Has a message wait for the connection being made.
     pub(super) fn postpone(&mut self, message: Pending) {
-        self.pending_bytes[lane::of(message.payload.len(), false)] += message.payload.len();
+        self.pending_bytes[lane::of(message.payload.len())] += message.payload.len();
         self.pending.push(message);
     }
 

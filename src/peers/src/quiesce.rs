@@ -138,7 +138,8 @@ impl Quiescence {
         if local.leader != Some(self.node) || !local.idle || alive * 2 <= voters || !followers.iter().all(complete) {
             return;
         }
-        let (term, index) = (local.term, local.last_index);
+        let term = local.term;
+        let index = local.last_index;
         let missing: Vec<u64> = followers
             .iter()
             .filter(|follower| follower.alive)
@@ -273,7 +274,8 @@ impl Quiescence {
         if let State::Proposed { term, missing, .. } = &self.state
             && missing.is_empty()
         {
-            let (term, leader) = (*term, self.node);
+            let term = *term;
+            let leader = self.node;
             self.state = State::Still { term, leader };
             self.rest_until = None;
             act(Action::StopClock);

@@ -1,8 +1,8 @@
 //! How the memory budgets of nodes are divided among shards.
 //!
 //! A *budget* is the number of bytes that entries may take. A node has one, which the shards with a replica on it share. A shard that lacks
-//! room *borrows* budget from the others, and what it gets is a *loan*. A node of a cache may also have *spare memory*: free memory that
-//! its entries may use beyond its budget.
+//! room *borrows* budget from the others, and what it gets is an *increase*. A node of a cache may also have *spare memory*: free memory
+//! that its entries may use beyond its budget.
 //!
 //! Two state machines make up the protocol. They have no clock, task or socket: a driver gives them their input, polls them, and performs
 //! the [`Action`]s that they return.
@@ -44,7 +44,7 @@ pub use message::{Ballot, Message, Notice};
 pub use protocol::{Action, PollContext};
 pub use shard::{COORDINATOR_TIMEOUT_MS, KnownCoordinator, ShardBudget};
 
-/// A shard keeps at least this fraction of its even share, as a divisor, so that its first writes need no loan.
+/// A shard keeps at least this fraction of its even share, as a divisor, so that its first writes need no increase.
 pub const MIN_SHARE: u64 = 16;
 
 /// How a shard uses its budget, as its leader sees it. Sizes are by [`generation_engine::cost`].
@@ -60,7 +60,7 @@ pub struct Usage {
     pub pinned_bytes: u64,
     /// The entries of its `no-evict` databases, if others evict; then at least 1.
     pub protected_bytes: u64,
-    /// The writes that wait for a loan.
+    /// The writes that wait for an increase.
     pub waiting_bytes: u64,
     /// The largest of them.
     pub largest_bytes: u64,

@@ -28,6 +28,7 @@ mod leaders;
 mod load;
 pub mod memory;
 mod observed;
+mod old_formats;
 pub mod placement;
 pub mod planner;
 pub mod preflight;

@@ -103,7 +103,8 @@ mod tests {
     #[test]
     fn ids_carry_their_core_and_differ() {
         let mut cids = CoreCids::new(3, generator([7; 32]));
-        let (a, b) = (cids.generate_cid(), cids.generate_cid());
+        let a = cids.generate_cid();
+        let b = cids.generate_cid();
         assert_eq!((a[0], b[0]), (3, 3));
         assert_ne!(a, b);
         assert!(cids.validate(&a).is_ok());

@@ -805,7 +805,8 @@ impl Driver {
                 } else {
                     self.dirty.push_back(index);
                 }
-                let (transmit, limit) = (from_quinn(&transmit), self.config.limits.max_gso_batch);
+                let transmit = from_quinn(&transmit);
+                let limit = self.config.limits.max_gso_batch;
                 if self.dirty.is_empty() && self.batches.is_empty() {
                     // There is nothing that it could share a batch with.
                     return Some(transmit);
@@ -886,10 +887,8 @@ impl Driver {
     /// Decides about a connection attempt: accept it, ask for proof of the address, refuse or ignore it.
     fn admit(&mut self, now: Instant, incoming: Incoming, buffer: &mut Vec<u8>) {
         let limits: &Limits = &self.config.limits;
-        let (is_peer, is_validated) = (
-            cid::is_wide(incoming.orig_dst_cid()),
-            incoming.remote_address_validated(),
-        );
+        let is_peer = cid::is_wide(incoming.orig_dst_cid());
+        let is_validated = incoming.remote_address_validated();
         let origin = Origin::new(incoming.remote_address().ip(), is_peer);
         if self.refusing || self.connections + self.backlog.waiting.len() >= limits.connections {
             self.stats.refused += 1;

@@ -126,7 +126,8 @@ mod tests {
 
     #[test]
     fn the_clients_that_a_node_relays_leave_room_for_its_own_connections() {
-        let (limits, mut handshakes) = (Limits::default(), Handshakes::default());
+        let limits = Limits::default();
+        let mut handshakes = Handshakes::default();
         let [client, node] = [false, true].map(|is_wide| Origin::new([192, 0, 2, 1].into(), is_wide));
         while handshakes.has_room(client, &limits) {
             handshakes.begin(Some(client));

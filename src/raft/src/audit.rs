@@ -7,7 +7,7 @@
 //! majority, so a state that includes the longest of their logs was the newest at that moment.
 //!
 //! # Messages
-//! Both need format 2. A *sample* is a log id and a u128 state hash; other notation is as in `wire`.
+//! A *sample* is a log id and a u128 state hash; other notation is as in `wire`.
 //! ```text
 //! 11 Audit       u64 replica, u64 index
 //!    reply       optional sample of the applied state, optional sample at the index, u64 last index of the log,
@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::future::join_all;
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 use generation_peers::Kind;
 use openraft_rt::Instant as _;
 
@@ -133,7 +133,8 @@ impl Shards {
         let Some(vote) = replica.log().vote().filter(|_| replica.leads()) else {
             return;
         };
-        let (shard, members) = (replica.config().machine.shard as u16, replica.members());
+        let shard = replica.config().machine.shard as u16;
+        let members = replica.members();
         let mut rolled_back = members.all.clone();
         let ids = replica.integrity().rolled_back(vote);
         rolled_back.retain(|id, _| ids.contains(id));
@@ -208,17 +209,17 @@ impl Replica {
         }
         let is_majority = |count: usize| count * 2 > members.voters.len();
         let own_vote = usize::from(members.voters.contains(&self.config().id));
-        let (at, membership, last_index) = (
-            current().since_boot(),
-            self.machine().membership_id(),
-            self.log().last_index(),
-        );
+        let at = current().since_boot();
+        let membership = self.machine().membership_id();
+        let last_index = self.log().last_index();
         let reports = self.ask(&members, &members.voters, own.log_id.index).await;
         let is_same = |report: &Report| self.is_same(own, report);
         let same = reports.values().filter(|report| is_same(report) == Some(true)).count();
         let mut differing = reports.clone();
         differing.retain(|_, report| is_same(report) == Some(false));
-        let (shard, replica, index) = (self.config().machine.shard, self.config().id, own.log_id.index);
+        let shard = self.config().machine.shard;
+        let replica = self.config().id;
+        let index = own.log_id.index;
         if is_majority(same + own_vote) {
             self.audit_progress().confirm(own.log_id);
             if self.integrity().set_health(Health::Sound) {
@@ -287,7 +288,8 @@ impl Replica {
 
     /// The reports of those of `replicas` that live on other nodes and answer.
     async fn ask(&self, members: &Members, replicas: &BTreeSet<ReplicaId>, index: u64) -> BTreeMap<ReplicaId, Report> {
-        let (shard, transport) = (self.config().machine.shard as u16, self.transport());
+        let shard = self.config().machine.shard as u16;
+        let transport = self.transport();
         let deadline = (CoreInstant::now() + TIMEOUT).get();
         let others = members
             .all

@@ -227,7 +227,8 @@ impl Followers {
 
     /// Records how much of a snapshot a reader has, and what that needs of the log.
     pub(crate) fn note_outgoing(&self, reader: ReplicaId, outgoing: &Outgoing, sent_bytes: u64) {
-        let (now, mut catch_ups) = (CoreInstant::now().get(), self.catch_ups());
+        let now = CoreInstant::now().get();
+        let mut catch_ups = self.catch_ups();
         let catch_up = catch_ups.entry(reader).or_insert_with(|| CatchUp::new(now, 0));
         catch_up.note_transfer(now, outgoing.progress(sent_bytes));
         if let Some(precopy) = outgoing.precopy() {
@@ -267,7 +268,8 @@ impl Followers {
     /// Compares `follower`, which has just accepted an append of `sent`, with those that rank ahead of it. `is_fresh`: the append left
     /// as soon as its last entry was in the log.
     pub(crate) fn race(&self, follower: &Follower, sent: CoreInstant, is_fresh: bool) {
-        let (all, rank) = (self.all.borrow(), &follower.rank);
+        let all = self.all.borrow();
+        let rank = &follower.rank;
         for ahead in all.values().filter(|other| other.rank.is_ahead_of(rank)) {
             if ahead.matched.get() >= follower.matched.get() {
                 if is_fresh {
@@ -333,7 +335,8 @@ mod tests {
 
     #[test]
     fn a_stream_is_ended_once_for_each_snapshot_that_it_holds_up() {
-        let (followers, snapshot) = (Followers::default(), Rc::new(Cell::new(None)));
+        let followers = Followers::default();
+        let snapshot = Rc::new(Cell::new(None));
         let urgent = Rc::clone(&snapshot);
         followers.purge_urgently_when(move || urgent.get());
         let follower = followers.get(2, Place { node: 2 });

@@ -23,7 +23,8 @@ use std::io::{self, ErrorKind};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use generation_engine::mutants::{Mutant, active};
+use generation_env::types::mesh::Held;
+use generation_mutants::mutants::{Mutant, active};
 
 use super::journal::{LogPiece, PieceEnd};
 use super::machine::{Carried, MachineConfig};
@@ -37,7 +38,6 @@ use generation_env::types::progress::Work;
 
 use super::snapshot::{self, Expected, Outgoing};
 use crate::runtime::pass;
-pub use generation_env::types::mesh::Held;
 
 /// Where the marks of copies lie: a file without content for each, `SHARD.part` or `SHARD.whole`.
 const COPIES: &str = "copies";
@@ -230,7 +230,8 @@ impl Shards {
 
     /// Fails if there is a snapshot that neither the journal nor a mark accounts for.
     pub async fn check_snapshots(&self) -> Result<(), ShardsError> {
-        let (resident, marks) = (self.resident(), self.0.marks.borrow().clone());
+        let resident = self.resident();
+        let marks = self.0.marks.borrow().clone();
         for shard in snapshot::sizes(&self.0.disk).await?.into_keys() {
             let is_known = resident.iter().any(|(of, _)| *of == u32::from(shard));
             if !is_known && !marks.iter().any(|(of, _)| *of == shard) {
@@ -282,7 +283,6 @@ impl Shards {
         machine: MachineConfig,
         state: Option<Carried>,
     ) -> Result<(), ShardsError> {
-        self.legacy_leases().expired().await;
         if let Some(state) = state {
             self.0.carried.borrow_mut().insert(machine.shard as u16, state);
         }
@@ -322,7 +322,8 @@ impl Shards {
 
     /// Has a replica that was parted with go on here: there is no copy of it any more.
     pub async fn take_back(&self, Parted(placed): Parted, state: Carried) -> Result<(), ShardsError> {
-        let (placement, machine) = (Rc::clone(&placed.placement), placed.machine().clone());
+        let placement = Rc::clone(&placed.placement);
+        let machine = placed.machine().clone();
         self.settle_with(placement, machine, Some(state)).await
     }
 

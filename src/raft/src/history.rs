@@ -22,9 +22,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use generation_engine::machine::Machine;
-use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Change, ChangeKind, Pages, Prior, Text, Version};
 use generation_env::types::queue::TakeFront as _;
+use generation_mutants::mutants::{Mutant, active};
 
 use self::backfill::{Backfill, Offer};
 
@@ -337,7 +337,8 @@ impl History {
     /// Records a change that the entry at `index` has made.
     pub fn hold(&mut self, index: u64, change: &Change<'_>) {
         let change = Remembered::of(index, change, self.histories.longest.get());
-        let (limit, of_others) = (self.histories.unreserved(), self.histories.used() - self.bytes);
+        let limit = self.histories.unreserved();
+        let of_others = self.histories.used() - self.bytes;
         let can_fit = of_others + change.cost() <= limit;
         self.count(change.cost(), 0);
         self.held.push_back((index, change));
@@ -577,7 +578,8 @@ mod tests {
     #[test]
     fn keys_neither_displace_new_values_nor_depend_on_other_histories() {
         let histories = Histories::new(100_000, || ());
-        let (mut busy, mut quiet) = (History::new(0, 0, &histories), History::new(1, 0, &histories));
+        let mut busy = History::new(0, 0, &histories);
+        let mut quiet = History::new(1, 0, &histories);
         for index in 1..=5_000 {
             put(&mut busy, index, &[0; 100]);
         }
@@ -600,7 +602,8 @@ mod tests {
     #[test]
     fn changes_are_shown_in_the_order_of_their_versions_and_only_once_they_are_final() {
         let histories = Histories::new(1000, || ());
-        let (mut history, mut late) = (History::new(3, 7, &histories), History::new(3, 8, &histories));
+        let mut history = History::new(3, 7, &histories);
+        let mut late = History::new(3, 8, &histories);
         let change = |index| Change {
             kind: ChangeKind::Put,
             database: 0,

@@ -154,7 +154,8 @@ impl Integrity {
         known: Known,
         response: &AppendReply,
     ) -> Result<(), RPCError<Types>> {
-        let (vote, before) = (request.vote, request.prev_log_id.map(|log_id| log_id.index));
+        let vote = request.vote;
+        let before = request.prev_log_id.map(|log_id| log_id.index);
         let rolled_back = || RPCError::Unreachable(Unreachable::new(&AnyError::error("the replica was rolled back")));
         let acknowledged = known.acknowledged;
         let matched = match response {
@@ -168,7 +169,7 @@ impl Integrity {
                         replica = follower,
                         acknowledged,
                         "a follower has lost log entries that it had acknowledged: its disk was rolled back to an older \
-                         copy. It is replaced by a new replica (during an upgrade, once all nodes are upgraded)"
+                         copy. It is replaced by a new replica"
                     );
                 }
                 return Err(rolled_back());

@@ -49,6 +49,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use generation_engine::batch::{BatchWriter, Operation};
 use generation_engine::machine::Reply;
+use generation_mutants::mutants::{Mutant, active};
 use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft_rt::{AsyncRuntime as _, Instant as _, Oneshot as _, OneshotSender as _};
@@ -57,7 +58,7 @@ pub use self::sole_voter::Standing;
 use super::integrity::Health;
 use super::machine::MachineConfig;
 pub use super::placement::Placement;
-use generation_engine::mutants::{Mutant, active};
+use generation_env::types::config::Durability;
 use generation_env::types::failpoints;
 use generation_env::types::view::CONTROLLER;
 use generation_peers::Kind;
@@ -66,7 +67,7 @@ use super::placement::{MARKS, Placed};
 use super::quarantine;
 use super::replica::{Beginning, Outcome, Replica, ReplicaConfig, ReplicaError};
 use super::runtime::{CoreInstant, LocalOneshot, Runtime};
-use super::shards::{Durability, Shards, ShardsError};
+use super::shards::{Shards, ShardsError};
 use super::snapshot;
 use super::types::{LogId, Place, ReplicaId, Replies, is_none, none_since, recoveries_of};
 use super::wire::{self, Join, JoinReply};
@@ -529,7 +530,8 @@ impl Shards {
     /// committed entries and remembers its votes. The reverse is not: the log begins with the founder as the only voter, so an empty
     /// replica of that id could elect itself while it catches up.
     fn second_voter(&self, shard: u16, replica: &Replica, node: u64) -> Option<ReplicaId> {
-        let (placement, members) = (self.placement(shard)?, replica.members());
+        let placement = self.placement(shard)?;
+        let members = replica.members();
         let (&first, &second) = members.voters.first().zip(members.voters.last())?;
         let is_forming = placement.needs_peers(shard) && placement.others(shard).len() > 1 && members.voters.len() == 2;
         let is_founder = first == replica.config().id && replica.is_sound() && !replica.has_ended();
@@ -773,7 +775,8 @@ impl Replica {
 
     /// Whether this leader knows that the voter on `node` has an entry after `index`.
     pub fn has_appended(&self, node: u64, index: u64) -> bool {
-        let (members, matched) = (self.members(), self.matched());
+        let members = self.members();
+        let matched = self.matched();
         let is_there = |id: &&ReplicaId| members.all.get(id).is_some_and(|place| place.node == node);
         let mut voters = members.voters.iter().filter(is_there);
         voters.any(|id| matched.get(id).is_some_and(|matched| *matched > index))

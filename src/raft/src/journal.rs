@@ -51,7 +51,10 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use generation_engine::journal::{BLOCK_BYTES, EntryKind, ForcedSnapshot, Record, Writer};
+use generation_engine::journal::identity::{Identity, IdentityError};
+use generation_engine::journal::{
+    BLOCK_BYTES, EntryKind, ForcedSnapshot, LogId as DiskLogId, Record, RecoveryError, Vote as DiskVote, Writer,
+};
 use generation_env::disk::{Disk, File};
 use generation_env::types::by_shard::ByShard;
 use generation_env::types::histogram::Histogram;
@@ -69,15 +72,11 @@ use super::runtime::{Ambient, LocalOneshot, defer_relayed_wakes};
 use super::types::{LogId, Types, to_journal};
 
 pub use copy::{LogPiece, PieceEnd};
-pub use generation_engine::journal::RecoveryError;
-pub use generation_engine::journal::identity::{Identity, IdentityError};
 pub(crate) use memory::URGENT_FILL;
 pub(crate) use open::{has_segments, inspect};
 pub use paths::IDENTITY;
 pub use store::LogStore;
 pub(crate) use store::{LogBounds, LogObserver};
-
-use generation_engine::journal::{LogId as DiskLogId, Vote as DiskVote};
 
 /// Frames that may be on their way to the disk at once.
 pub const IN_FLIGHT: usize = 2;

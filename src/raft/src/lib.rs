@@ -36,5 +36,4 @@ mod volatile;
 mod voter_removal;
 pub mod wire;
 
-pub use generation_engine::snapshot_file;
 pub use snapshot::SnapshotFile;

@@ -40,8 +40,8 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _};
 use generation_engine::batch::{Batch, Spare};
 use generation_engine::machine::{Head, Machine};
-pub use generation_engine::session::SessionLimits;
 use generation_engine::{Change, DroppedEntries, Progress, SnapshotHead};
+use generation_mutants::mutants::{Mutant, active};
 use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft_rt::{AsyncRuntime as _, Oneshot as _, OneshotSender as _};
@@ -60,7 +60,6 @@ use super::runtime::{Ambient, LocalOneshot, OneshotReceiver, OneshotSender, Runt
 use super::snapshot::precopy::Precopy;
 use super::snapshot::{self, Loaded, Pacing, SnapshotFile};
 pub use super::types::MachineConfig;
-use generation_engine::mutants::{Mutant, active};
 use generation_env::disk::Disk;
 use generation_env::types::failpoints;
 use generation_env::types::memory::{Charge, Rearrangement};
@@ -320,10 +319,8 @@ impl StateMachine {
     /// Works with what is remembered for watchers, and the index up to which they may be told.
     pub fn with_history<T>(&self, work: impl FnOnce(&mut Option<History>, u64) -> T) -> T {
         let mut state = self.0.state.borrow_mut();
-        let (applied, shown) = (
-            state.machine.shard().applied_index(),
-            state.history.as_ref().map(History::shown),
-        );
+        let applied = state.machine.shard().applied_index();
+        let shown = state.history.as_ref().map(History::shown);
         let result = work(&mut state.history, shown.unwrap_or(applied));
         if shown.is_none() && state.history.is_some() {
             // So that it is told what the uncommitted entries change.
@@ -425,7 +422,8 @@ impl StateMachine {
     /// How large the shard and its snapshots are.
     pub(crate) fn sizes(&self) -> Sizes {
         let state = self.0.state.borrow();
-        let (shard, held) = (state.machine.shard(), state.machine.shard().stats());
+        let shard = state.machine.shard();
+        let held = state.machine.shard().stats();
         let running = state.heads.as_ref().filter(|_| state.building);
         let expected = running.map_or(0, |(head, ..)| {
             snapshot::image_bytes(shard, head.records, head.used_bytes)
@@ -1072,7 +1070,8 @@ impl RaftStateMachine<Types> for StateMachine {
     where
         Strm: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + OptionalSend,
     {
-        let (mut in_a_row, mut ends_with_commands) = (0, false);
+        let mut in_a_row = 0;
+        let mut ends_with_commands = false;
         defer_wakes(false);
         while let Some(next) = entries.next().await {
             let (mut entry, responder) = next?;

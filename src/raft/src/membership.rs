@@ -43,10 +43,8 @@ pub(crate) fn encode(membership: &Membership) -> Vec<u8> {
 /// Reads what [`encode`] wrote. `None`: malformed, or of a newer release.
 pub(crate) fn decode(bytes: &[u8]) -> Option<Membership> {
     let (header, replicas) = bytes.split_at_checked(HEADER_BYTES)?;
-    let (sets, count) = (
-        usize::from(header[1]),
-        usize::from(u16::from_le_bytes([header[2], header[3]])),
-    );
+    let sets = usize::from(header[1]);
+    let count = usize::from(u16::from_le_bytes([header[2], header[3]]));
     if header[0] != VERSION || sets > MAX_SETS || replicas.len() != count * REPLICA_BYTES {
         return None;
     }
@@ -57,7 +55,9 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<Membership> {
             let bytes = replica[at..at + 8].try_into().expect("invariant: eight bytes");
             u64::from_le_bytes(bytes)
         };
-        let (id, place, bits) = (word(0), Place { node: word(8) }, replica[16]);
+        let id = word(0);
+        let place = Place { node: word(8) };
+        let bits = replica[16];
         let ascends = nodes.last_key_value().is_none_or(|(last, _)| *last < id);
         if !ascends || u32::from(bits) >= 1 << sets {
             return None;

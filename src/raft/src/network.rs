@@ -21,8 +21,8 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::{Stream, StreamExt as _, stream};
-use generation_engine::mutants::{Mutant, active};
 use generation_env::types::failpoints;
+use generation_mutants::mutants::{Mutant, active};
 use generation_peers::{Kind, LinkState, Payload};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
@@ -249,7 +249,8 @@ impl Route {
     /// Tells the replica of a commit: at once if that `is_due` or reads wait for it, and otherwise with the next message to its node.
     fn notify_commit(&self, rpc: &AppendEntriesRequest<Types>, is_due: bool) {
         self.note(rpc);
-        let (node, message) = (self.follower.place.node, wire::request(self.to, rpc));
+        let node = self.follower.place.node;
+        let message = wire::request(self.to, rpc);
         if is_due || self.follower.has_waiting_reads() {
             self.transport
                 .notify_at_once(node, self.shard, Kind::Commit.code(), message);
@@ -275,9 +276,12 @@ impl Route {
         timeout: Duration,
     ) -> (Answer, Asked) {
         self.note(rpc);
-        let (sent, known) = (CoreInstant::now(), self.integrity.known(rpc.vote, self.to));
+        let sent = CoreInstant::now();
+        let known = self.integrity.known(rpc.vote, self.to);
         let request = wire::append(self.to, rpc, &mut self.buffer.borrow_mut());
-        let (transport, node, deadline) = (&self.transport, self.follower.place.node, (sent + timeout).get());
+        let transport = &self.transport;
+        let node = self.follower.place.node;
+        let deadline = (sent + timeout).get();
         let answer = match delivery {
             Delivery::Reliable => transport.call_in_pieces(node, self.shard, Kind::Append.code(), request, deadline),
             Delivery::Datagram => transport.call_unreliably(node, self.shard, Kind::Append.code(), request, deadline),
@@ -363,7 +367,8 @@ impl Route {
         check: impl Fn(bool) -> Result<(), NetworkError<Types>>,
     ) -> Result<A, RPCError<Types>> {
         let mut call = std::pin::pin!(call);
-        let (mut progress, mut stalled) = (None, Duration::ZERO);
+        let mut progress = None;
+        let mut stalled = Duration::ZERO;
         while stalled < STALL_TIMEOUT {
             if let Ok(reply) = Runtime::timeout(CHECK_INTERVAL, &mut call).await {
                 return reply;
@@ -384,7 +389,8 @@ impl Route {
 impl Target {
     /// Sends a part of a snapshot.
     async fn send_chunks(&self, chunks: &Chunks) -> Result<ChunksReply, RPCError<Types>> {
-        let (route, action) = (&self.route, RPCTypes::InstallSnapshot);
+        let route = &self.route;
+        let action = RPCTypes::InstallSnapshot;
         let request = wire::request(route.to, chunks).into();
         if !route.transport.reports_loss() {
             return route
@@ -417,13 +423,16 @@ impl Target {
             return Err(failed(std::io::Error::other(&**damage)));
         }
         let mut file = Outgoing::open(snapshot).await.map_err(failed)?;
-        let (followers, reader) = (&self.route.followers, self.route.to);
+        let followers = &self.route.followers;
+        let reader = self.route.to;
         // No log is held for a replica that may be down.
         let is_held = self.was_late.take();
         if is_held {
             followers.note_outgoing(reader, &file, 0);
         }
-        let (mut next, is_urgent, precopy) = (None, Cell::new(false), file.precopy().cloned());
+        let mut next = None;
+        let is_urgent = Cell::new(false);
+        let precopy = file.precopy().cloned();
         let hurries = || (self.hurries)() || !self.route.is_paced() || is_urgent.get();
         let mut pace = Pace::new(&hurries);
         loop {
@@ -550,7 +559,8 @@ impl RaftNetworkV2<Types> for Target {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let (term, node) = (rpc.vote.leader_id.term, self.route.follower.place.node);
+        let term = rpc.vote.leader_id.term;
+        let node = self.route.follower.place.node;
         self.election.sent(term, node);
         if rpc.leadership_transfer_from.is_none() {
             self.election.promise.expired().await;
@@ -659,7 +669,8 @@ mod tests {
     fn a_commit_is_told_where_the_follower_has_confirmed_its_log_and_asked_otherwise() {
         let bench = Bench::new();
         bench.run(async {
-            let (transport, committed) = (Noting::default(), Rc::new(Cell::new(0)));
+            let transport = Noting::default();
+            let committed = Rc::new(Cell::new(0));
             let mut network = Network::new(
                 Transport::over(transport.clone()),
                 3,
@@ -704,7 +715,8 @@ mod tests {
     fn appends_overlap_and_one_that_overtakes_ends_the_stream_without_a_conflict() {
         let bench = Bench::new();
         bench.run(async {
-            let (calls, takes) = (Cell::new(0), Duration::from_millis(2));
+            let calls = Cell::new(0);
+            let takes = Duration::from_millis(2);
             let others = Others::answering(move |_, _, _| {
                 let reply = match calls.replace(calls.get() + 1) {
                     3 => AppendReply::Conflict,
@@ -715,10 +727,8 @@ mod tests {
             let mut network = Network::new(Transport::over(others), 3, 1, Rc::default(), Rc::new(|| false));
             let mut target = network.new_client(2, &Place { node: 2 }).await;
             network.followers.appended(at(6));
-            let (began, input) = (
-                CoreInstant::now(),
-                stream::iter((1..6).map(|before| append(before, 1, 1))),
-            );
+            let began = CoreInstant::now();
+            let input = stream::iter((1..6).map(|before| append(before, 1, 1)));
             let results = target
                 .stream_append(input, RPCOption::new(Duration::from_secs(1)))
                 .await;

@@ -149,7 +149,9 @@ mod tests {
 
     #[test]
     fn a_pause_ends_with_a_late_enough_entry_of_any_shard_or_at_its_deadline() {
-        let (pauses, at, mut listed_for) = (Pauses::default(), clock(), None);
+        let pauses = Pauses::default();
+        let at = clock();
+        let mut listed_for = None;
         let mut hold = |since, now| pauses.hold((at(since), at(now)), Waker::noop(), &mut listed_for);
         pauses.appended(at(0));
         assert_eq!(hold(0, 0), None);
@@ -164,7 +166,8 @@ mod tests {
 
     #[test]
     fn a_node_goes_ahead_after_three_races_without_a_defeat() {
-        let (pauses, at) = (Pauses::default(), clock());
+        let pauses = Pauses::default();
+        let at = clock();
         let [first, second] = [7, 3].map(|node| pauses.rank(node));
         assert!(first.is_ahead_of(&second) && Rc::ptr_eq(&first, &pauses.rank(7)));
         assert_eq!([1, 1, 1, 2].map(|ms| second.win(&first, at(ms))), [false; 4]);

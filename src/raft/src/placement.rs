@@ -7,12 +7,12 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use generation_engine::mutants::{Mutant, active};
 use generation_env::disk::Disk;
-use generation_env::types::cache::fence;
 use generation_env::types::config::{Durability, Timing};
 use generation_env::types::view::{View, Views};
+use generation_mutants::mutants::{Mutant, active};
 use generation_placement::cluster::cache;
+use generation_placement::cluster::cache::fence;
 use generation_placement::cluster::records::SuspensionState;
 
 use super::machine::MachineConfig;

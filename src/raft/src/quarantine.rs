@@ -31,7 +31,8 @@ pub(crate) async fn check_room(disk: &Disk, shard: u32) -> io::Result<()> {
 pub(crate) async fn keep(disk: &Disk, shard: u32) -> io::Result<()> {
     disk.create_directory(DIRECTORY).await?;
     for name in snapshots(disk, Some(shard)).await? {
-        let (from, to) = (format!("{}/{name}", snapshot::DIRECTORY), format!("{DIRECTORY}/{name}"));
+        let from = format!("{}/{name}", snapshot::DIRECTORY);
+        let to = format!("{DIRECTORY}/{name}");
         disk.rename(&from, &to).await?;
         tracing::warn!(
             shard,

@@ -81,7 +81,6 @@ use super::network::Election;
 use super::runtime::WatchReceiver;
 use super::transport::Transport;
 use super::types::Types;
-pub use generation_env::types::config::Timing;
 
 /// A handle to a shard's replica. Clones share it.
 pub struct Replica(Rc<Inner>);

@@ -49,7 +49,8 @@ mod tests {
     #[test]
     #[allow(clippy::disallowed_methods, reason = "an Instant can be had in no other way")]
     fn messages_are_limited_in_rate_and_length() {
-        let (mut schedule, start) = (SampleSchedule::default(), Instant::now());
+        let mut schedule = SampleSchedule::default();
+        let start = Instant::now();
         assert_eq!(schedule.due(start, 1, |_| Vec::new()), None);
         let mut len_at = |now, replicas| schedule.due(now, replicas, |limit| vec![0; limit]).map(|all| all.len());
         assert_eq!(len_at(start, 1), Some(MOST));

@@ -16,7 +16,6 @@
 mod births;
 mod compaction;
 mod dormancy;
-mod legacy;
 mod memory;
 mod recency;
 mod recovery;
@@ -35,6 +34,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use generation_env::types::config::Durability;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use self::compaction::Compaction;
@@ -59,7 +59,6 @@ use super::transport::Transport;
 use super::types::{Place, ReplicaId};
 use super::volatile::VolatileDirectory;
 use super::wire;
-pub use generation_env::types::config::Durability;
 use generation_env::types::ids::CoreId;
 use generation_env::types::memory::Gauge;
 use generation_env::types::progress::StartProgress;
@@ -216,7 +215,6 @@ pub(crate) struct Inner {
     /// Snapshots are taken only where the journal is short of room.
     deferring: Cell<bool>,
     dormancy: Dormancy,
-    legacy_leases: legacy::LegacyLeases,
 }
 
 /// A core's replicas. Clones are the same.
@@ -239,7 +237,7 @@ impl std::fmt::Debug for Shards {
 /// Fails where [`Shards::open`] would for what lies on the disk, and changes nothing. Returns whether replicas have run there.
 pub async fn inspect(
     disk: &Disk,
-    identity: super::journal::Identity,
+    identity: generation_engine::journal::identity::Identity,
     durability: Durability,
 ) -> Result<bool, ShardsError> {
     let has_run = account_for_snapshots(disk, durability).await?;
@@ -300,7 +298,6 @@ impl Shards {
             changes: RefCell::default(),
             carried: RefCell::default(),
             histories: OnceCell::new(),
-            legacy_leases: legacy::LegacyLeases::default(),
             replayed: RefCell::default(),
             progress: config.progress,
             births: RefCell::default(),
@@ -337,7 +334,8 @@ impl Shards {
     pub async fn start(&self, config: ReplicaConfig) -> Result<Replica, ReplicaError> {
         let shard = config.machine.shard as u16;
         let inner = &*self.0;
-        let (ambient, disk) = (Rc::clone(&inner.ambient), inner.disk.clone());
+        let ambient = Rc::clone(&inner.ambient);
+        let disk = inner.disk.clone();
         let carried = inner.carried.borrow_mut().remove(&shard);
         if carried.is_none() {
             inner.unordered.borrow_mut().insert(shard, recency::ATTEMPTS);
@@ -553,9 +551,12 @@ impl Shards {
 
     async fn tick_replicas(&self) {
         let mut reported = BTreeSet::new();
-        let (mut compaction, mut reclaimer) = (Compaction::new(), Reclaimer::default());
+        let mut compaction = Compaction::new();
+        let mut reclaimer = Reclaimer::default();
         let mut recovery = Recovery::new();
-        let (mut is_pressing, mut is_idle, mut reviewed) = (false, false, CoreInstant::now());
+        let mut is_pressing = false;
+        let mut is_idle = false;
+        let mut reviewed = CoreInstant::now();
         loop {
             // A fast writer can fill a small journal between two ticks. Either way it is time to look.
             let segment = self.0.journal.next_segment();

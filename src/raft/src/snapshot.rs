@@ -1,30 +1,43 @@
-//! Snapshots of shards: taken in slices while the shard serves, kept as files, sent as they are to a follower that lags.
+//! Names, finds and removes the snapshot files of a core's replicas.
 //!
-//! The container and the payloads of state and entries are [`generation_engine::snapshot_file`]'s. This module encodes the membership
-//! and does the I/O.
+//! A snapshot holds a shard's state after one log entry, so the log up to that entry can be purged. A replica writes it in slices while
+//! the shard goes on serving, and loads it at its next start. A leader sends the same bytes to a follower that needs purged entries.
 //!
-//! # Membership, version 1
-//! All numbers are little-endian. A *log id* is u64 term, u64 leader, u64 index.
-//! ```text
-//! membership (in the header chunk)
-//!    0  u8    1 if an entry of the log said so, else 0
-//!    1  log id of that entry (zeros if none)
-//!   25  the membership, as in the log
-//! ```
+//! A snapshot is a sequence of checksummed *chunks*, which [`generation_engine::snapshot_file`] defines. This module adds the encoding of
+//! the Raft membership. Its submodules load, send and receive snapshots, and limit how much of the core that takes. `machine::image` writes
+//! them.
 //!
 //! # Files
-//! `snapshots/SHARD-INDEX-ID.snapshot`, in hexadecimal but for the shard; `.new` behind it until it is complete and durable. What a
-//! leader sends is `SHARD-incoming-ID.new` until then, and `SHARD-interrupted-ID.new` where the node has started again meanwhile.
+//! All are in the core's directory `snapshots`. SHARD is decimal. INDEX, the number of log entries that the snapshot covers, and the
+//! snapshot's random ID are hexadecimal.
+//!
+//! | name | contents |
+//! |---|---|
+//! | `SHARD-INDEX-ID.snapshot` | a complete snapshot |
+//! | `SHARD-INDEX-ID.snapshot.new` | one that this replica is writing |
+//! | `SHARD-incoming-ID.new` | one that is being received |
+//! | `SHARD-interrupted-ID.new` | one that was being received before a restart, kept so that the transfer can resume |
 //!
 //! # Live snapshots
-//! A replica of a cache keeps no file. Its snapshot is *live*: it only names the entry up to which the log may be purged, and costs
-//! nothing to take. Each reader gets an image of the state as it is when the reading begins, which is at that entry or a later one.
-//! From format 11 on that is a [precopy], which ends at a later entry still. The receiver loads either kind as it arrives.
+//! A replica of a cache has no disk, and a file in memory would double its size. Its snapshot is therefore *live*: it only names the entry
+//! up to which the log may be purged, and costs nothing to take. The bytes, called an *image*, are made from the current state for each
+//! reader. A cache sends a [precopy], which sends changed entries again and ends at a later log entry than it began with. The receiver
+//! loads an image as it arrives.
 //!
-//! # What holds
-//! - A name without `.new` is a complete, synced snapshot.
-//! - Only what is newer takes the place of a sound snapshot, and the old one is removed when the new one is durable.
-//! - A chunk is checked whenever it is read. A snapshot that does not stand that is marked, by whoever reads it, and not read again.
+//! The child of a split also has a live snapshot, until it has saved its first file. Its image is the state at the start of the reading.
+//!
+//! # Invariants
+//! - A file whose name ends in `.snapshot` is complete and synced.
+//! - An undamaged snapshot is replaced only by a newer one, and its file is removed only once the new one is durable.
+//! - Every read verifies the chunk's checksum. A reader that finds damage marks the snapshot, and nobody reads it again.
+//!
+//! # Encoding of the membership, version 1
+//! It is part of the header chunk. All numbers are little-endian.
+//! ```text
+//!  0  u8   1 if a log entry has set the membership, else 0
+//!  1  the id of that entry: u64 term, u64 leader, u64 index; zeros if there is none
+//! 25  the membership, encoded as in the log (`crate::membership`)
+//! ```
 
 mod load;
 mod pace;
@@ -52,35 +65,35 @@ pub(crate) use pace::{Pace, Pacing};
 pub use receive::{Expected, Incoming, remove_interrupted};
 pub use send::Outgoing;
 
-/// Where snapshots lie.
+/// The directory of the snapshots, relative to the core's.
 pub(crate) const DIRECTORY: &str = "snapshots";
 
-/// Bytes written between syncs: a disk that has to make much durable at once keeps the journal's next sync waiting.
+/// Bytes of a snapshot that are written between two syncs. A single large sync would delay the journal's syncs on the same disk.
 pub(crate) const SYNC_BYTES: u64 = 4 << 20;
 
-/// A snapshot on the disk.
+/// A handle to a complete snapshot, which is either a file or [live](self#live-snapshots).
 #[derive(Debug)]
 pub struct SnapshotFile {
     pub(crate) disk: Disk,
     pub(crate) path: Rc<str>,
-    /// Drawn at random when it was begun.
+    /// A random number that distinguishes it from other snapshots of the same log entry.
     pub(crate) id: u128,
     pub(crate) meta: SnapshotMeta,
-    /// Why it is not to be read any more, if it is not. Clones share it.
+    /// The reason why it must not be read, set once it is found damaged or is replaced. Clones share it.
     pub(crate) damage: Rc<OnceCell<String>>,
     /// The source of a live snapshot, which has no file.
     pub(crate) live: Option<Rc<dyn LiveSource>>,
 }
 
-/// The state behind a live snapshot.
+/// The state machine from which the images of a live snapshot are made.
 pub(crate) trait LiveSource: std::fmt::Debug {
-    /// The approximate length of an image.
+    /// Returns the approximate length of an image, in bytes.
     fn len_bytes(&self) -> u64;
 
-    /// Whether an image may be a pre-copy.
+    /// Returns whether its images are pre-copies, which is so in a cache.
     fn may_precopy(&self) -> bool;
 
-    /// Whether the node has to stop by a deadline.
+    /// Returns whether the node has to stop by a deadline, so that an image is sent without pauses.
     fn is_stopping(&self) -> bool;
 
     /// Starts to write an image with this id to `file`, in the background. The file is left incomplete if that fails.
@@ -101,42 +114,42 @@ impl Clone for SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// Index of the last entry it contains; `None` before the first.
+    /// Returns the index of the last log entry that it covers, or `None` if it covers none.
     pub(crate) fn index(&self) -> Option<u64> {
         self.meta.last_log_id.as_ref().map(|log_id| log_id.index)
     }
 
-    /// Whether nothing wrong has been found with it so far.
+    /// Returns whether it may be read: it has been neither found damaged nor replaced.
     pub(crate) fn is_sound(&self) -> bool {
         self.damage.get().is_none()
     }
 
-    /// Notes that another is in its place, and that its file goes.
+    /// Marks it as replaced by a newer snapshot, so that a failed read of its removed file is not reported as damage.
     pub(crate) fn replaced(&self) {
-        // What was wrong with it before matters no more.
+        // If it is already marked as damaged, that mark serves as well.
         let _ = self.damage.set("superseded by a newer snapshot".to_owned());
     }
 
-    /// Marks it as damaged, unless it was replaced.
+    /// Marks it as damaged and logs the error, unless it is already marked as damaged or replaced.
     pub(crate) fn mark_damaged(&self, error: &io::Error) {
         if self.damage.set(error.to_string()).is_ok() {
             tracing::error!(path = &*self.path, %error, "corrupt snapshot: check the disk; writing a new one");
         }
     }
 
-    /// Opens it for reading.
+    /// Opens its file for reading.
     pub(crate) async fn open(&self) -> io::Result<File> {
         self.disk.open(&self.path, Open::Read).await
     }
 }
 
-/// Takes the first of the chunks that a leader has sent.
+/// Removes the first chunk from the bytes of a leader's message, and returns it. Fails if the chunk's header is invalid or it is truncated.
 pub(crate) fn split_chunk<'a>(chunks: &mut &'a [u8]) -> io::Result<&'a [u8]> {
     let len = chunk_len(chunks).map_err(|fault| damaged(&fault.to_string()))?;
     chunks.split_off(..len).ok_or_else(|| damaged("a chunk is truncated"))
 }
 
-/// Reads the chunk at `offset`, whole. `None`: the file ends there.
+/// Reads the chunk that begins at `offset`, or returns `None` at the end of the file. The caller verifies its contents.
 pub(crate) async fn read_chunk(file: &File, offset: u64) -> io::Result<Option<Vec<u8>>> {
     let mut chunk = file.read_at(offset, generation_env::disk::BLOCK_BYTES).await?.to_vec();
     if chunk.is_empty() {
@@ -152,26 +165,29 @@ pub(crate) async fn read_chunk(file: &File, offset: u64) -> io::Result<Option<Ve
     Ok(Some(chunk))
 }
 
-/// The approximate length of the snapshot of a shard with so many entries, which count `used_bytes` against its budget.
+/// Estimates the length of a snapshot of `records` entries that count `used_bytes` against the shard's budget. An entry's fixed overhead
+/// is smaller in a snapshot than in the budget.
 pub(crate) fn image_bytes(shard: &Shard, records: u64, used_bytes: u64) -> u64 {
     used_bytes.saturating_sub(records * (shard.cost(0, 0) - ENTRY_BYTES as u64))
 }
 
-/// The name of a complete snapshot.
+/// Returns the path of a complete snapshot. `index` is that of its last log entry.
 pub(crate) fn path(shard: u32, index: Option<u64>, id: u128) -> String {
     let index = index.map_or(0, |index| index + 1);
     format!("{DIRECTORY}/{shard:05}-{index:012x}-{id:032x}.snapshot")
 }
 
-/// Finds the newest snapshot of a shard and removes what is older or was never completed. What was being received is kept until the next
-/// start: it may be sent again.
+/// Returns the newest complete snapshot of a shard, if it has one. Only the header is verified.
+///
+/// It also removes the shard's older and unfinished snapshots. One that was being received is renamed instead, because the leader may
+/// resume sending it. The next call removes that one too.
 pub(crate) async fn find(disk: &Disk, cluster: u128, shard: u32) -> io::Result<Option<SnapshotFile>> {
     disk.create_directory(DIRECTORY).await?;
     let prefix = format!("{shard:05}-");
     let mut names = disk.list(DIRECTORY).await?;
     names.retain(|name| name.starts_with(&prefix));
     let (mut complete, unfinished): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| name.ends_with(".snapshot"));
-    // Hexadecimal of one length: the order of names is the order of indexes.
+    // The index in a name has a fixed width, so the names sort by index.
     complete.sort();
     let newest = complete.pop();
     for name in complete.iter().chain(&unfinished) {
@@ -200,7 +216,7 @@ pub(crate) async fn find(disk: &Disk, cluster: u128, shard: u32) -> io::Result<O
     }))
 }
 
-/// The bytes of the complete snapshots of each shard that has one.
+/// Returns the length in bytes of each shard's complete snapshot. Shards without one are omitted.
 pub async fn sizes(disk: &Disk) -> io::Result<std::collections::BTreeMap<u16, u64>> {
     let mut sizes = std::collections::BTreeMap::new();
     for name in disk.list(DIRECTORY).await? {
@@ -223,6 +239,7 @@ pub(crate) async fn remove_of(disk: &Disk, shard: u32) -> io::Result<()> {
     remove(disk, &format!("{shard:05}-")).await
 }
 
+/// Durably removes the snapshot files whose names begin with `prefix`.
 async fn remove(disk: &Disk, prefix: &str) -> io::Result<()> {
     let mut names = disk.list(DIRECTORY).await?;
     names.retain(|name| name.starts_with(prefix));
@@ -232,11 +249,11 @@ async fn remove(disk: &Disk, prefix: &str) -> io::Result<()> {
     if names.is_empty() {
         return Ok(());
     }
-    // One that came back after a power cut would be taken for the state of whatever comes in its place.
+    // Without the sync, a file could reappear after a power cut, and the shard's next replica would load it as its own state.
     disk.sync_directory(DIRECTORY).await
 }
 
-/// What a snapshot is of, if it is of this shard.
+/// Returns the last log id and the membership from a snapshot's header. Fails if the snapshot belongs to another shard or cluster.
 pub(crate) fn meta(header: &SnapshotHeader, cluster: u128, shard: u32) -> io::Result<SnapshotMeta> {
     if (header.cluster, header.shard) != (cluster, shard) {
         return Err(damaged("it belongs to another shard or cluster"));
@@ -249,11 +266,13 @@ pub(crate) fn meta(header: &SnapshotHeader, cluster: u128, shard: u32) -> io::Re
     })
 }
 
+/// Returns the error for a snapshot that cannot be used. `what` describes the defect.
 pub(crate) fn damaged(what: &str) -> io::Error {
     let message = format!("unusable snapshot: {what}; remove it and let the replica rejoin");
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
+/// Encodes a membership for the header chunk, as drawn at the head of this module.
 pub(crate) fn encode_membership(stored: &StoredMembership) -> Vec<u8> {
     let mut out = vec![u8::from(stored.log_id().is_some())];
     let log_id = stored.log_id().as_ref().map(to_journal);
@@ -265,6 +284,7 @@ pub(crate) fn encode_membership(stored: &StoredMembership) -> Vec<u8> {
     out
 }
 
+/// Reads what [`encode_membership`] wrote. Returns `None` if the bytes are malformed.
 pub(crate) fn decode_membership(bytes: &[u8]) -> Option<StoredMembership> {
     let (head, rest) = bytes.split_at_checked(25)?;
     let word = |at: usize| u64::from_le_bytes(head[at..at + 8].try_into().expect("invariant: eight bytes"));

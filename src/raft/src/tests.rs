@@ -16,6 +16,7 @@ use bytes::Bytes;
 use futures_util::stream;
 use generation_engine::Command;
 use generation_engine::batch::BatchWriter;
+use generation_env::types::config::{Durability, Timing};
 use generation_peers::Kind;
 use openraft::network::{RPCOption, RaftNetworkFactory as _, RaftNetworkV2 as _};
 use openraft::raft::AppendEntriesRequest;
@@ -25,11 +26,9 @@ use openraft_rt::AsyncRuntime as _;
 use super::journal::Journal;
 use super::machine::StateMachine;
 use super::network::Network;
-use super::replica::{
-    Beginning, Ended, Outcome, ReadError, Replica, ReplicaConfig, ReplicaError, SnapshotError, Timing,
-};
+use super::replica::{Beginning, Ended, Outcome, ReadError, Replica, ReplicaConfig, ReplicaError, SnapshotError};
 use super::runtime::{Runtime, yield_now};
-use super::shards::{Durability, Shards, ShardsConfig};
+use super::shards::{Shards, ShardsConfig};
 use super::snapshot::{Outgoing, load};
 use super::testing::replicas::{JOURNAL, NOBODY, Others, leads, put, replica_config, start, start_with};
 use super::testing::{Bench, MemoryDisk};
@@ -397,7 +396,8 @@ fn a_replica_that_catches_up_leaves_most_of_its_core_to_others() {
             took
         })
     };
-    let (voting, catching_up) = (took(true), took(false));
+    let voting = took(true);
+    let catching_up = took(false);
     assert!(catching_up > 3 * voting, "{catching_up:?}, {voting:?} with a vote");
 }
 
@@ -445,14 +445,16 @@ fn a_snapshot_is_sent_and_loaded_with_rests_unless_the_journal_waits() {
                 .await
                 .unwrap();
             let loaded = now();
-            let (vote, option) = (Vote::new_committed(1, 1), RPCOption::new(Duration::from_secs(1)));
+            let vote = Vote::new_committed(1, 1);
+            let option = RPCOption::new(Duration::from_secs(1));
             target
                 .full_snapshot(vote, snapshot, std::future::pending(), option)
                 .await
                 .unwrap();
             [loaded - began, now() - loaded]
         };
-        let (hurried, rested) = (took(true).await, took(false).await);
+        let hurried = took(true).await;
+        let rested = took(false).await;
         for (hurried, rested) in hurried.into_iter().zip(rested) {
             assert!(rested * 2 > hurried * 3, "{rested:?}, {hurried:?} in a hurry");
         }

@@ -12,8 +12,9 @@ use std::time::Instant;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
+use generation_env::types::ids::PeerId;
 use generation_env::types::view::Views;
-use generation_peers::{Call, LinkState, Payload, PeerError, PeerId, Peers};
+use generation_peers::{Call, LinkState, Payload, PeerError, Peers};
 
 use crate::pauses::Pauses;
 

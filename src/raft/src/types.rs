@@ -1,4 +1,14 @@
-//! openraft's type parameters, replica ids, and the configuration of a state machine.
+//! The types with which openraft is instantiated, the layout of replica ids, and the configuration of a state machine.
+//!
+//! # Replica ids
+//! openraft's "node" is a *replica* here: one member of one shard's Raft group. Its [`Place`] names the node that hosts it.
+//! ```text
+//! bits 32-47  the shard's recovery number when the replica joined
+//! bits  0-31  a counter, from 1; 0 stands for no replica
+//! ```
+//! A shard is [recovered](generation_placement::cluster::records::Recovery) when it has lost its majority and starts again as a new group.
+//! Each recovery has its own range of ids, so a survivor of the lost group is never mistaken for a member of the new one. The child of a
+//! split begins with the number of the split's attempt. An id has at most 48 bits, so a JSON number holds it exactly.
 
 mod roles;
 
@@ -16,47 +26,48 @@ use openraft::{OptionalSend, RaftTypeConfig};
 pub use self::roles::{Membership, Place, ReplicaId};
 use super::runtime::Runtime;
 
-/// How often a shard [had been recovered](generation_placement::cluster::records::Recovery) when a replica of this id joined its group: each time
-/// begins a range of ids of its own, so that no replica of the group that was lost is ever taken for one of those that came after it.
+/// Returns the recovery number that the shard had when the replica with this id joined its group.
 pub const fn recoveries_of(id: ReplicaId) -> u16 {
     (id >> ID_RANGE_BITS) as u16
 }
 
-/// What a node says in place of an id that has no replica, and knows how often the shard was recovered.
+/// Returns the id that stands for no replica in the range of this recovery number. It is also the start of that range.
+///
+/// A node without a replica sends it in a request to join, which tells the receiver the latest recovery that the node knows of.
 pub(crate) const fn none_since(recoveries: u16) -> ReplicaId {
     (recoveries as u64) << ID_RANGE_BITS
 }
 
-/// Whether this stands for no replica.
+/// Returns whether an id stands for no replica, in any range.
 pub(crate) const fn is_none(id: ReplicaId) -> bool {
     id as u32 == 0
 }
 
-/// Bits of an id within its range. Together an id has 48 at most, which any JSON number holds.
+/// Width of the counter in a replica id, in bits.
 const ID_RANGE_BITS: u32 = 32;
 
-/// Who led, and in which term.
+/// A term, and the replica that leads or campaigns in it.
 pub type LeaderId = leader_id_adv::LeaderId<u64, ReplicaId>;
 
-/// Identifies an entry of a shard's log.
+/// The id of a log entry: its index, and the leader that appended it.
 pub type LogId = openraft::LogId<LeaderId>;
 
-/// What a replica has promised.
+/// A replica's latest vote: the term, the candidate, and whether a majority is known to have elected that candidate.
 pub type Vote = openraft::impls::Vote<LeaderId>;
 
-/// A membership with the entry that set it.
+/// A membership, with the id of the log entry that set it.
 pub type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;
 
-/// What an entry holds.
+/// The contents of a log entry: commands, a membership, or nothing in a new leader's first entry.
 pub type Payload = openraft::EntryPayload<Commands, Membership>;
 
 /// An entry of a shard's log.
 pub type Entry = openraft::Entry<LeaderId, Payload>;
 
-/// What a snapshot is of.
+/// The id of the last log entry that a snapshot covers, and the membership at that entry.
 pub type SnapshotMeta = openraft::SnapshotMeta<LeaderId, Membership>;
 
-/// openraft's view of this project.
+/// The marker type that binds openraft's type parameters to the types of this module.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Types;
 
@@ -89,16 +100,19 @@ impl RaftTypeConfig for Types {
 pub struct Commands(pub Bytes);
 
 impl Commands {
-    /// Stands for commands that are still on the disk. No batch is empty.
+    /// A placeholder for commands that have not been read from the journal. The state machine reads them when it applies the entry.
+    ///
+    /// It cannot be mistaken for real commands, because an encoded batch always has a header.
     pub(crate) const ELIDED: Self = Self(Bytes::new());
 
-    /// Whether it is [`Commands::ELIDED`].
+    /// Returns whether it is the placeholder [`Commands::ELIDED`].
     #[inline]
     pub(crate) const fn is_elided(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether it has these bytes. They share their memory unless the entry was read back.
+    /// Returns whether it equals `bytes`. It compares addresses first: an entry shares the memory of its proposal, unless it was read back
+    /// from the journal.
     #[inline]
     pub(crate) fn is_same(&self, bytes: &[u8]) -> bool {
         std::ptr::eq(&raw const *self.0, bytes) || self.0 == bytes
@@ -117,20 +131,20 @@ impl fmt::Display for Commands {
     }
 }
 
-/// What the operations of a log entry answered, in their order.
+/// The result of applying a log entry, which openraft returns to its proposer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Replies {
-    /// One each.
+    /// The reply to each operation, in the entry's order.
     pub replies: Vec<Reply>,
-    /// When applying the entry began and ended, if somebody waits for it.
+    /// The times at which applying the entry began and ended. They are measured only if a proposer waits for the entry.
     pub applying: Option<(Instant, Instant)>,
 }
 
-/// Called once with what became of a proposal.
+/// A function that openraft calls once with the outcome of a proposal.
 pub struct Callback<T>(Box<dyn FnOnce(T)>);
 
 impl<T> Callback<T> {
-    /// From a function.
+    /// Wraps a function.
     pub fn new(call: impl FnOnce(T) + 'static) -> Self {
         Self(Box::new(call))
     }
@@ -148,7 +162,7 @@ impl<T> fmt::Debug for Callback<T> {
     }
 }
 
-/// The engine's form of a log id.
+/// Converts openraft's log id to the one that journals and snapshots store.
 pub(crate) fn to_journal(log_id: &LogId) -> journal::LogId {
     journal::LogId {
         term: log_id.leader_id.term,
@@ -157,7 +171,7 @@ pub(crate) fn to_journal(log_id: &LogId) -> journal::LogId {
     }
 }
 
-/// openraft's form of a log id.
+/// Converts a stored log id to openraft's.
 pub(crate) fn from_journal(log_id: journal::LogId) -> LogId {
     let leader_id = LeaderId {
         term: log_id.term,
@@ -169,22 +183,22 @@ pub(crate) fn from_journal(log_id: journal::LogId) -> LogId {
 /// A state machine's identity and initial configuration.
 #[derive(Debug, Clone)]
 pub struct MachineConfig {
-    /// The cluster.
+    /// The cluster's id. A snapshot of another cluster is refused.
     pub cluster: u128,
-    /// The shard.
+    /// The shard's number.
     pub shard: u32,
-    /// Its epoch.
+    /// The shard's epoch, which grows with each recovery. Log indexes of different epochs cannot be compared.
     pub epoch: u32,
-    /// The configuration it begins with.
+    /// The shard's configuration until its log sets one.
     pub shard_config: ShardConfig,
-    /// Limits of the session table it begins with.
+    /// The limits of the session table until the shard's log sets them.
     pub sessions: SessionLimits,
-    /// Ids below are taken by its first replicas.
+    /// The first id that the group gives to a joining replica. Its founding replicas have the lower ones.
     pub next_replica_id: u64,
 }
 
 impl MachineConfig {
-    /// The configuration after `times` recoveries, each of which has its own epoch and range of replica ids.
+    /// Returns the configuration after `times` recoveries, each of which has its own epoch and range of replica ids.
     #[must_use]
     pub fn recovered(&self, times: u16) -> Self {
         Self {

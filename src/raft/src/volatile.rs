@@ -70,7 +70,8 @@ pub(crate) struct VolatileDirectory {
 #[async_trait(?Send)]
 impl Directory for VolatileDirectory {
     async fn list(&self, directory: &str) -> io::Result<Vec<String>> {
-        let (files, directories) = (self.files.borrow(), self.directories.borrow());
+        let files = self.files.borrow();
+        let directories = self.directories.borrow();
         let name = |path: &String| {
             let below = path.strip_prefix(directory)?.strip_prefix('/')?;
             below.split('/').next().map(str::to_owned)
@@ -267,7 +268,8 @@ mod tests {
 
     #[test]
     fn the_writer_of_a_pipe_waits_for_its_reader() {
-        let ((writer, reader), full) = (pipe(), vec![7; PIPE_BYTES as usize]);
+        let (writer, reader) = pipe();
+        let full = vec![7; PIPE_BYTES as usize];
         at_once(writer.write_at(0, &full)).unwrap();
         assert!(writer.write_at(PIPE_BYTES, b"x").now_or_never().is_none());
         assert!(reader.read_at(PIPE_BYTES, 1).now_or_never().is_none());

@@ -19,8 +19,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use generation_engine::batch::BatchWriter;
-use generation_engine::mutants::{Mutant, active};
 use generation_env::types::view::{CONTROLLER, View, record_key};
+use generation_mutants::mutants::{Mutant, active};
 use generation_peers::Kind;
 use generation_placement::cluster::Cluster;
 use openraft::ChangeMembers;
@@ -266,7 +266,8 @@ impl Shards {
         change: ChangeMembers<ReplicaId, super::types::Place>,
         what: &'static str,
     ) {
-        let (shards, replica) = (self.clone(), replica.clone());
+        let shards = self.clone();
+        let replica = replica.clone();
         let record = self.record_version(shard);
         self.spawn(async move {
             let _begun = begun;

@@ -15,8 +15,7 @@
 //!  9 Commit        as Append, without entries, and without an answer
 //! 10 AccessSamples not to a replica, and without an answer: u64 hashes of keys whose entries the sender has served
 //! 105 EvictionOrder not to a replica. u64 0 for the first page, or the number in the last reply. The reply is u64 that number, 0 in the
-//!   last page, and for each entry, hottest first, u64 the hash of its key and u8 its recency. Before format 10 the request is empty,
-//!   and the reply is u64 hashes of keys, hottest last
+//!   last page, and for each entry, hottest first, u64 the hash of its key and u8 its recency.
 //!
 //! join      0  u64  node that has nothing of the shard, or a replica without a vote. This is not to a replica: it may ask anybody
 //!           8  u64  its replica, 0 if it has none
@@ -181,7 +180,8 @@ pub(crate) fn append(to: ReplicaId, request: &AppendEntriesRequest<Types>, out: 
         }
     }
     let long_bytes: usize = request.entries.iter().filter_map(long).map(Bytes::len).sum();
-    let (capacity, mut pieces) = (request.capacity() - long_bytes, Pieces::default());
+    let capacity = request.capacity() - long_bytes;
+    let mut pieces = Pieces::default();
     out.reserve(capacity);
     out.put_u64_le(to);
     put_append_head(request, out);
@@ -402,7 +402,8 @@ impl Wire for generation_engine::OrderPage {
     }
 
     fn decode(input: &mut Bytes) -> Option<Self> {
-        let (next, mut entries) = (take_u64(input)?, Vec::new());
+        let next = take_u64(input)?;
+        let mut entries = Vec::new();
         while let Some(hash) = take_u64(input) {
             entries.push((hash, take_u8(input)?));
         }
@@ -503,7 +504,9 @@ impl Wire for AppendEntriesRequest<Types> {
     }
 
     fn decode(input: &mut Bytes) -> Option<Self> {
-        let (vote, prev_log_id, leader_commit) = (Vote::decode(input)?, Option::decode(input)?, Option::decode(input)?);
+        let vote = Vote::decode(input)?;
+        let prev_log_id = Option::decode(input)?;
+        let leader_commit = Option::decode(input)?;
         let count = take_u32(input)?;
         // The number is not believed: memory grows with what is there.
         let mut entries = Vec::new();
@@ -666,7 +669,8 @@ impl Wire for ReadIndexReply {
             0 => LogId::decode(input).map(Self::At),
             1 => {
                 let known = bool::decode(input)?;
-                let (replica, node) = (take_u64(input)?, take_u64(input)?);
+                let replica = take_u64(input)?;
+                let node = take_u64(input)?;
                 Some(Self::NotLeader(known.then_some((replica, Place { node }))))
             }
             2 => Some(Self::NoQuorum),

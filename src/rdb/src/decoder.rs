@@ -320,7 +320,8 @@ impl<R: Read> Decoder<R> {
 
     /// Passes over a count, an optional cursor, and for each element its index, a tag, and a string or a number.
     fn skip_array(&mut self) -> Result<(), Error> {
-        let (count, has_cursor) = (self.input.length()?, self.input.length()? != 0);
+        let count = self.input.length()?;
+        let has_cursor = self.input.length()? != 0;
         self.input.skip_lengths(has_cursor.into())?;
         for _ in 0..count {
             self.input.length()?;

@@ -119,7 +119,8 @@ impl Encoder {
 
     /// As [`Encoder::finish`], with a report for each consumer and each pending entry of a stream.
     pub fn finish_in_steps(self, body: &mut Vec<u8>, progress: Progress<'_>) -> Head {
-        let (mut count, needs_recent_server) = (self.count, self.stream.is_disputed);
+        let mut count = self.count;
+        let needs_recent_server = self.stream.is_disputed;
         let (code, version) = match self.kind {
             Kind::List => (code::LIST, OLDEST_WRITTEN),
             Kind::Set => (code::SET, OLDEST_WRITTEN),

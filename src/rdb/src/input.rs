@@ -129,7 +129,8 @@ impl<R: Read> Input<R> {
     }
 
     fn compressed(&mut self, out: &mut Vec<u8>) -> Result<bool, Error> {
-        let (stored_len, len) = (self.length()?, self.length()?);
+        let stored_len = self.length()?;
+        let len = self.length()?;
         if len > stored_len.saturating_mul(lzf::MAX_RATIO) {
             return Err(self.damaged("a compressed string claims more bytes than it can hold"));
         }
@@ -150,7 +151,8 @@ impl<R: Read> Input<R> {
         let is_kept = whole_len <= self.max_string_bytes;
         out.clear();
         while len > 0 {
-            let (start, step) = (out.len(), len.min(STEP_BYTES as u64));
+            let start = out.len();
+            let step = len.min(STEP_BYTES as u64);
             out.resize(start + step as usize, 0);
             self.fill(&mut out[start..])?;
             len -= step;

@@ -45,9 +45,12 @@ pub fn decode(payload: &[u8], max_bytes: usize) -> Result<Option<Vec<Vec<u8>>>, 
     if !is_known(version) {
         return Err(refusal(Problem::Version(version)));
     }
-    let (mut input, mut sources, mut len_bytes) = (Input::new(body, max_bytes), Vec::new(), 0);
+    let mut input = Input::new(body, max_bytes);
+    let mut sources = Vec::new();
+    let mut len_bytes = 0;
     while input.offset() < body.len() as u64 {
-        let (code, mut source) = (input.byte()?, Vec::new());
+        let code = input.byte()?;
+        let mut source = Vec::new();
         if code != opcode::FUNCTION {
             return Err(input.error(Problem::Unknown(code)));
         }

@@ -13,7 +13,8 @@ pub(crate) fn decompress(mut input: &[u8], len: usize, out: &mut Vec<u8>) -> Opt
     out.clear();
     out.reserve(len);
     while let Some(&control) = input.split_off_first() {
-        let (mut count, low) = (usize::from(control >> 5), usize::from(control & 0x1f));
+        let mut count = usize::from(control >> 5);
+        let low = usize::from(control & 0x1f);
         if count == 0 {
             out.extend_from_slice(input.split_off(..=low).filter(|run| out.len() + run.len() <= len)?);
             continue;
@@ -22,7 +23,8 @@ pub(crate) fn decompress(mut input: &[u8], len: usize, out: &mut Vec<u8>) -> Opt
             count += usize::from(*input.split_off_first()?);
         }
         let distance = (low << 8 | usize::from(*input.split_off_first()?)) + 1;
-        let (start, end) = (out.len().checked_sub(distance)?, out.len() + count + 2);
+        let start = out.len().checked_sub(distance)?;
+        let end = out.len() + count + 2;
         if end > len {
             return None;
         }
@@ -40,7 +42,8 @@ mod tests {
 
     #[test]
     fn a_reference_may_overlap_its_output_and_must_stay_inside_it() {
-        let (input, mut out) = ([2, b'a', b'b', b'c', 0xe0, 1, 2], Vec::new());
+        let input = [2, b'a', b'b', b'c', 0xe0, 1, 2];
+        let mut out = Vec::new();
         assert_eq!(decompress(&input, 13, &mut out), Some(()));
         assert_eq!(out, b"abcabcabcabca");
         for len in [2, 12, 14] {

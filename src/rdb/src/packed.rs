@@ -82,7 +82,8 @@ impl<'a> Elements<'a> {
             is_at_value: false,
             rest,
         };
-        let (mut walked, mut found) = (elements.clone(), 0);
+        let mut walked = elements.clone();
+        let mut found = 0;
         while !walked.rest.is_empty() {
             walked.next()?;
             found += 1;
@@ -127,7 +128,8 @@ fn integer<'a>(rest: &mut &[u8], width: usize) -> Option<Element<'a>> {
 }
 
 fn listpack_element<'a>(rest: &mut &'a [u8]) -> Option<Element<'a>> {
-    let (before, [first]) = (rest.len(), take_array(rest)?);
+    let before = rest.len();
+    let [first] = take_array(rest)?;
     let element = match first {
         0..0x80 => Element::Number(first.into()),
         0x80..0xc0 => text(rest, usize::from(first & 0x3f))?,
@@ -210,7 +212,8 @@ impl Listpack {
     }
 
     pub(crate) fn push(&mut self, element: Element<'_>) {
-        let (start, out) = (self.elements.len(), &mut self.elements);
+        let start = self.elements.len();
+        let out = &mut self.elements;
         match element {
             Element::Number(number @ 0..0x80) => out.push(number.to_le_bytes()[0]),
             Element::Number(number @ -0x8000..0x8000) => {
@@ -246,7 +249,8 @@ impl Listpack {
     pub(crate) fn join(&self, rest: &Self) -> Vec<u8> {
         let len = LISTPACK_HEAD_LEN + self.elements.len() + rest.elements.len() + 1;
         let count = u16::try_from(self.count + rest.count).unwrap_or(UNKNOWN_COUNT);
-        let (len, count) = ((len as u32).to_le_bytes(), count.to_le_bytes());
+        let len = (len as u32).to_le_bytes();
+        let count = count.to_le_bytes();
         [&len[..], &count, &self.elements, &rest.elements, &[END]].concat()
     }
 }

@@ -54,7 +54,9 @@ pub struct Writer<W> {
 impl<W: Write> Writer<W> {
     /// Writes what precedes the body.
     pub fn new(head: Head, out: W) -> io::Result<Self> {
-        let (digest, version, mut start) = (CRC.digest(), head.version, vec![head.code]);
+        let digest = CRC.digest();
+        let version = head.version;
+        let mut start = vec![head.code];
         head.put_count(&mut start);
         let mut writer = Self { out, digest, version };
         writer.add(&start).map(|()| writer)

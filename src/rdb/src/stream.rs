@@ -39,7 +39,8 @@ pub(crate) fn read<R: Read>(
         let (name, value) = record.encode();
         visit(&name, &value).then_some(()).ok_or(Problem::Stopped)
     };
-    let (mut base, mut node) = (Vec::new(), Vec::new());
+    let mut base = Vec::new();
+    let mut node = Vec::new();
     for _ in 0..input.length()? {
         input.string(&mut base)?;
         let base = base[..].try_into().map(u128::from_be_bytes);
@@ -101,12 +102,15 @@ fn name<R: Read>(input: &mut Input<R>) -> Result<Vec<u8>, Error> {
 /// `None` if the node is malformed.
 fn read_node(base: Id, node: &[u8], emit: Emit<'_>) -> Option<Result<(), Problem>> {
     let mut elements = Elements::new(Packing::Listpack, node)?;
-    let (count, shared_count) = (elements.number()?.checked_add(elements.number()?)?, elements.number()?);
+    let count = elements.number()?.checked_add(elements.number()?)?;
+    let shared_count = elements.number()?;
     let shared = elements.clone();
     elements.nth(shared_count.try_into().ok()?)?;
     let mut fields = Vec::new();
     for _ in 0..count {
-        let (flags, ms, sequence) = (elements.number()?, elements.number()?, elements.number()?);
+        let flags = elements.number()?;
+        let ms = elements.number()?;
+        let sequence = elements.number()?;
         let id = Id::new(
             base.ms().wrapping_add_signed(ms),
             (base.0 as u64).wrapping_add_signed(sequence),
@@ -136,13 +140,16 @@ fn read_node(base: Id, node: &[u8], emit: Emit<'_>) -> Option<Result<(), Problem
 }
 
 fn read_group<R: Read>(input: &mut Input<R>, revision: u8, emit: Emit<'_>) -> Result<(), Error> {
-    let (group, last_id) = (name(input)?, id(input)?);
+    let group = name(input)?;
+    let last_id = id(input)?;
     let entries_read = (revision >= 2).then(|| input.length()).transpose()?;
     let entries_read = entries_read.filter(|read| *read != u64::MAX);
     emit(Record::Group(&group, Group { last_id, entries_read })).map_err(|problem| input.error(problem))?;
     let mut unowned = BTreeMap::new();
     for _ in 0..input.length()? {
-        let (id, delivered_at_ms, deliveries) = (raw_id(input)?, input.time()?.unwrap_or(0), input.length()?);
+        let id = raw_id(input)?;
+        let delivered_at_ms = input.time()?.unwrap_or(0);
+        let deliveries = input.length()?;
         if unowned.insert(id, (delivered_at_ms, deliveries)).is_some() {
             return Err(input.damaged("an entry is pending twice"));
         }
@@ -163,7 +170,8 @@ fn read_group<R: Read>(input: &mut Input<R>, revision: u8, emit: Emit<'_>) -> Re
         Ok(())
     };
     for _ in 0..input.length()? {
-        let (consumer, seen_at_ms) = (name(input)?, input.time()?.unwrap_or(0));
+        let consumer = name(input)?;
+        let seen_at_ms = input.time()?.unwrap_or(0);
         let active_at_ms = if revision >= 3 {
             input.time()?.unwrap_or(0)
         } else {
@@ -246,7 +254,8 @@ impl StreamWriter {
             entries: Listpack::default(),
             count: 0,
         });
-        let (is_shared, pairs) = (names().eq(&node.shared), number(names().count()));
+        let is_shared = names().eq(&node.shared);
+        let pairs = number(names().count());
         let head = [
             if is_shared { HAS_SHARED_FIELDS } else { 0 },
             id.ms().wrapping_sub(node.base.ms()).cast_signed(),

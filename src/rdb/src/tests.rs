@@ -13,7 +13,8 @@ type Items = Vec<(Vec<u8>, Vec<u8>)>;
 const LIMIT: usize = 1 << 20;
 
 fn encode(kind: Kind, items: &Items, newest: u16) -> (Head, Vec<u8>) {
-    let (mut encoder, mut body) = (Encoder::new(kind, newest, false), Vec::new());
+    let mut encoder = Encoder::new(kind, newest, false);
+    let mut body = Vec::new();
     for (name, value) in items {
         encoder.push((name, value, None), &mut body).unwrap();
     }
@@ -21,7 +22,9 @@ fn encode(kind: Kind, items: &Items, newest: u16) -> (Head, Vec<u8>) {
 }
 
 fn file_of(kind: Kind, items: &Items) -> Vec<u8> {
-    let ((head, body), mut keys, mut file) = (encode(kind, items, NEWEST_WRITTEN), Vec::new(), Vec::new());
+    let (head, body) = encode(kind, items, NEWEST_WRITTEN);
+    let mut keys = Vec::new();
+    let mut file = Vec::new();
     crate::put_database(&mut keys, 3);
     crate::put_key(&mut keys, b"key", Some(77), head);
     keys.extend(body);
@@ -33,7 +36,8 @@ fn file_of(kind: Kind, items: &Items) -> Vec<u8> {
 type Contents = Vec<(Key, Result<Items, u64>)>;
 
 fn read(file: &[u8]) -> Result<Contents, Error> {
-    let (mut reader, mut keys) = (Reader::new(file, LIMIT, 1_000)?, Vec::new());
+    let mut reader = Reader::new(file, LIMIT, 1_000)?;
+    let mut keys = Vec::new();
     while let Some(key) = reader.next_key(&mut Vec::new())? {
         let mut items = Items::new();
         let too_long = reader.value(&mut |name, value, _| {
@@ -113,7 +117,8 @@ proptest! {
         let key = Key { database: 3, expires_at_ms: Some(77), shape: Shape::Collection(kind) };
         prop_assert_eq!(read(&file_of(kind, &items)).unwrap(), [(key, Ok(items.clone()))]);
 
-        let ((head, body), mut found) = (encode(kind, &items, NEWEST_WRITTEN), Items::new());
+        let (head, body) = encode(kind, &items, NEWEST_WRITTEN);
+        let mut found = Items::new();
         let decoded = payload::decode(&payload::encode(head, &body), LIMIT, 0, &mut |name, value, _| {
             found.push((name.to_vec(), value.to_vec()));
             true
@@ -180,7 +185,8 @@ fn both_layouts_of_a_disputed_length_are_read() {
 
     for backwards in [&[0x7f, 0xff][..], &[0, 0xff, 0xff]] {
         let len = 16_390 + backwards.len() as u32;
-        let (head, text) = ([1, 0, 0xf0, 0xfa, 0x3f, 0, 0], [7; 16_378]);
+        let head = [1, 0, 0xf0, 0xfa, 0x3f, 0, 0];
+        let text = [7; 16_378];
         let set = [
             &[20, 1, b'k', 0x80][..],
             &len.to_be_bytes(),
@@ -250,7 +256,8 @@ fn a_zipmap_is_read_with_its_spare_bytes_and_long_lengths() {
 
 #[test]
 fn a_payload_is_the_same_when_it_is_written_in_pieces() {
-    let (body, head) = (b"some value", Head::of_string(b"some value"));
+    let body = b"some value";
+    let head = Head::of_string(b"some value");
     let mut writer = crate::payload::Writer::new(head, Vec::new()).unwrap();
     body.chunks(3).for_each(|piece| writer.add(piece).unwrap());
     assert_eq!(writer.finish().unwrap(), crate::payload::encode(head, body));
@@ -302,11 +309,15 @@ fn what_modules_have_saved_is_passed_over_and_counted() {
 fn fields_keep_their_expiries_in_the_versions_that_have_them() {
     let fields = [(b"a", None), (b"b", Some(999)), (b"c", Some(4_000_000_000_000))];
     for (newest, version) in [(NEWEST_WRITTEN, 6), (REDIS_FIELD_EXPIRY, 12), (VALKEY, 80)] {
-        let (mut encoder, mut body) = (Encoder::new(Kind::Hash, newest, true), Vec::new());
+        let mut encoder = Encoder::new(Kind::Hash, newest, true);
+        let mut body = Vec::new();
         for (name, expiry) in fields {
             encoder.push((name, b"v", expiry), &mut body).unwrap();
         }
-        let (head, mut keys, mut file, mut found) = (encoder.finish(&mut body), Vec::new(), Vec::new(), Vec::new());
+        let head = encoder.finish(&mut body);
+        let mut keys = Vec::new();
+        let mut file = Vec::new();
+        let mut found = Vec::new();
         assert_eq!((head.version, head.lacks_expiries), (version, version == 6));
         crate::put_key(&mut keys, b"key", None, head);
         crate::write_file(version, &[keys, body].concat()[..], &mut file).unwrap();

@@ -12,6 +12,7 @@
 //! # }
 //! ```
 
+#![cfg(any(feature = "tokio", feature = "tokio-aws-lc-rs"))]
 #![forbid(unsafe_code)]
 
 use std::io;
@@ -88,7 +89,8 @@ impl ConnectionLike for Connection {
     ) -> RedisFuture<'a, Vec<Value>> {
         Box::pin(async move {
             let replies = self.send_all(pipeline).await.map_err(failure)?;
-            let (mut parser, mut rest) = (redis::Parser::new(), &replies[..]);
+            let mut parser = redis::Parser::new();
+            let mut rest = &replies[..];
             if pipeline.is_transaction() {
                 return match parser.parse_value(&mut rest)? {
                     Value::ServerError(error) => Err(error.into()),

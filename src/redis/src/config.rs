@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use generation_lua::MEMORY_BYTES;
+
 use crate::notifications::KeyspaceEvents;
-use crate::script::{CACHE_BYTES, MEMORY_BYTES, ScriptCache};
+use crate::script::{CACHE_BYTES, ScriptCache};
 use crate::shared_state::SharedState;
 use crate::topology::Endpoints;
 
@@ -18,8 +20,9 @@ pub struct Config {
     pub long_request_bytes: usize,
     /// Unsent replies of one connection at which its commands wait, in bytes. Also the longest reply that is gathered from many keys.
     pub max_output_bytes: usize,
-    /// Whether multi-key commands and blocks may span slots, without atomicity.
-    pub cross_slot: bool,
+    /// Whether multi-key commands and blocks may span slots, without atomicity. With `None` they may, except that a client which takes
+    /// the node for one server cannot write a database that does not evict key by key.
+    pub cross_slot: Option<bool>,
     /// For how long a command is retried.
     pub request_timeout: Duration,
     /// How long a client may take to authenticate, and may stall within a command or a reply.
@@ -51,7 +54,7 @@ impl Default for Config {
             max_request_bytes: 64 << 20,
             long_request_bytes: generation_proto::limits::MAX_LONG_VALUE_LEN,
             max_output_bytes: 64 << 20,
-            cross_slot: true,
+            cross_slot: None,
             request_timeout: Duration::from_secs(10),
             io_timeout: Duration::from_secs(30),
             port: 0,
@@ -71,13 +74,18 @@ impl Config {
     /// The memory of the Lua interpreter with which each core compiles new scripts, in bytes.
     pub const INTERPRETER_BYTES: usize = MEMORY_BYTES;
     /// The memory of each core for the procedures of all listeners, in bytes. A node without one leads shards too.
-    pub const RUNNER_BYTES: usize = crate::procedure::Runner::MEMORY_BYTES;
+    pub const RUNNER_BYTES: usize = generation_commands::procedure::Runner::MEMORY_BYTES;
     /// The memory of the node's script cache, in bytes.
     pub const SCRIPT_CACHE_BYTES: usize = CACHE_BYTES;
 
     /// Whether Redis clients can connect. Otherwise the gateway serves only native clients.
     pub const fn has_listener(&self) -> bool {
         self.max_connections > 0
+    }
+
+    /// Whether anything may span slots.
+    pub(crate) const fn spans_slots(&self) -> bool {
+        !matches!(self.cross_slot, Some(false))
     }
 
     /// The least that a core must be able to buffer, so that one connection may use its limits.
@@ -113,6 +121,6 @@ pub struct Node {
     pub buffer_bytes: usize,
     /// Random bits for session ids.
     pub seed: u128,
-    /// Secret random bits for scripts.
+    /// Secret random bits for `RANDOMKEY`.
     pub script_seed: u128,
 }

@@ -5,7 +5,7 @@
 //!
 //! # Invariants
 //! - A connection's replies leave in the order of its commands, and its commands on one slot take effect in that order. An unsharded
-//!   database is one slot.
+//!   database is one slot. In databases that do not evict, a standalone client's writes also keep their [order](write_order) across slots.
 //! - A write executes at most once. One whose outcome stays unknown ends its connection without a reply.
 //! - A connection is released only when no request is in flight on its behalf.
 //! - Neither a turn nor a tick visits an idle connection.
@@ -30,7 +30,6 @@ mod input;
 mod intake;
 mod introspection;
 mod invalidations;
-mod legacy;
 mod listing;
 mod messages;
 mod mobility;
@@ -55,16 +54,18 @@ mod subscriber;
 mod tasks;
 #[cfg(test)]
 mod tests;
+mod timeouts;
 mod transfer;
 mod uploads;
 mod waiters;
+mod write_order;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
-use std::rc::Rc;
 use std::time::Instant;
 
-use generation_proto::format::Feature;
+use generation_commands::procedure::program::Asks;
+use generation_lua::Clock;
 use generation_proto::placement::Routing;
 use generation_proto::{Limits, Reply};
 use slab::Slab;
@@ -75,7 +76,6 @@ use self::connection::Connection;
 use self::delivery::Deliveries;
 pub use self::direct::Direct;
 pub use self::host::{Authority, Feed, FeedOrigin, Host, MAX_CLIENTS_REACHED, NO_POLICY_YET};
-use self::legacy::Rounds;
 pub use self::messages::notices::Preparation;
 pub use self::messages::outbox::{Broadcast, Scope};
 use self::messages::registry::Topic;
@@ -90,10 +90,8 @@ use generation_proto::submission::Submission;
 
 use crate::config::{Config, Node};
 use crate::parser::Parser;
-use crate::procedure::Runner;
-use crate::procedure::program::Asks;
 use crate::scheduler::{Call, Carrier, ConnectionId, Ending, Invocation, Owner, ReplyTo, outcomes};
-use crate::script::{Clock, ScriptOwner};
+use crate::script::ScriptOwner;
 use crate::shared_state::gauges::{RateMeter, Sample, UsedBytes};
 use crate::topology::{Port, Topology};
 use crate::value::put_bulk;
@@ -117,7 +115,7 @@ pub struct Moment {
     pub limits: Limits,
     /// The unacknowledged writes that a session may have.
     pub session_window: u64,
-    /// The cluster's [format](generation_proto::format). Procedures wait while that has no transactions.
+    /// The cluster's [format](generation_proto::format).
     pub format: u8,
     /// Where the databases are, and how they are read.
     pub routing: Routing,
@@ -147,7 +145,6 @@ pub struct Gateway {
     ended_direct: Vec<usize>,
     direct_parser: Parser,
     deliveries: Deliveries,
-    rounds: Rounds,
     rate_meter: RateMeter,
     /// Connections that can start commands, and those whose output or state may have changed.
     runnable: VecDeque<ConnectionId>,
@@ -177,8 +174,7 @@ impl Gateway {
             direct_parser: Parser::default(),
             deliveries: Deliveries::default(),
             rate_meter: RateMeter::new(moment.now),
-            rounds: Rounds::new(Runner::new(Rc::clone(&clock), node.script_seed)),
-            shared: Shared::new(config, node, clock, moment.now, moment.unix_ms),
+            shared: Shared::new(config, node, clock, moment.now, moment.unix_ms, moment.format),
             runnable: VecDeque::new(),
             changed: Vec::new(),
             ticked: BTreeSet::new(),
@@ -198,11 +194,10 @@ impl Gateway {
     pub fn begin(&mut self, moment: Moment) {
         self.commands = 0;
         (self.shared.context.limits, self.shared.context.unix_ms) = (moment.limits, moment.unix_ms);
-        self.shared.context.format = moment.format;
-        self.shared.context.has_partial_reads = self.shared.supports(Feature::LongValues);
+        self.shared.format = moment.format;
         (self.shared.context.routing, self.shared.frames.routing) = (moment.routing, moment.routing);
         self.shared.session_reads = moment.routing.session_reads;
-        self.shared.messages.begin(moment.format, moment.routing.changing != 0);
+        self.shared.messages.begin(moment.routing.changing != 0);
         self.shared.pressure.follow_buffers(self.buffered);
         self.shared.begin(moment.now, moment.session_window);
     }
@@ -254,6 +249,12 @@ impl Gateway {
     #[inline]
     pub const fn set_leased(&mut self, databases: u16) {
         self.shared.frames.leased = databases;
+    }
+
+    /// Sets the databases that do not evict, a bit for each.
+    #[inline]
+    pub const fn set_non_evicting(&mut self, databases: u16) {
+        self.shared.non_evicting = databases;
     }
 
     /// Sets the longest string or element, if that is more than one message may have.
@@ -354,7 +355,7 @@ impl Gateway {
         self.connections[id].has_output()
     }
 
-    /// Starts the commands, retries and scripts that are due, up to a turn's work.
+    /// Starts the commands and retries that are due, up to a turn's work.
     #[inline]
     pub fn advance(&mut self, host: &mut dyn Host) {
         self.follow_session_reads();
@@ -396,9 +397,6 @@ impl Gateway {
                 self.commands += connection.run(&mut self.shared, host);
                 self.touch(id);
             }
-        }
-        for id in self.rounds.advance(&mut self.shared, &mut self.connections) {
-            self.touch(id);
         }
     }
 
@@ -469,6 +467,13 @@ impl Gateway {
         let Some((call, ending)) = self.shared.scheduler.handle_reply(reply, is_abandoned) else {
             return;
         };
+        self.finish_call(call, reply, ending);
+    }
+
+    /// Gives the ending of a call to its owner.
+    #[expect(clippy::inline_always, reason = "most replies take this path")]
+    #[inline(always)]
+    fn finish_call(&mut self, call: Call, reply: &Reply<'_>, ending: Ending) {
         if (self.shared.messages.is_labelling() || !self.shared.messages.tracking().is_empty())
             && ending == Ending::Executed
         {
@@ -488,23 +493,16 @@ impl Gateway {
             return;
         }
         self.connections[id].pending -= 1;
-        if let Owner::Round(slot) = call.owner {
-            for id in self
-                .rounds
-                .ended(slot, reply, ending, &mut self.shared, &mut self.connections)
-            {
-                self.touch(id);
-            }
-        } else {
-            self.connections[id].call_ended(call, reply, ending, &mut self.shared);
-        }
+        self.connections[id].call_ended(call, reply, ending, &mut self.shared);
         self.touch(id);
     }
 
     /// Gives the invocations of a call that has ended their results.
     #[inline(never)]
     fn complete_invocations(&mut self, call: &Call, reply: &Reply<'_>, ending: &Ending) {
-        let (ended, outcomes, now) = ((call, ending), &mut outcomes(reply), self.shared.now);
+        let ended = (call, ending);
+        let outcomes = &mut outcomes(reply);
+        let now = self.shared.now;
         while let Some((Invocation { unit, reply_to, .. }, outcome)) =
             self.shared
                 .scheduler
@@ -615,7 +613,7 @@ impl Gateway {
 
     /// Enforces the timeouts. To be called about ten times a second while it [needs ticks](Self::needs_ticks), and otherwise a few times.
     pub fn tick(&mut self) {
-        self.rounds.tick(self.shared.now);
+        self.end_overdue_calls();
         self.shared.introspection.report_usage(&self.shared.config.shared_state);
         self.shared.messages.outbox_mut().tick();
         if self
@@ -652,8 +650,6 @@ impl Gateway {
     #[inline]
     fn has_due(&self) -> bool {
         !self.runnable.is_empty()
-            || !self.shared.legacy_procedures.is_empty()
-            || self.rounds.has_work()
             || self.shared.messages.outbox().has_work()
             || self.deliveries.has_work()
             || self.shared.messages.has_due_events()
@@ -665,10 +661,7 @@ impl Gateway {
         let timer = self.shared.timers.first().map(|(deadline, _)| *deadline);
         let earlier = |a: Option<Instant>, b: Option<Instant>| a.zip(b).map(|(a, b)| a.min(b)).or(a).or(b);
         let timer = earlier(timer, self.shared.pressure.next_deadline(self.shared.now));
-        earlier(
-            earlier(self.shared.scheduler.next_retry(), self.rounds.next_deadline()),
-            timer,
-        )
+        earlier(self.shared.scheduler.next_retry(), timer)
     }
 
     /// The active connections that have said that they mean to read from a replica.
@@ -683,7 +676,7 @@ impl Gateway {
     }
 
     /// Reports this core's rates and memory to its node, if that is due. `held` gives the latter by database, and the
-    /// [count](crate::libraries::count) of the libraries if a replica of this core holds them.
+    /// [count](generation_commands::libraries::count) of the libraries if a replica of this core holds them.
     pub fn sample(&mut self, held: impl FnOnce() -> (UsedBytes, Option<[u64; 2]>)) {
         let Shared {
             counters, node, now, ..
@@ -691,7 +684,8 @@ impl Gateway {
         let totals = [counters.commands, counters.received_bytes, counters.sent_bytes];
         if let Some(rates) = self.rate_meter.read(totals, *now) {
             let (used_bytes, libraries) = held();
-            let (mut watching_clients, mut watched_keys) = (0, 0);
+            let mut watching_clients = 0;
+            let mut watched_keys = 0;
             for id in &self.ticked {
                 let keys = self.connections[*id].client.transaction.watches().len();
                 watching_clients += u64::from(keys > 0);

@@ -8,8 +8,10 @@
 //! at a shard's leader:  procedure ─▶ script ─▶ plan ─▶ the node's draft
 //! ```
 //!
-//! Most commands are one native request, which stays [decoded](Plain) if it is about one key, and a `MULTI` block is one transaction.
-//! Scripts, larger blocks and writes of collections are [procedures](procedure), which the shard's leader runs, and reads of collections
+//! Most commands are one native request, which stays [decoded](generation_proto::submission::Plain) if it is about one key, and a
+//! `MULTI` block is one transaction.
+//! Scripts, larger blocks and writes of collections are [procedures](generation_commands::procedure), which the shard's leader runs, and
+//! reads of collections
 //! are queries. No entry is kept or merged here. Nothing here decides access: every request passes the service's admission under its
 //! client's identity.
 
@@ -30,22 +32,13 @@ use generation_commands::{
     about, collections, command, message, notifications, number, parser, plan, rope, rows, scan, script, value, word,
 };
 
-pub use collections::hyperloglog::is_same_hyperloglog;
-pub use command::WriteLayout;
 pub use config::{Config, Node};
 pub use gateway::{
     Authority, Broadcast, Counters, Feed, FeedOrigin, Gateway, Host, MAX_CLIENTS_REACHED, Memory, Moment,
     NO_POLICY_YET, Preparation, Scope, State,
 };
 pub use gateway::{Direct, MovedClient, Refusal, Standing, Terms, Wait, WaitedKey, Wake};
-pub use generation_commands::{libraries, procedure};
-pub use generation_proto::submission::{Chunks, Plain, Submission};
-pub use notifications::{ChangeNote, KeyspaceEvents};
-pub use parser::{Args, ParseLimits, Parser, ProtocolError};
-/// The released name of [`procedure`].
-pub use procedure as job;
 pub use scheduler::{Carrier, ConnectionId, Sender};
-pub use script::{Clock, ScriptCache, Sharing};
 pub use shared_state::gauges::UsedBytes;
 pub use shared_state::{Departure, SharedState, Traffic};
 pub use topology::{Endpoint, Endpoints, Port, Topology};

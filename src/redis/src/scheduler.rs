@@ -18,6 +18,7 @@
 //! - Only the delete of a key whose only copy has failed is repeated in another session, because a cache may lose that key anyway.
 //! - A batch that is in doubt is repeated unchanged or not at all, so each member runs at most once.
 //! - No member of a batch waits for another's sake. Those that the batch has not run are sent again by themselves.
+//! - No Redis client waits for an attempt beyond its [timeout](timeouts).
 
 mod batch;
 mod call;
@@ -26,11 +27,14 @@ mod invocation;
 mod pacing;
 mod results;
 mod sessions;
+mod timeouts;
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::time::{Duration, Instant};
 
+use generation_commands::procedure::numbered::as_numbered;
+use generation_commands::procedure::program::{Asks, ProgramWriter, as_retry};
 use generation_mutants::{Mutant, active};
 use generation_proto::map::SlotRange;
 use generation_proto::outage::{OWNER_SILENT, Outage};
@@ -49,9 +53,8 @@ pub(crate) use self::invocation::{Invocation, Numbering, ReplyTo};
 use self::pacing::{Paced, Pacing};
 pub(crate) use self::results::{UnitOutcome, lack_of_room, outcomes};
 use self::sessions::{Sessions, Write};
+pub(crate) use self::timeouts::Timeouts;
 use crate::config::Node;
-use crate::procedure::numbered::as_numbered;
-use crate::procedure::program::{Asks, ProgramWriter, as_retry};
 use crate::value::Error;
 
 /// The first and the longest pause between attempts.
@@ -68,6 +71,7 @@ pub(crate) struct Scheduler {
     now: Instant,
     /// The deadline of the calls that start in this turn.
     deadline: Instant,
+    ticked_at: Instant,
     /// The invocations that wait for the next [`flush`](Self::flush).
     submitted: Vec<Invocation>,
     /// The invocations of each call that carries some, in the order of their units.
@@ -91,6 +95,7 @@ impl Scheduler {
         Self {
             now,
             deadline: now,
+            ticked_at: now,
             submitted: Vec::new(),
             in_flight: Slab::new(),
             calls: Slab::new(),
@@ -157,7 +162,8 @@ impl Scheduler {
 
     /// Starts the calls of all submitted invocations. `sender_of` describes a client in a database, if it may share a request with others.
     pub(crate) fn flush(&mut self, asks: Asks<'_>, sender_of: impl Fn(Carrier, u8) -> Option<Sender>) {
-        let (mut submitted, mut batches) = (std::mem::take(&mut self.submitted), Vec::new());
+        let mut submitted = std::mem::take(&mut self.submitted);
+        let mut batches = Vec::new();
         let are_several = submitted.len() > 1;
         for invocation in submitted.drain(..) {
             if are_several
@@ -179,7 +185,8 @@ impl Scheduler {
 
     /// Starts one call for some invocations. If they are several, `batch` has their units as members, and the timeout of their batch.
     fn send(&mut self, invocations: Vec<Invocation>, batch: Option<(ProgramWriter, Option<u32>)>, asks: Asks<'_>) {
-        let (first, is_batch) = (&invocations[0], batch.is_some());
+        let first = &invocations[0];
+        let is_batch = batch.is_some();
         let mut numbering = first.numbering.clone();
         let (mut units, timeout_ms) = batch.unwrap_or_default();
         if !is_batch {
@@ -244,7 +251,8 @@ impl Scheduler {
             Target::Slot(slot) => Some(self.shard_of(slot)),
             Target::Node => None,
         });
-        let (shard, vacant) = (shard.flatten(), self.calls.vacant_entry());
+        let shard = shard.flatten();
+        let vacant = self.calls.vacant_entry();
         let key = vacant.key();
         if shard.is_none() {
             self.requests
@@ -263,6 +271,7 @@ impl Scheduler {
             },
             ticket: None,
             attempts: 0,
+            waited_ms: 0,
             is_in_doubt: false,
             may_run_twice: false,
             invocations: None,
@@ -306,7 +315,8 @@ impl Scheduler {
         reply: &Reply<'_>,
         is_abandoned: impl FnOnce(Carrier, Owner) -> bool,
     ) -> Option<(Call, Ending)> {
-        let (key, now) = (reply.id as usize, self.now);
+        let key = reply.id as usize;
+        let now = self.now;
         let is_executed =
             Attempt::of_status(reply.meta.status) == Attempt::Executed || reply.meta.status == Status::WrongType.code();
         if (!is_executed || !self.pacing.is_idle())
@@ -319,8 +329,7 @@ impl Scheduler {
             Ending::Executed
         } else {
             let call = &self.calls[key];
-            let may_retry =
-                call.is_batch || matches!(call.owner, Owner::Round(_)) || !is_abandoned(call.carrier, call.owner);
+            let may_retry = call.is_batch || !is_abandoned(call.carrier, call.owner);
             self.unsettled(key, reply, now, may_retry)?
         };
         let call = self.calls.remove(key);
@@ -376,17 +385,12 @@ impl Scheduler {
             .sessions
             .as_mut()?
             .acquire_if_burdened(ended.shard?, ended.ticket?, now)?;
+        let request = Submission::Procedure(empty_procedure(slot));
         let key = self.calls.insert(Call {
-            owner: Owner::Nobody,
-            request: Submission::Procedure(empty_procedure(slot)),
-            deadline: now + LONG_WAIT,
+            shard: ended.shard,
+            slot: ended.slot,
             ticket: Some(ticket),
-            attempts: 0,
-            is_in_doubt: false,
-            may_run_twice: false,
-            invocations: None,
-            is_batch: false,
-            ..*ended
+            ..Call::without_owner(ended.carrier, request, now + LONG_WAIT)
         });
         self.attempt(key, now);
         Some(())
@@ -425,14 +429,17 @@ impl Scheduler {
 
     #[inline]
     fn attempt(&mut self, key: usize, now: Instant) {
-        let (call, id, chunks) = (&mut self.calls[key], key as u32, &mut self.chunks);
+        let call = &mut self.calls[key];
+        let id = key as u32;
+        let chunks = &mut self.chunks;
         let (Some(sessions), Some(shard)) = (&mut self.sessions, call.shard) else {
             return self
                 .requests
                 .push((call.carrier, call.request.attempt(id, None, chunks)));
         };
         if !self.pacing.is_idle() {
-            let (len_bytes, deadline) = (call.request.len_bytes(), call.deadline);
+            let len_bytes = call.request.len_bytes();
+            let deadline = call.deadline;
             if !self.pacing.admits(
                 shard,
                 Paced {
@@ -447,7 +454,8 @@ impl Scheduler {
         }
         let known = call.ticket.and_then(|ticket| sessions.option(shard, ticket));
         let option = known.or_else(|| {
-            let (slot, is_procedure) = (call.slot, call.request.opcode() == Opcode::Job.code());
+            let slot = call.slot;
+            let is_procedure = call.request.opcode() == Opcode::Job.code();
             call.ticket = sessions.acquire(
                 shard,
                 Write {
@@ -472,7 +480,8 @@ impl Scheduler {
                 return self.waiting.push(Reverse((now + LONGEST_PAUSE, key)));
             }
         };
-        let (id, options) = (id.into(), RequestOptions::default());
+        let id = id.into();
+        let options = RequestOptions::default();
         let frame = chunks.frame(&Request { id, options, operation }, 0);
         self.requests.push((call.carrier, frame.into()));
     }
@@ -481,6 +490,7 @@ impl Scheduler {
     #[cold]
     fn unsettled(&mut self, key: usize, reply: &Reply<'_>, now: Instant, may_retry: bool) -> Option<Ending> {
         let call = &mut self.calls[key];
+        call.waited_ms = 0;
         let status = reply.meta.status().unwrap_or(Status::Internal);
         let session = self.sessions.as_mut().zip(call.shard.zip(call.ticket));
         let message = reply.options.message.unwrap_or(status.name());

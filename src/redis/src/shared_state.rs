@@ -57,7 +57,8 @@ impl SharedState {
     }
 
     pub(crate) fn set_subscribed(&self, core: u16, has_subscribers: bool) {
-        let (word, bit) = (&self.0.subscribed[usize::from(core / 64)], 1 << (core % 64));
+        let word = &self.0.subscribed[usize::from(core / 64)];
+        let bit = 1 << (core % 64);
         if has_subscribers {
             word.fetch_or(bit, SeqCst);
         } else {

@@ -63,7 +63,9 @@ impl Usage {
     pub(crate) fn fields(&self) -> impl Iterator<Item = (String, String)> {
         let used = Command::ALL.iter().zip(self.tallies.iter());
         used.filter(|(_, tally)| tally.calls > 0).map(|(command, tally)| {
-            let (calls, micros, mean_ns) = (tally.calls, tally.time_ns / 1_000, tally.time_ns / tally.calls);
+            let calls = tally.calls;
+            let micros = tally.time_ns / 1_000;
+            let mean_ns = tally.time_ns / tally.calls;
             let mean = format!("{}.{:02}", mean_ns / 1_000, mean_ns % 1_000 / 10);
             (
                 format!("cmdstat_{}", command.spec().name),

@@ -13,9 +13,9 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use generation_env::types::host::AddressBook;
 use generation_host::config::{Config, ConfigError};
 use generation_host::directory::{DataDirectory, DirectoryError};
-use generation_node::host::AddressBook;
 
 use crate::gossip::UdpGossip;
 use crate::layout::Restart;
@@ -261,7 +261,8 @@ impl Addresses {
     /// Looks a name up on a new thread, or on this one if there are too many.
     fn dispatch(self: &Arc<Self>, node: u64, name: &str) {
         let has_room = self.lookups.fetch_add(1, Ordering::Relaxed) < MAX_LOOKUPS;
-        let (this, copy) = (Arc::clone(self), name.to_owned());
+        let this = Arc::clone(self);
+        let copy = name.to_owned();
         let thread = thread::Builder::new().name("resolver".into());
         if !has_room || thread.spawn(move || this.refresh(node, &copy)).is_err() {
             self.refresh(node, name);

@@ -9,8 +9,8 @@ use generation_backup::CreateOptions;
 use generation_backup::destination::Destination;
 use generation_backup::schedule::{Schedule, State};
 use generation_client::{Client, ClientBuilder};
+use generation_env::types::config::{CoreConfig, ScheduleReport};
 use generation_host::config::{Backup, Config};
-use generation_node::{CoreConfig, ScheduleReport};
 use tokio::sync::oneshot;
 
 /// The thread's nice value, so that compression yields to the cores.
@@ -67,8 +67,9 @@ impl Backups {
                 rate: backup.bytes_per_s(),
                 timeout: UNAVAILABLE_TIMEOUT,
                 recipients_file: backup.recipients_file.clone(),
+                allow_unencrypted: backup.allow_unencrypted,
             },
-            spool_directory: self.data_dir.clone(),
+            data_dir: self.data_dir.clone(),
             state: State::default(),
         });
         let state = schedule.as_ref().map(|schedule| schedule.state.clone());

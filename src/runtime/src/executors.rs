@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::mpsc;
 use std::thread::JoinHandle;
 
-use generation_node::env::{CoreId, Env};
+use generation_env::{CoreId, Env};
 
 pub use self::threads::IdleCore;
 use self::threads::panic_message;
@@ -175,7 +175,8 @@ impl<T: Send + 'static> Executors<T> {
                 shared: Arc::clone(&shared),
                 notify: ended.clone(),
             };
-            let (open, ready_sender) = (open.clone(), ready_sender.clone());
+            let open = open.clone();
+            let ready_sender = ready_sender.clone();
             let main = move |io| -> Boxed<Option<T>> {
                 Box::pin(async move {
                     let _ended = ended;

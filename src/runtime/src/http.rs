@@ -9,15 +9,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, TryLockError};
 
 use generation_client::ClientBuilder;
+use generation_env::CoreId;
+use generation_env::types::bridge::{self, Bridge, Inbound, Outbound};
+use generation_env::types::config::CoreConfig;
+use generation_env::types::identity::Credentials;
+use generation_env::types::progress::StartProgress;
 use generation_host::config::Config;
 use generation_host::preflight;
 use generation_host::tls::https::Https;
 use generation_host::tls::load::LoadError;
 use generation_http::backend::{self, Backend, Closed, FreeMemory, FromCore, Starting, Stream, ToCore};
 use generation_http::{Collector, Listener, Mailbox, NodeInfo, Running, Server, TunnelConfig};
-use generation_node::bridge::{self, Bridge, Inbound, Outbound};
-use generation_node::env::CoreId;
-use generation_node::{CoreConfig, Credentials, StartProgress};
 
 use crate::backups::own_client;
 use crate::env::Shared;
@@ -87,7 +89,8 @@ impl Unstarted {
         cores: CoreId,
         https: Arc<Https>,
     ) -> Result<Option<Self>, HttpError> {
-        let (http, collector) = (&config.http, collector(config)?);
+        let http = &config.http;
+        let collector = collector(config)?;
         if http.listen.is_none() && http.metrics_listen.is_none() && collector.is_none() {
             return Ok(None);
         }

@@ -8,11 +8,11 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
+use generation_engine::journal::identity::Identity;
+use generation_env::types::host::{Layout, Restarter};
+use generation_env::types::paths::{RECORDS_FILE, REMOVED_CORE_PREFIX};
 use generation_host::config::{Config, ConfigError, EXPECTED_NODES};
 use generation_host::directory::{self, DataDirectory, DirectoryError};
-use generation_node::host::{Layout, Restarter};
-use generation_node::raft::journal::Identity;
-use generation_node::{RECORDS_FILE, REMOVED_CORE_PREFIX};
 use generation_proto::cluster::Sizing;
 
 use crate::env::Shared;
@@ -81,9 +81,11 @@ enum Reason {
     Address,
     /// Its cache is lost, and it starts without its records.
     Empty,
+    /// This peer's cluster has too old a format. The node is not started again.
+    OldPeer(u64),
 }
 
-/// A node's request to be stopped and started again.
+/// A node's request to be stopped, and usually to be started again.
 #[derive(Debug)]
 pub struct Restart {
     /// As it was written: `shards` is 0 unless it is set.
@@ -105,13 +107,21 @@ impl Restart {
 
     /// Whether the node has stopped in order to be started again.
     pub fn is_requested(&self) -> bool {
-        self.reason().is_some()
+        self.reason().is_some() && self.old_peer().is_none()
+    }
+
+    /// The peer for whose old format the node has stopped, if it has.
+    pub(crate) fn old_peer(&self) -> Option<u64> {
+        match self.reason()? {
+            Reason::OldPeer(node) => Some(node),
+            Reason::Layout(_) | Reason::Address | Reason::Empty => None,
+        }
     }
 
     /// Connects it to the running cores.
     pub(crate) fn attach(&self, shared: Arc<Shared>) {
         let stop = self.stop.get_or_init(|| shared);
-        if self.is_requested() {
+        if self.reason().is_some() {
             stop.stop();
         }
     }
@@ -127,7 +137,7 @@ impl Restart {
         let layout = match self.reason() {
             Some(Reason::Layout(layout)) => layout,
             Some(Reason::Empty) => return discard_cores(directory),
-            Some(Reason::Address) | None => return Ok(()),
+            Some(Reason::Address | Reason::OldPeer(_)) | None => return Ok(()),
         };
         if journal_identity(directory.path()).is_some_and(|journal| journal.shards != layout.shards) {
             for core in 0..256 {
@@ -191,6 +201,10 @@ impl Restarter for Restart {
 
     fn restart_empty(&self) {
         self.request(Reason::Empty);
+    }
+
+    fn stop_for_old_peer(&self, node: u64) {
+        self.request(Reason::OldPeer(node));
     }
 }
 

@@ -16,5 +16,3 @@ pub mod net;
 pub mod node;
 mod program_pages;
 pub mod redis;
-
-pub use generation_allocator as allocator;

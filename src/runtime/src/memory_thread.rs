@@ -11,9 +11,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use generation_node::env::PlainChunk;
-
-use crate::allocator;
+use generation_engine::PlainChunk;
 
 /// The time between two purges. It is mimalloc's own default.
 const PURGE_INTERVAL: Duration = Duration::from_secs(1);
@@ -48,7 +46,7 @@ pub(crate) fn start() {
             tracing::warn!(%error, "cannot start the memory thread; cores will pause to return memory");
             return None;
         }
-        allocator::defer_purges();
+        generation_allocator::defer_purges();
         Some(sender)
     });
     note_activity();
@@ -73,14 +71,14 @@ pub(crate) fn unmap_program() {
 
 /// Has free memory returned to the system at once, and waits briefly for that.
 pub(crate) fn release() {
-    allocator::collect();
+    generation_allocator::collect();
     let (sender, done) = sync_channel(1);
     if send(Request::Purge(sender)) {
         // After a timeout, a later reading of the resident size sees the rest.
         let _ = done.recv_timeout(RELEASE_TIMEOUT);
     } else {
         // The memory limit matters more than the length of this turn.
-        allocator::purge();
+        generation_allocator::purge();
     }
 }
 
@@ -99,14 +97,14 @@ fn run(requests: &Receiver<Request>) {
             requests.recv_timeout(timeout).ok()
         } else {
             PURGES_LEFT.fetch_sub(1, Ordering::Relaxed);
-            allocator::purge();
+            generation_allocator::purge();
             last_purge = Instant::now();
             None
         };
         match request {
             None | Some(Request::Wake) => {}
             Some(Request::Purge(done)) => {
-                allocator::purge();
+                generation_allocator::purge();
                 drop(done);
             }
             Some(Request::Collapse(chunk)) => chunk.collapse(),

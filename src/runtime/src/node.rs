@@ -1,6 +1,7 @@
 //! One node of this process: from a checked configuration to running cores, and from a request to stop to their end.
 
 mod dry_run;
+mod raise;
 mod read_only;
 
 use std::io::ErrorKind;
@@ -9,36 +10,46 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use generation_backup::destination::Destination;
+use generation_engine::journal::RecoveryError;
+use generation_engine::journal::identity::IdentityError;
+use generation_engine::{MAX_VALUE_BYTES, Policy, ShardConfig};
+use generation_env::types::access::{AccessConfig, PolicyFile};
+use generation_env::types::bridge::Bridge;
+use generation_env::types::cache;
+use generation_env::types::config::{CoreConfig, Durability, Membership, NodeLimits, Replication, Timing};
+use generation_env::types::databases::DatabasesConfig;
+use generation_env::types::gossip::{Fact, Gossip, Place, Update};
+use generation_env::types::host::Layout;
+use generation_env::types::identity::Authorize;
+use generation_env::types::memory::{MemoryBound, MemoryProbe};
+use generation_env::types::paths::CONTROLLER_DIRECTORY;
+use generation_env::types::peers::{PeerLimits, PeerNode, PeersConfig};
+use generation_env::types::policy::StoredPolicies;
+use generation_env::types::progress::StartProgress;
+use generation_env::types::splits::SplitSignals;
+use generation_env::types::ticks::CoreTicks;
+use generation_env::{CoreId, Environment as _};
 use generation_host::config::{self, Config, ConfigError, IoBackend, JournalShare};
 use generation_host::directory::{DataDirectory, DirectoryError};
+use generation_host::gossip_keys::{KeyFileError, KeyRing};
 use generation_host::policy_file::{self, PolicyFileError, Reloaded};
 use generation_host::preflight::{self, PreflightError};
 use generation_host::tls::https::Https;
 use generation_host::tls::identity::{Identity, Role};
 use generation_host::tls::load::{Certificates, LoadError};
 use generation_host::tls::reload;
-use generation_node::access::{AccessConfig, PolicyFile};
-use generation_node::bridge::Bridge;
-use generation_node::env::{CoreId, Environment as _};
-use generation_node::gossip::{Fact, Gossip, Place, Update};
-use generation_node::host::Layout;
-use generation_node::peers::{PeerLimits, PeerNode, Peers, PeersConfig};
-use generation_node::raft::journal::{IdentityError, OpenError, RecoveryError};
-use generation_node::raft::replica::ReplicaError;
-use generation_node::{
-    Authorize, CONTROLLER_DIRECTORY, CoreConfig, Durability, MAX_VALUE_BYTES, Membership, MemoryProbe, NodeLimits,
-    Policy, RedisListener, Replication, ShardConfig, StartError, Timing,
-};
+use generation_node::raise::Refusal;
+use generation_node::{RedisListener, StartError};
+use generation_peers::Peers;
 use generation_quic::{ClientCrypto, ServerCrypto};
-
-pub use generation_node::StartProgress;
+use generation_raft::journal::OpenError;
+use generation_raft::replica::ReplicaError;
 
 use crate::addresses::{self, Addresses};
 use crate::backend::{Backend, Choice};
 use crate::backups::Backups;
 use crate::env::Shared;
 use crate::executors::{ExecutorError, Executors, IdleCore, StartFailure, core_directory};
-use crate::gossip::keys::{KeyFileError, KeyRing};
 use crate::gossip::{GossipError, UdpGossip};
 use crate::http::{Http, HttpError, Unstarted};
 use crate::layout::{self, LayoutError, Restart};
@@ -75,6 +86,9 @@ pub enum NodeError {
     /// The data directory.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
+    /// The format of the data directory or of the cluster is too old.
+    #[error(transparent)]
+    Format(#[from] Refusal),
     /// The thread of the backup schedule.
     #[error("cannot start the backup schedule: {0}")]
     Backups(std::io::Error),
@@ -140,6 +154,7 @@ impl NodeError {
             Self::Port(_) => Some("listen"),
             Self::GossipKeys(_) => Some("gossip.key_file"),
             Self::Gossip(GossipError::Port(_)) => Some("gossip.listen"),
+            Self::Format(Refusal::Capped { .. }) => Some("cluster.max_format"),
             Self::Directory(DirectoryError::Durability { .. }) => Some("durability"),
             Self::Directory(_) | Self::Core { .. } => Some("data_dir"),
             _ => None,
@@ -198,7 +213,7 @@ pub struct Prepared {
     /// The shard count and the epoch that it is to serve with.
     pub layout: Layout,
     /// The most memory that it will take.
-    pub memory_bound: generation_node::MemoryBound,
+    pub memory_bound: MemoryBound,
     /// The backend that its cores are to use.
     pub io: Choice,
     /// With how many cores it is to serve.
@@ -334,9 +349,13 @@ impl Node {
         progress: StartProgress,
         ended: Arc<dyn Fn(CoreId) + Send + Sync>,
     ) -> Result<Self, NodeError> {
+        let prepared = Prepared::new(config)?;
+        for warning in prepared.warning.iter().flat_map(|all| all.lines()) {
+            tracing::warn!("{warning}");
+        }
+        let least_format = prepared.least_format(config, directory.is_some())?;
         let Prepared {
             certificates,
-            warning,
             layout,
             io,
             cores,
@@ -345,16 +364,14 @@ impl Node {
             https,
             redis_tls,
             ..
-        } = Prepared::new(config)?;
-        for warning in warning.iter().flat_map(|all| all.lines()) {
-            tracing::warn!("{warning}");
-        }
+        } = prepared;
         let directory = match directory {
             Some(directory) => directory,
             None => DataDirectory::open(&config.data_dir)?,
         };
         directory.made_for(config.durability)?;
-        let (written, restart) = (config, Restart::new(config, cores));
+        let written = config;
+        let restart = Restart::new(config, cores);
         let config = &effective(written, layout, node_id(&certificates.identity()), &directory)?;
         crate::net::buffers::start(&memory_bound(config, cores));
         let port = port::open(config.listen, cores, config.socket_buffer_bytes(cores))?;
@@ -370,6 +387,7 @@ impl Node {
             backend,
         };
         let mut core = core_config(config, &certificates, address, &start)?;
+        core.node_limits.least_format = least_format;
         let gossip = gossip(config, &directory, &core, address)?;
         core.gossip = gossip.clone().map(|gossip| -> Arc<dyn Gossip> { gossip });
         core.restarter = Some(Arc::clone(&restart) as _);
@@ -384,7 +402,8 @@ impl Node {
         let listener = Listener::bind(config, (&written.advertised(core.node), core.addr), cores, &redis_tls)?;
         let redis = listener.clone().map(|listener| (listener, redis_tls));
         let http = http.map(Unstarted::start).transpose()?;
-        let (data, gateway) = (directory.path().to_owned(), config.redis.gateway());
+        let data = directory.path().to_owned();
+        let gateway = config.redis.gateway();
         let executors = Executors::open(
             idle,
             port,
@@ -393,7 +412,9 @@ impl Node {
                 let mut core = core.clone();
                 core.mtu_discovery = !env.may_fragment();
                 let peers = Peers::new(&env.handle(), &core);
-                let (listener, data, gateway) = (listener.clone(), data.clone(), gateway.clone());
+                let listener = listener.clone();
+                let data = data.clone();
+                let gateway = gateway.clone();
                 async move {
                     let opened = generation_node::open(env.handle(), core.clone(), peers).await;
                     let mut opened = opened.map_err(|error| NodeError::of_core(&data, env.core(), error))?;
@@ -409,14 +430,7 @@ impl Node {
             StartFailure::Open { error, .. } => error,
         })?;
         directory.delete_removed_cores();
-        restart.attach(executors.shared());
-        if let Some(http) = &http {
-            http.attach(executors.shared());
-        }
-        if let Some(gossip) = &gossip {
-            let shared = executors.shared();
-            gossip.wake_with(move || shared.notify(GOSSIP_CORE));
-        }
+        attach(&executors, &restart, http.as_ref(), gossip.as_deref());
         backups
             .schedule(&config.backup, destination)
             .map_err(NodeError::Backups)?;
@@ -506,6 +520,9 @@ impl Node {
         self.executors.join()?;
         // After the cores, whose last replies it delivers.
         drop(self.http);
+        if let Some(node) = self.restart.old_peer() {
+            return Err(Refusal::OldPeer { node }.into());
+        }
         Ok(self.restart.finish(&self.directory)?)
     }
 }
@@ -612,6 +629,14 @@ const fn durability(config: &Config) -> Durability {
     }
 }
 
+fn policy(config: &Config) -> Policy {
+    match config.policy() {
+        config::Policy::Lru => Policy::Lru,
+        config::Policy::S3Fifo => Policy::S3Fifo,
+        config::Policy::NoEvict => Policy::NoEvict,
+    }
+}
+
 fn core_config(
     config: &Config,
     certificates: &Arc<Certificates>,
@@ -626,9 +651,11 @@ fn core_config(
         .dialling_config(generation_proto::ALPN_PEER)
         .map_err(|error| crypto(&error))?;
     let identity = certificates.identity();
-    let (node, cluster) = (node_id(&identity), identity.cluster);
+    let node = node_id(&identity);
+    let cluster = identity.cluster;
     let shards = u64::from(config.shards);
-    let (mut seed, mut incarnation) = ([0; 16], [0; 8]);
+    let mut seed = [0; 16];
+    let mut incarnation = [0; 8];
     for bytes in [&mut seed[..], &mut incarnation[..]] {
         getrandom::fill(bytes).map_err(|error| crypto(&error))?;
     }
@@ -668,19 +695,16 @@ fn core_config(
         shard: ShardConfig {
             budget_bytes: config.budget_bytes(start.cores) / shards,
             max_records: config.memory.max_records.map(|records| records / shards),
-            policy: match config.memory.policy {
-                config::Policy::Lru => Policy::Lru,
-                config::Policy::S3Fifo => Policy::S3Fifo,
-                config::Policy::NoEvict => Policy::NoEvict,
-            },
+            policy: policy(config),
             seed: [word(low), word(high)],
             // What the log holds was let in by whoever led then, and every replica has to take it, whatever its own file says.
             max_value_bytes: MAX_VALUE_BYTES,
         },
+        stored_policies: (config.memory.policy.is_none()).then(|| StoredPolicies::new(start.cores)),
         // The configuration has been validated.
-        databases: generation_node::DatabasesConfig {
+        databases: DatabasesConfig {
             worker_keys: config.worker_keys().unwrap_or_default(),
-            ..generation_node::DatabasesConfig::new(&config.database_settings().unwrap_or_default())
+            ..DatabasesConfig::new(&config.database_settings().unwrap_or_default())
         },
         limits: generation_proto::Limits {
             max_value_len: config.limits.max_value.as_u64() as usize,
@@ -720,21 +744,38 @@ fn core_config(
         backup_schedule: None,
         bridge: None,
         forward_native: false,
-        splits: generation_node::SplitSignals::default(),
-        ticks: generation_node::CoreTicks::default(),
+        splits: SplitSignals::default(),
+        ticks: CoreTicks::default(),
         progress: StartProgress::default(),
     })
+}
+
+/// Lets the node's other threads wake its cores.
+fn attach<T: Send + 'static>(
+    executors: &Executors<T>,
+    restart: &Restart,
+    http: Option<&Http>,
+    gossip: Option<&UdpGossip>,
+) {
+    restart.attach(executors.shared());
+    if let Some(http) = http {
+        http.attach(executors.shared());
+    }
+    if let Some(gossip) = gossip {
+        let shared = executors.shared();
+        gossip.wake_with(move || shared.notify(GOSSIP_CORE));
+    }
 }
 
 /// What a node of a cache shows its peers in place of its data directory's identity.
 fn cache_identity(config: &Config, node: u64) -> Option<u128> {
     let cluster = config.cluster.id.filter(|_| config.is_cache())?;
-    Some(generation_node::cache::peer_identity(cluster, node))
+    Some(cache::peer_identity(cluster, node))
 }
 
 /// The limit of the process on this machine.
-fn memory_bound(config: &Config, cores: u16) -> generation_node::MemoryBound {
-    generation_node::MemoryBound {
+fn memory_bound(config: &Config, cores: u16) -> MemoryBound {
+    MemoryBound {
         machine_bytes: Some(preflight::memory_bytes()),
         ..config.memory_bound(cores)
     }
@@ -787,10 +828,10 @@ fn authorize(cluster: String) -> Authorize {
             return Err(format!("{identity} does not belong to cluster {cluster}"));
         }
         let (role, name) = match identity.role {
-            Role::Node(id) => (generation_node::Role::Node, id.to_string()),
-            Role::Client(name) => (generation_node::Role::Client, name),
-            Role::Admin(name) => (generation_node::Role::Admin, name),
+            Role::Node(id) => (generation_env::types::identity::Role::Node, id.to_string()),
+            Role::Client(name) => (generation_env::types::identity::Role::Client, name),
+            Role::Admin(name) => (generation_env::types::identity::Role::Admin, name),
         };
-        Ok(generation_node::Identity { role, name })
+        Ok(generation_env::types::identity::Identity { role, name })
     })
 }

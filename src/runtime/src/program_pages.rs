@@ -5,15 +5,17 @@
 //!
 //! The unsafe code here is one system call, on read-only mappings whose every page equals the file.
 
-use std::fs::{self, File};
-use std::io::{self, BufRead as _, BufReader};
 use std::ops::Range;
+use std::{env, io};
+
+use procfs_core::FromRead as _;
+use procfs_core::process::{MMPermissions, MMapPath, MemoryMap, MemoryMaps};
 
 /// Unmaps the program's code and constants.
 pub(crate) fn unmap() -> io::Result<()> {
-    let program = fs::read_link("/proc/self/exe")?;
-    let lines = BufReader::new(File::open("/proc/self/smaps")?).lines();
-    for range in unchanged_ranges(lines.map_while(Result::ok), &program.to_string_lossy()) {
+    let program = MMapPath::Path(env::current_exe()?);
+    let mappings = MemoryMaps::from_file("/proc/self/smaps").map_err(io::Error::other)?;
+    for range in unchanged_ranges(&mappings, &program) {
         // SAFETY: the mapping is read-only, lasts as long as the process and has no private page, so it reads the same afterwards.
         unsafe {
             libc::madvise(
@@ -27,23 +29,16 @@ pub(crate) fn unmap() -> io::Result<()> {
 }
 
 /// The read-only mappings of a file in which no page was changed, as relocations and breakpoints do.
-fn unchanged_ranges(smaps: impl Iterator<Item = String>, path: &str) -> Vec<Range<usize>> {
-    let (mut ranges, mut mapping) = (Vec::new(), None);
-    for line in smaps {
-        let mut words = line.split_whitespace();
-        match (words.next(), words.next()) {
-            (Some("Anonymous:" | "Swap:"), size) if size != Some("0") => mapping = None,
-            (Some("VmFlags:"), _) => ranges.extend(mapping.take()),
-            (Some(range), Some("r-xp" | "r--p")) if line.ends_with(path) => {
-                let address = |text| usize::from_str_radix(text, 16).ok();
-                mapping = range
-                    .split_once('-')
-                    .and_then(|(start, end)| Some(address(start)?..address(end)?));
-            }
-            _ => {}
-        }
-    }
-    ranges
+fn unchanged_ranges(mappings: &MemoryMaps, file: &MMapPath) -> Vec<Range<usize>> {
+    let is_unchanged = |mapping: &&MemoryMap| {
+        let is_zero = |size: &str| mapping.extension.map.get(size) == Some(&0);
+        mapping.pathname == *file
+            && mapping.perms - MMPermissions::EXECUTE == MMPermissions::READ | MMPermissions::PRIVATE
+            && is_zero("Anonymous")
+            && is_zero("Swap")
+    };
+    let addresses = mappings.iter().filter(is_unchanged).map(|mapping| mapping.address);
+    addresses.map(|(start, end)| start as usize..end as usize).collect()
 }
 
 #[cfg(test)]
@@ -63,7 +58,8 @@ mod tests {
         let text = mappings.map(|(head, private, swapped)| {
             format!("{head}\nAnonymous: {private} kB\nSwap: {swapped} kB\nVmFlags: rd\n")
         });
-        let ranges = unchanged_ranges(text.concat().lines().map(str::to_owned), "/bin/node");
+        let mappings = MemoryMaps::from_read(text.concat().as_bytes()).unwrap();
+        let ranges = unchanged_ranges(&mappings, &MMapPath::Path("/bin/node".into()));
         assert_eq!(ranges, [0x1000..0x2000, 0x6000..0x7000]);
         unmap().unwrap();
     }

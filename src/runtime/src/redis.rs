@@ -4,12 +4,13 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use generation_env::{CoreId, Environment as _};
 use generation_host::config::{Address, Config, Redis};
 use generation_host::preflight;
 use generation_host::tcp::{bind_alone, bound, listen};
 use generation_host::tls::https::Https;
-use generation_node::env::{CoreId, Environment as _};
-use generation_node::{RedisEndpoint, RedisEndpoints, RedisListener};
+use generation_node::RedisListener;
+use generation_redis::{Endpoint as RedisEndpoint, Endpoints as RedisEndpoints};
 
 use crate::env::CoreEnv;
 
@@ -36,7 +37,7 @@ pub(crate) struct Listener {
     /// By core: its socket of each port.
     sockets: Mutex<Vec<Vec<TcpListener>>>,
     tls: Option<generation_http::SelectTls>,
-    config: generation_node::RedisConfig,
+    config: generation_redis::Config,
 }
 
 impl Listener {
@@ -87,7 +88,7 @@ impl Listener {
             role_address,
             sockets: Mutex::new(sockets),
             tls: redis.tls.then_some(tls),
-            config: generation_node::RedisConfig {
+            config: generation_redis::Config {
                 max_connections: files,
                 port: address.port(),
                 endpoints,

@@ -12,8 +12,9 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use generation_node::gossip::{Change, Event, Fact, Gossip as _, LeaderHint, Update};
-use generation_server::gossip::{Settings, UdpGossip};
+use generation_env::types::gossip::{Change, Event, Fact, Gossip as _, LeaderHint, Update};
+use generation_host::config::GossipSettings;
+use generation_runtime::gossip::UdpGossip;
 
 /// How long costs are measured.
 const MEASURED: Duration = Duration::from_secs(4);
@@ -43,7 +44,7 @@ fn cpu() -> Duration {
 }
 
 fn start(id: u64, interval: Duration, keys: &Path, seeds: &[SocketAddr]) -> UdpGossip {
-    let gossip = UdpGossip::start(Settings {
+    let gossip = UdpGossip::start(GossipSettings {
         cluster: "figures".into(),
         node: id,
         generation: 1,

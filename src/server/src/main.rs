@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use generation_server::allocator::Allocator;
+use generation_allocator::Allocator;
 
 #[global_allocator]
 static GLOBAL: Allocator = Allocator;

@@ -29,7 +29,8 @@ impl Haproxy {
             skip("no HAProxy (put it on the PATH, or set HAPROXY_BIN)");
             return None;
         }
-        let (mut config, mut nodes) = (String::new(), nodes.iter());
+        let mut config = String::new();
+        let mut nodes = nodes.iter();
         let recipe = PAGE.lines().skip_while(|line| *line != "```haproxy").skip(1);
         for line in recipe.take_while(|line| *line != "```") {
             let _ = match line.split_whitespace().collect::<Vec<_>>()[..] {

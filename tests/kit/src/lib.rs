@@ -14,6 +14,7 @@ pub mod processes;
 mod program;
 pub mod s3;
 mod server;
+pub mod setups;
 pub mod site;
 mod skips;
 mod waiting;

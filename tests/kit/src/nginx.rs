@@ -24,7 +24,7 @@ impl Nginx {
             skip("no nginx (put it on the PATH, or set NGINX_BIN)");
             return None;
         }
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../nginx");
+        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../lib/nginx");
         let mut log = String::new();
         for _ in 0..START_ATTEMPTS {
             let port = free_port().to_string();

@@ -11,7 +11,7 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// With their gossip ports, these avoid the ports of `generation-cluster-load` and `tests/docs` (10,000 to 11,999), those of
+/// With their gossip ports, these avoid the ports of `generation-cluster-load` and the manual's examples (10,000 to 11,999), those of
 /// `generation dev --port 0` (22,000 to 22,767), and the gossip ports of all three.
 const PORTS: Range<u16> = 12_800..20_000;
 

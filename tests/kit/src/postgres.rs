@@ -81,7 +81,8 @@ impl Postgres {
             crate::skip("there is no PgBouncer");
             return None;
         }
-        let (directory, port) = (self.directory(), self.port);
+        let directory = self.directory();
+        let port = self.port;
         // The server's user may have no access to the program, so it drops its privileges itself.
         let user = self.account.map_or("", |_| "user = nobody");
         let sockets = self.root.path().join("pooler");

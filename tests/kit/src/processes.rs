@@ -11,6 +11,7 @@ use tempfile::TempDir;
 use crate::ports::Block;
 use crate::process::Process;
 use crate::program::{generation, scratch_directory};
+use crate::setups;
 use crate::waiting::comes_true;
 pub use crate::waiting::{WAIT_TIMEOUT, wait_until};
 
@@ -57,10 +58,11 @@ impl Cluster {
         options: &[&str],
     ) -> Self {
         let defaults = DEFAULTS.iter().filter(|[name, _]| !options.contains(name)).flatten();
+        let options: Vec<&str> = options.iter().chain(defaults).copied().collect();
         let mut cluster = Self {
             directory: scratch_directory(),
             ports: Block::reserve(),
-            options: options.iter().chain(defaults).map(ToString::to_string).collect(),
+            options: setups::options(&options),
             io_backend,
             variables,
             dev: None,
@@ -69,6 +71,7 @@ impl Cluster {
             redis: Vec::new(),
         };
         cluster.start_again();
+        setups::prepare(&cluster.config());
         cluster
     }
 
@@ -171,6 +174,11 @@ impl Cluster {
         fs::read_to_string(self.data().join("token")).unwrap().trim().to_owned()
     }
 
+    /// The number of nodes that it was started with.
+    pub const fn node_count(&self) -> usize {
+        self.pids.len()
+    }
+
     /// The process of a node.
     pub fn pid(&self, id: usize) -> Pid {
         self.pids[id - 1]
@@ -267,7 +275,8 @@ impl Cluster {
             };
             let led = status["nodes"].as_array().unwrap().iter().map(|node| &node["leads"]);
             let led: Vec<u64> = led.map(|led| led.as_u64().unwrap()).filter(|&led| led > 0).collect();
-            let (least, most) = (led.iter().min(), led.iter().max());
+            let least = led.iter().min();
+            let most = led.iter().max();
             let is_even = led.len() == nodes && most.zip(least).is_some_and(|(most, least)| most - least <= 1);
             let shards = status["shards"].as_array().unwrap();
             is_even

@@ -93,7 +93,8 @@ impl Weed {
         ]);
         command.args(["-s3", "-s3.config=s3.json", "-s3.port.iceberg=0"]);
         command.args(["-filer.localSocket=filer.sock", "-s3.localSocket=s3.sock"]);
-        let (ports, mut sockets) = (free_ports::<8>(), Vec::new());
+        let ports = free_ports::<8>();
+        let mut sockets = Vec::new();
         for (service, ports) in ["s3", "filer", "master", "volume"].iter().zip(ports.chunks(2)) {
             command.arg(format!("-{service}.port={}", ports[0]));
             command.arg(format!("-{service}.port.grpc={}", ports[1]));
@@ -168,7 +169,8 @@ impl Reply {
 /// The head, without its empty line, and the body.
 fn read_request(client: &TcpStream) -> io::Result<(String, Vec<u8>)> {
     client.set_read_timeout(Some(IO_TIMEOUT))?;
-    let (mut reader, mut head) = (BufReader::new(client), String::new());
+    let mut reader = BufReader::new(client);
+    let mut head = String::new();
     while reader.read_line(&mut head)? > "\r\n".len() {}
     head.truncate(head.len().saturating_sub("\r\n".len()));
     let len = head
@@ -185,7 +187,8 @@ fn exchange(port: u16, head: &str, body: &[u8]) -> io::Result<Vec<u8>> {
     server.set_read_timeout(Some(IO_TIMEOUT))?;
     server.write_all(&[head.as_bytes(), b"connection: close\r\n\r\n", body].concat())?;
     // SeaweedFS often keeps the connection open after its reply.
-    let (mut reply, mut buffer) = (Vec::new(), vec![0; 64 << 10]);
+    let mut reply = Vec::new();
+    let mut buffer = vec![0; 64 << 10];
     while !is_whole(&reply, head.starts_with("HEAD ")) {
         match server.read(&mut buffer)? {
             0 => break,
@@ -199,7 +202,8 @@ fn is_whole(reply: &[u8], is_to_head: bool) -> bool {
     let Some(end) = reply.windows(4).position(|bytes| bytes == b"\r\n\r\n") else {
         return false;
     };
-    let (head, body) = (String::from_utf8_lossy(&reply[..end]).to_lowercase(), &reply[end + 4..]);
+    let head = String::from_utf8_lossy(&reply[..end]).to_lowercase();
+    let body = &reply[end + 4..];
     if is_to_head || head.starts_with("http/1.1 204") || head.starts_with("http/1.1 304") {
         return true;
     }

@@ -15,12 +15,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
     };
     let builder = Client::builder().config(ClientConfig::load(config)?);
     let plain = builder.timeout(std::time::Duration::from_mins(1)).connect().await?;
-    let (clients, mut input) = ([plain.clone(), plain.exactly_once()], io::stdin().lock());
+    let clients = [plain.clone(), plain.exactly_once()];
+    let mut input = io::stdin().lock();
     while let Some(line) = (&mut input).lines().next() {
         let [database, session, len] = line?.split(' ').map(str::parse).collect::<Result<Vec<usize>, _>>()?[..] else {
             return Err("a request begins with three numbers".into());
         };
-        let (client, mut commands) = (clients[session].in_database(database.try_into()?), vec![0; len]);
+        let client = clients[session].in_database(database.try_into()?);
+        let mut commands = vec![0; len];
         input.read_exact(&mut commands)?;
         let request = client.encoded(&commands, None);
         let reply = if protocol == "2" { request.resp2() } else { request }.send().await?;

@@ -86,8 +86,11 @@ impl Router {
         let devices: Arc<[SyncDevice]> = devices.into();
         let (launch, launched) = mpsc::channel();
         for from in 0..count {
-            let (addrs, devices) = (addrs.clone(), Arc::clone(&devices));
-            let (links, counts, launch) = (Arc::clone(&links), Arc::clone(&counts), launch.clone());
+            let addrs = addrs.clone();
+            let devices = Arc::clone(&devices);
+            let links = Arc::clone(&links);
+            let counts = Arc::clone(&counts);
+            let launch = launch.clone();
             let mut dice = Dice::new(seed ^ from as u64);
             thread::Builder::new().name(format!("from-{from}")).spawn(move || {
                 let mut buffer = vec![0; BUFFER];

@@ -49,9 +49,12 @@ fn cpu_seconds(data: &Path) -> Result<f64> {
 /// Returns the operations in a second, and the CPU time of one in microseconds.
 async fn run(client: &Client, row: (&'static str, usize, usize), duration: Duration, data: &Path) -> Result<[f64; 2]> {
     let (operation, len, tasks) = row;
-    let (began, cpu_before, mut running) = (Instant::now(), cpu_seconds(data)?, JoinSet::new());
+    let began = Instant::now();
+    let cpu_before = cpu_seconds(data)?;
+    let mut running = JoinSet::new();
     for task in 0..tasks {
-        let (client, value) = (client.clone(), vec![b'v'; len]);
+        let client = client.clone();
+        let value = vec![b'v'; len];
         running.spawn(async move {
             let mut count = 0;
             while count == 0 || began.elapsed() < duration {
@@ -109,7 +112,8 @@ async fn main() -> Result<()> {
         }
         let [[udp_rate, tcp_rate], [udp_cpu, tcp_cpu]] =
             [0, 1].map(|figure| runs.each_ref().map(|runs| median(runs, figure)));
-        let (rate_ratio, cpu_ratio) = (tcp_rate / udp_rate, tcp_cpu / udp_cpu);
+        let rate_ratio = tcp_rate / udp_rate;
+        let cpu_ratio = tcp_cpu / udp_cpu;
         println!(
             "| {operation} | {len} | {tasks} | {udp_rate:.0} | {tcp_rate:.0} | {rate_ratio:.2} | {udp_cpu:.1} | {tcp_cpu:.1} | {cpu_ratio:.2} |"
         );

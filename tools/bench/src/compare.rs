@@ -278,7 +278,8 @@ impl Spread {
     pub fn of(values: impl IntoIterator<Item = f64>) -> Option<Self> {
         let mut values: Vec<f64> = values.into_iter().filter(|value| !value.is_nan()).collect();
         values.sort_by(f64::total_cmp);
-        let (min, max) = (*values.first()?, *values.last()?);
+        let min = *values.first()?;
+        let max = *values.last()?;
         let middle = values.len() / 2;
         let median = if values.len() % 2 == 1 {
             values[middle]
@@ -398,7 +399,8 @@ impl RowResult {
             return None;
         }
         Spread::of(self.rounds.iter().filter_map(|round| {
-            let (ours, theirs) = (metric.in_round(round, own)?, metric.in_round(round, index)?);
+            let ours = metric.in_round(round, own)?;
+            let theirs = metric.in_round(round, index)?;
             Some(if metric.higher_is_better() {
                 ours / theirs
             } else {
@@ -485,7 +487,8 @@ impl RowResult {
         self.rounds
             .iter()
             .filter_map(|round| {
-                let (first, last) = (metric.of(round.first()?)?, metric.of(round.last()?)?);
+                let first = metric.of(round.first()?)?;
+                let last = metric.of(round.last()?)?;
                 Some((last / first).max(first / last) - 1.0)
             })
             .max_by(f64::total_cmp)
@@ -681,7 +684,8 @@ impl Runner<'_> {
                 probe: Some(server.probe() as &dyn Probe),
                 ..RunContext::plain(stop, &mut progress)
             };
-            let (before, journals) = (server.counts(), server.journals());
+            let before = server.counts();
+            let journals = server.journals();
             let mut result = run(server.connector(), &spec, &run_settings, context)?;
             if let Some((before, after)) = before.zip(server.counts()) {
                 result.findings = after.per_operation_since(&before);

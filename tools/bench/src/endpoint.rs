@@ -59,7 +59,7 @@ impl Endpoint {
             .as_ref()
             .map(|path| match std::fs::read_to_string(path) {
                 Ok(password) => Ok(password.trim_start_matches('\u{feff}').trim().to_owned()),
-                Err(error) => Err(format!("cannot read {}: {error}", path.display())),
+                Err(error) => Err(format!("cannot read the file of --password-file: {error}")),
             });
         let mut tls = TlsFiles {
             ca: args.ca.clone(),
@@ -193,7 +193,9 @@ impl Endpoint {
             password,
             options,
         } = self;
-        let (addr, config, database) = (addrs[0].clone(), args.config.clone(), options.database);
+        let addr = addrs[0].clone();
+        let config = args.config.clone();
+        let database = options.database;
         match kind {
             TargetKind::Etcd => Box::new(EtcdConnector { endpoints: addrs, tls }),
             TargetKind::Redis => RespConnector {

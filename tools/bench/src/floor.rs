@@ -33,7 +33,8 @@ fn median(sample: impl FnMut(u32) -> io::Result<Duration>) -> io::Result<Duratio
 /// # Errors
 /// If the peer is unreachable or silent.
 pub fn round_trip(peer: SocketAddr) -> io::Result<Duration> {
-    let (mut poll, mut events) = (Poll::new()?, Events::with_capacity(1));
+    let mut poll = Poll::new()?;
+    let mut events = Events::with_capacity(1);
     median(|_| {
         let start = Instant::now();
         let mut stream = TcpStream::connect(peer)?;

@@ -15,13 +15,13 @@ use generation_bench::cli::{
 use generation_bench::compare::{self, CompareSettings, Comparison, Observer, Row, RowResult};
 use generation_bench::endpoint::{connector, loader};
 use generation_bench::engine::{Mode, Progress, RunContext, RunSettings, run};
-use generation_bench::peers::{DevSettings, Durability, Features, Kind, Server, generation_program};
+use generation_bench::peers::{DevSettings, Durability, Kind, Server, generation_program};
 use generation_bench::relay::Relay;
 use generation_bench::report::{FORMAT, Report, diff as differences, hdr_log, html, summary, table};
-use generation_bench::result::RunResult;
+use generation_bench::result::{RunResult, Verdict};
 use generation_bench::scenario::{self, ScenarioSettings, Watch};
 use generation_bench::schedule::Arrival;
-use generation_bench::sweep::{SweepContext, SweepSettings, Verdict, conclusion, sweep};
+use generation_bench::sweep::{SweepContext, SweepSettings, conclusion, sweep};
 use generation_bench::system::{self, Environment, Probe, ProcessProbe, RelayedProbe};
 use generation_bench::target::reconnect::Recovery;
 use generation_bench::target::{Connector, TargetError, resolve};
@@ -527,7 +527,8 @@ fn measure_floor(args: &FloorArgs) -> Result<ExitCode, BenchError> {
     let round_trip = floor::round_trip(resolve(&args.peer)?).map_err(cannot(format!("reach {}", args.peer)))?;
     let sync = floor::sync(&args.files, args.value_size);
     let sync = sync.map_err(cannot(format!("sync a file in {}", args.files.display())))?;
-    let (round_trip_us, sync_us) = (round_trip.as_micros(), sync.as_micros());
+    let round_trip_us = round_trip.as_micros();
+    let sync_us = sync.as_micros();
     outln!(r#"{{"round_trip_us":{round_trip_us},"sync_us":{sync_us}}}"#);
     Ok(ExitCode::SUCCESS)
 }
@@ -551,7 +552,7 @@ fn disjoint_cpus(servers: &[usize], client: &[usize]) -> (Vec<usize>, Vec<usize>
 }
 
 /// The kinds of peers that a comparison measures, each once.
-fn peers(args: &CompareArgs) -> Result<Vec<Kind>, BenchError> {
+fn peers(args: &CompareArgs) -> Vec<Kind> {
     let named = if args.peers.is_empty() && args.resp {
         match args.scenario {
             Scenario::Replicated => vec![Kind::ValkeyPrimary, Kind::ValkeySync],
@@ -559,7 +560,7 @@ fn peers(args: &CompareArgs) -> Result<Vec<Kind>, BenchError> {
         }
     } else if args.peers.is_empty() {
         let mut usual = args.scenario.default_peers();
-        if args.without_generation || !Features::of(&generation_program(args.generation_bin.as_deref())?)?.durability {
+        if args.without_generation {
             usual.retain(|kind| kind.durability().is_none());
         }
         usual
@@ -575,7 +576,7 @@ fn peers(args: &CompareArgs) -> Result<Vec<Kind>, BenchError> {
             kinds.push(kind);
         }
     }
-    Ok(kinds)
+    kinds
 }
 
 fn start_generation(
@@ -667,7 +668,7 @@ fn compare_all(args: &CompareArgs, stop: &AtomicBool) -> Result<ExitCode, BenchE
         let message = "--resp needs the scenario single or replicated";
         return Err(BenchError::Settings(message.to_owned()));
     }
-    let kinds = peers(args)?;
+    let kinds = peers(args);
     Kind::check_installed(&kinds)?;
     if matches!(
         args.scenario,

@@ -192,7 +192,9 @@ mod tests {
 
     #[test]
     fn packets_arrive_whole_and_in_order_after_the_delay() {
-        let (mut line, start, tick) = (line(), Instant::now(), Duration::from_nanos(1));
+        let mut line = line();
+        let start = Instant::now();
+        let tick = Duration::from_nanos(1);
         line.push(&packet(0x45, 2), start);
         line.push(&packet(0x45, 1), start + tick * 2);
         assert_eq!(line.room(), MAX_IN_FLIGHT - 2);
@@ -207,7 +209,9 @@ mod tests {
     #[test]
     fn packets_for_no_host_are_dropped() {
         let mut line = line();
-        let (unknown, ipv6, short) = (packet(0x45, 3), packet(0x60, 1), &packet(0x45, 1)[..29]);
+        let unknown = packet(0x45, 3);
+        let ipv6 = packet(0x60, 1);
+        let short = &packet(0x45, 1)[..29];
         for bytes in [&unknown[..], &ipv6, short, &[]] {
             line.push(bytes, Instant::now());
         }

@@ -186,7 +186,9 @@ mod tests {
     #[test]
     fn poisson_arrivals_have_the_rate_and_the_variance_of_the_process() {
         let mut schedule = Schedule::new(Arrival::Poisson, 1_000.0, 0, 7);
-        let (mut last, mut sum, mut squares) = (0_u64, 0.0, 0.0);
+        let mut last = 0_u64;
+        let mut sum = 0.0;
+        let mut squares = 0.0;
         for _ in 0..200_000 {
             let due = schedule.pop_ns();
             let gap = (due - last) as f64;
@@ -203,7 +205,8 @@ mod tests {
     #[test]
     fn gaps_and_keys_are_independent() {
         let spec = crate::workload::WorkloadSpec::default();
-        let (mut gaps, mut keys) = (Vec::new(), Vec::new());
+        let mut gaps = Vec::new();
+        let mut keys = Vec::new();
         for seed in 0..2_000 {
             let mut schedule = Schedule::new(Arrival::Poisson, 1_000.0, 0, seed);
             schedule.pop_ns();
@@ -212,7 +215,8 @@ mod tests {
             keys.push(crate::workload::Workload::new(&spec, None, 0, 1).next_operation().key as f64);
         }
         let mean = |values: &[f64]| values.iter().sum::<f64>() / values.len() as f64;
-        let (gap, key) = (mean(&gaps), mean(&keys));
+        let gap = mean(&gaps);
+        let key = mean(&keys);
         let covariance: f64 = gaps.iter().zip(&keys).map(|(a, b)| (a - gap) * (b - key)).sum();
         let spread = |values: &[f64], mean: f64| values.iter().map(|value| (value - mean).powi(2)).sum::<f64>().sqrt();
         let correlation = covariance / (spread(&gaps, gap) * spread(&keys, key));

@@ -8,8 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::BenchError;
 use crate::engine::{Mode, Progress, RunContext, RunSettings, run};
-use crate::result::RunResult;
-pub use crate::result::Verdict;
+use crate::result::{RunResult, Verdict};
 use crate::schedule::Arrival;
 use crate::system::Probe;
 use crate::target::Connector;
@@ -211,7 +210,8 @@ pub fn sweep_with<E>(
         }
     };
     let mut found = Found::default();
-    let (mut bad, mut behind) = (None, 0);
+    let mut bad = None;
+    let mut behind = 0;
     while let Some(rate_per_s) = sweep.next(found.knee_per_s, bad) {
         let Some(verdict) = try_rate(rate_per_s, false, &mut found.runs)? else {
             return Ok(found);
@@ -297,7 +297,8 @@ mod tests {
             past_saturation: false,
         };
         for knee in [150.0, 1_500.0, 77_000.0, 5e6] {
-            let (mut good, mut bad) = (None, None);
+            let mut good = None;
+            let mut bad = None;
             let mut steps = 0;
             while let Some(rate) = settings.next(good, bad) {
                 if rate <= knee {

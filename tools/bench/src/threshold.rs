@@ -165,7 +165,8 @@ mod tests {
         let met = |text: &str, result: &RunResult| text.parse::<Threshold>().unwrap().check(result).met;
         let mut result = RunResult::empty("x", &WorkloadSpec::default(), &RunSettings::default());
         assert!(!met("failed<=0", &result) && !met("p99<1s", &result));
-        let (mut gets, mut puts) = (Distribution::default(), Distribution::default());
+        let mut gets = Distribution::default();
+        let mut puts = Distribution::default();
         gets.record(1_000, 99);
         puts.record_failure(None);
         result.classes = vec![

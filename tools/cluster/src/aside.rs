@@ -98,7 +98,8 @@ impl Traffic {
         let step = self.by_second.len().div_ceil(ROWS).max(1);
         let rows = self.by_second.chunks(step).enumerate().map(|(row, seconds)| {
             let sum = |count: fn(&Reads) -> u64| seconds.iter().map(count).sum::<u64>();
-            let (hits, failures) = (sum(|reads| reads.hits), sum(|reads| reads.failures));
+            let hits = sum(|reads| reads.hits);
+            let failures = sum(|reads| reads.failures);
             let all = (hits + failures + sum(|reads| reads.misses)).max(1);
             let time = (row * step) as f64..((row + 1) * step) as f64;
             let begun = events.iter().filter(|(at_s, _)| time.contains(at_s));
@@ -132,7 +133,8 @@ pub(crate) async fn run(
     let mut workload = Workload::new(&settings.workload(), None, 0, 1);
     let mut ticks = tokio::time::interval(Duration::from_secs(1) / settings.rate);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Burst);
-    let (mut traffic, mut keys) = (Traffic::default(), HashMap::<u64, Key>::new());
+    let mut traffic = Traffic::default();
+    let mut keys = HashMap::<u64, Key>::new();
     let mut under_way = FuturesUnordered::new();
     loop {
         let has_ended = over.load(Ordering::Relaxed);
@@ -194,7 +196,8 @@ mod tests {
             (true, Outcome::Invalidated, 0),
             (false, Outcome::InvalidationFailed, 0),
         ] {
-            let (mut traffic, mut key) = (Traffic::default(), Key::default());
+            let mut traffic = Traffic::default();
+            let mut key = Key::default();
             traffic.note(0, &mut key, Outcome::Miss { is_store_in_doubt });
             key.revision += 1;
             traffic.note(0, &mut key, invalidation);

@@ -81,7 +81,8 @@ fn keeping_entries(
     );
     cluster.keyspace.with_client(ANSWER, async |client| {
         for keys in keys.chunks(BATCH) {
-            let (value, ttl) = (&value, None);
+            let value = &value;
+            let ttl = None;
             let results = client.multi_put(keys.iter().map(|key| Item { key, value, ttl })).await;
             results.into_iter().try_for_each(|result| result.map(drop))?;
         }

@@ -109,15 +109,15 @@ impl<'a> Player<'a> {
             Action::Grow(count) => growth::grow(self.cluster, || self.join(*count).map(drop)),
             Action::Autoscale(count) => autoscaling::scale(self.cluster, *count),
             Action::Replace(at_once) => autoscaling::replace(self.cluster, *at_once),
-            Action::Drain(ids) => self.each("drain", ids),
-            Action::Resume(ids) => self.each("resume", ids),
+            Action::Drain(ids) => self.each("drain", ids, &[]),
+            Action::Resume(ids) => self.each("resume", ids, &[]),
             Action::Decommission(ids) => {
                 for id in ids {
                     // New clients must find the cluster when its first nodes are gone.
                     if let seeds @ [_, ..] = &nodes.addresses_without(*id)[..] {
                         files::write_client(self.cluster.client(), seeds)?;
                     }
-                    self.each("decommission", &[*id])?;
+                    self.each("decommission", &[*id], &["--allow-eviction"])?;
                     nodes.strike(*id);
                     nodes.stop(&[*id])?;
                 }
@@ -146,9 +146,10 @@ impl<'a> Player<'a> {
     }
 
     /// Has an administrator say this of each of these nodes, and waits until it is done.
-    fn each(&self, verb: &str, ids: &[u64]) -> Result<String, LoadError> {
+    fn each(&self, verb: &str, ids: &[u64], options: &[&str]) -> Result<String, LoadError> {
         for id in ids {
-            let words = [verb, &id.to_string(), "--wait", MOVES].map(str::to_owned);
+            let mut words = [verb, &id.to_string(), "--wait", MOVES].map(str::to_owned).to_vec();
+            words.extend(options.iter().map(ToString::to_string));
             self.cluster.program.cluster(self.cluster.client(), &words)?;
         }
         Ok(format!("{verb} {ids:?}: done"))
@@ -188,7 +189,8 @@ impl<'a> Player<'a> {
     }
 
     fn drop_packets(&self, ids: [u64; 2], percent: u32, time: Duration) -> Result<String, LoadError> {
-        let (nodes, loss) = (&self.cluster.nodes, self.cluster.loss(ids, percent));
+        let nodes = &self.cluster.nodes;
+        let loss = self.cluster.loss(ids, percent);
         let begun = nodes
             .call::<()>(&ids, |_| Request::BeginLoss(loss.clone()))
             .map(|_| sleep(time, self.timeline.stop()));

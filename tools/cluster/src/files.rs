@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
 use crate::LoadError;
-pub use crate::program::NodePlan;
+use crate::program::NodePlan;
 use crate::program::Program;
 
 /// Name of the cluster.
@@ -113,7 +113,8 @@ pub fn write(program: &Program, layout: &Layout) -> Result<Plan, LoadError> {
         nodes.push(plan);
     }
     let seeds: Vec<SocketAddr> = first.iter().map(|place| place.listen).collect();
-    let (client, founder) = (directory.join("client.toml"), directory.join("founder.toml"));
+    let client = directory.join("client.toml");
+    let founder = directory.join("founder.toml");
     write_client(&client, &seeds)?;
     write_client(&founder, &seeds[..1])?;
     Ok(Plan { nodes, client, founder })

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use generation_bench::workload::{KeyBuffer, ValuePool};
+use generation_bench::workload::{KeyBuffer, ValueSource};
 use generation_client::{Item, State};
 use generation_cluster_load::LoadError;
 use generation_cluster_load::client::block_on;
@@ -25,8 +25,9 @@ const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Writes every key of `load` once.
 pub(crate) fn write(keyspace: &Keyspace, load: &Load, stop: &AtomicBool) -> Result<(), LoadError> {
-    let (workload, bytes) = (keyspace.workload(load), load.value);
-    let values = ValuePool::new(bytes as usize, workload.seed);
+    let workload = keyspace.workload(load);
+    let bytes = load.value;
+    let values = ValueSource::new(bytes as usize, workload.seed);
     block_on(async {
         let client = keyspace.connect(ANSWER).await?;
         let next = Cell::new(0);

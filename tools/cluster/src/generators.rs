@@ -56,7 +56,8 @@ impl<'a> Generators<'a> {
         settings: &RunSettings,
     ) -> Result<Self, LoadError> {
         static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
-        let (hosts, number) = (hosts.generators(), NEXT_NUMBER.fetch_add(1, Ordering::Relaxed));
+        let hosts = hosts.generators();
+        let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
         let generators = Self {
             hosts,
             number,

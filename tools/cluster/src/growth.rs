@@ -32,10 +32,8 @@ type Keys = BTreeSet<Vec<u8>>;
 
 /// Fills the cluster, has `join` add nodes, and fills it again once every core leads. Its keys are deleted at the end.
 pub(crate) fn grow(cluster: &Cluster<'_>, join: impl FnOnce() -> Result<(), LoadError>) -> Result<String, LoadError> {
-    let (nodes_before, value) = (
-        cluster.nodes.ids().len(),
-        vec![b'v'; cluster.script.load.value as usize],
-    );
+    let nodes_before = cluster.nodes.ids().len();
+    let value = vec![b'v'; cluster.script.load.value as usize];
     let (before, kept) = cluster.keyspace.with_client(ANSWER, async |client| {
         let full = fill(client, "before", &value).await?;
         for key in full.iter().step_by(FREED_ONE_IN) {
@@ -52,10 +50,8 @@ pub(crate) fn grow(cluster: &Cluster<'_>, join: impl FnOnce() -> Result<(), Load
         Ok((lost, after))
     })?;
     let nodes = cluster.nodes.ids().len();
-    let (gain, least) = (
-        after as f64 / before as f64,
-        LEAST_GAIN * nodes as f64 / nodes_before as f64,
-    );
+    let gain = after as f64 / before as f64;
+    let least = LEAST_GAIN * nodes as f64 / nodes_before as f64;
     let text = format!(
         "grew to {nodes} nodes and {shards} shards, and every core leads: {lost} of {} entries lost; it holds {after} entries, \
          {gain:.2} times as many as with {nodes_before} nodes",
@@ -71,7 +67,9 @@ pub(crate) fn grow(cluster: &Cluster<'_>, join: impl FnOnce() -> Result<(), Load
 
 /// Writes new keys until two rounds in a row have each added under 1 %, because writes are refused or evict others.
 async fn fill(client: &Client, name: &str, value: &[u8]) -> Result<Keys, generation_client::Error> {
-    let (mut held, mut next, mut futile_rounds) = (list(client).await?, 0, 0);
+    let mut held = list(client).await?;
+    let mut next = 0;
+    let mut futile_rounds = 0;
     while futile_rounds < 2 {
         for _ in 0..LEAST_ROUND.max(held.len() as u64 / 2) / BATCH {
             let keys: Vec<String> = (next..next + BATCH)
@@ -104,10 +102,8 @@ async fn list(client: &Client) -> Result<Keys, generation_client::Error> {
 
 /// Returns the number of shards, once no split or move is under way either.
 fn wait_until_every_core_leads(cluster: &Cluster<'_>) -> Result<usize, LoadError> {
-    let (began, cores) = (
-        Instant::now(),
-        cluster.nodes.ids().len() * usize::from(cluster.script.cluster.cores),
-    );
+    let began = Instant::now();
+    let cores = cluster.nodes.ids().len() * usize::from(cluster.script.cluster.cores);
     loop {
         let words = ["rebalance", "--wait", "30m"].map(str::to_owned);
         cluster.program.cluster(cluster.client(), &words)?;
@@ -118,7 +114,8 @@ fn wait_until_every_core_leads(cluster: &Cluster<'_>) -> Result<usize, LoadError
             let leader = shard.replicas.iter().find(|replica| replica.node == shard.leader)?;
             Some((leader.node, leader.core))
         });
-        let (leading, shards) = (leaders.collect::<BTreeSet<_>>().len(), map.shards.len());
+        let leading = leaders.collect::<BTreeSet<_>>().len();
+        let shards = map.shards.len();
         if leading >= cores {
             return cluster.program.cluster(cluster.client(), &words).map(|()| shards);
         } else if began.elapsed() > GROWN {

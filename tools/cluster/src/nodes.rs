@@ -8,7 +8,8 @@ use std::sync::{Mutex, MutexGuard};
 
 use generation_bench::errln;
 use generation_cluster_load::LoadError;
-use generation_cluster_load::files::{self, NodePlan};
+use generation_cluster_load::files;
+use generation_cluster_load::program::NodePlan;
 use serde::de::DeserializeOwned;
 
 use crate::hosts::{Host, Hosts};

@@ -55,7 +55,8 @@ async fn missing(client: &Client, nodes: u64, replicas: u64) -> Option<String> {
         return Some(format!("shard {shard} has no leader"));
     }
     // A cache lists the nodes that have left it for a while.
-    let (mut answers, mut failure) = (Vec::new(), None);
+    let mut answers = Vec::new();
+    let mut failure = None;
     for (node, answer) in client.stats().await {
         match answer {
             Ok(stats) => answers.push(stats),
@@ -71,7 +72,8 @@ async fn missing(client: &Client, nodes: u64, replicas: u64) -> Option<String> {
         if (indexes.len() as u64) < replicas {
             return Some(format!("shard {shard} has {} of {replicas} replicas", indexes.len()));
         }
-        let (least, most) = (indexes.iter().min()?, indexes.iter().max()?);
+        let least = indexes.iter().min()?;
+        let most = indexes.iter().max()?;
         (most - least > CAUGHT_UP_ENTRIES)
             .then(|| format!("a replica of shard {shard} is {} entries behind", most - least))
     })
@@ -141,7 +143,8 @@ pub fn leaders(config: &Path) -> Result<Leaders, LoadError> {
 
 /// Whether no node leads more than one shard more than another.
 pub fn is_even(led: &BTreeMap<u64, u64>) -> bool {
-    let (least, most) = (led.values().min(), led.values().max());
+    let least = led.values().min();
+    let most = led.values().max();
     most.zip(least).is_some_and(|(most, least)| most - least <= 1)
 }
 
@@ -189,7 +192,8 @@ pub fn gossip_bytes(config: &Path) -> Result<BTreeMap<u64, u64>, LoadError> {
 pub fn may_have_evicted(config: &Path) -> Result<bool, LoadError> {
     block_on(async {
         let client = connect_patiently(config, PATIENT_ANSWER).await?;
-        let (answers, shards) = (client.stats().await, client.known_map().shards.len());
+        let answers = client.stats().await;
+        let shards = client.known_map().shards.len();
         client.close().await;
         let keeps = |stats: &NodeStats| {
             (0..shards).all(|shard| stats.get(&format!("shard.{shard}.evictions")).unwrap_or(0) == 0)

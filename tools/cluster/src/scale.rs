@@ -112,7 +112,8 @@ pub(crate) fn run(
     stop: &AtomicBool,
 ) -> Result<ScaleReport, LoadError> {
     let environment = Environment::capture();
-    let (mut steps, mut error) = (Vec::new(), None);
+    let mut steps = Vec::new();
+    let mut error = None;
     for (nodes, cores) in scale.steps() {
         let mut script = script.clone();
         (script.cluster.nodes, script.cluster.cores) = (nodes, cores);
@@ -147,7 +148,8 @@ fn measure(
     progress: &Progress,
     stop: &AtomicBool,
 ) -> Result<Step, LoadError> {
-    let (nodes, cores) = (script.cluster.nodes, script.cluster.cores);
+    let nodes = script.cluster.nodes;
+    let cores = script.cluster.cores;
     let program = Program {
         path: program.path.clone(),
         directory: program.directory.join(format!("{nodes}x{cores}")),
@@ -182,7 +184,8 @@ fn measure(
     };
     let generate = |settings: &RunSettings| Generators::connect(hosts, &cluster.keyspace, script, settings)?.run(stop);
     let mut found = sweep_with(generate, &settings, &search, stop, |run, _| {
-        let (rate, p99) = (table::short(run.rate_per_s), table::time(search.latency_us(run)));
+        let rate = table::short(run.rate_per_s);
+        let p99 = table::time(search.latency_us(run));
         errln!(
             "{nodes} × {cores} cores: {rate} successes/s, p99 {p99}, {} failed",
             run.failed()

@@ -97,9 +97,11 @@ fn settle(cluster: &Cluster<'_>) -> Result<Settling, LoadError> {
 /// Each node's CPU while nobody asks for anything, over the second half of `idle`: the first is for shards to quiesce.
 fn idle_cpu(nodes: &Nodes<'_>, idle: Duration, stop: &AtomicBool) -> BTreeMap<u64, f64> {
     sleep(idle / 2, stop);
-    let (before, began) = (nodes.running(), Instant::now());
+    let before = nodes.running();
+    let began = Instant::now();
     sleep(idle / 2, stop);
-    let (after, lasted) = (nodes.running(), began.elapsed());
+    let after = nodes.running();
+    let lasted = began.elapsed();
     let share = |(id, ns): (u64, u64)| {
         let since = ns.saturating_sub(*before.get(&id)?);
         Some((id, since as f64 / lasted.as_nanos() as f64))

@@ -532,7 +532,8 @@ impl Script {
     pub(crate) fn all_nodes(&self) -> u64 {
         let mut events: Vec<&Event> = self.events.iter().collect();
         events.sort_by_key(|event| event.at);
-        let (mut all, mut members) = (self.cluster.nodes, self.cluster.nodes);
+        let mut all = self.cluster.nodes;
+        let mut members = self.cluster.nodes;
         for event in events {
             let (added, removed) = match &event.action {
                 Action::Add(nodes) | Action::Grow(nodes) => (*nodes, 0),
@@ -637,7 +638,8 @@ impl Script {
                 return wrong(key, "must be \"1s\" to \"24h\"".into());
             }
         }
-        let (all, zones) = (self.all_nodes(), self.cluster.zones);
+        let all = self.all_nodes();
+        let zones = self.cluster.zones;
         for (number, Event { at, action }) in (1..).zip(&self.events) {
             let event = |message: String| wrong(&format!("event {number} ({action})"), message);
             if *at >= self.duration {

@@ -97,7 +97,8 @@ pub(crate) fn under_load(
     };
     let writers = Prober::start(keyspace.clone(), script.probe.clone(), timeline.began)?;
     let over = AtomicBool::new(false);
-    let (began, timeout) = (timeline.began, script.probe.timeout);
+    let began = timeline.began;
+    let timeout = script.probe.timeout;
     let application = |settings| block_on(aside::run(keyspace, settings, timeout, began, &over));
     let (probes, load, traffic) = std::thread::scope(|scope| {
         let traffic = scope.spawn(|| script.cache_aside.as_ref().map(application).transpose());

@@ -430,7 +430,7 @@ fn no_event_is_injected_into_an_attached_cluster() {
     );
 }
 
-/// A local shell stands in for ssh, and the server is a program that fails. tests/hosts has the real ones.
+/// A local shell stands in for ssh, and the server is a program that fails. tests/end-to-end/load-over-ssh has the real ones.
 #[test]
 fn a_hosts_directory_stays_text_and_is_left_empty_after_a_failure() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();

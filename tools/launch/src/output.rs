@@ -48,7 +48,8 @@ pub fn spawn(command: &mut Command, log: &Path) -> io::Result<(Child, Output)> {
     let child = command.stdin(Stdio::null()).stdout(writer).stderr(errors).spawn();
     // The command holds the pipe open, and the reader would not see the child's end.
     command.stdout(Stdio::null());
-    let (lines, log) = (Mutex::new(lines), log.to_owned());
+    let lines = Mutex::new(lines);
+    let log = log.to_owned();
     Ok((child?, Output { lines, log }))
 }
 

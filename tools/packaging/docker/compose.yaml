@@ -7,7 +7,7 @@
 # In place of a Redis server:
 #
 #   SETUP='--as-redis --redis-plaintext --load-balancer localhost' REDIS_PORT=6379 docker compose up --build --detach
-#   docker compose logs setup    # ends with the URL
+#   docker compose run --rm url    # prints the URL with its password
 name: generation
 
 x-generation: &generation
@@ -75,7 +75,18 @@ services:
   cli:
     <<: *admin
     profiles: [cli]
+    # Its output can have values and new tokens.
+    logging: {driver: none}
     command: [status]
+
+  url:
+    <<: *generation
+    profiles: [cli]
+    logging: {driver: none}
+    entrypoint: [cat]
+    command: [/etc/generation/redis-url]
+    volumes:
+      - {type: volume, source: setup, target: /etc/generation, read_only: true, volume: {subpath: client}}
 
   prometheus:
     image: prom/prometheus:v3.5.0

@@ -10,7 +10,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use generation_node::peers::{Handler, Liveness, PeerId, Request};
+use generation_env::types::ids::PeerId;
+use generation_peers::{Handler, Liveness, Request};
 use generation_sim::{NodeSetup, Sim, Weather};
 
 struct Answer;
@@ -43,13 +44,15 @@ fn main() {
         }
         sim.until(|sim| sim.peers(0, 0).is_alive(2).then_some(()));
         let rounds = (calls / batch).clamp(1, 20_000);
-        let (before, sent) = (Instant::now(), sim.sent());
+        let before = Instant::now();
+        let sent = sim.sent();
         let payload = Bytes::from_static(&[1; 100]);
         for _ in 0..rounds {
             let left = Rc::new(Cell::new(batch));
             let peers = sim.peers(0, 0);
             let deadline = sim.now() + Duration::from_secs(1);
-            let (done, payload) = (Rc::clone(&left), payload.clone());
+            let done = Rc::clone(&left);
+            let payload = payload.clone();
             sim.spawn(0, async move {
                 let to = PeerId { node: 2, core: 0 };
                 let waits: Vec<_> = (0..batch)

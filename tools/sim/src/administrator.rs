@@ -8,12 +8,12 @@ use std::fmt;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use generation_node::databases::Setting;
-use generation_node::records::Cluster;
-use generation_node::records::databases::setting_name;
-use generation_node::records::growth::REQUEST_SETTING;
-use generation_node::records::records::NodeState;
-use generation_node::records::splits::Splits;
+use generation_engine::databases::Setting;
+use generation_placement::cluster::Cluster;
+use generation_placement::cluster::databases::setting_name;
+use generation_placement::cluster::growth::REQUEST_SETTING;
+use generation_placement::cluster::records::NodeState;
+use generation_placement::cluster::splits::Splits;
 use generation_proto::cluster::{Founding, Verb, encode_setting};
 use generation_proto::{Operation, RequestOptions, Status};
 use generation_quic::ConnectionKey;
@@ -285,7 +285,8 @@ impl Administrator {
                     (member, Verb::Configure, body.freeze())
                 }
                 Order::SetDatabase(number, setting) => {
-                    let ((name, value), mut body) = (setting.text(), BytesMut::new());
+                    let (name, value) = setting.text();
+                    let mut body = BytesMut::new();
                     encode_setting(&setting_name(number, name), &value, &mut body);
                     (member, Verb::Configure, body.freeze())
                 }
@@ -405,7 +406,8 @@ impl Administrator {
 fn undone(known: &BTreeMap<usize, Cluster>, ordered: &BTreeMap<usize, Option<NodeState>>) -> Option<String> {
     let newest = known.values().max_by_key(|records| records.version())?;
     ordered.iter().find_map(|(number, ordered)| {
-        let (ordered, is) = ((*ordered)?, newest.node(1 + *number as u64)?.state);
+        let ordered = (*ordered)?;
+        let is = newest.node(1 + *number as u64)?.state;
         let has_left = (ordered, is) == (NodeState::Leaving, NodeState::Gone);
         (is != ordered && !has_left).then(|| format!("node {number} was ordered to be {ordered}, and is {is}"))
     })
@@ -420,7 +422,8 @@ fn misplaced(sim: &Sim, known: &BTreeMap<usize, Cluster>) -> Option<String> {
             .node(1 + *node as u64)
             .is_none_or(|node| node.state == NodeState::Gone);
         if !is_gone && records.version() != newest.version() {
-            let (has, newest) = (records.version(), newest.version());
+            let has = records.version();
+            let newest = newest.version();
             return Some(format!("node {node} knows records of version {has}, not {newest}"));
         }
     }

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
-use generation_engine::mutants::{Mutant, active};
-use generation_node::env::Datagram;
+use generation_env::Datagram;
+use generation_mutants::mutants::{Mutant, active};
 use generation_proto::options::Moved;
 use generation_proto::reply::ReplyMeta;
 use generation_proto::request::Hello;
@@ -346,7 +346,9 @@ impl Client {
             if !stream.reading || stream.end.is_some() {
                 continue;
             }
-            let (decoder, responses, leaders) = (&mut stream.decoder, &mut self.responses, &mut self.leaders);
+            let decoder = &mut stream.decoder;
+            let responses = &mut self.responses;
+            let leaders = &mut self.leaders;
             let reported = &mut self.reported;
             let outcome = self.driver.read(key, id, usize::MAX, |chunk| {
                 decoder.feed(chunk);

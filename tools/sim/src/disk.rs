@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use generation_node::env::disk::{BLOCK_BYTES, Directory, File, Open, OpenFile, ReadBytes, Reading};
+use generation_env::disk::{BLOCK_BYTES, Directory, File, Open, OpenFile, ReadBytes, Reading};
 
 use crate::dice::Dice;
 use crate::sleep::until;
@@ -202,7 +202,8 @@ impl Directory for SimDisk {
     }
 
     async fn rename(&self, from: &str, to: &str) -> Result<()> {
-        let (from, to) = (self.path(from)?, self.path(to)?);
+        let from = self.path(from)?;
+        let to = self.path(to)?;
         self.takes(Speed::Read).await?;
         self.with(|storage, _, _| storage.rename(&from, &to))
     }

@@ -8,10 +8,11 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use generation_env::disk::Disk;
+use generation_env::types::failpoints;
+use generation_env::types::mesh::MeshMessage;
+use generation_env::{CoreId, Datagram, Env, Environment, Task, Transmit};
 use generation_node::StartError;
-use generation_node::env::disk::Disk;
-use generation_node::env::{CoreId, Datagram, Env, Environment, Task, Transmit};
-use generation_node::mesh::MeshMessage;
 
 use crate::disk::SimDisk;
 use crate::executor::Crashed;
@@ -37,7 +38,7 @@ pub struct SimEnv {
 
 impl SimEnv {
     pub(crate) fn new(world: &Rc<RefCell<World>>, node: usize, core: CoreId) -> Self {
-        generation_node::failpoints::arm();
+        failpoints::arm();
         Self {
             world: Rc::clone(world),
             node,
@@ -53,7 +54,9 @@ impl SimEnv {
 
     /// Makes a task of this core, which is not polled while the core is stuck.
     pub(crate) fn on_core(&self, mut task: Task) -> Task {
-        let (world, node, core) = (Rc::clone(&self.world), self.node, usize::from(self.core));
+        let world = Rc::clone(&self.world);
+        let node = self.node;
+        let core = usize::from(self.core);
         Box::pin(poll_fn(move |context| {
             if let Some(ready) = &mut world.borrow_mut().nodes[node].cores[core].stuck {
                 ready.push(context.waker().clone());
@@ -96,7 +99,10 @@ impl SimEnv {
     pub(crate) fn gossip(&self, gossips: &Gossips) {
         let mut world = self.world.borrow_mut();
         let world = &mut *world;
-        let (links, weather, dice, nodes) = (&world.links, &world.weather, &mut world.dice, &world.nodes);
+        let links = &world.links;
+        let weather = &world.weather;
+        let dice = &mut world.dice;
+        let nodes = &world.nodes;
         let passes = |from: usize, to: usize| {
             let fate = links.fate(weather, dice, Host::Node(from), Some(Host::Node(to)));
             fate[0].is_some() && !nodes[to].frozen
@@ -214,7 +220,8 @@ impl Environment for SimEnv {
     }
 
     fn poll_park(&self, context: &mut Context<'_>, deadline: Option<Instant>, _: bool) -> Poll<()> {
-        let (number, core) = (self.node, usize::from(self.core));
+        let number = self.node;
+        let core = usize::from(self.core);
         let mut world = self.world.borrow_mut();
         if let Some(timer) = self.park_timer.take() {
             world.cancel(timer);

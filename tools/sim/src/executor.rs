@@ -103,7 +103,8 @@ impl Executor {
             else {
                 continue;
             };
-            let (index, node) = (flag.index, entry.node);
+            let index = flag.index;
+            let node = entry.node;
             if let Some(frozen) = self.frozen.get_mut(&node) {
                 frozen.push(flag);
                 continue;
@@ -178,7 +179,8 @@ mod tests {
 
     /// A task that notes its number and yields, `times` times.
     fn noting(log: &Log, number: u32, times: u32) -> Task {
-        let (log, mut left) = (Rc::clone(log), times);
+        let log = Rc::clone(log);
+        let mut left = times;
         Box::pin(std::future::poll_fn(move |context| {
             log.borrow_mut().push(number);
             left -= 1;

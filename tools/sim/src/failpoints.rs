@@ -1,6 +1,6 @@
 //! Named points of a node's code at which a simulation strikes.
 //!
-//! The node tells its environment when it passes a point ([`point`](generation_node::env::Environment::point)); production does
+//! The node tells its environment when it passes a point ([`point`](generation_env::Environment::point)); production does
 //! nothing there. A simulation counts the points, and kills or freezes the node at the one a test or a seed has chosen.
 
 use std::collections::BTreeMap;
@@ -114,7 +114,8 @@ mod tests {
 
     #[test]
     fn an_ambush_waits_for_its_node_at_its_point_and_strikes_once() {
-        let (mut ambushes, mut dice) = (Ambushes::default(), Dice::new(1));
+        let mut ambushes = Ambushes::default();
+        let mut dice = Dice::new(1);
         ambushes.lay(Ambush {
             node: Some(1),
             point: Some("b".to_owned()),

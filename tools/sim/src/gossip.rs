@@ -9,7 +9,7 @@
 //! - Nothing is heard before it has come over a chain of exchanges, and of a node that has started again nothing that was said before.
 //! - The same seed is the same gossip.
 //! - Intervals, fan-out, the failure detector and the lengths of messages are those of the library: a test runs both and compares
-//!   (`tests/gossip.rs`).
+//!   (`tests/suite/gossip.rs`).
 //!
 //! Not here: how datagrams are sealed and cut, and how long they take: an exchange takes no time, where an interval is a thousand times
 //! as long as a way.
@@ -19,7 +19,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use generation_node::gossip::{Change, Changes, Event, Fact, Gossip, Update, same_kind};
+use generation_env::types::gossip::{Change, Changes, Event, Fact, Gossip, Update, same_kind};
 
 use crate::dice::Dice;
 
@@ -209,7 +209,8 @@ impl GossipModel {
 
     /// Whether a node knows everything that another has told so far.
     pub fn knows(&self, node: usize, of: usize) -> bool {
-        let (known, own) = (self.known[node][of], self.known[of][of]);
+        let known = self.known[node][of];
+        let own = self.known[of][of];
         (known.start, known.version) == (own.start, own.version)
     }
 
@@ -370,7 +371,8 @@ impl GossipModel {
 
     /// What `from` knows and `to` does not, of whom and up to which version, as much as fits; and how many bytes that takes.
     fn delta(&self, from: usize, to: usize, room: usize) -> (Vec<(usize, u32)>, usize) {
-        let (own, theirs) = (&self.known[from], &self.known[to]);
+        let own = &self.known[from];
+        let theirs = &self.known[to];
         let delta = own
             .iter()
             .zip(theirs)
@@ -381,7 +383,8 @@ impl GossipModel {
             .collect();
         // Who is not known at all comes first, then whoever has told most.
         lacking.sort_by_key(|(_, since, version)| (*since > 0, since.wrapping_sub(*version)));
-        let (mut bytes, mut reported) = (0, Vec::new());
+        let mut bytes = 0;
+        let mut reported = Vec::new();
         for (of, since, version) in lacking {
             let facts = self.tellers[of]
                 .reported
@@ -491,7 +494,8 @@ impl Gossips {
     pub(crate) fn join(&self, node: usize) -> (Arc<dyn Gossip>, Duration, Duration) {
         let mut model = self.model();
         model.start(node);
-        let (phase, interval) = (model.phase(), model.setup.interval);
+        let phase = model.phase();
+        let interval = model.setup.interval;
         let start = model.tellers[node].start;
         let gossips = self.clone();
         (Arc::new(Member { gossips, node, start }), phase, interval)

@@ -1,4 +1,4 @@
-//! Deterministic simulator of Generation nodes: the real node over an [`Env`](generation_node::env::Env) made of memory.
+//! Deterministic simulator of Generation nodes: the real node over an [`Env`](generation_env::Env) made of memory.
 //!
 //! Everything runs in one thread on virtual time. The network delays, loses and reorders datagrams by a seeded generator; the
 //! mesh between cores is a bounded queue; the clock moves only when nothing is left to do at the present moment. One seed is one

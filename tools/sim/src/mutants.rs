@@ -6,9 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use generation_engine::mutants::choose;
-
-pub use generation_engine::mutants::Mutant;
+use generation_mutants::mutants::{Mutant, choose};
 
 use crate::check::Violation;
 use crate::runner::{Omission, run};

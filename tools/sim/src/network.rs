@@ -171,7 +171,8 @@ impl Links {
                 self.busy_until.push((link.clone(), now));
                 self.busy_until.len() - 1
             });
-            let (busy_until, bandwidth) = (&mut self.busy_until[place].1, link.bandwidth);
+            let busy_until = &mut self.busy_until[place].1;
+            let bandwidth = link.bandwidth;
             if busy_until.saturating_duration_since(at) > bandwidth.time_of(bandwidth.queue_bytes) {
                 return None;
             }
@@ -239,7 +240,8 @@ mod tests {
 
     #[test]
     fn a_cut_is_one_way_and_mended_by_pair_or_all_at_once() {
-        let (mut links, weather) = (Links::default(), Weather::default());
+        let mut links = Links::default();
+        let weather = Weather::default();
         links.cut(&[A], &[A, B, C]);
         assert_eq!(arrivals(&links, &weather, A, B), 0);
         assert_eq!(arrivals(&links, &weather, A, C), 0);
@@ -292,7 +294,8 @@ mod tests {
             bottlenecks: vec![bottleneck],
             ..Weather::default()
         };
-        let (mut links, start) = (Links::default(), Instant::now());
+        let mut links = Links::default();
+        let start = Instant::now();
         let mut send = |at_ms, link| {
             let took = links.queue(&weather, start + Duration::from_millis(at_ms), link, 1_000);
             took.map(|took| took.as_millis())
@@ -305,7 +308,8 @@ mod tests {
 
     #[test]
     fn a_slow_link_adds_its_time_in_its_direction() {
-        let (mut links, weather) = (Links::default(), Weather::default());
+        let mut links = Links::default();
+        let weather = Weather::default();
         links.slow(&[A], &[B], Duration::from_millis(80));
         let mut dice = Dice::new(3);
         let mut time = |from, to| links.fate(&weather, &mut dice, from, Some(to))[0].unwrap();

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use generation_engine::slots::Slots;
-use generation_node::Durability;
-use generation_node::raft::replica::Replica;
-use generation_node::records::records::{RecordKey, Shard, key_of};
+use generation_env::types::config::Durability;
+use generation_placement::cluster::records::{RecordKey, Shard, key_of};
+use generation_raft::replica::Replica;
 
 use crate::administrator::Order;
 use crate::history::{Event, Owned};
@@ -37,7 +37,10 @@ impl ReplicaState {
     }
 
     fn note(&self, clients: &mut dyn Clients) {
-        let (at, node, shard, epoch) = (self.at.as_nanos() as u64, self.node as u32, self.shard, self.epoch);
+        let at = self.at.as_nanos() as u64;
+        let node = self.node as u32;
+        let shard = self.shard;
+        let epoch = self.epoch;
         clients.note(Event::Replica {
             at,
             node,
@@ -225,13 +228,16 @@ pub(crate) fn describe(sim: &Sim, nodes: usize) -> Vec<String> {
     let mut lines = Vec::new();
     for node in 0..nodes {
         if let Some(replica) = sim.controller(node) {
-            let (status, members) = (replica.status(), replica.members());
+            let status = replica.status();
+            let members = replica.members();
             lines.push(format!("node {node}, controller: {status:?}, {members:?}"));
         }
         for replicas in sim.replicas(node) {
             lines.push(format!("node {node}: {:?}", replicas.journal()));
             for (shard, replica) in replicas.replicas() {
-                let (status, last, members) = (replica.status(), replica.last_index(), replica.members());
+                let status = replica.status();
+                let last = replica.last_index();
+                let members = replica.members();
                 lines.push(format!(
                     "node {node}, shard {shard}: {status:?}, last entry {last}, {members:?}"
                 ));
@@ -276,7 +282,7 @@ pub(crate) fn is_controller_whole(sim: &Sim, plan: &Plan) -> bool {
     let mut leaders = replicas
         .iter()
         .filter(|replica| replica.leads())
-        .map(generation_node::raft::replica::Replica::members);
+        .map(generation_raft::replica::Replica::members);
     running.len() >= 2 && leaders.any(|members| members.voters == running && !members.changing)
 }
 

@@ -29,7 +29,8 @@ impl Sim {
                 Resource::Cpu => self.world.borrow_mut().nodes[node].clock.bytes_per_second = bytes_per_second,
                 Resource::Disk => self.set_disk_weather(node, |disk| disk.write_bytes_per_second = bytes_per_second),
                 Resource::Link => self.set_weather(|weather| {
-                    let (from, to) = (vec![Host::Node(node)], (0..nodes).map(Host::Node).collect());
+                    let from = vec![Host::Node(node)];
+                    let to = (0..nodes).map(Host::Node).collect();
                     weather
                         .bottlenecks
                         .retain(|link| (&link.from, &link.to) != (&from, &to));
@@ -108,7 +109,9 @@ impl OpenLoopWriter {
 
     /// Counts what has ended, and sends what may be sent.
     pub fn advance(&mut self, sim: &mut Sim, outcomes: &mut Outcomes) {
-        let (now, bytes, (connection, stream)) = (sim.now(), self.value.len() + REQUEST_BYTES, self.stream);
+        let now = sim.now();
+        let bytes = self.value.len() + REQUEST_BYTES;
+        let (connection, stream) = self.stream;
         let client = &mut sim.clients[self.client];
         self.sent.retain(|&(id, arrival, sent)| {
             let response = client.response(connection, id);
@@ -148,7 +151,8 @@ impl OpenLoopWriter {
                 deadline_ms: Some((deadline - now).as_millis() as u32 * 9 / 10),
                 ..RequestOptions::default()
             };
-            let (key, value) = (&self.key[..], &self.value[..]);
+            let key = &self.key[..];
+            let value = &self.value[..];
             let id = client.send_forwarded_if(true, connection, stream, Operation::Put { key, value }, options);
             self.sent.push((id, arrival, now));
         }

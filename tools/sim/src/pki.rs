@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use generation_node::peers::SERVER_NAME as NODE_NAME;
-use generation_node::{Identity, Role};
+use generation_env::types::identity::{Identity, Role};
+use generation_peers::SERVER_NAME as NODE_NAME;
 use generation_quic::{ClientCrypto, ServerCrypto};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, PKCS_ED25519, SanType, SerialNumber};
 use rustls::RootCertStore;

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use generation_node::{RedisEndpoint, RedisEndpoints};
+use generation_redis::{Endpoint as RedisEndpoint, Endpoints as RedisEndpoints};
 
 /// The Redis listeners of every node, in the order in which they are bound.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -13,8 +13,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use generation_node::records::Cluster;
-use generation_node::records::records::Cause;
+use generation_placement::cluster::Cluster;
+use generation_placement::cluster::records::Cause;
 use generation_proto::cluster::Verb;
 use generation_proto::diagnostics::{Reason, Report, Topic};
 use generation_proto::{Operation, RequestOptions, Status};
@@ -93,7 +93,8 @@ impl Remedies {
             if let Way::Open(key, stream) = self.endpoint.patient_way(sim, node, 0) {
                 let client = &mut sim.clients[self.endpoint.client];
                 let mut ask = |operation| client.send(key, stream, operation, RequestOptions::default());
-                let (verb, body) = (Verb::Records, &[][..]);
+                let verb = Verb::Records;
+                let body = &[][..];
                 self.asked.push(Asked {
                     node,
                     key,

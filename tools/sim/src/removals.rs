@@ -8,7 +8,7 @@ use generation_engine::batch::Batch;
 use generation_engine::journal::{EntryKind, Record};
 use generation_engine::machine::Machine;
 use generation_engine::{Change, ChangeKind, Version};
-use generation_node::raft::machine::MachineConfig;
+use generation_raft::machine::MachineConfig;
 
 use crate::history::{Cause, Event};
 use crate::sim::{Replicas, Sim};
@@ -64,7 +64,8 @@ pub(crate) fn events(sim: &Sim) -> Vec<Event> {
 
 /// The log of a shard as it is on a node's disk.
 fn log_of(sim: &Sim, node: usize, shard: u16) -> Log {
-    let (disk, mut log) = (sim.disk_image(node), Log::new());
+    let disk = sim.disk_image(node);
+    let mut log = Log::new();
     for core in 0..sim.cores(node) {
         let read = journal::read(&disk.0, &format!("core-{core}/journal"), |record| match *record {
             _ if record.shard() != u32::from(shard) => {}

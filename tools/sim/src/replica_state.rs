@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use generation_engine::split::Ownership;
-use generation_node::raft::replica::Replica;
+use generation_raft::replica::Replica;
 /// A replica as it is at some moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ReplicaState {

@@ -2,7 +2,7 @@
 
 use std::io::Write as _;
 
-use generation_node::env::CoreId;
+use generation_env::CoreId;
 use redis_protocol::resp2::decode::decode;
 pub use redis_protocol::resp2::types::OwnedFrame as Resp;
 

@@ -2,9 +2,9 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use generation_node::access::{LoadedPolicy, PolicyFile};
-use generation_node::host::{Layout, Restarter};
-use generation_node::policy::Policy;
+use generation_access::Policy;
+use generation_env::types::access::{LoadedPolicy, PolicyFile};
+use generation_env::types::host::{Layout, Restarter};
 use generation_proto::cluster::Sizing;
 
 /// What a node has asked for.
@@ -52,6 +52,10 @@ impl Restarter for Requests {
 
     fn restart_empty(&self) {
         self.replace(Some(Request::Empty));
+    }
+
+    fn stop_for_old_peer(&self, node: u64) {
+        panic!("node {node} of a declared cache is taken for one of an old format");
     }
 }
 

@@ -7,7 +7,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Once;
 use std::time::Duration;
 
-use generation_node::{Durability, failpoints};
+use generation_env::types::config::Durability;
+use generation_env::types::failpoints;
 
 use crate::administrator::Administrator;
 use crate::check::{Violation, judge};
@@ -154,9 +155,11 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
     });
     course.remedies = plan.workload.checks_remedies.then(|| Remedies::new(&mut sim, &plan));
     let outcome = catch_panic(|| course.drive(&mut sim, &mut *workload));
-    let (operations, counters) = (workload.counts(), sim.counters());
+    let operations = workload.counts();
+    let counters = sim.counters();
     let history = workload.take_history();
-    let (mut violations, mut judged) = (Vec::new(), BTreeMap::new());
+    let mut violations = Vec::new();
+    let mut judged = BTreeMap::new();
     match outcome {
         Ok(()) => (violations, judged) = judge(&history),
         Err(what) => violations.push(Violation {
@@ -195,9 +198,6 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
         .take()
         .map(super::administrator::Administrator::said);
     let incidents = std::mem::take(&mut course.counts);
-    let struck = sim.points_struck();
-    let points = sim.points_passed().into_iter();
-    let points = points.map(|(point, passed)| (point, (passed, struck.get(point).copied().unwrap_or(0))));
     let ends = if violations.is_empty() {
         Vec::new()
     } else {
@@ -214,9 +214,16 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
         counters,
         operations,
         incidents,
-        points: points.collect(),
+        points: failpoint_counts(&sim),
         orders: orders.unwrap_or_default(),
     }
+}
+
+/// How often each failpoint was passed, and how often it struck.
+fn failpoint_counts(sim: &Sim) -> BTreeMap<&'static str, (u64, u64)> {
+    let struck = sim.points_struck();
+    let counts = |(point, passed)| (point, (passed, struck.get(point).copied().unwrap_or(0)));
+    sim.points_passed().into_iter().map(counts).collect()
 }
 
 /// Each shard's group is formed once, whatever happens: a second one would be an empty history beside the first.

@@ -27,7 +27,7 @@ mod transactions;
 use std::fmt;
 use std::time::Duration;
 
-use generation_node::Durability;
+use generation_env::types::config::Durability;
 
 use crate::administrator::Order;
 use crate::dice::Dice;

@@ -125,7 +125,8 @@ impl Shifts {
     }
 
     fn send(&mut self, sim: &mut Sim, node: usize, pairs: usize) {
-        let (elapsed, slot) = (sim.elapsed(), &mut self.links[node]);
+        let elapsed = sim.elapsed();
+        let slot = &mut self.links[node];
         if let Some(link) = slot {
             link.unanswered -= std::iter::from_fn(|| link.connection.reply(sim)).count();
         }

@@ -11,22 +11,28 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use generation_engine::ShardConfig;
-use generation_node::access::AccessConfig;
-use generation_node::cache::peer_identity;
-use generation_node::env::{CoreId, Environment as _};
-use generation_node::gossip::{Fact, Place, Update};
-use generation_node::peers::{PeerLimits, PeerNode, Peers, PeersConfig};
-use generation_node::raft::journal::{IdentityError, OpenError, RecoveryError};
-use generation_node::raft::replica::Replica;
-use generation_node::raft::replica::ReplicaError;
-use generation_node::raft::shards::Shards;
-use generation_node::view::CONTROLLER;
-use generation_node::{
-    CoreConfig, Durability, Membership, NodeLimits, Policy, RedisConfig, RedisListener, Relocator, Replication,
-    StartError, format,
-};
-use generation_proto::{ALPN_CLIENT, ALPN_PEER};
+use generation_engine::journal::RecoveryError;
+use generation_engine::journal::identity::IdentityError;
+use generation_engine::{Policy, ShardConfig};
+use generation_env::types::access::AccessConfig;
+use generation_env::types::cache::peer_identity;
+use generation_env::types::config::{CoreConfig, Durability, Membership, NodeLimits, Replication};
+use generation_env::types::databases::DatabasesConfig;
+use generation_env::types::gossip::{Fact, Place, Update};
+use generation_env::types::peers::{PeerLimits, PeerNode, PeersConfig};
+use generation_env::types::progress::StartProgress;
+use generation_env::types::splits::SplitSignals;
+use generation_env::types::ticks::CoreTicks;
+use generation_env::types::view::CONTROLLER;
+use generation_env::{CoreId, Environment as _};
+use generation_node::raise::{Refusal, Stored};
+use generation_node::{RedisListener, Relocator, StartError};
+use generation_peers::Peers;
+use generation_proto::{ALPN_CLIENT, ALPN_PEER, format};
+use generation_raft::journal::OpenError;
+use generation_raft::replica::{Replica, ReplicaError};
+use generation_raft::shards::Shards;
+use generation_redis::Config as RedisConfig;
 
 use crate::client::Client;
 use crate::clock::NodeClock;
@@ -70,7 +76,7 @@ pub struct NodeSetup {
     /// Configuration of each shard.
     pub shard: ShardConfig,
     /// The databases' settings in its file.
-    pub databases: generation_node::databases::Databases,
+    pub databases: generation_engine::databases::Databases,
     /// Limits of keys and values.
     pub limits: generation_proto::Limits,
     /// Whether nodes are configured differently, and otherwise with every start: how they evict, and how long values may be.
@@ -99,12 +105,14 @@ pub struct NodeSetup {
     /// The older release that it poses as at first, if any.
     pub old_release: Option<OldRelease>,
     /// What its files declare of its cache, if anything.
-    pub declared: Option<generation_node::records::declared::Files>,
+    pub declared: Option<generation_placement::cluster::declared::Files>,
     /// The contents of its policy file, if it has one.
-    pub policy: Option<generation_node::policy::Policy>,
+    pub policy: Option<generation_access::Policy>,
 }
 
-/// A node announces an older format, which holds its cluster at that format.
+/// A node announces that it supports no newer format than this, which holds its cluster at format 11.
+///
+/// No node runs below that format. If one announces less, its cluster's journals stay unmarked, as those of the first release are.
 #[derive(Debug, Clone, Copy)]
 pub struct OldRelease {
     /// The format.
@@ -136,7 +144,7 @@ impl Default for NodeSetup {
             peer_limits: PeerLimits::default(),
             replication: None,
             redis_timeout: None,
-            databases: generation_node::databases::Databases::default(),
+            databases: generation_engine::databases::Databases::default(),
             clock_read_cost: Duration::ZERO,
             old_release: None,
             declared: None,
@@ -326,10 +334,13 @@ impl Sim {
             ..RedisConfig::default()
         });
         for core in 0..cores {
-            let (env, config, running) = (self.env(node, core), config.clone(), Rc::clone(&running));
+            let env = self.env(node, core);
+            let config = config.clone();
+            let running = Rc::clone(&running);
             let peers = Peers::new(&env.handle(), &config);
             self.peers[node].push(peers.clone());
-            let (replicas, controllers) = (Rc::clone(&self.replicas), Rc::clone(&self.controllers));
+            let replicas = Rc::clone(&self.replicas);
+            let controllers = Rc::clone(&self.controllers);
             let relocators = Rc::clone(&self.relocators);
             let redis = redis.clone();
             let task = async move {
@@ -363,6 +374,34 @@ impl Sim {
             let task = self.env(node, core).on_core(Box::pin(task));
             self.executor.spawn(node, task);
         }
+    }
+
+    /// Starts a node of one core as its process does, which first raises an old disk. After a refusal the node stays down.
+    ///
+    /// # Panics
+    /// When it is up, or bare.
+    pub fn start_raising(&mut self, node: usize) -> Result<(), Refusal> {
+        // Without its setup, the machine runs only the task below.
+        let mut setup = self.setups[node].take().expect("a node that is not bare");
+        self.start(node);
+        let config = self.config(node, self.starts(node), &setup);
+        let env = self.env(node, 0).handle();
+        let outcome = Rc::new(Cell::new(None));
+        let result = Rc::clone(&outcome);
+        self.env(node, 0).spawn(async move {
+            result.set(Some(match Stored::read(&[env.disk()], None).await {
+                None => Ok(format::FIRST),
+                Some(stored) => match stored.current_format() {
+                    Some(format) => Ok(format),
+                    None => stored.negotiate(&env, &config).await,
+                },
+            }));
+        });
+        let outcome = self.until(|_| outcome.take());
+        self.kill(node, Kill::Process);
+        setup.node_limits.least_format = outcome.unwrap_or(format::FIRST);
+        self.setups[node] = Some(setup);
+        outcome.map(|_| self.start(node))
     }
 
     /// Restarts the running nodes that have asked for it, as their processes would.
@@ -423,7 +462,8 @@ impl Sim {
             cores: setup.cores,
             directory: None,
         });
-        let (mut shard, mut limits) = (setup.shard, setup.limits);
+        let mut shard = setup.shard;
+        let mut limits = setup.limits;
         if setup.differs {
             let kind = node as u64 + u64::from(incarnation);
             shard.policy = [Policy::Lru, Policy::S3Fifo][(kind % 2) as usize];
@@ -440,7 +480,7 @@ impl Sim {
             epoch: self.epoch(node),
             replication: setup.replication.clone(),
             shard,
-            databases: generation_node::DatabasesConfig::new(&setup.databases),
+            databases: DatabasesConfig::new(&setup.databases),
             limits,
             node_limits: setup.node_limits.clone(),
             quic_limits: setup.quic_limits.clone(),
@@ -472,9 +512,10 @@ impl Sim {
             backup_schedule: None,
             bridge: None,
             forward_native: setup.forwards,
-            splits: generation_node::SplitSignals::default(),
-            ticks: generation_node::CoreTicks::default(),
-            progress: generation_node::StartProgress::default(),
+            stored_policies: None,
+            splits: SplitSignals::default(),
+            ticks: CoreTicks::default(),
+            progress: StartProgress::default(),
         }
     }
 
@@ -518,7 +559,8 @@ impl Sim {
 
     /// What each node has done so far.
     pub(crate) fn done(&self) -> Vec<NodeTotals> {
-        let (world, gossiped) = (self.world.borrow(), self.gossiped());
+        let world = self.world.borrow();
+        let gossiped = self.gossiped();
         let ran = self.executor.ran.as_deref().unwrap_or_default();
         let nodes = world.nodes.iter().enumerate().map(|(node, state)| {
             let gossip = gossiped.as_ref().map_or_default(|gossiped| gossiped.sent(node));
@@ -546,7 +588,8 @@ impl Sim {
 
     /// The replicas of a node as they are.
     pub(crate) fn see(&self, node: usize) -> Vec<ReplicaState> {
-        let (at, start) = (self.elapsed(), self.starts(node));
+        let at = self.elapsed();
+        let start = self.starts(node);
         let replicas = self.replicas.borrow();
         let least_voters = self.setups[node].as_ref().map_or(0, NodeSetup::least_voters);
         let of_core = |(core, replicas): (u16, &Shards)| {

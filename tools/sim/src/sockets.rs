@@ -3,8 +3,8 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Instant;
 
-use generation_node::env::CoreId;
-use generation_node::env::tcp::SocketId;
+use generation_env::CoreId;
+use generation_env::tcp::SocketId;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Segment {

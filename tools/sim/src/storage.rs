@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Error, ErrorKind, Result};
 use std::rc::Rc;
 
-use generation_node::env::disk::BLOCK_BYTES;
+use generation_env::disk::BLOCK_BYTES;
 
 use self::content::{Content, SECTOR_BYTES};
 use self::rot::Rot;
@@ -189,7 +189,8 @@ impl Storage {
     pub(crate) fn rename(&mut self, from: &str, to: &str) -> Result<()> {
         let inode = *self.names.get(from).ok_or_else(|| missing(from))?;
         self.check_directory(to)?;
-        let (from, to) = (from.to_owned(), to.to_owned());
+        let from = from.to_owned();
+        let to = to.to_owned();
         self.rename_with(Renaming::Rename { from, to, inode });
         self.forget_nameless();
         Ok(())

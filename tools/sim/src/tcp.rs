@@ -7,8 +7,8 @@ use std::cell::{RefCell, RefMut};
 use std::rc::Rc;
 use std::time::Duration;
 
-use generation_node::env::CoreId;
-use generation_node::env::tcp::{Detached, Event, SocketId, Tcp};
+use generation_env::CoreId;
+use generation_env::tcp::{Detached, Event, SocketId, Tcp};
 
 use crate::env::SimEnv;
 use crate::network::Host;

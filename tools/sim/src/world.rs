@@ -8,8 +8,8 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use generation_node::env::{CoreId, Datagram};
-use generation_node::mesh::MeshMessage;
+use generation_env::types::mesh::MeshMessage;
+use generation_env::{CoreId, Datagram};
 use generation_quic::steer;
 
 use crate::clock::NodeClock;
@@ -314,6 +314,7 @@ impl World {
             MeshMessage::Relocation(_) => (17, 0),
             MeshMessage::Failed => (18, 0),
             MeshMessage::Policy(_) => (61, 0),
+            MeshMessage::PolicyBehind(is_behind) => (61, 1 + usize::from(*is_behind)),
             MeshMessage::Blocking(_, message) => (40, message.len()),
             MeshMessage::Disk(_) => (31, 0),
             MeshMessage::CpuWait(wait) => (31, 1 + *wait as usize),

@@ -109,7 +109,8 @@ impl Run {
     fn round(&mut self) -> usize {
         self.rounds += 1;
         let seen = self.observe();
-        let (cluster, fit) = (&self.model.cluster, seen.fit(&self.model.cluster));
+        let cluster = &self.model.cluster;
+        let fit = seen.fit(&self.model.cluster);
         let plan = self
             .timings
             .in_steps("plan", || self.memo.begin(cluster, &seen), Round::step);
@@ -138,7 +139,8 @@ impl Run {
         for report in self.model.budget_reports() {
             self.ledger.hear(report.members[0], report, now_ms);
         }
-        let (cluster, ledger) = (&self.model.cluster, &mut self.ledger);
+        let cluster = &self.model.cluster;
+        let ledger = &mut self.ledger;
         if memory::topology(cluster).is_none() {
             return;
         }
@@ -170,7 +172,6 @@ impl Run {
         let request = Request {
             wanted: Wanted::Count(SHARDS),
             is_dry_run: false,
-            is_forced: false,
         };
         // Only a cluster with quotas needs the divisions.
         let divisions = self
@@ -200,7 +201,8 @@ impl Run {
                 .timings
                 .once("splits", || growth::begin(&self.model.cluster, seen, cut));
             self.apply(&begun.expect("the split can begin"));
-            let (cluster, splits) = (&self.model.cluster, Splits::of(&self.model.cluster));
+            let cluster = &self.model.cluster;
+            let splits = Splits::of(&self.model.cluster);
             let published = splits.pending(cluster).and_then(|pending| pending.publish(cluster));
             self.apply(&published.expect("the split is pending"));
             self.apply(&splits.end(&self.model.cluster, None).expect("the split is pending"));

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use generation_engine::format;
 use generation_placement::budget::{Order, Report, Usage};
 use generation_placement::cluster::placement::found;
 use generation_placement::cluster::records::{Config, Node, NodeState, Record, RecordKey};
 use generation_placement::cluster::{Cluster, GroupSeen, NodeSeen, Observed, ShardReport, Step};
+use generation_proto::format;
 
 const CORES: u16 = 16;
 const NODE_BUDGET_BYTES: u64 = 64 << 30;

@@ -29,7 +29,8 @@ impl Timings {
         begin: impl FnOnce() -> S,
         mut step: impl FnMut(&mut S) -> Option<T>,
     ) -> T {
-        let (mut times, mut start) = (Vec::new(), cpu_time());
+        let mut times = Vec::new();
+        let mut start = cpu_time();
         let mut state = begin();
         let result = loop {
             if let Some(result) = black_box(step(&mut state)) {

@@ -3,17 +3,18 @@
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use bytes::BytesMut;
+use generation_proto::Opcode;
 use generation_proto::cluster::{NodeInfo, Progress, Survivor, Verb, encode_setting};
 use generation_proto::collection::{ItemPage, Items, Kind, Load, Query, Resume};
-use generation_proto::job::{Job, JobReply};
 use generation_proto::keyspace::{KeyCount, KeyCounts};
 use generation_proto::leaders::ShardLeader;
 use generation_proto::map::{Map, Node, NodeState, Replica, Shard, SlotRange};
 use generation_proto::options::{Condition, Consistency, Moved, ReplyOptions, RequestOptions, Session};
 use generation_proto::peer::{Class, Message, PeerHello, Ping, Quiesce, QuiesceVerb, Refusal, control};
 use generation_proto::prefix::{DeletePrefix, Deleted};
+use generation_proto::procedure::{Procedure, ProcedureReply};
 use generation_proto::reply::{self, HelloReply, MultiResult, Page, PageEntry, Reply, ReplyMeta, Stat};
-use generation_proto::request::{Hello, Item, ItemList, KeyList, Opcode, Operation, Request, Scan, ShardSession};
+use generation_proto::request::{Hello, Item, ItemList, KeyList, Operation, Request, Scan, ShardSession};
 use generation_proto::status::Status;
 use generation_proto::txn::{
     Abort, Action, Compare, ExpireIf, Expiry, Outcome, Program, Relation, Step, StepResult, Test, TxnReply,
@@ -50,9 +51,11 @@ pub(crate) fn load() -> Operation<'static> {
 
 /// A transaction with every kind of step, and one that only reads.
 fn transactions() -> [Operation<'static>; 2] {
-    let (key, to) = (&b"{t}a"[..], &b"{t}b"[..]);
+    let key = &b"{t}a"[..];
+    let to = &b"{t}b"[..];
     let step = |action| Step::new(key, action);
-    let (value, expiry) = (&b"1"[..], Expiry::After(60_000));
+    let value = &b"1"[..];
+    let expiry = Expiry::After(60_000);
     let writing = Program {
         continue_on_error: true,
         compares: &[Compare {
@@ -100,7 +103,8 @@ pub(crate) fn each_request(mut visit: impl FnMut(&str, &Request<'_>)) {
         let id = 0x0102_0304_0506_0708;
         visit(name, &Request { id, options, operation });
     };
-    let (mut keys, mut items) = (BytesMut::new(), BytesMut::new());
+    let mut keys = BytesMut::new();
+    let mut items = BytesMut::new();
     let keys = KeyList::build([&b"alpha"[..], b"beta", b"\x00"], &mut keys);
     let item = |key, value, ttl_ms| Item { key, value, ttl_ms };
     let items = ItemList::build(
@@ -121,7 +125,7 @@ pub(crate) fn each_request(mut visit: impl FnMut(&str, &Request<'_>)) {
 
     let hello = Hello {
         major: 1,
-        minor: 0,
+        minor: 11,
         name: "caf\u{e9}/1.0",
     };
     request("hello", plain, Operation::Hello(hello));
@@ -180,13 +184,15 @@ pub(crate) fn each_request(mut visit: impl FnMut(&str, &Request<'_>)) {
     request("multi-get", plain, Operation::MultiGet(keys));
     request("multi-put", plain, Operation::MultiPut(items));
     request("multi-delete", plain, Operation::MultiDelete(keys));
-    let (cursor, database) = (0x5566_7788, 3);
+    let cursor = 0x5566_7788;
+    let database = 3;
     request(
         "scan",
         RequestOptions { database, ..plain },
         Operation::Scan(Scan { cursor, ..scan }),
     );
-    let (shard, databases) = (5, 0x8001);
+    let shard = 5;
+    let databases = 0x8001;
     request("count", plain, Operation::Count { shard, databases });
     request("keys", plain, Operation::Keys(scan));
     request("entries", plain, Operation::Entries(Scan { prefix: b"", ..scan }));
@@ -209,7 +215,11 @@ pub(crate) fn each_request(mut visit: impl FnMut(&str, &Request<'_>)) {
         shard: 5,
     };
     request("open-session", plain, Operation::OpenSession(session));
-    let idempotency = Some(generation_proto::Idempotency { owner: 3, request: 4 });
+    let idempotency = Some(generation_proto::Idempotency {
+        owner: 3,
+        request: 4,
+        claimed_at_s: 0,
+    });
     request(
         "claim-key",
         RequestOptions { idempotency, ..plain },
@@ -238,7 +248,7 @@ pub(crate) fn each_request(mut visit: impl FnMut(&str, &Request<'_>)) {
         prefix: scan.prefix,
     };
     request("delete-prefix", plain, Operation::DeletePrefix(step));
-    let job = Job {
+    let job = Procedure {
         slot: Some(0x1234),
         databases: 0b101,
         program: b"program",
@@ -544,7 +554,9 @@ pub(crate) fn each_reply(mut visit: impl FnMut(&str, &Reply<'_>)) {
     reply("backup-read", Opcode::Backup, no_version, plain, &piece);
     let written = br#"{"stored":true,"version":2}"#;
     reply("access-write", Opcode::Access, no_version, plain, written);
-    let (mut aborted, mut found, mut deleted) = (BytesMut::new(), BytesMut::new(), BytesMut::new());
+    let mut aborted = BytesMut::new();
+    let mut found = BytesMut::new();
+    let mut deleted = BytesMut::new();
     let succeeded = TxnReply {
         succeeded: true,
         ..TxnReply::default()
@@ -577,7 +589,7 @@ pub(crate) fn each_reply(mut visit: impl FnMut(&str, &Reply<'_>)) {
     .encode(&mut deleted);
     reply("delete-prefix", Opcode::DeletePrefix, no_version, plain, &deleted);
     let mut job = BytesMut::new();
-    JobReply {
+    ProcedureReply {
         applied: 2,
         refusal: Some(Outcome::OutOfMemory),
         results: Some(b"results"),
@@ -585,7 +597,8 @@ pub(crate) fn each_reply(mut visit: impl FnMut(&str, &Reply<'_>)) {
     .encode(&mut job);
     reply("job", Opcode::Job, no_version, plain, &job);
     reply("command", Opcode::Job, no_version, plain, b"\0:7\r\n");
-    let (mut page, kind) = (8_u64.to_le_bytes().to_vec(), Kind::Hash);
+    let mut page = 8_u64.to_le_bytes().to_vec();
+    let kind = Kind::Hash;
     ItemPage {
         kind,
         total: 9,
@@ -715,7 +728,7 @@ fn command() -> Operation<'static> {
     let mut program = Vec::new();
     begin.encode(&mut program);
     assert_eq!(Program::decode(&program), Some(begin));
-    Operation::Job(Job {
+    Operation::Job(Procedure {
         slot: Some(3432),
         databases: 1 << 2,
         program: program.leak(),

@@ -55,7 +55,8 @@ pub async fn change(
     settings: &[Setting],
     timeout: Duration,
 ) -> Result<Listed, ChangeError> {
-    let (deadline, parts) = (Instant::now() + timeout, most_quota_parts(client));
+    let deadline = Instant::now() + timeout;
+    let parts = most_quota_parts(client);
     let before = Report::take(client)
         .await
         .map_err(ChangeError::Failed)?
@@ -132,7 +133,9 @@ pub async fn change_all(client: &Client, settings: &[Setting], timeout: Duration
 /// Sends the settings that the databases lack. Returns what is not applied yet, if anything.
 async fn advance_all(client: &Client, settings: &[Setting]) -> Result<Option<String>, ChangeError> {
     let report = Report::take(client).await.map_err(ChangeError::Failed)?;
-    let (shards, mut lacking, mut pending) = (client.known_map().shards.len() as u16, Vec::new(), None);
+    let shards = client.known_map().shards.len() as u16;
+    let mut lacking = Vec::new();
+    let mut pending = None;
     for number in 0..DATABASES {
         let Listed {
             settings: now, keys, ..
@@ -170,7 +173,8 @@ pub async fn change_worker_keys(
     (role, patterns): (KeyRole, &KeyPatterns),
     timeout: Duration,
 ) -> Result<(), ChangeError> {
-    let (deadline, name) = (Instant::now() + timeout, role.name());
+    let deadline = Instant::now() + timeout;
+    let name = role.name();
     send(client, number, (name, patterns.text())).await?;
     let mut laggard = "the cluster".to_owned();
     while Instant::now() < deadline {
@@ -196,7 +200,8 @@ pub async fn set_followed(
     is_followed: bool,
     timeout: Duration,
 ) -> Result<(), ChangeError> {
-    let (deadline, setting) = (Instant::now() + timeout, Setting::Followed(is_followed));
+    let deadline = Instant::now() + timeout;
+    let setting = Setting::Followed(is_followed);
     let has_controller = send(client, number, setting.text()).await? != ASK_ALL;
     while Instant::now() < deadline {
         if !has_controller {
@@ -219,7 +224,8 @@ pub async fn set_followed(
 
 /// Asks every node of a cluster without a controller. Only a refusal is an error.
 async fn send_to_all(client: &Client, number: u8, setting: Setting) -> Result<(), ChangeError> {
-    let (body, map) = (request(number, &setting.text()), client.known_map());
+    let body = request(number, &setting.text());
+    let map = client.known_map();
     let answers = map
         .nodes
         .iter()
@@ -286,7 +292,8 @@ async fn count_keys(client: &Client, number: u8) -> Result<KeyCount, Error> {
 }
 
 async fn send(client: &Client, number: u8, setting: (&str, String)) -> Result<Bytes, ChangeError> {
-    let (name, body) = (setting.0, request(number, &setting));
+    let name = setting.0;
+    let body = request(number, &setting);
     match client.ask_cluster(None, Verb::Configure, &body).await {
         Ok(reply) => Ok(reply),
         Err(Error::InDoubt(_) | Error::NotSent(NotSent::NoQuorum { .. } | NotSent::DiskFailed { .. })) => {

@@ -2,10 +2,11 @@
 
 use std::fmt::{Display, Write};
 
+use generation_health::BackupId;
 use generation_proto::keyspace::DATABASES;
 use generation_proto::limits::{MAX_KEY_LEN, MAX_SHARDS, MAX_VALUE_LEN};
 
-use crate::{BackupId, Entry, Error};
+use crate::{Entry, Error};
 
 /// Looks up an environment variable.
 pub(super) type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
@@ -53,7 +54,8 @@ pub(super) fn check_entry(entry: &Entry) -> Result<(), Error> {
             entry.database
         )));
     }
-    let (key_len, value_len) = (entry.key.len(), entry.value.len());
+    let key_len = entry.key.len();
+    let value_len = entry.value.len();
     if (1..=MAX_KEY_LEN).contains(&key_len) && value_len <= MAX_VALUE_LEN && entry.expires_at_ms != Some(0) {
         return Ok(());
     }
@@ -140,4 +142,10 @@ pub(super) fn removed_meanwhile(place: impl Display, id: &BackupId) -> Error {
     Error::NotFound(format!(
         "backup {id} was removed from {place} while it was being written; start a new one"
     ))
+}
+
+/// Whether a connection to `host` stays on this machine. No other name than `localhost` is trusted to resolve to it.
+pub(super) fn is_loopback(host: &str) -> bool {
+    let address = host.trim_matches(['[', ']']).parse::<std::net::IpAddr>();
+    host.eq_ignore_ascii_case("localhost") || address.is_ok_and(|address| address.is_loopback())
 }

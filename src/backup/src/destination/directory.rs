@@ -2,7 +2,7 @@
 //!
 //! A backup is written as `ID.partial/`, and is complete once that is renamed to `ID/`. Every file is synced before the rename, and
 //! the parent after it. Removal renames it back first. Only names that this module gives are ever removed, and what it creates is
-//! accessible to the owner alone. The empty file `ID/protected` protects a backup.
+//! accessible to the owner alone, and ignored by Git. The empty file `ID/protected` protects a backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -16,13 +16,14 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use generation_health::BackupId;
 
 use super::common::{
     BATCH_LEN, MAX_MANIFEST_LEN, MAX_RECENCY_LEN, already_exists, blocking, check_manifest, corrupt, file_name,
     is_file_name, no_such_backup, recency_file, removed_meanwhile, too_long,
 };
 use super::{Batches, Chunks, Destination, Items, Stored, Upload, shard_file};
-use crate::{BackupId, Error};
+use crate::{Error, gitignore};
 
 /// How long one step on the file system may take. A network file system can hang for ever.
 const IO_TIMEOUT: Duration = Duration::from_mins(5);
@@ -145,7 +146,8 @@ impl Directory {
     }
 
     fn remove_blocking(&self, id: &BackupId) -> Result<(), Error> {
-        let (complete, partial) = (self.complete(id), self.partial(id));
+        let complete = self.complete(id);
+        let partial = self.partial(id);
         clear(&partial)?;
         if is_directory(&complete)? {
             // The rename needs no access to the backup itself, and would hide one that is not ours to remove.
@@ -171,13 +173,10 @@ impl Destination for Directory {
         self.run(move |this| {
             create_directories(&this.root)?;
             let partial = this.partial(&id);
-            if partial.exists() || this.complete(&id).exists() {
+            let create = || gitignore::create_directory(&partial, 0o700).map_err(failed("create", &partial));
+            if partial.exists() || this.complete(&id).exists() || !create()? {
                 return Err(already_exists(this, &id));
             }
-            DirBuilder::new()
-                .mode(0o700)
-                .create(&partial)
-                .map_err(failed("create", &partial))?;
             Ok(Box::new(DirectoryUpload {
                 directory: this.clone(),
                 id,
@@ -230,6 +229,10 @@ impl Destination for Directory {
         self.run(move |this| this.remove_blocking(&id)).await
     }
 
+    fn directory(&self) -> Option<&Path> {
+        Some(&self.root)
+    }
+
     async fn protected(&self) -> Result<BTreeSet<BackupId>, Error> {
         self.run(Self::protected_blocking).await
     }
@@ -260,7 +263,8 @@ impl DirectoryUpload {
             unsynced_len += chunk.len();
             let sync = unsynced_len >= SYNC_LEN;
             unsynced_len %= SYNC_LEN;
-            let (file, path) = (Arc::clone(&file), Arc::clone(&path));
+            let file = Arc::clone(&file);
+            let path = Arc::clone(&path);
             let write = directory.run(move |_| {
                 (&*file).write_all(&chunk).map_err(failed("write", &path))?;
                 if sync {
@@ -276,7 +280,8 @@ impl DirectoryUpload {
     }
 
     fn commit_blocking(&self, manifest: &[u8]) -> Result<(), Error> {
-        let (partial, complete) = (self.directory.partial(&self.id), self.directory.complete(&self.id));
+        let partial = self.directory.partial(&self.id);
+        let complete = self.directory.complete(&self.id);
         let path = partial.join(file_name(None));
         let mut file = create_file(&path)?;
         file.write_all(manifest).map_err(failed("write", &path))?;
@@ -396,7 +401,8 @@ fn clear(directory: &Path) -> Result<(), Error> {
 }
 
 fn is_ours(name: &str) -> bool {
-    name == PROTECTED_NAME || is_file_name(name.strip_suffix(TEMPORARY_SUFFIX).unwrap_or(name))
+    [PROTECTED_NAME, gitignore::FILE].contains(&name)
+        || is_file_name(name.strip_suffix(TEMPORARY_SUFFIX).unwrap_or(name))
 }
 
 /// The names in a directory. One that does not exist has none.

@@ -22,6 +22,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use generation_health::BackupId;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 
@@ -33,7 +34,7 @@ use super::common::{
     too_long,
 };
 use super::{Batches, Chunks, Destination, Items, Stored, Upload};
-use crate::{BackupId, Error, Item};
+use crate::{Error, Item};
 
 /// A schema in a database.
 #[derive(Clone)]
@@ -73,7 +74,8 @@ impl fmt::Display for Postgres {
 #[async_trait]
 impl Destination for Postgres {
     async fn begin(&self, id: &BackupId) -> Result<Box<dyn Upload>, Error> {
-        let (schema, session) = (&self.schema, Session::connect(&self.settings).await?);
+        let schema = &self.schema;
+        let session = Session::connect(&self.settings).await?;
         schema.create(&session).await?;
         session.begin().await?;
         let insert = format!("INSERT INTO {schema}.backups (id) VALUES ($1) ON CONFLICT DO NOTHING RETURNING id");
@@ -129,7 +131,8 @@ impl Destination for Postgres {
     }
 
     async fn read(&self, id: &BackupId, shard: u16) -> Result<Batches<'static>, Error> {
-        let (schema, part) = (&self.schema, self.part(id, Some(shard)));
+        let schema = &self.schema;
+        let part = self.part(id, Some(shard));
         let session = self.existing().await?.ok_or_else(|| no_such_backup(self, id))?;
         let select = format!(
             "SELECT (SELECT entries FROM {schema}.shards WHERE backup = id AND shard = $2)
@@ -148,7 +151,7 @@ impl Destination for Postgres {
         let extension = if schema.is_extended(&session).await? {
             rows::READ_EXTENSION
         } else {
-            rows::NO_EXTENSION
+            crate::old_formats::DEFAULT_COLUMNS
         };
         let copy = format!(
             "COPY (SELECT {}, {extension} FROM {} WHERE shard = {shard} ORDER BY position) TO STDOUT (FORMAT binary)",
@@ -165,7 +168,8 @@ impl Destination for Postgres {
     }
 
     async fn read_file(&self, id: &BackupId, number: u16) -> Result<Chunks<'static>, Error> {
-        let (batches, part) = (self.read(id, number).await?, self.part(id, Some(number)));
+        let batches = self.read(id, number).await?;
+        let part = self.part(id, Some(number));
         let entries = batches.map_ok(|batch| stream::iter(batch).map(Ok::<_, Error>));
         let pieces = entries
             .try_flatten()
@@ -181,7 +185,8 @@ impl Destination for Postgres {
     }
 
     async fn recency(&self, id: &BackupId, shard: u16) -> Result<Vec<u8>, Error> {
-        let (schema, part) = (&self.schema, self.recency_part(id, shard));
+        let schema = &self.schema;
+        let part = self.recency_part(id, shard);
         let session = self.existing().await?.ok_or_else(|| no_such_backup(self, id))?;
         if !schema.has_table(&session, "recency").await? {
             return Err(corrupt(part, "the table is missing"));
@@ -209,7 +214,8 @@ impl Destination for Postgres {
         let Some(session) = self.existing().await? else {
             return Ok(());
         };
-        let (schema, table) = (&self.schema, self.schema.partition(id));
+        let schema = &self.schema;
+        let table = self.schema.partition(id);
         let remove = format!("DELETE FROM {schema}.backups WHERE id = '{id}'; DROP TABLE IF EXISTS {table}");
         session.execute(&remove).await?;
         session.commit().await
@@ -292,7 +298,8 @@ impl PostgresUpload {
 impl Upload for PostgresUpload {
     async fn write_items(&mut self, shard: u16, entries: Items<'_>) -> Result<(), Error> {
         let session = self.transaction().await?;
-        let (id, schema) = (&self.id, &self.place.schema);
+        let id = &self.id;
+        let schema = &self.place.schema;
         let table = schema.partition(id);
         if !self.attempted.insert(shard) {
             session
@@ -326,7 +333,8 @@ impl Upload for PostgresUpload {
 
     async fn write_recency(&mut self, shard: u16, levels: Vec<u8>) -> Result<(), Error> {
         let session = self.transaction().await?;
-        let (id, schema) = (&self.id, &self.place.schema);
+        let id = &self.id;
+        let schema = &self.place.schema;
         if !schema.has_table(&session, "recency").await? {
             session.execute(&schema.create_recency()).await?;
         }
@@ -344,7 +352,8 @@ impl Upload for PostgresUpload {
         check_manifest(&manifest)?;
         let manifest = String::from_utf8(manifest).map_err(|_| Error::Usage("the manifest is not UTF-8".to_owned()))?;
         let session = self.transaction().await?;
-        let (id, schema) = (&self.id, &self.place.schema);
+        let id = &self.id;
+        let schema = &self.place.schema;
 
         // After a failover to an asynchronous standby, transactions that were acknowledged can be gone.
         let shards: Vec<i32> = self.written.keys().copied().map(i32::from).collect();

@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use generation_health::BackupId;
 use object_store::aws::AmazonS3;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutPayload};
@@ -25,7 +26,7 @@ use super::common::{
     no_such_backup, recency_file, removed_meanwhile, too_long,
 };
 use super::{Batches, Chunks, Destination, Items, Stored, Upload, shard_file};
-use crate::{BackupId, Error};
+use crate::Error;
 
 /// The empty object that exists from a backup's start to its removal.
 const STARTED_NAME: &str = "started";
@@ -109,7 +110,8 @@ impl S3 {
     fn download(&self, path: Path, len: u64) -> Chunks<'static> {
         let this = self.clone();
         let ranges = stream::iter((0..len).step_by(RANGE_LEN)).map(move |start| {
-            let (this, path) = (this.clone(), path.clone());
+            let this = this.clone();
+            let path = path.clone();
             // A task of its own finishes the request while the reader is busy.
             joined(tokio::spawn(async move {
                 match this
@@ -197,7 +199,8 @@ impl Destination for S3 {
     }
 
     async fn read_file(&self, id: &BackupId, number: u16) -> Result<Chunks<'static>, Error> {
-        let (path, part) = (self.path(id, &file_name(Some(number))), self.part(id, Some(number)));
+        let path = self.path(id, &file_name(Some(number)));
+        let part = self.part(id, Some(number));
         let (_, len) = tokio::try_join!(self.manifest_len(id), self.len(&path))?;
         let len = len.ok_or_else(|| corrupt(&part, "the object is missing"))?;
         Ok(self.download(path, len))
@@ -285,7 +288,8 @@ impl Upload for S3Upload {
 
     async fn commit(self: Box<Self>, manifest: Vec<u8>) -> Result<(), Error> {
         check_manifest(&manifest)?;
-        let (place, id) = (&self.place, &self.id);
+        let place = &self.place;
+        let id = &self.id;
         if self.is_intact().await? {
             place.put(&place.path(id, &file_name(None)), manifest.into()).await?;
             if self.is_intact().await? {

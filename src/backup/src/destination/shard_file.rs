@@ -20,11 +20,12 @@ use std::io::Write as _;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::{StreamExt, TryStreamExt, stream};
+use generation_health::BackupId;
 use generation_proto::limits::{MAX_KEY_LEN, MAX_VALUE_LEN};
 
 use super::common::{BATCH_LEN, blocking, check_entry, corrupt, is_consistent};
 use super::{Batches, Chunks, Items};
-use crate::{BackupId, Entry, Error, Item, LongEntry};
+use crate::{Entry, Error, Item, LongEntry};
 
 const MAGIC: &[u8] = b"GENSHARD";
 const FORMAT: u32 = 1;
@@ -102,7 +103,8 @@ pub(crate) async fn decode(
 fn regroup(items: Items<'_>) -> Items<'_> {
     let start = (items.fuse(), Vec::<Entry>::new().into_iter(), None::<LongEntry>);
     stream::try_unfold(start, |(mut items, mut rest, mut long)| async move {
-        let (mut block, mut len) = (Vec::new(), 0);
+        let mut block = Vec::new();
+        let mut len = 0;
         while long.is_none() {
             if let Some(entry) = rest.as_slice().first() {
                 check_entry(entry)?;
@@ -179,7 +181,9 @@ impl Compressed {
     /// Compresses piece by piece into another spool, because the frame's length and checksum precede it.
     fn of_long(long: &LongEntry) -> Result<Self, Error> {
         check_entry(&long.head)?;
-        let (mut head, mut stored, mut crc) = (Vec::new(), long.rest.sibling()?, 0);
+        let mut head = Vec::new();
+        let mut stored = long.rest.sibling()?;
+        let mut crc = 0;
         put_entry(&mut head, &long.head, long.value_len());
         let raw_len = head.len() + long.rest.len_bytes();
         let failed = |error| uncompressed(raw_len, &error);
@@ -325,7 +329,9 @@ impl Reader {
             return Err(corrupt(part, "its header does not match its checksum"));
         };
         header.advance(MAGIC.len());
-        let (format, its_id, its_shard) = (header.get_u32_le(), header.split_to(ID_LEN), header.get_u16_le());
+        let format = header.get_u32_le();
+        let its_id = header.split_to(ID_LEN);
+        let its_shard = header.get_u16_le();
         if format > FORMAT {
             return Err(Error::Usage(format!(
                 "{part} has format {format}, and this version reads format {FORMAT}; use a newer version of Generation"
@@ -358,7 +364,9 @@ impl Reader {
             }
             return Ok(None);
         }
-        let (stored_len, entries, crc) = (fields.get_u32_le() as usize, fields.get_u32_le(), fields.get_u32_le());
+        let stored_len = fields.get_u32_le() as usize;
+        let entries = fields.get_u32_le();
+        let crc = fields.get_u32_le();
         let max_raw_len = if entries == 1 { MAX_RAW_LEN } else { BATCH_LEN };
         if raw_len as usize > max_raw_len
             || entries as usize > raw_len as usize / ENTRY_OVERHEAD

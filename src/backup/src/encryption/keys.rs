@@ -4,6 +4,7 @@
 //! Any line may hold a secret key, and a user may pass a secret key in place of a path. So error messages never quote a line, or a path
 //! that contains a secret key.
 
+use std::borrow::Cow;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -11,10 +12,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use age::secrecy::ExposeSecret as _;
+use encoding_rs::UTF_8;
 use ring::agreement::{EphemeralPrivateKey, UnparsedPublicKey, X25519, agree_ephemeral};
 use ring::rand::SystemRandom;
 
-use crate::Error;
+use crate::{Error, gitignore};
 
 /// The most keys in a file.
 pub(super) const MAX_KEYS: usize = 32;
@@ -103,7 +105,7 @@ impl<K: ?Sized> Key<K> {
 }
 
 /// Whether a text has a secret key of age in it, and so must not be shown.
-pub fn holds_secret_key(text: &str) -> bool {
+fn holds_secret_key(text: &str) -> bool {
     text.to_ascii_uppercase().contains(SECRET_PREFIX)
 }
 
@@ -113,8 +115,10 @@ pub fn holds_secret_key(text: &str) -> bool {
 /// if either file exists. The call blocks.
 pub fn generate_key(path: &Path) -> Result<PathBuf, Error> {
     let identity = age::pq::Identity::generate();
-    let (public, secret) = (identity.to_public(), identity.to_string());
+    let public = identity.to_public();
+    let secret = identity.to_string();
     let text = format!("# public key: {public}\n{}\n", secret.expose_secret());
+    gitignore::add_file(path).map_err(|error| Error::Usage(format!("cannot write {}: {error}", path.display())))?;
     create(path, 0o600, &text)?;
     let public_path = path.with_added_extension("pub");
     if let Err(error) = create(&public_path, 0o644, &format!("{public}\n")) {
@@ -171,15 +175,9 @@ fn read<T>(path: &Path, what: &str, parse: fn(&str) -> Result<T, String>) -> Res
     parse(&text_of(&bytes)).map_err(failed)
 }
 
-/// Decodes UTF-16, which Windows PowerShell writes, or else UTF-8. Keys are ASCII, so the encoding of comments does not matter.
-fn text_of(bytes: &[u8]) -> String {
-    let unit = match bytes {
-        [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] | [0, 1..=0xff, ..] => u16::from_be_bytes,
-        _ => return String::from_utf8_lossy(bytes).into_owned(),
-    };
-    let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(unit).collect();
-    String::from_utf16_lossy(&units)
+/// Decodes UTF-8, or the UTF-16 that a byte order mark announces. Keys are ASCII, so invalid bytes in comments do not matter.
+fn text_of(bytes: &[u8]) -> Cow<'_, str> {
+    UTF_8.decode(bytes).0
 }
 
 /// The distinct keys of a text. `parse` returns `None` for a line that is wrong, and `Some(None)` for one that is to be skipped.
@@ -292,10 +290,13 @@ mod tests {
         ];
         let mut files = Vec::from(texts.map(String::into_bytes));
         files.push([b"# Zo\xeb\n", key.as_bytes()].concat());
-        for mark in ["\u{feff}", ""] {
-            for unit in [u16::to_le_bytes, u16::to_be_bytes] {
-                files.push(format!("{mark}{key}\r\n").encode_utf16().flat_map(unit).collect());
-            }
+        for unit in [u16::to_le_bytes, u16::to_be_bytes] {
+            files.push(
+                format!("\u{feff}# Zoë's\r\n{key}\r\n")
+                    .encode_utf16()
+                    .flat_map(unit)
+                    .collect(),
+            );
         }
         files
     }

@@ -1,34 +1,29 @@
 //! Encrypts, decrypts and verifies files as streams, with a few mebibytes of memory whatever their length.
-//!
-//! The `age` crate has a synchronous interface. So it reads from or writes to a buffer in memory, in *steps* that run on tokio's blocking
-//! thread pool. Async code fills or drains the buffer between steps, so no step waits for the backup's destination.
 
-use std::collections::VecDeque;
-use std::io::{self, BufReader, Read, Write};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-use age::stream::{StreamReader, StreamWriter};
+use age::{DecryptError, Decryptor, Encryptor};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{AsyncReadExt as _, AsyncWriteExt as _, StreamExt as _, TryStreamExt as _, future, stream};
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
+use tokio_util::compat::TokioAsyncWriteCompatExt as _;
+use tokio_util::io::ReaderStream;
 
 use super::keys::{Identities, MAX_KEYS, Recipients};
 use crate::Error;
 use crate::destination::Chunks;
-use crate::destination::common::{BATCH_LEN, blocking, corrupt};
+use crate::destination::common::{BATCH_LEN, corrupt};
 
-/// Maximum number of plaintext bytes that one step encrypts or decrypts.
-const STEP_LEN: usize = BATCH_LEN;
+/// The longest piece of ciphertext or plaintext that is returned, in bytes.
+const PIECE_LEN: usize = BATCH_LEN;
 
-/// Bytes of ciphertext that are buffered before a step of decryption, unless the file ends sooner. A step must not empty the buffer,
-/// because `age` would treat that as the end of the file.
-const READ_AHEAD_LEN: usize = 2 * STEP_LEN;
-
-// A step may also read the header, which has less than 2 KiB for each key, the tags, and one more of age's chunks of 64 KiB.
-const _: () = assert!(STEP_LEN + MAX_KEYS * 2048 + (128 << 10) <= READ_AHEAD_LEN);
+/// The longest header of an age file, in bytes. Each key takes less than 2 KiB of it.
+const MAX_HEADER_LEN: usize = 2 * MAX_KEYS * 2048;
 
 /// The length and the checksum of a file of ciphertext.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,56 +83,26 @@ impl Digest {
     }
 }
 
-/// A byte queue that is shared with `age`, which writes to it when encrypting and reads from it when decrypting.
-#[derive(Clone, Default)]
-struct Buffer(Arc<Mutex<VecDeque<u8>>>);
-
-impl Buffer {
-    fn lock(&self) -> MutexGuard<'_, VecDeque<u8>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn drain(&self) -> Bytes {
-        Vec::from(std::mem::take(&mut *self.lock())).into()
-    }
-}
-
-impl Read for Buffer {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        self.lock().read(into)
-    }
-}
-
-impl Write for Buffer {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.lock().write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-/// Turns a file into an age file, in pieces of at most about a mebibyte. After an error of `plain`, the age file is left unfinished.
-pub(crate) fn encrypt<'a>(plain: Chunks<'a>, recipients: &Recipients) -> Result<Chunks<'a>, Error> {
-    let buffer = Buffer::default();
-    let start = Some((plain, Bytes::new(), begin(buffer.clone(), recipients)?, buffer));
-    let steps = stream::try_unfold(start, |state| async move {
-        let Some((mut plain, mut rest, mut writer, buffer)) = state else {
-            return Ok(None);
-        };
-        if rest.is_empty() {
-            let Some(chunk) = plain.try_next().await? else {
-                writer.finish().map_err(unencrypted)?;
-                return Ok(Some((buffer.drain(), None)));
-            };
-            rest = chunk;
+/// Turns a file into an age file. After an error of `plain`, the age file is left unfinished.
+pub(crate) fn encrypt<'a>(mut plain: Chunks<'a>, recipients: &Recipients) -> Chunks<'a> {
+    let (input, output) = tokio::io::duplex(PIECE_LEN);
+    let encryptor = encryptor(recipients);
+    let writing = async move {
+        let mut writer = encryptor
+            .wrap_async_output(input.compat_write())
+            .await
+            .map_err(unencrypted)?;
+        while let Some(chunk) = plain.try_next().await? {
+            writer.write_all(&chunk).await.map_err(unencrypted)?;
         }
-        let piece = rest.split_to(rest.len().min(STEP_LEN));
-        let writer = blocking(move || writer.write_all(&piece).map(|()| writer).map_err(unencrypted)).await?;
-        Ok(Some((buffer.drain(), Some((plain, rest, writer, buffer)))))
-    });
-    Ok(steps.try_filter(|piece| std::future::ready(!piece.is_empty())).boxed())
+        writer.close().await.map_err(unencrypted)
+    };
+    let failure = stream::once(writing).filter_map(|written| future::ready(written.err().map(Err)));
+    stream::select(
+        failure,
+        ReaderStream::with_capacity(output, PIECE_LEN).map_err(unencrypted),
+    )
+    .boxed()
 }
 
 /// Decrypts an age file. Each piece is authenticated before it is returned. `part` names the file in error messages.
@@ -146,60 +111,62 @@ pub(crate) async fn decrypt(
     encrypted: Chunks<'static>,
     identities: &Identities,
 ) -> Result<Chunks<'static>, Error> {
-    let (mut encrypted, buffer) = (encrypted.fuse().boxed(), Buffer::default());
-    read_ahead(&mut encrypted, &buffer).await?;
-    let (input, identities) = (BufReader::new(buffer.clone()), identities.clone());
-    let reader = blocking(move || Ok(open(input, &identities))).await?;
-    let start = (encrypted, reader.ok_or_else(|| undecryptable(&part))?, buffer, part);
-    let steps = stream::try_unfold(start, |(mut encrypted, mut reader, buffer, part)| async move {
-        read_ahead(&mut encrypted, &buffer).await?;
-        let step = blocking(move || {
-            let mut piece = Vec::with_capacity(STEP_LEN);
-            let read = reader.by_ref().take(STEP_LEN as u64).read_to_end(&mut piece);
-            Ok(read.ok().map(|_| (Bytes::from(piece), reader)))
-        });
-        let (piece, reader) = step.await?.ok_or_else(|| undecryptable(&part))?;
-        Ok((!piece.is_empty()).then_some((piece, (encrypted, reader, buffer, part))))
+    // age keeps a header in memory until its end, which a damaged file may not have.
+    let limit = Arc::new(AtomicUsize::new(MAX_HEADER_LEN));
+    let input = limited(encrypted, Arc::clone(&limit)).map_err(io::Error::other);
+    let decryptor = Decryptor::new_async_buffered(input.into_async_read()).await;
+    limit.store(usize::MAX, Ordering::Relaxed);
+    let reader = match decryptor.and_then(|decryptor| decryptor.decrypt_async(identities.iter())) {
+        Ok(reader) => reader,
+        Err(DecryptError::Io(error)) => return Err(read_failure(error, &part)),
+        Err(_) => return Err(undecryptable(&part)),
+    };
+    let pieces = stream::try_unfold(reader, |mut reader| async move {
+        let mut piece = Vec::with_capacity(PIECE_LEN);
+        (&mut reader).take(PIECE_LEN as u64).read_to_end(&mut piece).await?;
+        Ok((!piece.is_empty()).then_some((Bytes::from(piece), reader)))
     });
-    Ok(steps.boxed())
+    Ok(pieces.map_err(move |error| read_failure(error, &part)).boxed())
 }
 
-async fn read_ahead(encrypted: &mut Chunks<'static>, buffer: &Buffer) -> Result<(), Error> {
-    while buffer.lock().len() < READ_AHEAD_LEN {
-        let Some(chunk) = encrypted.try_next().await? else {
-            break;
-        };
-        buffer.lock().extend(&chunk[..]);
-    }
-    Ok(())
+/// Ends `chunks` once as many bytes have passed as `limit` has at that time.
+fn limited(chunks: Chunks<'static>, limit: Arc<AtomicUsize>) -> Chunks<'static> {
+    let mut passed_bytes = 0;
+    let is_within = move |chunk: &Bytes| {
+        let is_within = passed_bytes < limit.load(Ordering::Relaxed);
+        passed_bytes += chunk.len();
+        future::ok(is_within)
+    };
+    chunks.try_take_while(is_within).boxed()
+}
+
+/// Returns the destination's error if age has only passed that on. An error of age itself means that the file is damaged.
+fn read_failure(error: io::Error, part: &str) -> Error {
+    error.downcast().unwrap_or_else(|_| undecryptable(part))
 }
 
 /// [`encrypt`] for a file in memory.
 pub(super) fn encrypt_bytes(plain: &[u8], recipients: &Recipients) -> Result<Vec<u8>, Error> {
-    let mut writer = begin(Vec::new(), recipients)?;
-    writer.write_all(plain).map_err(unencrypted)?;
+    let mut writer = encryptor(recipients).wrap_output(Vec::new()).map_err(unencrypted)?;
+    io::Write::write_all(&mut writer, plain).map_err(unencrypted)?;
     writer.finish().map_err(unencrypted)
 }
 
 /// [`decrypt`] for a file in memory. `None`: no identity fits, or the file is damaged.
 pub(super) fn decrypt_bytes(encrypted: &[u8], identities: &Identities) -> Option<Vec<u8>> {
+    let mut reader = Decryptor::new_buffered(encrypted)
+        .ok()?
+        .decrypt(identities.iter())
+        .ok()?;
     let mut plain = Vec::new();
-    open(encrypted, identities)?.read_to_end(&mut plain).ok()?;
+    io::Read::read_to_end(&mut reader, &mut plain).ok()?;
     Some(plain)
 }
 
-fn begin<W: Write>(output: W, recipients: &Recipients) -> Result<StreamWriter<W>, Error> {
-    let encryptor = recipients
+fn encryptor(recipients: &Recipients) -> Encryptor {
+    recipients
         .encryptor()
-        .expect("invariant: the keys were tried when they were read");
-    encryptor.wrap_output(output).map_err(unencrypted)
-}
-
-fn open<R: io::BufRead>(input: R, identities: &Identities) -> Option<StreamReader<R>> {
-    age::Decryptor::new_buffered(input)
-        .ok()?
-        .decrypt(identities.iter())
-        .ok()
+        .expect("invariant: the keys were tried when they were read")
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "it is an argument of `map_err`")]
@@ -216,22 +183,26 @@ mod tests {
     use super::*;
     use crate::encryption::generate_key;
 
-    #[tokio::test]
-    async fn files_that_end_at_and_beside_every_boundary_come_back_unless_they_are_cut() {
+    fn keys() -> (Recipients, Identities) {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("key");
         let recipients = Recipients::read(&generate_key(&path).unwrap()).unwrap();
-        let identities = Identities::read(&path).unwrap();
+        (recipients, Identities::read(&path).unwrap())
+    }
+
+    #[tokio::test]
+    async fn files_that_end_at_and_beside_every_boundary_come_back_unless_they_are_cut() {
+        let (recipients, identities) = keys();
         let decrypted = async |encrypted: &[u8]| {
             let pieces: Vec<_> = encrypted.chunks(9_999).map(Bytes::copy_from_slice).map(Ok).collect();
             let plain = decrypt("file".into(), stream::iter(pieces).boxed(), &identities).await?;
             plain.map_ok(Vec::from).try_concat().await
         };
-        for len in [0, 1, 64 << 10, STEP_LEN, READ_AHEAD_LEN + STEP_LEN / 4 + 1] {
+        for len in [0, 1, 64 << 10, PIECE_LEN, 2 * PIECE_LEN + PIECE_LEN / 4 + 1] {
             let plain: Bytes = (0..len).map(|at| (at % 251) as u8).collect();
-            let pieces = encrypt(stream::iter([Ok(plain.clone())]).boxed(), &recipients).unwrap();
+            let pieces = encrypt(stream::iter([Ok(plain.clone())]).boxed(), &recipients);
             let pieces: Vec<Bytes> = pieces.try_collect().await.unwrap();
-            assert!(pieces.iter().all(|piece| piece.len() < STEP_LEN + (128 << 10)));
+            assert!(pieces.iter().all(|piece| piece.len() <= PIECE_LEN));
             let encrypted = pieces.concat();
             assert!(decrypted(&encrypted).await.unwrap() == plain, "{len}");
             // Without the last of age's chunks, and its tag.
@@ -239,5 +210,38 @@ mod tests {
             let result = decrypted(&encrypted[..cut]).await;
             assert!(matches!(result, Err(Error::Corrupt { .. })), "{len}");
         }
+    }
+
+    #[tokio::test]
+    async fn an_error_of_the_input_is_passed_on() {
+        let (recipients, identities) = keys();
+        let failing = |start: &[u8]| {
+            let error = Error::Unavailable("gone".to_owned());
+            stream::iter([Ok(Bytes::copy_from_slice(start)), Err(error)]).boxed()
+        };
+        let is_passed_on =
+            |result: Result<Vec<Bytes>, Error>| matches!(result, Err(Error::Unavailable(text)) if text == "gone");
+        assert!(is_passed_on(
+            encrypt(failing(b"plain"), &recipients).try_collect().await
+        ));
+        let encrypted = encrypt_bytes(b"plain", &recipients).unwrap();
+        // Within the header, and within the payload.
+        for len in [30, encrypted.len() - 1] {
+            let decrypted = async {
+                decrypt("file".into(), failing(&encrypted[..len]), &identities)
+                    .await?
+                    .try_collect()
+                    .await
+            };
+            assert!(is_passed_on(decrypted.await), "{len}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_file_of_zeros_is_not_read_to_its_end() {
+        let zeros = stream::repeat_with(|| Ok(Bytes::from_static(&[0; 4096]))).take(256);
+        let end = stream::iter([Err(Error::Unavailable("the end".to_owned()))]);
+        let result = decrypt("file".into(), zeros.chain(end).boxed(), &keys().1).await;
+        assert!(matches!(result, Err(Error::Corrupt { .. })));
     }
 }

@@ -7,21 +7,20 @@ use std::collections::BTreeMap;
 
 use generation_client::{Client, Error as ClientError, Rejected};
 use generation_engine::databases::{Database, Databases, Retention, Shortage};
-use generation_engine::format::Feature;
 use generation_engine::settings::Key;
-use generation_engine::{DATABASES, PINNED_SHARE, Policy, cost};
+use generation_engine::{DATABASES, PINNED_SHARE, cost};
 use generation_placement::budget::MIN_SHARE;
-use generation_proto::map::NodeState;
 use generation_proto::placement::Placement;
 use generation_proto::{Map, SlotTable, Status};
 
 use self::parts::QuotaParts;
 use self::tight::Projection;
 use super::collections::{self, Costs, cost_of_existing};
-use super::databases::{covered, slot_table};
+use super::counters::Counters;
+use super::databases::covered;
 use super::settings::Plan;
-use super::{Existing, RestoreOptions, fill};
-use crate::cluster::{Shard, persist, shard_count};
+use super::{Existing, RestoreOptions};
+use crate::cluster::{Shard, persist, shard_count, slot_table};
 use crate::entry::count_keys;
 use crate::progress::Observer;
 use crate::{Entry, Error, Source};
@@ -71,9 +70,6 @@ pub(super) struct Demand {
     longest_value: usize,
     /// The database and the key of that value.
     longest_key: (u8, Vec<u8>),
-    /// Whether any entry is pinned or in a database other than 0.
-    pub(super) is_extended: bool,
-    pub(super) has_collections: bool,
     pub(super) expired: u64,
 }
 
@@ -94,8 +90,6 @@ pub(super) async fn measure(
         databases: settings.after,
         longest_value: 0,
         longest_key: Default::default(),
-        is_extended: false,
-        has_collections: false,
         expired: 0,
     };
     let mut costs = Costs::default();
@@ -106,7 +100,6 @@ pub(super) async fn measure(
             if longest > demand.longest_value {
                 (demand.longest_value, demand.longest_key) = (longest, (entry.database_number(), entry.key.to_vec()));
             }
-            demand.has_collections |= entry.part().is_some();
             let (database, key, Some(bytes)) = (entry.database_number(), &entry.key, costs.add(&entry)) else {
                 continue;
             };
@@ -121,7 +114,6 @@ pub(super) async fn measure(
             if !demand.evicts(database, target) || entry.is_pinned || is_volatile && entry.expires_at_ms.is_none() {
                 demand.protected.add(database, key, bytes);
             }
-            demand.is_extended |= entry.is_extended();
         }
         Ok(())
     };
@@ -159,12 +151,16 @@ impl Demand {
         self.incoming.shards.iter().map(|load| load.records).sum()
     }
 
+    /// Whether any entry is written to a database.
+    pub(super) fn writes_to(&self, database: u8) -> bool {
+        self.parts.keys().any(|(_, written)| *written == database)
+    }
+
     /// Whether the cluster may evict the entries of a database.
     fn evicts(&self, database: u8, target: &[Shard]) -> bool {
-        let policy = target[0].settings.get(Key::Policy);
-        let evicts = policy.is_some_and(|policy| Key::Policy.display(policy, 1) != "no-evict");
-        let policy = if evicts { Policy::Lru } else { Policy::NoEvict };
-        self.databases[usize::from(database)].retention.evicts(policy)
+        self.databases[usize::from(database)]
+            .retention
+            .evicts(target[0].policy())
     }
 
     fn is_volatile(&self, database: u8) -> bool {
@@ -178,7 +174,9 @@ impl Demand {
             let Some(reported_bytes) = counters.of_shard(shard, "unevictable_bytes") else {
                 return *kept;
             };
-            let (mut records, mut bytes, mut freed_bytes) = (0, 0, 0);
+            let mut records = 0;
+            let mut bytes = 0;
+            let mut freed_bytes = 0;
             for database in 0..DATABASES {
                 let held = |name| {
                     counters
@@ -213,7 +211,8 @@ impl Demand {
         target: &[Shard],
         observer: Observer<'_>,
     ) -> Result<Fit, Error> {
-        let (limit, (database, key)) = (max_value_len(target), &self.longest_key);
+        let limit = max_value_len(target);
+        let (database, key) = &self.longest_key;
         let ask = async || crate::takes_long_values(&client.in_database(*database), key).await;
         if self.longest_value > limit && !persist(options.timeout, ask).await? {
             return Err(Error::Refused(format!(
@@ -225,8 +224,7 @@ impl Demand {
         let mut freed = Loads::new(&self.map, client.placement())?;
         let mut shrinkage = Loads::new(&self.map, client.placement())?;
         let counters = Counters::take(client, &self.map).await;
-        let has_pools = counters.supports(Feature::PooledQuotas);
-        let parts = QuotaParts::new(&self.map, client.placement().founding(), has_pools);
+        let parts = QuotaParts::new(&self.map, client.placement().founding());
         let nodes = Node::all(&counters, &self.map);
         let project = |freed: &Loads| Projection::new(self, target, &counters, &parts, freed);
         if project(&freed).is_ample(&nodes, &shrinkage)
@@ -252,10 +250,7 @@ impl Demand {
             Existing::Replace | Existing::Refuse => freed.shards = target.iter().map(Load::of).collect(),
         }
         let projection = project(&freed);
-        if !projection.is_ample(&nodes, &shrinkage)
-            && projection.fits(&nodes, source, options)?
-            && fill::is_supported(client, options.timeout).await?
-        {
+        if !projection.is_ample(&nodes, &shrinkage) && projection.fits(&nodes, source, options)? {
             return Ok(Fit::Tight);
         }
         let is_over_quota = self.check_quotas(source, options, target, &parts)?;
@@ -284,7 +279,8 @@ impl Demand {
     ) -> Result<bool, Error> {
         let shortage = |may_evict: bool| {
             let each = self.parts.iter().filter_map(|(&(shard, number), (all, pinned))| {
-                let (evicts, database) = (self.evicts(number, target), &self.databases[usize::from(number)]);
+                let evicts = self.evicts(number, target);
+                let database = &self.databases[usize::from(number)];
                 let held = |other| self.parts.get(&(other, number)).map_or(0, |(all, _)| all.bytes);
                 let fits = all.bytes <= parts.bytes(shard, database, evicts, held);
                 let bytes = if fits || (evicts && may_evict) { 0 } else { all.bytes };
@@ -387,35 +383,6 @@ impl Loads {
     }
 }
 
-/// The counters of the nodes that answer, by node and name.
-#[derive(Debug)]
-struct Counters(BTreeMap<u64, BTreeMap<String, u64>>);
-
-impl Counters {
-    async fn take(client: &Client, map: &Map) -> Self {
-        let mut nodes = BTreeMap::new();
-        for node in map.nodes.iter().filter(|node| node.state != NodeState::Down) {
-            if let Ok(counters) = client.stats_of(node.id).await {
-                nodes.insert(node.id, counters.stats.into_iter().collect());
-            }
-        }
-        Self(nodes)
-    }
-
-    /// Whether a node says that the cluster's format has a feature.
-    fn supports(&self, feature: Feature) -> bool {
-        let mut formats = self.0.values().filter_map(|counters| counters.get("node.format"));
-        formats.any(|in_use| *in_use >= feature.format().into())
-    }
-
-    /// A counter of the shard's replica that has applied most.
-    fn of_shard(&self, shard: u16, name: &str) -> Option<u64> {
-        let index = format!("shard.{shard}.index");
-        let newest = self.0.values().max_by_key(|counters| counters.get(&index))?;
-        newest.get(&format!("shard.{shard}.{name}")).copied()
-    }
-}
-
 /// A node whose shards share its budget.
 #[derive(Debug)]
 struct Node {
@@ -425,19 +392,17 @@ struct Node {
 }
 
 impl Node {
-    /// The nodes that answer; none if each shard still has a fixed share.
+    /// The nodes that answer.
     fn all(counters: &Counters, map: &Map) -> Vec<Self> {
         let of_node = |(&id, counters): (&u64, &BTreeMap<String, u64>)| {
-            let get = |name: &str| counters.get(name).copied();
-            let is_shared = get("node.format").is_none_or(|in_use| in_use >= Feature::SharedBudgets.format().into());
             let is_held = |number: &usize| map.shards[*number].replicas.iter().any(|replica| replica.node == id);
             Some(Self {
                 id,
-                budget_bytes: get("node.memory_budget_bytes").filter(|_| is_shared)?,
+                budget_bytes: *counters.get("node.memory_budget_bytes")?,
                 shards: (0..map.shards.len()).filter(is_held).collect(),
             })
         };
-        counters.0.iter().filter_map(of_node).collect()
+        counters.nodes().filter_map(of_node).collect()
     }
 }
 
@@ -526,10 +491,8 @@ impl Loads {
                 .chunk_by(|(a, _), (b, _)| a.database_number() == b.database_number())
                 .flat_map(|run| run.chunks(KEYS))
             {
-                let (keys, database) = (
-                    entries.iter().map(|(entry, _)| &entry.key),
-                    entries[0].0.database_number(),
-                );
+                let keys = entries.iter().map(|(entry, _)| &entry.key);
+                let database = entries[0].0.database_number();
                 let replies = client.multi_get(keys).database(database).await;
                 for ((Entry { key, .. }, new_bytes), reply) in entries.iter().zip(replies) {
                     let reply = match reply {

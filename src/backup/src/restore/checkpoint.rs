@@ -20,7 +20,6 @@ pub(super) struct Checkpoint {
     source: String,
     source_indexes: BTreeMap<u16, u64>,
     prefix: Vec<u8>,
-    /// Absent in the checkpoints of earlier releases.
     #[serde(default)]
     database: Option<OneDatabase>,
     pub(super) existing: Existing,
@@ -90,11 +89,12 @@ impl Checkpoint {
 
     pub(super) fn save(&self) -> Result<(), Error> {
         let write = || -> io::Result<()> {
-            let mut temporary = self.path.clone().into_os_string();
-            temporary.push(".new");
             fs::create_dir_all(self.path.parent().unwrap_or(&self.path))?;
+            // Only its owner can read such a file.
+            let temporary = tempfile::NamedTempFile::new_in(self.path.with_file_name("."))?;
             fs::write(&temporary, serde_json::to_vec(self)?)?;
-            fs::rename(&temporary, &self.path)
+            temporary.persist(&self.path)?;
+            Ok(())
         };
         write().map_err(|error| {
             Error::Usage(format!(

@@ -1,4 +1,4 @@
-//! What a restore needs to know of collections: their items, their cost, and whether the cluster takes them.
+//! What a restore needs to know of collections: their items and their cost.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -11,13 +11,9 @@ use generation_engine::collection::{Size, element};
 use generation_proto::collection::expiry::Indexed;
 use generation_proto::collection::{Kind, POSITION_LEN, stream};
 
-use super::databases::is_unsupported;
 use crate::cluster::{REQUEST_TIMEOUT, persist};
 use crate::entry::Part;
 use crate::{Entry, Error};
-
-/// How long a cluster may answer `Busy` before it is taken not to have collections yet.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The longest part whose items are sure to fit one request: an element has at least 2 bytes, and its item at most 8 more.
 const MAX_SMALL_BYTES: usize = 32 << 10;
@@ -71,10 +67,8 @@ pub(super) fn max_value(part: Part<'_>) -> usize {
 
 /// Writes a [small](is_small) collection.
 pub(super) async fn load(client: &Client, entry: &Entry, part: Part<'_>) -> Result<(), ClientError> {
-    let (client, items) = (
-        client.in_database(entry.database_number()),
-        Unpacker::default().items(part),
-    );
+    let client = client.in_database(entry.database_number());
+    let items = Unpacker::default().items(part);
     let mut request = client
         .load_collection(&entry.key, part.kind, &items)
         .timeout(REQUEST_TIMEOUT);
@@ -85,8 +79,7 @@ pub(super) async fn load(client: &Client, entry: &Entry, part: Part<'_>) -> Resu
     pin(&client, entry).await
 }
 
-/// Pins a collection that has just been written to `client`'s database, if it was pinned in the backup. A cluster below the format that
-/// has such pins keeps it unpinned, and the queue's next user warns of that.
+/// Pins a collection that has just been written to `client`'s database, if it was pinned in the backup.
 pub(super) async fn pin(client: &Client, entry: &Entry) -> Result<(), ClientError> {
     if !entry.is_pinned {
         return Ok(());
@@ -99,8 +92,6 @@ pub(super) async fn pin(client: &Client, entry: &Entry) -> Result<(), ClientErro
     match request.timeout(REQUEST_TIMEOUT).fetch::<bool>().await {
         Ok(false) if entry.expires_at_ms.is_none() => refused("it was evicted or deleted while it was written"),
         Ok(_) => Ok(()),
-        Err(CommandError::Server(error)) if error.code() == "ERR" => Ok(()),
-        Err(CommandError::Request(error)) if is_unsupported(&error) => Ok(()),
         Err(CommandError::Request(error)) => Err(error),
         Err(error) if error.is_retryable() => Err(NotSent::Timeout { after: REQUEST_TIMEOUT }.into()),
         Err(error) => refused(&error.to_string()),
@@ -170,16 +161,4 @@ pub(super) async fn cost_of_existing(
         }
     };
     persist(timeout, measure).await
-}
-
-/// Whether every node supports collections. It asks by reading one.
-pub(super) async fn are_supported(client: &Client, timeout: Duration) -> Result<bool, Error> {
-    let probe = client.collection("restore").timeout(PROBE_TIMEOUT);
-    let ask = async || match probe.page(0, 1).await {
-        Err(error) if is_unsupported(&error) => Ok(false),
-        Err(ClientError::NotSent(NotSent::Busy { .. })) => Ok(false),
-        Ok(_) | Err(ClientError::Rejected(Rejected::WrongType)) => Ok(true),
-        Err(error) => Err(error),
-    };
-    persist(timeout, ask).await
 }

@@ -8,17 +8,11 @@ use futures_util::future::join_all;
 use generation_client::Client;
 use generation_proto::backup::Backup;
 
-use super::databases::is_unsupported;
 use crate::Error;
 use crate::cluster::{REQUEST_TIMEOUT, persist};
 
 const LEASE_MS: u32 = 30_000;
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Whether the leader of every shard knows the lease.
-pub(super) async fn is_supported(client: &Client, timeout: Duration) -> Result<bool, Error> {
-    persist(timeout, || set_lease(client, 0)).await
-}
 
 /// Runs `work` under the lease.
 pub(super) async fn during(
@@ -43,14 +37,10 @@ pub(super) async fn during(
     result
 }
 
-/// Returns whether every leader has taken it.
-async fn set_lease(client: &Client, lease_ms: u32) -> Result<bool, generation_client::Error> {
+/// Sets the lease at the leader of every shard.
+async fn set_lease(client: &Client, lease_ms: u32) -> Result<(), generation_client::Error> {
     let shards = 0..client.known_map().shards.len() as u16;
     let replies =
         join_all(shards.map(|shard| client.ask_backup(None, Backup::Fill { shard, lease_ms }, REQUEST_TIMEOUT)));
-    match replies.await.into_iter().find_map(Result::err) {
-        None => Ok(true),
-        Some(error) if is_unsupported(&error) => Ok(false),
-        Some(error) => Err(error),
-    }
+    replies.await.into_iter().try_for_each(|reply| reply.map(drop))
 }

@@ -19,7 +19,7 @@ use generation_proto::backup::order::RankedKey;
 use self::handover::Handover;
 use self::spool::KeySpool;
 use super::RestoreOptions;
-use super::databases::slot_table;
+use crate::cluster::slot_table;
 use crate::cluster::{Clock, Shard};
 use crate::recency::{Recency, Scale};
 use crate::{Entry, Error, Source};
@@ -130,7 +130,8 @@ impl<'a> Order<'a> {
         let Some(spool) = spool.as_mut() else {
             return Ok(());
         };
-        let (table, placement) = (slot_table(&self.client.known_map())?, self.client.placement());
+        let table = slot_table(&self.client.known_map())?;
+        let placement = self.client.placement();
         let now_ms = self.clock.now_ms();
         for (entry, level) in batch.iter().filter(|entry| entry.begins_key()).zip(levels) {
             if let Some(database) = self.options.database_for(entry)

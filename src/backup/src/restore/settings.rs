@@ -1,13 +1,15 @@
 //! The databases' settings in a backup, and what a restore does with them.
 //!
 //! A restore gives a database the backup's settings only if it is empty, or about to be emptied, and only those that the cluster has left
-//! at their default. Every other difference is reported.
+//! at their default. It lets no database evict more than before, unless eviction is allowed. Every other difference is reported.
 
 use std::collections::BTreeMap;
 
 use generation_client::Client;
-use generation_engine::databases::{self, Database, Databases, LeaseUse, Setting};
+use generation_engine::Policy;
+use generation_engine::databases::{self, Database, Databases, LeaseUse, Retention, Setting};
 use generation_engine::slots::Slots;
+use generation_health::databases::Report;
 use generation_placement::cluster::databases::setting_name;
 use generation_proto::cluster::Verb;
 use generation_proto::keyspace::DATABASES;
@@ -16,7 +18,7 @@ use generation_proto::placement::Placement;
 use super::databases::occupied;
 use super::{Existing, RestoreOptions};
 use crate::cluster::{most_quota_parts, persist, shard_count};
-use crate::databases::{ChangeError, Report, change};
+use crate::databases::{ChangeError, change};
 use crate::manifest::Section;
 use crate::{Error, Source};
 
@@ -40,7 +42,7 @@ pub(crate) fn section(databases: &Databases) -> Option<Section> {
         .zip(databases)
         .filter(|(_, database)| !database.has_settings_of(&Database::default()));
     let text = |setting: Setting| (setting.text().0.to_owned(), setting.text().1);
-    // Earlier releases refuse a setting that they do not know.
+    // The section names a lease only if it is set.
     let is_needed = |setting: &Setting| *setting != Setting::Lease(LeaseUse::Default);
     let named: Named = set
         .map(|(number, database)| {
@@ -96,21 +98,26 @@ pub(super) struct Plan {
     pub(super) after: Databases,
     /// The name, the backup's value and the cluster's.
     pub(super) differing: Vec<(String, String, String)>,
+    /// Whether a policy of the backup is left out only because eviction is not allowed.
+    withholds_eviction: bool,
 }
 
 impl Plan {
-    /// Decides, and changes nothing.
+    /// Decides, and changes nothing. `policy` is the cluster's.
     pub(super) async fn new(
         client: &Client,
         source: &Source,
         options: &RestoreOptions,
+        policy: Policy,
         deletes: bool,
     ) -> Result<Self, Error> {
-        let (theirs, shards) = (source.databases()?, shard_count(client)?);
+        let theirs = source.databases()?;
+        let shards = shard_count(client)?;
         let mut plan = Self {
             changes: BTreeMap::new(),
             after: *persist(options.timeout, || Report::take(client)).await?.settings(),
             differing: Vec::new(),
+            withholds_eviction: false,
         };
         let mut fixed: Vec<u8> = (0..).zip(&theirs).map(|(number, _)| number).collect();
         if theirs != Databases::default() && has_controller(client, options).await? {
@@ -136,6 +143,9 @@ impl Plan {
                     ..next.with(theirs)
                 });
                 let is_free = ours == default && !fixed.contains(&number);
+                let is_withheld = is_free && !options.allow_eviction && is_weaker(theirs, policy);
+                plan.withholds_eviction |= is_withheld;
+                let is_free = is_free && !is_withheld;
                 if let Some(next) = next.filter(|next| is_free && next.check_quota(most_quota_parts(client)).is_ok()) {
                     plan.after[usize::from(number)] = next;
                     plan.changes.entry(number).or_default().push(theirs);
@@ -146,6 +156,16 @@ impl Plan {
             }
         }
         Ok(plan)
+    }
+
+    /// Adds to a refusal for lack of room that databases of the backup would make room by evicting.
+    pub(super) fn explain(&self, error: Error) -> Error {
+        match error {
+            Error::Refused(message) if self.withholds_eviction => Error::Refused(format!(
+                "{message}. Some databases of the backup evict, and get that policy only with --allow-eviction"
+            )),
+            error => error,
+        }
     }
 
     /// Where the keys will be.
@@ -174,6 +194,11 @@ impl Plan {
         }
         persist(options.timeout, || client.map()).await.map(drop)
     }
+}
+
+/// Whether a setting makes a database evict that does not by the cluster's policy.
+fn is_weaker(setting: Setting, policy: Policy) -> bool {
+    matches!(setting, Setting::Retention(retention) if retention.evicts(policy)) && !Retention::Default.evicts(policy)
 }
 
 /// The slots of each shard, by its number.

@@ -14,9 +14,10 @@ use tokio::time::Instant;
 use super::capacity::{drop_expired, select};
 use super::collections;
 use super::collections::Unpacker;
-use super::databases::{Rounds, covered, slot_table};
+use super::databases::{Rounds, covered};
+use super::losses::Losses;
 use super::{RestoreOptions, Restored, fill};
-use crate::cluster::{Clock, RETRY_PAUSE, persist};
+use crate::cluster::{Clock, RETRY_PAUSE, persist, slot_table};
 use crate::entry::Part;
 use crate::progress::{Limiter, Observer, Progress, Stage, wait_for};
 use crate::{Entry, Error, Source, Staging};
@@ -79,12 +80,14 @@ impl<'a> Writer<'a> {
         }
     }
 
-    pub(super) fn counts(&self) -> Restored {
+    /// Completes a result with the numbers of entries.
+    pub(super) fn add_counts(&self, planned: Restored, losses: Losses) -> Restored {
         Restored {
-            written: self.written.get(),
+            written: self.written.get().saturating_sub(losses.written),
+            evicted: losses.evicted,
             expired: self.expired.get(),
             deleted: self.deleted.get(),
-            ..Restored::default()
+            ..planned
         }
     }
 
@@ -148,7 +151,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Turns a lack of room into a reason to try again, if the entries barely fit: a loan may be late, or a new leader without the lease.
+    /// Turns a lack of room into a reason to try again, if the entries barely fit: a budget may rise late, or a new leader lack the lease.
     fn failure(&self, error: ClientError) -> Error {
         match error {
             ClientError::Rejected(Rejected::OutOfMemory) if self.is_tight => Error::Unavailable(error.to_string()),
@@ -203,7 +206,8 @@ impl<'a> Writer<'a> {
     ) -> Result<(), Error> {
         let start = self.limiter.borrow_mut().reserve(entry.len_bytes());
         wait_for(start).await;
-        let (client, timeout) = (self.ordered.in_database(entry.database_number()), self.options.timeout);
+        let client = self.ordered.in_database(entry.database_number());
+        let timeout = self.options.timeout;
         let staging = unfinished.take().filter(|_| part.number > 0);
         let begin = || {
             (
@@ -268,7 +272,8 @@ impl<'a> Writer<'a> {
     }
 
     async fn load_string(&self, entry: &Entry) -> Outcome {
-        let (client, timeout) = (self.client.in_database(entry.database), self.options.timeout);
+        let client = self.client.in_database(entry.database);
+        let timeout = self.options.timeout;
         let options = crate::LongOptions {
             expires_at_ms: entry.expires_at_ms,
             is_pinned: entry.is_pinned,
@@ -407,7 +412,8 @@ fn split(mut batch: Vec<Entry>, limit_bytes: u64) -> impl Iterator<Item = Vec<En
     batch.sort_by_key(kind);
     let mut rest = batch.into_iter().peekable();
     std::iter::from_fn(move || {
-        let (mut write, mut bytes) = (Vec::new(), 0);
+        let mut write = Vec::new();
+        let mut bytes = 0;
         let first = kind(rest.peek()?);
         while bytes < limit_bytes
             && let Some(entry) = rest.next_if(|entry| kind(entry) == first)

@@ -67,7 +67,8 @@ impl Fixture {
             (ACCESS_SECTION, "secret-policy".to_owned()),
             (FUNCTIONS_SECTION, BASE64_STANDARD.encode("secret-function")),
         ] {
-            let (required, data) = (true, data.into());
+            let required = true;
+            let data = data.into();
             whole.sections.insert(name.into(), Section { required, data });
         }
         writer.commit(whole.clone()).await.unwrap();
@@ -136,11 +137,12 @@ async fn any_change_of_an_encrypted_file_is_noticed_with_and_without_a_key() {
     let fixture = Fixture::new().await;
     for name in FILES {
         let intact = fs::read(fixture.path(name)).unwrap();
-        let (len, changed) = (intact.len(), |at: usize| {
+        let len = intact.len();
+        let changed = |at: usize| {
             let mut bytes = intact.clone();
             bytes[at] = if bytes[at] == b' ' { b'x' } else { b' ' };
             bytes
-        });
+        };
         let mut damages = [0, len / 2, len - 1].map(changed).to_vec();
         damages.extend([intact[..len - 1].to_vec(), [&intact[..], b"\n"].concat()]);
         for (case, damaged) in damages.iter().enumerate() {
@@ -176,7 +178,8 @@ async fn a_change_with_adjusted_checksums_is_noticed_with_a_key() {
         manifest
     }));
     // One shard's file takes the place of another's.
-    let (mut replaced, mut hasher) = (intact.clone(), Hasher::new());
+    let mut replaced = intact.clone();
+    let mut hasher = Hasher::new();
     fs::copy(fixture.path(FILES[1]), fixture.path(FILES[2])).unwrap();
     hasher.add(&fs::read(fixture.path(FILES[2])).unwrap());
     replaced.sections.get_mut(CIPHERTEXT_SECTION).unwrap().data["files"]["1"] = serde_json::json!(hasher.finish());

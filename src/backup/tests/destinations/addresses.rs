@@ -108,3 +108,15 @@ fn unusable_variables_are_named() {
         assert!(!message.contains("hunter2"), "{message}");
     }
 }
+
+#[test]
+fn s3_on_another_host_needs_tls_or_consent() {
+    let with = |env: &[(&str, &str)]| open("s3://bucket", &[S3_ENV.as_slice(), env].concat());
+    let remote = ("AWS_ENDPOINT_URL", "http://s3.test:9000");
+    assert_fails!(with(&[remote]), Usage, "AWS_ALLOW_HTTP");
+    assert_fails!(with(&[remote, ("AWS_ALLOW_HTTP", "false")]), Usage, "without TLS");
+    assert!(with(&[remote, ("AWS_ALLOW_HTTP", "true")]).is_ok());
+    for local in ["http://localhost:1", "http://[::1]:1", "http://127.0.0.2:1"] {
+        assert!(with(&[("AWS_ENDPOINT_URL", local)]).is_ok(), "{local}");
+    }
+}

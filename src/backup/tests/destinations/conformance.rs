@@ -44,11 +44,14 @@ async fn only_a_complete_backup_is_protected_until_it_is_released(place: &dyn De
 }
 
 async fn spooled_values_come_back_whole_and_in_their_place(place: &dyn Destination) {
-    let (id, directory) = (id(0), tempfile::tempdir().unwrap());
-    let (mut items, mut wanted) = (Vec::new(), Vec::new());
+    let id = id(0);
+    let directory = tempfile::tempdir().unwrap();
+    let mut items = Vec::new();
+    let mut wanted = Vec::new();
     let value = [&noise(1)[0].value[..], &vec![7; 1_500_000]].concat();
     for (directory, others) in [(Some(directory.path()), 0), (None, 3), (Some(directory.path()), 0)] {
-        let (head, mut rest) = (entry("long", ""), Spool::new(directory).unwrap());
+        let head = entry("long", "");
+        let mut rest = Spool::new(directory).unwrap();
         value.chunks(100_000).try_for_each(|piece| rest.push(piece)).unwrap();
         items.extend([Item::Long(LongEntry { head, rest }), Item::Batch(entries(others))]);
         wanted.push(entry("long", value.clone()));
@@ -65,7 +68,8 @@ async fn spooled_values_come_back_whole_and_in_their_place(place: &dyn Destinati
 }
 
 async fn recency_levels_come_back_and_go_with_their_backup(place: &dyn Destination) {
-    let (id, levels) = (id(0), noise(1)[0].value.to_vec());
+    let id = id(0);
+    let levels = noise(1)[0].value.to_vec();
     store(place, &id, &entries(1)).await;
     assert_fails!(place.recency(&id, 0).await, Corrupt, &place.recency_part(&id, 0));
     place.remove(&id).await.unwrap();
@@ -150,7 +154,8 @@ async fn entries_come_back_as_written(place: &dyn Destination) {
 }
 
 async fn files_come_back_as_last_written(place: &dyn Destination) {
-    let (id, piece) = (id(0), noise(1).remove(0).value);
+    let id = id(0);
+    let piece = noise(1).remove(0).value;
     let pieces = |count| stream::repeat(piece.clone()).take(count).map(Ok);
     let mut upload = place.begin(&id).await.unwrap();
     for number in [0, 1] {
@@ -169,7 +174,9 @@ async fn files_come_back_as_last_written(place: &dyn Destination) {
 }
 
 async fn a_failed_shard_can_be_written_again(place: &dyn Destination) {
-    let (id, lost, kept) = (id(0), noise(10), entries(5));
+    let id = id(0);
+    let lost = noise(10);
+    let kept = entries(5);
     let failing = |entries| batches(entries).chain(stream::iter([Err(Error::NotFound("the source".to_owned()))]));
     let mut upload = place.begin(&id).await.unwrap();
     assert_fails!(upload.write(0, failing(&lost).boxed()).await, NotFound, "the source");
@@ -192,7 +199,9 @@ async fn a_failed_shard_can_be_written_again(place: &dyn Destination) {
 }
 
 async fn a_cancelled_shard_can_be_written_again(place: &dyn Destination) {
-    let (id, lost, kept) = (id(0), noise(12), entries(5));
+    let id = id(0);
+    let lost = noise(12);
+    let kept = entries(5);
     let mut upload = place.begin(&id).await.unwrap();
     let drained = tokio::sync::Notify::new();
     let stalled = batches(&lost).chain(stream::once(async {

@@ -25,7 +25,8 @@ async fn conforms() {
 #[tokio::test]
 async fn only_the_owner_has_access() {
     let temporary = tempfile::tempdir().unwrap();
-    let (root, id) = (temporary.path().join("backups"), id(0));
+    let root = temporary.path().join("backups");
+    let id = id(0);
     store(&*at(&root), &id, &entries(1)).await;
     let backup = root.join(id.as_str());
     let paths = [
@@ -40,9 +41,12 @@ async fn only_the_owner_has_access() {
 
 #[tokio::test]
 async fn foreign_entries_are_ignored_and_kept() {
-    let (root, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let root = tempfile::tempdir().unwrap();
+    let elsewhere = tempfile::tempdir().unwrap();
     let (root, place) = (root.path(), at(root.path()));
-    let (ours, file, link) = (id(0), id(1), id(2));
+    let ours = id(0);
+    let file = id(1);
+    let link = id(2);
     store(&*place, &ours, &entries(1)).await;
     fs::create_dir(root.join("lost+found")).unwrap();
     fs::write(root.join(file.as_str()), "").unwrap();
@@ -66,9 +70,11 @@ async fn foreign_entries_are_ignored_and_kept() {
 #[tokio::test]
 async fn missing_files_are_damage() {
     let root = tempfile::tempdir().unwrap();
-    let (place, id) = (at(root.path()), id(0));
+    let place = at(root.path());
+    let id = id(0);
     store(&*place, &id, &entries(1)).await;
-    let (manifest, shard) = (place.part(&id, None), place.part(&id, Some(0)));
+    let manifest = place.part(&id, None);
+    let shard = place.part(&id, Some(0));
     fs::remove_file(&manifest).unwrap();
     fs::remove_file(&shard).unwrap();
     assert_eq!(is_complete(&*place, &id).await, Some(true));

@@ -73,7 +73,8 @@ async fn the_tables_serve_psql_and_are_checked() {
 
 async fn a_schema_without_databases_is_read_and_extended(server: &Postgres) {
     let place = open(&server.socket_url("schema=first"), &[]).unwrap();
-    let (first, second) = (id(0), id(1));
+    let first = id(0);
+    let second = id(1);
     let old = [entry("k", "0")];
     store(&*place, &first, &old).await;
     server.psql(
@@ -135,7 +136,8 @@ async fn the_view_shows_the_newest_complete_backup(server: &Postgres) {
 
 async fn the_views_leave_out_encrypted_backups(server: &Postgres) {
     let place = open(&server.socket_url("schema=mixed"), &[]).unwrap();
-    let (plain, encrypted) = (id(0), id(1));
+    let plain = id(0);
+    let encrypted = id(1);
     store(&*place, &plain, &[entry("k", "0")]).await;
     store_file(&*place, &encrypted, "ciphertext").await;
     for view in ["latest", "latest_all", "entries"] {
@@ -201,7 +203,9 @@ async fn a_prepared_schema_is_enough(server: &Postgres) {
 async fn a_server_killed_during_a_backup_leaves_it_incomplete() {
     let mut server = on_socket();
     let place = open(&server.socket_url(""), &[]).unwrap();
-    let (earlier, interrupted, rows) = (id(0), id(1), noise(6));
+    let earlier = id(0);
+    let interrupted = id(1);
+    let rows = noise(6);
     store(&*place, &earlier, &entries(3)).await;
     let mut upload = place.begin(&interrupted).await.unwrap();
     upload.write(0, batches(&entries(3))).await.unwrap();
@@ -302,10 +306,8 @@ async fn tls_modes_work_as_in_libpq() {
         let key = server.write(&format!("data/{name}.key"), &key.serialize_pem());
         (server.write(&format!("data/{name}.crt"), &certificate.pem()), key)
     };
-    let (ours, theirs) = (
-        server.write("ours.crt", &issuer.pem()),
-        server.write("theirs.crt", &authority("theirs").pem()),
-    );
+    let ours = server.write("ours.crt", &issuer.pem());
+    let theirs = server.write("theirs.crt", &authority("theirs").pem());
     let (certificate, key) = issue(&server, "certified", "client.test");
     let rules = "local all all trust\nhostssl all certified all cert\nhostssl all admin all trust\nhostnossl all plain all trust";
     server.write("data/pg_hba.conf", rules);
@@ -359,8 +361,37 @@ async fn tls_modes_work_as_in_libpq() {
             Refused,
             "certificate"
         );
-        let (place, id, rows) = (open(&server.url(""), &verified(&ours)).unwrap(), id(0), noise(2));
+        let place = open(&server.url(""), &verified(&ours)).unwrap();
+        let id = id(0);
+        let rows = noise(2);
         store(&*place, &id, &rows).await;
         assert_holds(&*place, &id, 0, &rows).await;
+    }
+}
+
+#[tokio::test]
+async fn another_host_needs_verified_tls_unless_the_address_asks_for_less() {
+    /// It reaches the server on loopback, but does not count as this machine.
+    const HOST: &str = "::ffff:127.0.0.1";
+    let url = |server: &Postgres, query: &str| server.url(&format!("host={HOST}&{query}"));
+    let mut server = Postgres::new();
+    server.start(&[]);
+    assert_fails!(connect(&url(&server, ""), &[]).await, Refused, "another host needs TLS");
+    connect(&url(&server, "sslmode=disable"), &[]).await.unwrap();
+    connect(&url(&server, ""), &[("PGSSLMODE", "prefer")]).await.unwrap();
+
+    let issuer = authority("ours");
+    let roots = format!("sslrootcert={}", server.write("ours.crt", &issuer.pem()));
+    for host in ["other.test", HOST] {
+        let key = KeyPair::generate().unwrap();
+        let certificate = parameters("server", host).signed_by(&key, &issuer).unwrap();
+        server.write("data/server.key", &key.serialize_pem());
+        server.write("data/server.crt", &certificate.pem());
+        server.kill();
+        server.start(&["ssl=on"]);
+        assert_fails!(connect(&url(&server, ""), &[]).await, Refused, "another host needs TLS");
+        assert_eq!(connect(&url(&server, &roots), &[]).await.is_ok(), host == HOST);
+        connect(&url(&server, "sslmode=require"), &[]).await.unwrap();
+        connect(&server.url(""), &[]).await.unwrap();
     }
 }

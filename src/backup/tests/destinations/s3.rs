@@ -52,13 +52,17 @@ async fn every_upload_has_the_checksum_that_object_lock_needs(weed: &Weed) {
         let is_refused = request.starts_with("PUT ") && !request.contains("x-amz-checksum-sha256: ");
         is_refused.then(|| Reply::error(400, "InvalidRequest"))
     });
-    let (place, id, rows) = (at(locked.endpoint(), "s3://backups/locked", SECRET), id(0), noise(9));
+    let place = at(locked.endpoint(), "s3://backups/locked", SECRET);
+    let id = id(0);
+    let rows = noise(9);
     store(&*place, &id, &rows).await;
     assert!(read(&*place, &id, 0).await.unwrap() == rows);
 }
 
 async fn foreign_objects_are_ignored_and_kept(weed: &Weed) {
-    let (place, bucket, id) = (at(weed.endpoint(), "s3://backups", SECRET), bucket(weed), id(0));
+    let place = at(weed.endpoint(), "s3://backups", SECRET);
+    let bucket = bucket(weed);
+    let id = id(0);
     let foreign = [
         "notes/manifest.json".to_owned(),
         format!("{id}/notes"),
@@ -79,8 +83,10 @@ async fn foreign_objects_are_ignored_and_kept(weed: &Weed) {
 }
 
 async fn changed_objects_are_noticed(weed: &Weed) {
-    let (place, bucket) = (at(weed.endpoint(), "s3://backups/damaged", SECRET), bucket(weed));
-    let (truncated, unfinished) = (id(0), id(1));
+    let place = at(weed.endpoint(), "s3://backups/damaged", SECRET);
+    let bucket = bucket(weed);
+    let truncated = id(0);
+    let unfinished = id(1);
     let shard = |id| Path::from(format!("damaged/{id}/shard-00000.gbk"));
     store(&*place, &truncated, &entries(100)).await;
     for len in [100, 0] {

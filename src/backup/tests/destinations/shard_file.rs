@@ -4,7 +4,8 @@ use std::fs;
 use std::sync::Arc;
 
 use generation_backup::destination::Destination;
-use generation_backup::{BackupId, Entry, Error};
+use generation_backup::{Entry, Error};
+use generation_health::BackupId;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use tempfile::TempDir;
@@ -27,7 +28,8 @@ struct Sample {
 impl Sample {
     async fn new(entries: &[Entry]) -> Self {
         let root = tempfile::tempdir().unwrap();
-        let (place, id) = (directory::at(root.path()), id(0));
+        let place = directory::at(root.path());
+        let id = id(0);
         store(&*place, &id, entries).await;
         let path = place.part(&id, Some(0));
         Self {
@@ -48,7 +50,8 @@ impl Sample {
 
     /// A file of one block with valid checksums, written from the format's description.
     fn craft(&self, format: u32, raw: &[u8], raw_len: usize, entries: u32) -> Vec<u8> {
-        let (mut file, mut chain) = (Vec::new(), 0);
+        let mut file = Vec::new();
+        let mut chain = 0;
         let mut put = |fields: &[&[u8]], frame: &[u8]| {
             chain = crc32c::crc32c_append(chain, &fields.concat());
             file.extend([&fields.concat(), &chain.to_le_bytes()[..], frame].concat());
@@ -151,7 +154,8 @@ async fn misplaced_blocks_and_files_are_noticed() {
 #[tokio::test]
 async fn lengths_are_not_trusted_for_their_checksums() {
     let sample = Sample::new(&[]).await;
-    let (bomb, twice) = (vec![0; 2 << 20], RAW.repeat(2));
+    let bomb = vec![0; 2 << 20];
+    let twice = RAW.repeat(2);
     for (raw, raw_len, entries) in [
         (RAW, u32::MAX as usize, 1),
         (RAW, RAW.len() + 1, 1),

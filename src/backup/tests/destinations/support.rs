@@ -6,7 +6,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use generation_backup::destination::{Batches, Destination, open_with};
-use generation_backup::{BackupId, Entry, Error};
+use generation_backup::{Entry, Error};
+use generation_health::BackupId;
 use generation_testkit::s3::NO_DEFAULT_ENDPOINTS;
 
 /// Valid JSON that any normalisation would change.

@@ -28,7 +28,8 @@ pub(crate) async fn add(client: &Client, password: Option<TokenHash>) -> Result<
     let add = |policy: &mut Policy| {
         policy.roles.entry(name.clone()).or_insert_with(|| grants.clone());
         let Some(sha256) = password else { return Ok(()) };
-        let (roles, expires) = ([name.clone()].into(), None);
+        let roles = [name.clone()].into();
+        let expires = None;
         edit::add_token(policy, &name, &Token { sha256, roles, expires })
     };
     let outcome = Store::Cluster(client.clone()).change(add).await?;

@@ -5,6 +5,7 @@ use std::num::NonZeroU64;
 use bytesize::ByteSize;
 use generation_access::{BOOTSTRAP, Denial, Kind, Name, Policy, Serial, Subject, Token};
 
+use super::shadowing;
 use super::show::list;
 
 /// What is revoked or reinstated.
@@ -78,8 +79,11 @@ pub(super) fn delete_role(policy: &mut Policy, name: &Name) -> Result<(), String
         .ok_or_else(|| format!("there is no role `{name}`"))
 }
 
-pub(super) fn bind(policy: &mut Policy, identity: &Subject, roles: &[Name]) -> Result<(), String> {
+pub(super) fn bind(policy: &mut Policy, identity: &Subject, roles: &[Name], is_forced: bool) -> Result<(), String> {
     check_roles(policy, roles)?;
+    if !is_forced {
+        shadowing::check(policy, identity, roles)?;
+    }
     let bound = match identity.kind() {
         Kind::Token => &mut token(policy, identity.name())?.roles,
         _ => policy.bindings.entry(identity.clone()).or_default(),

@@ -1,12 +1,9 @@
 //! Refuses a change of the policy that would stop the cluster, and names the way back from one that has.
 
-use futures_util::future::join_all;
 use generation_access::Policy;
-use generation_access::messages::{self, Current};
 use generation_client::Client;
-use generation_health::revocations::{Impact, holders};
+use generation_health::revocations::Impact;
 use generation_health::survey::{Survey, nodes};
-use generation_proto::access::Verb;
 
 use super::note;
 use crate::connection::Connection;
@@ -19,8 +16,6 @@ const WAY_BACK: &str = "a node returns without a restart once it has a new certi
 #[derive(Default, Clone, Copy)]
 pub(super) struct Guard<'a> {
     pub(super) is_forced: bool,
-    /// The node that the revoked certificate names.
-    pub(super) named: Option<u64>,
     /// The cluster to ask about a change of a policy file.
     pub(super) connection: Option<&'a Connection>,
 }
@@ -28,7 +23,7 @@ pub(super) struct Guard<'a> {
 impl Guard<'_> {
     /// Checks a change, and returns the nodes that it leaves cut off.
     pub(super) async fn check(self, client: &Client, old: &Policy, new: &Policy) -> Result<Vec<u64>, Failure> {
-        let impact = Impact::of(client, old, new, self.named).await?;
+        let impact = Impact::of(client, old, new).await?;
         if let Some(objection) = impact.objection().filter(|_| !self.is_forced) {
             let message = format!(
                 "the change is refused, because {objection}give the nodes new certificates first, with `generation certs renew \
@@ -40,11 +35,6 @@ impl Guard<'_> {
             note(&format!(
                 "this leaves {} cut off; {WAY_BACK}",
                 nodes(impact.cut_off.iter().copied())
-            ));
-        } else if !impact.unchecked.is_empty() {
-            note(&format!(
-                "the release of {} does not report which certificate is in use",
-                nodes(impact.unchecked)
             ));
         }
         Ok(impact.cut_off)
@@ -68,30 +58,19 @@ impl Guard<'_> {
     }
 }
 
+/// Names the nodes that the client has refused for their revoked certificates, and the way back.
+pub(crate) fn revoked_nodes(client: &Client) -> Option<String> {
+    let revoked = client.revoked_nodes();
+    (!revoked.is_empty()).then(|| format!("a revocation has cut off {}; {WAY_BACK}", nodes(revoked)))
+}
+
 /// Adds the way back to the failure of a change, if the controller is unavailable and nodes use revoked certificates.
 pub(super) async fn explain(client: &Client, mut failure: Failure) -> Failure {
-    if matches!(failure.exit, Exit::Unavailable | Exit::InDoubt)
-        && let Ok(survey) = Survey::take(client, &client.known_map()).await
-    {
-        // A node may be cut off before it learns of its own revocation.
-        let replies = join_all(
-            survey
-                .nodes()
-                .map(|node| client.ask_access(Some(node), Verb::Enforced, &[])),
-        )
-        .await;
-        let policies = replies
-            .iter()
-            .flatten()
-            .filter_map(|reply| messages::decode::<Current>(reply).ok());
-        let serials: Vec<_> = policies.flat_map(|current| current.policy.revoked.serials).collect();
-        let revoked = holders(&survey, &serials);
-        if !revoked.is_empty() {
-            failure.message = format!(
-                "{}\na revocation has cut off {}; {WAY_BACK}",
-                failure.message,
-                nodes(revoked)
-            );
+    if matches!(failure.exit, Exit::Unavailable | Exit::InDoubt) {
+        // The survey connects to every node, so the client learns their certificates and policies. Its answers are not needed.
+        drop(Survey::take(client, &client.known_map()).await);
+        if let Some(advice) = revoked_nodes(client) {
+            failure.message = format!("{}\n{advice}", failure.message);
         }
     }
     failure

@@ -2,7 +2,8 @@
 
 pub(crate) mod application;
 mod edit;
-mod guard;
+pub(crate) mod guard;
+mod shadowing;
 mod show;
 mod store;
 
@@ -15,7 +16,7 @@ use generation_access::{
 };
 use generation_host::policy_file;
 use generation_host::tls::check::facts;
-use generation_host::tls::identity::{Identity, Role};
+use generation_host::tls::identity::Identity;
 use generation_proto::text_file::without_byte_order_marks;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
@@ -31,8 +32,8 @@ use super::{Exit, Failure, Globals};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
     generation access role set app --grant read,write,watch:app/\n  \
+    generation access unbind 'client/*'                  # clients lose access to every key\n  \
     generation access bind client/web app\n  \
-    generation access unbind 'client/*'                  # other clients lose access to every key\n  \
     generation access token create ci --role app --expires 30d\n  \
     generation access explain client/web write app/a\n  \
     generation access revoke --certificate certs/client-web.pem\n\n\
@@ -71,13 +72,16 @@ enum Command {
     /// Define and delete roles.
     #[command(subcommand)]
     Role(RoleCommand),
-    /// Give roles to certificates or to a token.
+    /// Give roles to certificates or to a token. Exits 1 if wider roles of the identity would leave them without effect.
     Bind {
         /// client/NAME, admin/NAME, node/ID or token/NAME. A certificate's name may end in `*`.
         identity: Subject,
         /// The roles.
         #[arg(required = true, value_name = "ROLE", value_delimiter = ',')]
         roles: Vec<Name>,
+        /// Bind the roles even if they restrict nothing.
+        #[arg(long)]
+        force: bool,
     },
     /// Take roles from certificates or from a token.
     Unbind {
@@ -193,8 +197,8 @@ struct Credential {
 }
 
 impl Credential {
-    /// The credential, and the node that its certificate names. `cluster` is the name of the one that is changed, if that is known.
-    fn target(&self, cluster: Option<&str>) -> Result<(edit::Target, Option<u64>), Failure> {
+    /// The credential to revoke or reinstate. `cluster` is the name of the one that is changed, if that is known.
+    fn target(&self, cluster: Option<&str>) -> Result<edit::Target, Failure> {
         let of_file = |path: &PathBuf| {
             let failed = |problem: &dyn std::fmt::Display| Failure::usage(format!("{}: {problem}", path.display()));
             let pem = std::fs::read(path).map_err(|error| failed(&error))?;
@@ -210,17 +214,12 @@ impl Credential {
                     "warning: this changes cluster {cluster}, which never accepts that certificate; choose its own with --config"
                 );
             }
-            let node = match identity.role {
-                Role::Node(id) => Some(id),
-                Role::Client(_) | Role::Admin(_) => None,
-            };
-            Ok::<_, Failure>((facts.serial, node))
+            Ok::<_, Failure>(facts.serial)
         };
-        let (serial, node) = self.certificate.as_ref().map(of_file).transpose()?.unzip();
+        let serial = self.certificate.as_ref().map(of_file).transpose()?;
         let serial = serial.or_else(|| self.serial.clone()).map(edit::Target::Serial);
         let target = serial.or_else(|| self.identity.clone().map(edit::Target::Name));
-        let target = target.ok_or_else(|| Failure::usage("name an identity, --serial or --certificate"))?;
-        Ok((target, node.flatten()))
+        target.ok_or_else(|| Failure::usage("name an identity, --serial or --certificate"))
     }
 }
 
@@ -246,9 +245,8 @@ pub(crate) fn new_token() -> Result<String, Failure> {
 }
 
 async fn execute(store: &Store, args: &Args, json: bool) -> Result<Exit, Failure> {
-    let guard = |is_forced, named| Guard {
+    let guard = |is_forced| Guard {
         is_forced,
-        named,
         connection: Some(&args.connection),
     };
     let outcome = match &args.command {
@@ -304,8 +302,10 @@ async fn execute(store: &Store, args: &Args, json: bool) -> Result<Exit, Failure
             store.change(|policy| edit::deny(policy, name, *action, !*undo)).await?
         }
         Command::Role(RoleCommand::Delete { name }) => store.change(|policy| edit::delete_role(policy, name)).await?,
-        Command::Bind { identity, roles } => {
-            let outcome = store.change(|policy| edit::bind(policy, identity, roles)).await?;
+        Command::Bind { identity, roles, force } => {
+            let outcome = store
+                .change(|policy| edit::bind(policy, identity, roles, *force))
+                .await?;
             note_patterns(&outcome.policy, identity);
             outcome
         }
@@ -315,25 +315,25 @@ async fn execute(store: &Store, args: &Args, json: bool) -> Result<Exit, Failure
             outcome
         }
         Command::Revoke { credential, force } => {
-            let (target, node) = credential.target(store.cluster_name().await.as_deref())?;
+            let target = credential.target(store.cluster_name().await.as_deref())?;
             store
-                .change_guarded(guard(*force, node), |policy| edit::revoke(policy, &target))
+                .change_guarded(guard(*force), |policy| edit::revoke(policy, &target))
                 .await?
         }
         Command::Reinstate(credential) => {
-            let (target, _) = credential.target(None)?;
+            let target = credential.target(None)?;
             store.change(|policy| edit::reinstate(policy, &target)).await?
         }
         Command::Apply { policy, dry_run, force } => {
             let new = policy_file::load(policy).map_err(|error| Failure::usage(error.to_string()))?;
             if *dry_run {
-                return print(&show::changes(&store.dry_run(guard(*force, None), &new).await?, json));
+                return print(&show::changes(&store.dry_run(guard(*force), &new).await?, json));
             }
             let replace = |policy: &mut Policy| {
                 policy.clone_from(&new);
                 Ok(())
             };
-            store.change_guarded(guard(*force, None), replace).await?
+            store.change_guarded(guard(*force), replace).await?
         }
     };
     note_pending(&outcome);
@@ -356,11 +356,13 @@ async fn create_token(
     };
     let outcome = store.change(|policy| edit::add_token(policy, name, &token)).await?;
     note_pending(&outcome);
+    crate::secrets::protect_output();
     if !json {
         note("this is the only time that the token is shown");
         return print(&format!("{text}\n"));
     }
-    let (version, pending) = (outcome.version, &outcome.pending);
+    let version = outcome.version;
+    let pending = &outcome.pending;
     let created = json!({
         "name": name, "token": text, "roles": token.roles, "expires": token.expires, "version": version, "pending_nodes": pending,
     });

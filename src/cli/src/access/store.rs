@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::{Either, join_all, select, select_ok};
 use generation_access::messages::{self, Current, Source, Versioned, Whoami, Written};
 use generation_access::{Explanation, Kind, Policy, Question, Subject};
-use generation_client::{Client, Error, Rejected};
+use generation_client::Client;
 use generation_host::policy_file;
 use generation_proto::access::Verb;
 use generation_proto::cluster::{self, NodeInfo};
@@ -153,11 +153,11 @@ impl Store {
     }
 }
 
-/// Replaces a policy file atomically, with the mode and the owner that it had.
+/// Replaces a policy file atomically, with the mode and the owner that it had. A new one is private, because it holds the hashes of tokens.
 fn write_policy_file(path: &Path, policy: &Policy) -> Result<(), Failure> {
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let old = fs::metadata(&path).ok();
-    let mode = old.as_ref().map_or(0o644, |old| old.mode() & 0o777);
+    let mode = old.as_ref().map_or(0o600, |old| old.mode() & 0o777);
     write_file(&path, policy_file::render(policy).as_bytes(), mode, true)?;
     if let Some(old) = old
         && let Err(error) = chown(&path, Some(old.uid()), Some(old.gid()))
@@ -273,12 +273,10 @@ async fn first_reader(client: &Client, excluded: &[u64]) -> Option<(Option<u64>,
     select_ok(reads).await.ok().map(|(found, _)| found)
 }
 
-/// A change whose reply is missing may have been stored. So may one that a node of an earlier release reports as lacking a quorum.
+/// Adds advice to the failure of a change whose reply is missing, and which may have been stored.
 fn in_doubt(failure: Failure) -> Failure {
     match failure.exit {
-        Exit::Unavailable | Exit::InDoubt => {
-            failure.in_doubt("`generation access show` says whether the change was stored")
-        }
+        Exit::InDoubt => failure.in_doubt("`generation access show` says whether the change was stored"),
         _ => failure,
     }
 }
@@ -301,13 +299,7 @@ async fn pending(client: &Client, version: u64) -> Vec<u64> {
 }
 
 async fn ask<T: DeserializeOwned>(client: &Client, node: Option<u64>, verb: Verb, body: &[u8]) -> Result<T, Failure> {
-    let reply = client.ask_access(node, verb, body).await.map_err(|error| match error {
-        Error::Rejected(Rejected::Other { status, .. }) if status == "UnknownOperation" => Failure::new(
-            Exit::Rejected,
-            "a node's release has no access control: upgrade all nodes first",
-        ),
-        error => administrative(error),
-    })?;
+    let reply = client.ask_access(node, verb, body).await.map_err(administrative)?;
     messages::decode(&reply)
         .map_err(|error| Failure::new(Exit::Rejected, format!("cannot read the node's reply: {error}")))
 }

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use generation_backup::catalog::{self, Listed, Retention, State};
 use generation_backup::destination::Destination;
-use generation_backup::{BackupId, Error, Incarnation, Manifest, Source, destination, verify_without_key};
+use generation_backup::{Error, Incarnation, Manifest, Source, destination, verify_without_key};
+use generation_health::BackupId;
 use serde_json::{Value, json};
 
 use super::keys::IdentityFile;
@@ -101,7 +102,8 @@ impl List {
     pub(super) async fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
         let destination = destination::open(&self.address.destination)?;
         let all = catalog::list(&*destination).await?;
-        let (protected, incarnations) = (destination.protected().await?, Incarnation::all(&all));
+        let protected = destination.protected().await?;
+        let incarnations = Incarnation::all(&all);
         let numbered = incarnations
             .iter()
             .zip(1_usize..)
@@ -124,8 +126,9 @@ impl List {
             let started = timestamp(id.started_ms());
             let (mut json, mut text) = match state {
                 State::Complete(manifest) => {
-                    let (entries, size, cluster) =
-                        (manifest.entries(), iec(manifest.bytes()), manifest.cluster_label());
+                    let entries = manifest.entries();
+                    let size = iec(manifest.bytes());
+                    let cluster = manifest.cluster_label();
                     let mut text = format!("complete    {entries:>11}  {size:>10}  {cluster}");
                     if incarnations.len() > 1 {
                         text = format!("{text}, incarnation {}", numbers[id]);
@@ -168,7 +171,9 @@ impl Verify {
         let (json, text) = match found {
             Found::Backup(destination, manifest) if manifest.is_encrypted() && identities.is_none() => {
                 verify(&destination, &manifest).await?;
-                let (id, cluster, entries) = (&manifest.id, manifest.cluster_label(), manifest.entries());
+                let id = &manifest.id;
+                let cluster = manifest.cluster_label();
+                let entries = manifest.entries();
                 let text = format!(
                     "verified the ciphertext of backup {id} of cluster {cluster}; --identity-file also checks its {entries} entries"
                 );
@@ -184,7 +189,8 @@ impl Verify {
                 if let Some(warning) = self.identity.warning(&source) {
                     eprintln!("warning: {warning}");
                 }
-                let (id, encrypted) = (id_of(&source), source.is_encrypted());
+                let id = id_of(&source);
+                let encrypted = source.is_encrypted();
                 let json =
                     json!({ "id": id, "ok": true, "entries": entries, "encrypted": encrypted, "decrypted": encrypted });
                 (json, format!("verified {source}: {entries} entries"))
@@ -234,7 +240,8 @@ async fn any_is_intact(destination: &Arc<dyn Destination>, backups: &[&Manifest]
 
 impl Protection {
     pub(super) async fn set(&self, is_protected: bool, globals: &Globals) -> Result<Exit, Failure> {
-        let (destination, id) = (destination::open(&self.address.destination)?, &self.id);
+        let destination = destination::open(&self.address.destination)?;
+        let id = &self.id;
         destination.set_protected(id, is_protected).await?;
         let verb = if is_protected { "protected" } else { "released" };
         let json = json!({ "id": id, "protected": is_protected });

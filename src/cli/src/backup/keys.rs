@@ -31,7 +31,8 @@ pub(super) struct IdentityFile {
 impl Keygen {
     pub(super) fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
         let public = generate_key(&self.path)?;
-        let (secret, public) = (self.path.to_string_lossy(), public.to_string_lossy());
+        let secret = self.path.to_string_lossy();
+        let public = public.to_string_lossy();
         let json = json!({ "identity_file": secret, "recipients_file": public });
         let text = format!(
             "wrote the secret key to {secret}, and the public key to {public}\n\

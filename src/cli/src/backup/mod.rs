@@ -12,9 +12,10 @@ use std::time::{Duration, Instant};
 use bytesize::ByteSize;
 use generation_backup::destination::Destination;
 use generation_backup::encryption::Identities;
-use generation_backup::{BackupId, CreateOptions, DataDirectory, Error, Manifest, Source, Stage, catalog, destination};
+use generation_backup::{CreateOptions, DataDirectory, Error, Manifest, Source, Stage, catalog, destination};
 use generation_client::Client;
 use generation_engine::journal::identity::Identity;
+use generation_health::BackupId;
 use generation_host::config::MIN_BACKUP_RATE;
 use serde_json::{Value, json};
 
@@ -127,6 +128,9 @@ struct Create {
     /// Encrypt the backup to the public keys in this file, one on a line.
     #[arg(long, value_name = "FILE")]
     recipients_file: Option<PathBuf>,
+    /// Take an unencrypted backup although the destination has encrypted ones.
+    #[arg(long, conflicts_with = "recipients_file")]
+    allow_unencrypted: bool,
     #[command(flatten)]
     transfer: Transfer,
 }
@@ -167,8 +171,10 @@ impl Create {
             rate: self.transfer.rate,
             timeout: self.transfer.wait,
             recipients_file: self.recipients_file.clone(),
+            allow_unencrypted: self.allow_unencrypted,
         };
-        let (start, bar) = (Instant::now(), Bar::default());
+        let start = Instant::now();
+        let bar = Bar::default();
         let created = generation_backup::create(&client, &*destination, options, &|progress| bar.show(progress)).await;
         drop(bar);
         client.close().await;

@@ -7,8 +7,9 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use generation_backup::{
-    BackupId, Existing, OneDatabase, PolicyChoice, PolicyOutcome, RestoreError, RestoreOptions, Restored, Source,
+    Existing, OneDatabase, PolicyChoice, PolicyOutcome, RestoreError, RestoreOptions, Restored, Source,
 };
+use generation_health::BackupId;
 use generation_proto::keyspace::DATABASES;
 use serde_json::{Value, json};
 
@@ -22,7 +23,8 @@ use crate::{Exit, Failure, Globals, State};
     after_help = "DESTINATION may also be the data directory of a stopped node, whose snapshots are then read. The \
     whole backup is verified and compared with the cluster's capacity before anything is written. Restored entries get \
     new versions, above any that the old cluster can have issued. Exit code 6 means that the restore stopped part-way: \
-    run the same command with --resume."
+    run the same command with --resume. With the error code `evicted`, it means that the cluster evicted entries \
+    meanwhile, although --allow-eviction was not given."
 )]
 #[expect(clippy::struct_excessive_bools, reason = "they are flags of the command line")]
 pub(super) struct Restore {
@@ -52,7 +54,7 @@ pub(super) struct Restore {
     /// or leave the cluster's as it is (keep).
     #[arg(long, value_name = "auto|replace|keep", default_value = "auto", value_parser = policy_choice)]
     policy: PolicyChoice,
-    /// Restore although there is too little free room, and let the cluster evict from its caches.
+    /// Let the cluster evict entries to make room, and give databases the backup's policy even if that evicts more than theirs.
     #[arg(long)]
     allow_eviction: bool,
     /// Restore from a data directory that has no snapshot of some shards.
@@ -105,7 +107,8 @@ impl Restore {
             rate: self.transfer.rate,
             timeout: self.transfer.wait,
         };
-        let (start, bar) = (Instant::now(), Bar::default());
+        let start = Instant::now();
+        let bar = Bar::default();
         let observer = |progress| bar.show(progress);
         let replaces = options.existing == Existing::Replace;
         let libraries =
@@ -119,13 +122,25 @@ impl Restore {
         };
         drop(bar);
         client.close().await;
-        self.report(&source, &restored?, start, globals)
+        let restored = restored?;
+        let exit = self.report(&source, &restored, start, globals)?;
+        if restored.evicted > 0 && !self.allow_eviction {
+            let message = format!(
+                "the cluster evicted {} entries during the restore. Stop its other writers or add memory, and repeat the restore with \
+                 --merge; or accept that with --allow-eviction",
+                restored.evicted
+            );
+            let failure = Failure::new(Exit::InDoubt, message).with_state(State::InDoubt);
+            return Err(failure.with_code("evicted"));
+        }
+        Ok(exit)
     }
 
     fn report(&self, source: &Source, restored: &Restored, start: Instant, globals: &Globals) -> Result<Exit, Failure> {
         let differs = |(name, backup, cluster): &(String, String, String)| {
             let rule = if name.starts_with("database.") {
-                "a restore sets only empty databases, through a controller, and replaces only defaults; \
+                "a restore sets only empty databases, through a controller, replaces only defaults, and lets a database \
+                 evict only with --allow-eviction; \
                  use `generation database set`, or `[[databases]]` in the configuration without a controller"
             } else {
                 "a restore changes no setting"
@@ -166,10 +181,11 @@ impl Restore {
             written,
             expired,
             deleted,
+            evicted,
             ..
         } = restored;
         let json: Value = json!({
-            "id": id_of(source), "restored": written, "expired": expired, "deleted": deleted,
+            "id": id_of(source), "restored": written, "expired": expired, "deleted": deleted, "evicted": evicted,
             "dry_run": self.dry_run, "policy": policy, "set_databases": restored.set_databases, "warnings": warnings,
         });
         let text = if self.dry_run {
@@ -178,8 +194,13 @@ impl Restore {
             )
         } else {
             let seconds = start.elapsed().as_secs_f64();
+            let evicted = if *evicted > 0 {
+                format!(", {evicted} evicted")
+            } else {
+                String::new()
+            };
             format!(
-                "restored {written} entries from {source} in {seconds:.1} s ({expired} had expired, {deleted} deleted first)"
+                "restored {written} entries from {source} in {seconds:.1} s ({expired} had expired, {deleted} deleted first{evicted})"
             )
         };
         let text = match restored.policy {

@@ -80,7 +80,8 @@ impl Renew {
             }
             found.extend(leaves);
         }
-        let (now, lifetime) = (SystemTime::now(), DAY * self.days);
+        let now = SystemTime::now();
+        let lifetime = DAY * self.days;
         for Leaf { path, holder, .. } in found {
             let left = holder.expires.duration_since(now).unwrap_or_default();
             let is_due = self.within.is_none_or(|within| left <= within);
@@ -96,10 +97,8 @@ impl Renew {
                 replace_file(&path, &certificate, 0o644)?;
                 expires = authority.expires().min(now + lifetime);
             }
-            let (identity, expires) = (
-                holder.identity.to_string(),
-                humantime::format_rfc3339_seconds(expires).to_string(),
-            );
+            let identity = holder.identity.to_string();
+            let expires = humantime::format_rfc3339_seconds(expires).to_string();
             let name = path.display().to_string();
             print(&if globals.json {
                 let line = json!({ "identity": identity, "certificate": name, "renewed": is_due, "expires": expires });
@@ -170,7 +169,8 @@ impl RotateCa {
             let next = format!("Copy ca.pem to every node and client, then run `generation certs renew {shown}`.");
             (trusted, next)
         };
-        let (mut text, mut names) = (String::new(), Vec::new());
+        let mut text = String::new();
+        let mut names = Vec::new();
         for path in copies.iter().chain([&own]) {
             replace_file(path, &trusted, 0o644)?;
             let _ = writeln!(text, "updated  {}", path.display());

@@ -240,9 +240,6 @@ async fn send(client: &Client, nodes: &[u64], request: Request) -> Result<(), Fa
         if let Err(error) = client.ask_cluster(Some(*node), Verb::Configure, &body).await {
             let mut failure = Failure::from(error);
             failure.message = format!("cannot change the reservation of node {node}: {}", failure.message);
-            if failure.code == "invalid_argument" {
-                failure.message += "; if the node runs a release without reservations, leave out --reserve";
-            }
             return Err(failure);
         }
     }

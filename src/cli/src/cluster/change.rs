@@ -36,11 +36,8 @@ pub(super) async fn reach_controller(client: &Client, node: Option<u64>) -> Resu
 
 /// The failure of a request that changes something.
 pub(super) fn unanswered(error: Error) -> Failure {
-    // Earlier releases answer `NoQuorum` after a lost reply of the controller too. A failed disk may have taken the write.
-    let is_in_doubt = matches!(
-        error,
-        Error::InDoubt(_) | Error::NotSent(NotSent::NoQuorum { .. } | NotSent::DiskFailed { .. })
-    );
+    // A failed disk may have taken the write.
+    let is_in_doubt = matches!(error, Error::InDoubt(_) | Error::NotSent(NotSent::DiskFailed { .. }));
     let failure = administrative(error);
     if !is_in_doubt {
         return failure;

@@ -83,7 +83,9 @@ mod tests {
 
     #[test]
     fn the_passing_reasons_are_those_that_the_nodes_give() {
-        let (node, shard, for_ms) = (1, 2, 3);
+        let node = 1;
+        let shard = 2;
+        let for_ms = 3;
         for (message, reason) in [
             (Refusal::Alive { node }.to_string(), ALIVE),
             (

@@ -21,7 +21,6 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use generation_client::{Client, ClientConfig};
-use generation_engine::format::{self, Feature};
 use generation_engine::settings::Key;
 use generation_host::config::{CACHE_SHARDS_PER_CORE, EXPECTED_NODES};
 use generation_placement::cluster::{admission, cache, preflight};
@@ -30,6 +29,7 @@ use generation_proto::map::Map;
 use serde_json::json;
 
 use super::connection::{Connection, block_on, positive_duration, with_port};
+use super::eviction::Consent;
 use super::{Exit, Failure, Globals, serve};
 use can_stop::CanStop;
 use change::{unfinished, unfinished_if};
@@ -227,6 +227,8 @@ enum What {
         /// Change the `memory_budget` of this node only.
         #[arg(long, value_name = "NODE")]
         node: Option<u64>,
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -248,7 +250,12 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         Command::Recover(recover) => recover.run(globals),
         Command::Config(setting) => match &setting.what {
             What::Get { name } => show::setting(&setting.connection, name.as_deref(), globals),
-            What::Set { name, value, node } => set(&setting.connection, name, value, *node, globals),
+            What::Set {
+                name,
+                value,
+                node,
+                consent,
+            } => set(&setting.connection, name, value, *node, *consent, globals),
         },
     }
 }
@@ -352,7 +359,8 @@ impl Init {
             shards: self.shards.unwrap_or(0),
             epoch: sizing::first_epoch(&client).await,
         };
-        let (info, config) = (describe(&client).await?, self.connection.config()?);
+        let info = describe(&client).await?;
+        let config = self.connection.config()?;
         let is_cache = is_cache(&client, info.node).await?;
         if is_cache && preset.as_redis {
             return Err(Failure::usage(format!("--as-redis: {}", cache::MUST_EVICT)));
@@ -406,7 +414,8 @@ impl Init {
         let preset = self.preset()?;
         if self.join_seeds {
             let nodes = block_on(seeds::form(self, &preset, globals))?;
-            let (first, ids) = (&nodes[0], nodes.iter().map(|info| info.node).collect::<Vec<_>>());
+            let first = &nodes[0];
+            let ids = nodes.iter().map(|info| info.node).collect::<Vec<_>>();
             let json =
                 json!({ "cluster": first.cluster, "node": first.node, "joined": ids[1..], "shards": first.shards });
             return done(
@@ -522,7 +531,8 @@ impl Join {
     fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
         let config = self.connection.config()?;
         let joined = block_on(async {
-            let (detection, mut joined) = (Detection::begin(self.wait), Vec::new());
+            let detection = Detection::begin(self.wait);
+            let mut joined = Vec::new();
             // Each attempt connects anew, because the seed that has answered may be the node that knows nothing.
             let client = loop {
                 let failure = match self.add(&config, &mut joined).await {
@@ -653,7 +663,9 @@ async fn check_format(
     newcomer: &Client,
     node: u64,
 ) -> Result<(), Failure> {
-    let in_use = records.config().map_or(format::FIRST, |config| config.format);
+    let Some(in_use) = records.config().map(|config| config.format) else {
+        return Ok(());
+    };
     let counters = newcomer.stats_of(node).await?.stats;
     let get = |wanted| {
         counters
@@ -670,10 +682,9 @@ async fn check_format(
         );
         return Err(Failure::new(Exit::Rejected, message));
     }
-    let supported = get("node.newest_format").unwrap_or(format::FIRST.into());
-    if supported >= in_use.into() {
+    let Some(supported) = get("node.newest_format").filter(|newest| *newest < in_use.into()) else {
         return Ok(());
-    }
+    };
     let message = format!(
         "node {node} supports format {supported}, but the cluster uses format {in_use}; upgrade the node first"
     );
@@ -741,12 +752,20 @@ async fn look_until(
 
 impl OfNode {
     fn run(&self, verb: Verb, globals: &Globals) -> Result<Exit, Failure> {
+        self.run_after(verb, globals, async |_| Ok(()))
+    }
+
+    /// Makes the change unless `check` refuses it.
+    fn run_after(
+        &self,
+        verb: Verb,
+        globals: &Globals,
+        check: impl AsyncFnOnce(&Client) -> Result<(), Failure>,
+    ) -> Result<Exit, Failure> {
         let node = self.node;
         block_on(async {
             let client = self.connection.connect().await?;
-            if verb == Verb::Decommission {
-                removal::warn(&client, node).await;
-            }
+            check(&client).await?;
             change::send(&client, None, verb, &node.to_le_bytes()).await?;
             let is_done = |view: &View| match verb {
                 Verb::Drain => view.led_by(node) == 0,
@@ -799,7 +818,9 @@ impl Rebalance {
 
 impl MoveShard {
     fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
-        let (shard, node, core) = (self.shard, self.node, self.core);
+        let shard = self.shard;
+        let node = self.node;
+        let core = self.core;
         block_on(async {
             let client = self.connection.connect().await?;
             let moved = client.move_shard(node, shard, core, self.wait).await;
@@ -823,31 +844,12 @@ pub async fn configure(client: &Client, name: &str, value: &str) -> Result<(), F
     Ok(())
 }
 
-/// Refuses a setting that the cluster's format lacks. A controller of the first release would answer that there is no such setting.
-async fn check_upgraded(client: &Client, name: &str) -> Result<(), Failure> {
-    if !Key::ALL
-        .into_iter()
-        .any(|key| key.name() == name || key.file_name() == name)
-    {
-        return Ok(());
-    }
-    let records = client.ask_cluster(None, Verb::Records, &[]).await.ok();
-    let cluster = records.and_then(|records| generation_placement::cluster::Cluster::decode(&records).ok());
-    let config = cluster.as_ref().and_then(|cluster| cluster.config());
-    if config.is_some_and(|config| !config.supports(Feature::ClusterSettings)) {
-        let message = format!(
-            "{name} can be set once every node is up and upgraded; `generation status` names those that are not"
-        );
-        return Err(Failure::new(Exit::Rejected, message));
-    }
-    Ok(())
-}
-
 fn set(
     connection: &Connection,
     name: &str,
     value: &str,
     node: Option<u64>,
+    consent: Consent,
     globals: &Globals,
 ) -> Result<Exit, Failure> {
     if node.is_some() && preflight::Setting::find(name) != Ok(preflight::Setting::Shared(Key::Budget)) {
@@ -855,10 +857,11 @@ fn set(
             "--node applies only to `memory_budget`; other settings are the same on all nodes",
         ));
     }
+    let setting = (name, value);
     let name = &node.map_or_else(|| name.to_owned(), preflight::node_budget_setting);
     block_on(async {
         let client = connection.connect().await?;
-        check_upgraded(&client, name).await?;
+        consent.check_setting(&client, setting, node).await?;
         configure(&client, name, value).await?;
         client.close().await;
         Ok(())

@@ -75,7 +75,8 @@ impl Narrator {
     fn due_alarms(&mut self, lines: impl Iterator<Item = String>, now: Instant) -> String {
         // Some of it comes from the nodes, and a line is to stay one.
         let lines = lines.map(|line| line.replace(char::is_control, " "));
-        let (mut alarms, mut due) = (BTreeMap::new(), String::new());
+        let mut alarms = BTreeMap::new();
+        let mut due = String::new();
         for line in lines {
             let mut since = self.alarms.get(&line).copied().unwrap_or(Some(now));
             if since.take_if(|since| now >= *since + ALARM_AFTER).is_some() {
@@ -95,7 +96,8 @@ mod tests {
 
     #[test]
     fn a_problem_is_shown_once_and_only_when_it_lasts() {
-        let (mut narrator, start) = (Narrator::new(&Globals { json: false }), Instant::now());
+        let mut narrator = Narrator::new(&Globals { json: false });
+        let start = Instant::now();
         let mut due = |line: &str, after| narrator.due_alarms([line.to_owned()].into_iter(), start + after);
         let stuck = "stuck: b\u{1b}[2J\nc";
         assert_eq!(due("PROBLEM: a", Duration::ZERO), "");
@@ -106,7 +108,8 @@ mod tests {
 
     #[test]
     fn a_log_gets_another_line_only_after_a_long_wait() {
-        let (mut narrator, start) = (Narrator::new(&Globals { json: false }), Instant::now());
+        let mut narrator = Narrator::new(&Globals { json: false });
+        let start = Instant::now();
         let polls = [("a", 0), ("b", 29), ("c", 30), ("c", 90), ("d", 91)];
         let lines = polls.map(|(line, second)| narrator.log_line(line, start + Duration::from_secs(second)));
         assert_eq!(lines.concat(), "a\nc\nd\n");

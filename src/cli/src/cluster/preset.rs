@@ -8,9 +8,10 @@ use std::time::Duration;
 use std::{fs, io};
 
 use generation_access::TokenHash;
-use generation_backup::databases::{self, Report};
+use generation_backup::databases;
 use generation_client::{Client, ClientConfig};
 use generation_engine::databases::{Retention, Setting};
+use generation_health::databases::Report;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 

@@ -56,7 +56,8 @@ impl Recover {
         let config = self.connection.config()?;
         let (node, plan) = block_on(async {
             let (client, node) = connect_to(&config, &self.survivor).await?;
-            let (detection, mut body) = (Detection::begin(self.wait), BytesMut::new());
+            let detection = Detection::begin(self.wait);
+            let mut body = BytesMut::new();
             if self.others_are_stopped {
                 Survivor { node }.encode_with_others_stopped(&mut body);
             } else {
@@ -67,11 +68,6 @@ impl Recover {
                 self.confirm(node, &plan)?;
                 match change::send(&client, Some(node), Verb::Found, &body).await {
                     Ok(_) => break plan,
-                    // An older node reads the request as a bootstrap.
-                    Err(failure) if failure.message.contains("replication factor") => {
-                        let message = format!("node {node} runs a release without this command; upgrade it first");
-                        return Err(Failure { message, ..failure });
-                    }
                     Err(failure) if plan.others_respond => return Err(failure),
                     Err(failure) => {
                         let passing = [detection::OTHERS_RUNNING, detection::MAY_BE_RESTARTING];

@@ -74,7 +74,8 @@ impl RecoverShard {
             return self.preview(globals);
         }
         let (recovered, skipped) = block_on(async {
-            let (client, detection) = (self.connection.connect().await?, Detection::begin(self.wait));
+            let client = self.connection.connect().await?;
+            let detection = Detection::begin(self.wait);
             let mut recovered = Sources::new();
             let result = self.recover(globals, &client, &detection, &mut recovered).await;
             // The shards that it has failed for are reported as skipped.
@@ -185,7 +186,8 @@ impl RecoverShard {
 
     /// Plans for the shards that are named, or have no leader, apart from those that are `recovered`.
     fn plan(&self, view: &View, recovered: &Sources) -> Plan {
-        let (survey, records) = (view.survey(), view.records());
+        let survey = view.survey();
+        let records = view.records();
         let leaderless: Vec<u16> = view.leaderless().collect();
         let shards = if self.all { &leaderless } else { &self.shards };
         let mut plan = Plan {
@@ -231,30 +233,19 @@ impl RecoverShard {
     async fn send(&self, client: &Client, sources: &Sources) -> Result<Vec<u16>, Failure> {
         let mut body = BytesMut::new();
         if self.empty {
-            // Every release knows this form.
             encode_shards(self.shards.iter().copied(), &mut body);
         } else {
             let nodes = sources
                 .iter()
                 .map(|(shard, source)| (*shard, source.map(|source| source.node)));
-            let (skips, sources) = (self.all, nodes.collect());
+            let skips = self.all;
+            let sources = nodes.collect();
             ShardSources { skips, sources }.encode(&mut body);
         }
-        let answer = change::send(client, None, Verb::Recover, &body).await;
-        let answer = answer.map_err(|failure| match failure {
-            failure if !self.empty && failure.message.contains(MALFORMED) => {
-                let message = "the controller's leader runs a release that can only recreate shards empty; nothing was \
-                    changed. Upgrade it, or add --empty to give up the surviving replicas";
-                Failure::new(Exit::Rejected, message)
-            }
-            failure => failure,
-        })?;
+        let answer = change::send(client, None, Verb::Recover, &body).await?;
         decode_shards(&answer).ok_or_else(|| unreadable("invalid list of recovered shards"))
     }
 }
-
-/// What release 0.6.0 and earlier call a request that names survivors.
-const MALFORMED: &str = "malformed";
 
 /// One line for each shard, which says what it keeps and what may be lost.
 fn describe(sources: &Sources, verb: &str) -> String {

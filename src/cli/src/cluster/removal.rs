@@ -1,14 +1,17 @@
-//! `generation cluster decommission` and `replace`, and what they say beforehand about the entries that the other nodes have no room for.
+//! `generation cluster decommission` and `replace`, and the consent that they need if the other nodes have no room for all entries.
 
 use std::time::Duration;
 
 use bytesize::ByteSize;
 use generation_client::Client;
+use generation_placement::cluster::records::{Config, NodeState};
 use generation_proto::cluster::{DRY_RUN, Verb, decode_nodes};
 use serde_json::json;
 
 use super::detection::{self, Detection};
-use super::{Connection, Exit, Failure, Globals, OfNode, View, ask, block_on, change, done, show, wait_aloud};
+use super::{
+    Connection, Consent, Exit, Failure, Globals, OfNode, View, ask, block_on, change, done, show, split, wait_aloud,
+};
 
 /// How long a node that is to be replaced may take to show that it runs.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -20,14 +23,17 @@ pub(super) struct Decommission {
     /// Only check the removal, and print how much it would evict.
     #[arg(long, conflicts_with = "wait")]
     dry_run: bool,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 impl Decommission {
     pub(super) fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
-        if !self.dry_run {
-            return self.of.run(Verb::Decommission, globals);
-        }
         let node = self.of.node;
+        if !self.dry_run {
+            let check = async |client: &Client| check(client, node, self.consent).await;
+            return self.of.run_after(Verb::Decommission, globals, check);
+        }
         let [stored, evicted] = block_on(async {
             let client = self.of.connection.connect().await?;
             let sizes = estimate(&client, node).await;
@@ -52,16 +58,26 @@ pub(super) struct Replace {
     /// failure. A node that answers is refused at once.
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
     wait: Duration,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 impl Replace {
     pub(super) fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
         let dead = self.dead;
         block_on(async {
-            let (client, detection) = (self.connection.connect().await?, Detection::begin(self.wait));
+            let client = self.connection.connect().await?;
+            let detection = Detection::begin(self.wait);
             let body = [dead, self.with].map(u64::to_le_bytes).concat();
-            warn(&client, dead).await;
-            while let Err(failure) = change::send(&client, None, Verb::Replace, &body).await {
+            let mut is_checked = false;
+            let mut replace = async || {
+                if !is_checked {
+                    check(&client, dead, self.consent).await?;
+                    is_checked = true;
+                }
+                change::send(&client, None, Verb::Replace, &body).await
+            };
+            while let Err(failure) = replace().await {
                 let ping = tokio::time::timeout(PING_TIMEOUT, client.ping_node(dead));
                 if self.wait.is_zero() || matches!(ping.await, Ok(Ok(_))) {
                     return Err(failure);
@@ -79,13 +95,21 @@ impl Replace {
     }
 }
 
-/// Warns if removing a node evicts entries. Any refusal is left to the removal itself.
-pub(super) async fn warn(client: &Client, node: u64) {
-    if let Ok(sizes) = estimate(client, node).await
-        && sizes[1] > 0
-    {
-        eprintln!("warning: {}", describe(node, sizes));
+/// Requires consent if removing a node evicts entries. Any other refusal is left to the removal itself.
+async fn check(client: &Client, node: u64, consent: Consent) -> Result<(), Failure> {
+    change::reach_controller(client, None).await?;
+    let sizes = match estimate(client, node).await {
+        Ok(sizes) if sizes[1] > 0 => sizes,
+        Err(failure) if matches!(failure.exit, Exit::Unavailable | Exit::InDoubt) => return Err(failure),
+        Ok(_) | Err(_) => return Ok(()),
+    };
+    let records = split::newest_records(client).await?;
+    // The command is being repeated, and changes nothing.
+    if records.node(node).is_some_and(|node| node.state == NodeState::Leaving) {
+        return Ok(());
     }
+    let is_cache = records.config().is_some_and(Config::is_cache);
+    consent.require(is_cache, &describe(node, sizes))
 }
 
 /// The bytes that the cluster stores, and those that removing a node evicts.

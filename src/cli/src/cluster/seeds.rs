@@ -18,7 +18,8 @@ use crate::{Exit, Failure, Globals};
 pub(super) async fn form(init: &Init, preset: &Preset, globals: &Globals) -> Result<Vec<NodeInfo>, Failure> {
     let config = init.connection.config()?;
     let until = Instant::now() + init.wait;
-    let (mut seeds, mut has_removed) = (Vec::new(), false);
+    let mut seeds = Vec::new();
+    let mut has_removed = false;
     for addr in &config.seeds {
         let (client, info) = reach(&config, addr, until).await?;
         let own = client.known_map().node(info.node).map(|node| node.state);

@@ -134,9 +134,10 @@ impl View {
 
     /// Whether the controller's plans take a node into account. It gives no replica to one that it has not heard from.
     pub(super) fn is_planned_for(&self, node: u64) -> bool {
-        let (leader, records) = (self.progress.leader, &self.records);
+        let leader = self.progress.leader;
+        let records = &self.records;
         let is_reachable = node == leader || !self.survey.responds(leader) || self.survey.is_connected(leader, node);
-        is_reachable && (!memory::is_recorded(records) || memory::budget_of(records, node).is_some())
+        is_reachable && (records.config().is_none() || memory::budget_of(records, node).is_some())
     }
 
     /// Whether every shard has a leader and lists the planned replicas, and the controller plans no more.
@@ -148,7 +149,8 @@ impl View {
 
     /// How far the shards are, in one line.
     pub(super) fn placed(&self) -> String {
-        let (placed, all) = (self.placed_shards(), self.map.shards.len());
+        let placed = self.placed_shards();
+        let all = self.map.shards.len();
         if placed == all {
             return "in progress: the shards have their replicas, and the cluster is settling".to_owned();
         }
@@ -335,7 +337,8 @@ impl View {
     }
 
     fn json(&self) -> Value {
-        let (config, ranges) = (self.records.config(), Splits::of(&self.records).ranges(&self.records));
+        let config = self.records.config();
+        let ranges = Splits::of(&self.records).ranges(&self.records);
         let nodes = self.records.nodes().map(|node| {
             let (replicas, leads) = held_and_led(&self.map, node.id);
             json!({

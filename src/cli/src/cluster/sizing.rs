@@ -53,18 +53,6 @@ pub(super) async fn apply(
     match ask(&client, info.node, sizing).await {
         Ok(reply) if reply.restarts => {}
         Ok(_) => return Ok(client),
-        // A release that cannot change its count refuses the request as a cluster without replicas.
-        Err(failure) if failure.message.contains("replication factor 0") && sizing.nodes == 0 => {
-            if [0, info.shards].contains(&sizing.shards) {
-                return Ok(client);
-            }
-            let message = format!(
-                "node {} has {} shards, and its release cannot change that; set `shards = {}` there, and start it with an empty \
-                 data directory",
-                info.node, info.shards, sizing.shards
-            );
-            return Err(Failure::new(Exit::Rejected, message));
-        }
         // The reply may have been lost in the restart.
         Err(failure) if matches!(failure.exit, Exit::Unavailable | Exit::InDoubt) => {}
         Err(failure) => return Err(failure),

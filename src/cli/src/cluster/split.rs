@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use generation_client::Client;
-use generation_engine::format::Feature;
+use generation_placement::cluster::Cluster;
 use generation_placement::cluster::growth::advice::{Capacity, most_automatic_shards};
 use generation_placement::cluster::growth::{AUTO_SETTING, REQUEST_SETTING, Request, Wanted};
 use generation_placement::cluster::splits::{MAX_SHARDS, Splits};
-use generation_placement::cluster::{Cluster, memory};
 use generation_proto::cluster::{Verb, encode_setting};
 use serde_json::json;
 
@@ -45,9 +44,6 @@ pub(super) struct Split {
     /// Check the request and show the first split, but change nothing.
     #[arg(long, conflicts_with = "wait")]
     dry_run: bool,
-    /// Split although clients of earlier releases are connected. Restart those clients afterwards.
-    #[arg(long)]
-    force: bool,
     /// Maximum time to wait for completion; 0s does not wait.
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
     wait: Duration,
@@ -94,7 +90,6 @@ impl Split {
         let request = Request {
             wanted,
             is_dry_run: self.dry_run,
-            is_forced: self.force,
         };
         let mut body = BytesMut::new();
         encode_setting(REQUEST_SETTING, &request.to_string(), &mut body);
@@ -123,13 +118,10 @@ impl Split {
     }
 }
 
-/// Turns automatic splits on or off in a new cluster, if its format can split.
+/// Turns automatic splits on or off in a new cluster.
 pub(crate) async fn set_automatic_splits(client: &Client, is_on: bool) -> Result<(), Failure> {
     let records = records(client).await?;
-    let can_split = records
-        .config()
-        .is_some_and(|config| config.supports(Feature::SplitsInPlace));
-    if can_split && Splits::of(&records).auto_after_ms.is_some() != is_on {
+    if Splits::of(&records).auto_after_ms.is_some() != is_on {
         let mut body = BytesMut::new();
         encode_setting(AUTO_SETTING, if is_on { "on" } else { "off" }, &mut body);
         change::send(client, None, Verb::Configure, &body).await?;
@@ -147,7 +139,7 @@ async fn records(client: &Client) -> Result<Cluster, Failure> {
 }
 
 /// The records of the controller's leader if the client reaches it, because another node may lack the last split.
-async fn newest_records(client: &Client) -> Result<Cluster, Failure> {
+pub(super) async fn newest_records(client: &Client) -> Result<Cluster, Failure> {
     let leader = change::reach_controller(client, None).await?;
     match show::records_of(client, leader.into_iter()).await {
         Ok((_, records)) => Ok(records),
@@ -162,7 +154,7 @@ pub async fn advice(client: &Client) -> Option<String> {
         if let Some(capacity) = view.capacity() {
             return advise(view.records(), &capacity);
         }
-        if !memory::is_recorded(view.records()) {
+        if view.records().config().is_none() {
             break;
         }
         tokio::time::sleep(PAUSE).await;

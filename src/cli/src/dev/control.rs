@@ -46,19 +46,14 @@ pub(super) enum Answer {
         /// Its process.
         pid: u32,
         /// The URL of its HTTP API.
-        #[serde(default)]
         http: Option<String>,
         /// Its Redis listener.
-        #[serde(default)]
         redis: Option<String>,
         /// Its Redis Cluster port.
-        #[serde(default)]
         redis_cluster: Option<String>,
         /// Its role port.
-        #[serde(default)]
         redis_role: Option<String>,
         /// Its Sentinel port.
-        #[serde(default)]
         sentinel: Option<String>,
     },
     /// Why not.

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use generation_backup::gitignore;
 use generation_engine::DATABASES;
 use generation_host::config::gossip_port;
 use generation_host::tls::identity::Role;
@@ -45,6 +46,9 @@ pub(super) fn write(data: &Path, args: &Args, founding: &Founding, cpus: &[usize
     let certificates = data.join("certs");
     fs::create_dir_all(&certificates)
         .map_err(|error| Failure::usage(format!("{}: {error}", certificates.display())))?;
+    // The directory may be older than this cluster.
+    gitignore::add(data, &["certs", "token", "policy.toml", "node-[0-9]*"])
+        .map_err(|error| Failure::usage(format!("{}: {error}", data.display())))?;
     let now = SystemTime::now();
     let authority = authority(&certificates, now)?;
     // An administrator may do all that a client may, so one certificate serves every command.
@@ -122,13 +126,14 @@ fn write_node(
     };
     let text = node_config(&plan, args, founding, zone, &processors(id, args, cpus));
     let text = text + &super::access::section(data, args.is_alone())?;
-    write_file(&plan.config, text.as_bytes(), 0o644, true)?;
+    write_file(&plan.config, text.as_bytes(), 0o600, true)?;
     Ok(plan)
 }
 
 /// The authority kept in `directory`, or a new one.
 fn authority(directory: &Path, now: SystemTime) -> Result<Authority, Failure> {
-    let (certificate, key) = (directory.join("ca.pem"), directory.join("ca.key"));
+    let certificate = directory.join("ca.pem");
+    let key = directory.join("ca.key");
     if let (Ok(certificate), Ok(key)) = (fs::read_to_string(&certificate), fs::read_to_string(&key))
         && let Ok(kept) = Authority::from_pem(&certificate, &key)
         && kept.cluster() == CLUSTER
@@ -215,6 +220,8 @@ fn node_config(plan: &NodePlan, args: &Args, founding: &Founding, zone: &str, cp
     );
     if args.as_cache {
         text += "policy = \"s3-fifo\"\n";
+    } else if args.evict {
+        text += "policy = \"lru\"\n";
     }
     if let Some(records) = args.max_records {
         let _ = writeln!(text, "max_records = {records}");

@@ -220,7 +220,6 @@ impl Founding {
             ports,
             was_ready,
         } = self;
-        // Earlier releases refuse a key that they do not know.
         let mut more = String::from(if *as_redis { "as_redis = true\n" } else { "" });
         for Added { id, port, zone } in added {
             // Writing to a string cannot fail.
@@ -354,7 +353,8 @@ mod tests {
 
     #[test]
     fn as_redis_takes_the_cores_of_one_node_for_shards_and_is_kept() {
-        let (directory, line) = (tempfile::tempdir().unwrap(), ["--as-redis", "--nodes=3", "--cores=2"]);
+        let directory = tempfile::tempdir().unwrap();
+        let line = ["--as-redis", "--nodes=3", "--cores=2"];
         let mut founded = Founding::of(directory.path(), &args(&line), ports).unwrap();
         founded.note_ready(directory.path()).unwrap();
         let kept = Founding::of(directory.path(), &args(&line[1..]), ports).unwrap();

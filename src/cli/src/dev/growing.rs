@@ -11,6 +11,7 @@ use super::interrupt::Interrupt;
 use crate::Failure;
 use crate::cluster::{self, Preset, View, configure, describe, found, is_formed, is_settled, join, wait_until};
 use crate::connection::block_on;
+use crate::eviction::Consent;
 
 /// How long it may take until every shard has its leader and its replicas.
 const SETTLED: Duration = Duration::from_mins(1);
@@ -18,18 +19,16 @@ const SETTLED: Duration = Duration::from_mins(1);
 /// How long it may take then until leaders are where they belong.
 const SPREAD: Duration = Duration::from_secs(10);
 
-/// How long it may take until a cluster of the first release accepts settings.
-const UPGRADED: Duration = Duration::from_secs(5);
-
 /// Has the nodes at `addrs` be one cluster, the first of them founding it if none belongs to one, and waits until each shard has its
 /// leader and its replicas. A cluster that exists is given `settings`; a new one takes them from its first node's file.
+/// Returns whether it existed.
 pub(super) fn grow(
     client_config: &Path,
     addrs: &[String],
     (kept, are_shards_chosen): (&super::founding::Founding, bool),
     settings: &[(Key, String)],
     interrupt: &Interrupt,
-) -> Result<(), Failure> {
+) -> Result<bool, Failure> {
     let config = ClientConfig::load(client_config).map_err(|error| Failure::usage(error.to_string()))?;
     interrupt.block_on(async {
         let mut settled = None;
@@ -66,7 +65,7 @@ pub(super) fn grow(
             tracing::warn!("{}", failure.message);
         }
         if existed && let Err(failure) = apply(&first, settings).await {
-            tracing::warn!("cannot apply --memory and --max-records: {}", failure.message);
+            tracing::warn!("cannot apply --memory, --max-records and --evict: {}", failure.message);
         }
         let preset = Preset {
             as_redis: kept.as_redis,
@@ -76,20 +75,20 @@ pub(super) fn grow(
         // Nobody has to wait for that, but who begins to write is not to meet leaders that are handed over.
         let _ = wait_until(&first, SPREAD, View::is_at_home).await;
         first.close().await;
-        Ok(())
+        Ok(existed)
     })
 }
 
-/// Sets cluster settings. A cluster of the first release accepts them a moment after all its nodes have started with this one.
+/// Sets cluster settings, except those that would evict entries.
 async fn apply(client: &Client, settings: &[(Key, String)]) -> Result<(), Failure> {
-    let until = tokio::time::Instant::now() + UPGRADED;
     for (key, value) in settings {
-        while let Err(failure) = configure(client, key.name(), value).await {
-            if tokio::time::Instant::now() >= until {
-                return Err(failure);
-            }
-            tokio::time::sleep(UPGRADED / 50).await;
+        let name = key.name();
+        if let Err(refusal) = Consent::default().check_setting(client, (name, value), None).await {
+            let command = format!("generation cluster config set {name} {value}");
+            tracing::warn!("{name} stays as it is: {} to `{command}`", refusal.message);
+            continue;
         }
+        configure(client, name, value).await?;
     }
     Ok(())
 }

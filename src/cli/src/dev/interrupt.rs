@@ -32,7 +32,7 @@ impl Interrupt {
     }
 
     /// Runs `work` to its end, or fails as soon as this is set.
-    pub(super) fn block_on(&self, work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+    pub(super) fn block_on<T>(&self, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
         block_on(async {
             let mut work = std::pin::pin!(work);
             loop {

@@ -21,6 +21,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
+use generation_commands::notifications::KeyspaceEvents;
 use generation_engine::settings::Key;
 use generation_host::config::{CACHE_SHARDS_PER_CORE, Durability, EXPECTED_NODES, Log, fitting_shards};
 use generation_host::directory::DataDirectory;
@@ -55,6 +56,7 @@ const EVACUATION: Duration = Duration::from_mins(1);
     generation dev                                   # one node, port 7400, runs until Ctrl-C\n  \
     generation dev --as-redis                        # in place of a Redis server; prints the URL\n  \
     generation dev --nodes 3                         # three nodes, tolerates one failure\n  \
+    generation dev --nodes 3 --evict                 # the same, but evicts when it is full\n  \
     generation dev --nodes 3 --as-cache              # a cache: one copy, no disk, heals by itself\n  \
     generation dev --cores 2 --memory 1GiB --json    # prints one JSON line when ready\n  \
     generation kv put greeting hello                 # in another terminal, in the same directory\n  \
@@ -68,13 +70,17 @@ pub struct Args {
     #[command(subcommand)]
     command: Option<DevCommand>,
     /// Stand in for a Redis server: every database is unsharded and does not evict, and there is one shard for each core of a
-    /// node. Without it, the databases are sharded, and evict when they are full.
+    /// node. Without it, the databases are sharded.
     #[arg(long)]
     as_redis: bool,
     /// Be a cache, for data that can be loaded again: one copy of each entry and none on a disk. A failure may turn an entry into a
     /// miss, and the cluster heals by itself. `cluster config set replication 3` keeps three copies.
     #[arg(long, conflicts_with_all = ["as_redis", "durability"])]
     as_cache: bool,
+    /// Be a replicated LRU cache: a full store evicts the least recently used entries instead of refusing writes. It also changes an
+    /// existing store, which keeps that policy when it is started without the option.
+    #[arg(long, conflicts_with_all = ["as_redis", "as_cache"])]
+    evict: bool,
     /// Number of nodes. Each shard has up to three replicas, or five with five nodes, and tolerates the failure of a
     /// minority of them.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = number_of_nodes)]
@@ -91,7 +97,7 @@ pub struct Args {
     /// Number of shards [default: one per core of all nodes, or two in a cache; a single node with a disk counts as three]
     #[arg(long, value_name = "S", value_parser = clap::value_parser!(u16).range(1..=generation_proto::limits::MAX_SHARDS as i64))]
     shards: Option<u16>,
-    /// Memory budget for entries, per node.
+    /// Memory budget for entries, per node. An existing store keeps its budget if this one would evict entries.
     #[arg(long, value_name = "SIZE", default_value = "256MiB", value_parser = crate::serve::size)]
     memory: ByteSize,
     /// Maximum number of entries in the cluster, regardless of their size.
@@ -135,14 +141,16 @@ enum DevCommand {
 
 impl Args {
     /// The options that are settings of the cluster.
-    fn settings(&self) -> [(Key, String); 2] {
+    fn settings(&self) -> Vec<(Key, String)> {
         let max_records = self
             .max_records
             .map_or_else(|| "unlimited".to_owned(), |limit| limit.to_string());
-        [
+        let mut settings = vec![
             (Key::Budget, self.memory.as_u64().to_string()),
             (Key::MaxRecords, max_records),
-        ]
+        ];
+        settings.extend(self.evict.then(|| (Key::Policy, "lru".to_owned())));
+        settings
     }
 
     const fn durability(&self) -> Durability {
@@ -246,7 +254,7 @@ fn durability(text: &str) -> Result<Durability, String> {
 }
 
 fn keyspace_events(text: &str) -> Result<String, String> {
-    text.parse::<generation_redis::KeyspaceEvents>()?;
+    text.parse::<KeyspaceEvents>()?;
     Ok(text.to_owned())
 }
 
@@ -328,22 +336,21 @@ impl Supervisor<'_> {
         let running: Vec<&Running> = self.running().collect();
         let seeds: Vec<String> = running.iter().map(|node| node.addr.to_string()).collect();
         files::write_client_config(&client_config, &seeds)?;
-        if !args.is_alone() {
-            growing::grow(
+        let existed = !args.is_alone()
+            && growing::grow(
                 &client_config,
                 &seeds,
                 (&self.founding, self.args.shards.is_some()),
                 &args.settings(),
                 &self.interrupt,
             )?;
-        }
         let shown = std::path::absolute(&client_config).unwrap_or_else(|_| client_config.clone());
         serve::print(&announcement(
             &running,
             &shown,
             args,
-            &self.founding,
-            &access::token(&args.data)?,
+            (&self.founding, existed),
+            &access::shown_token(&args.data, globals.json)?,
             globals.json,
         ))
         .map(drop)
@@ -523,11 +530,12 @@ fn announcement(
     running: &[&Running],
     client_config: &Path,
     args: &Args,
-    founding: &Founding,
+    (founding, existed): (&Founding, bool),
     token: &str,
     json: bool,
 ) -> String {
-    let (shards, first) = (founding.shards, running.iter().find_map(|node| node.redis));
+    let shards = founding.shards;
+    let first = running.iter().find_map(|node| node.redis);
     let url = first.map(|address| format!("redis://:{token}@{address}/0"));
     if json {
         let nodes: Vec<_> = running
@@ -552,7 +560,8 @@ fn announcement(
         format!(" --config {}", crate::shell::quoted(client_config))
     };
     let addresses: Vec<String> = running.iter().map(|node| node.addr.to_string()).collect();
-    let (cores, memory) = (args.cores, args.memory.display().iec());
+    let cores = args.cores;
+    let memory = args.memory.display().iec();
     let durability = args.durability().name();
     let redis: Vec<String> = running
         .iter()
@@ -588,7 +597,9 @@ fn announcement(
                  with --data.\nThe application's URL: {url}"
             ),
             None if args.as_cache => "This is a cache: a failure may turn an entry into a miss.".to_owned(),
-            None => "By default the databases are sharded, and evict when they are full. For queues, or in place of a Redis server, use --as-redis."
+            None if args.evict => "This store evicts the least recently used entries when it is full.".to_owned(),
+            None if existed => "This store keeps its eviction policy, which `generation cluster config get policy` shows.".to_owned(),
+            None => "This store refuses writes when it is full; with --evict it evicts instead. In place of a Redis server, use --as-redis."
                 .to_owned(),
         },
     )

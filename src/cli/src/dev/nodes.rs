@@ -96,10 +96,16 @@ pub(super) fn start(
             SocketAddr::new(wanted.ip(), if is_free { wanted.port() } else { 0 })
         });
     let mut command = Command::new(program);
-    // Its configuration file decides everything but its limits, its I/O backend and lease reads.
+    // Its configuration file decides everything but its limits, its I/O backend, lease reads, the eviction policy and commands across slots.
     let is_passed_on = |name: &str| {
         name.starts_with("GENERATION_LIMITS_")
-            || matches!(name, "GENERATION_IO_BACKEND" | "GENERATION_CLUSTER_LEASE_READS")
+            || matches!(
+                name,
+                "GENERATION_IO_BACKEND"
+                    | "GENERATION_CLUSTER_LEASE_READS"
+                    | "GENERATION_MEMORY_POLICY"
+                    | "GENERATION_REDIS_CROSS_SLOT"
+            )
     };
     for variable in generation_host::config::Sources::variables().filter(|name| !is_passed_on(name)) {
         command.env_remove(variable);

@@ -32,7 +32,8 @@ pub(super) fn any() -> Result<u16, Failure> {
     let start = std::process::id() as usize * 97 % PORTS.len();
     let mut ports = PORTS.skip(start).chain(PORTS.take(start));
     ports.find(|&port| claim(port).is_ok()).ok_or_else(|| {
-        let (first, last) = (PORTS.start, PORTS.end - 1);
+        let first = PORTS.start;
+        let last = PORTS.end - 1;
         Failure::usage(format!(
             "no port from {first} to {last} is free; choose one with --port"
         ))

@@ -49,14 +49,16 @@ mod tests {
 
     #[test]
     fn busy_is_retried_until_the_timeout_however_often_it_happens() {
-        let (policy, timeout) = (retry_policy(), Duration::from_mins(2));
+        let policy = retry_policy();
+        let timeout = Duration::from_mins(2);
         let budget = Budget::new(&policy);
         let retry_after = Duration::from_millis(10);
         let peer = String::new();
         let busy = NotSent::Busy { peer, retry_after }.into();
         for request in 0..100 {
             budget.deposit();
-            let (mut attempts, mut now) = (Attempts::new(timeout, false), Duration::ZERO);
+            let mut attempts = Attempts::new(timeout, false);
+            let mut now = Duration::ZERO;
             while let Some(delay) = attempts.after(&busy, false, now, &policy, &budget, request) {
                 assert!(delay >= retry_after);
                 now += delay;

@@ -132,12 +132,11 @@ impl Lines {
     }
 
     fn dump(&mut self, page: &Collection, newest: u16) -> Option<Vec<u8>> {
-        let (mut encoder, mut body) = (
-            self.encoder
-                .take()
-                .unwrap_or_else(|| Encoder::new(page.kind, newest, page.has_expiring_fields)),
-            Vec::new(),
-        );
+        let mut encoder = self
+            .encoder
+            .take()
+            .unwrap_or_else(|| Encoder::new(page.kind, newest, page.has_expiring_fields));
+        let mut body = Vec::new();
         for item in &page.items {
             encoder.push((&item.name, &item.value, item.expires_at_ms), &mut body)?;
         }
@@ -169,10 +168,8 @@ impl<'a> Printer<'a> {
     /// Reads a key that was seen with a collection.
     pub(crate) async fn read(self, key: &[u8]) -> Result<Found, Stop> {
         for _ in 0..TYPE_CHANGES {
-            let (mut lines, read) = (
-                Lines::new(),
-                self.client.collection(key).consistency(self.consistency.clone()),
-            );
+            let mut lines = Lines::new();
+            let read = self.client.collection(key).consistency(self.consistency.clone());
             match read.for_each_page(|page| lines.add(key, page, self.style)).await {
                 Ok(Some(last)) => return Ok(lines.found(last.meta)),
                 Ok(None) => {}
@@ -233,7 +230,8 @@ struct Line<'a> {
 
 impl Serialize for Line<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let (mut map, page) = (serializer.serialize_map(None)?, self.page);
+        let mut map = serializer.serialize_map(None)?;
+        let page = self.page;
         put_bytes(&mut map, "key", "key_b64", self.key)?;
         map.serialize_entry("type", page.kind.name())?;
         if matches!(self.style, Style::Json) {

@@ -14,11 +14,13 @@ mod values;
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufWriter, IsTerminal as _, Write};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use futures_util::TryStreamExt as _;
+use generation_backup::gitignore;
 use generation_client::{Client, Cursor, GetReply, ListedCollection, Listing, Meta, Scan};
 use indicatif::HumanCount;
 use serde::Serialize;
@@ -40,6 +42,7 @@ const PAGE_ENTRIES: u32 = 2048;
 /// Options of `kv export`.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = EXPORT_HELP)]
+#[expect(clippy::struct_excessive_bools, reason = "they are flags of the command line")]
 pub(crate) struct Args {
     /// File to write, `-` for standard output, or the URL of a Redis or Valkey server.
     file: PathBuf,
@@ -67,6 +70,9 @@ pub(crate) struct Args {
     /// Redis: first delete all keys in the server's databases that are written, or that are known to have been used here.
     #[arg(long)]
     replace: bool,
+    /// Redis: exit with 0 although the server evicts keys, exported ones or others.
+    #[arg(long)]
+    allow_eviction: bool,
     /// Redis: what to do with libraries of functions [default: refuse if the server has one of them with other code].
     #[arg(long, value_name = "CHOICE")]
     libraries: Option<libraries::Choice>,
@@ -123,10 +129,10 @@ export to CSV that meets a collection fails, unless --skip-collections is given.
 In CSV, bytes that are not UTF-8 and text that a spreadsheet would run as a formula are written to
 the key_b64 and value_b64 columns.
 
-NDJSON and CSV hold one database, and a warning names the others that have keys. A dump file (RDB) and
-redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE] take every database unless --database or the URL
-names one. The server's databases must be empty, or --merge or --replace be given. A listener of this
-cluster is refused.
+NDJSON and CSV hold one database. Without --database or --prefix, the exit code is 1 if others have
+keys. A dump file (RDB) and redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE] take every database
+unless --database or the URL names one. The server's databases must be empty, or --merge or --replace
+be given. A listener of this cluster is refused.
 
 Examples:
   generation kv export dump.rdb
@@ -189,8 +195,8 @@ pub(crate) async fn run(args: &Args, connection: &Connection, globals: &Globals)
     let format = args.text_format();
     let misplaced = [
         (
-            url.is_none() && (args.merge || args.replace || args.tls.is_given()),
-            "--merge, --replace and the --redis options need a redis:// URL",
+            url.is_none() && (args.merge || args.replace || args.allow_eviction || args.tls.is_given()),
+            "--merge, --replace, --allow-eviction and the --redis options need a redis:// URL",
         ),
         (
             args.replace && !args.prefix.bytes().is_empty(),
@@ -222,7 +228,8 @@ pub(crate) async fn run(args: &Args, connection: &Connection, globals: &Globals)
 
 async fn to_server(url: &str, args: &Args, connection: &Connection, globals: &Globals) -> Result<Exit, Failure> {
     let server = Server::new(url, Role::Target, &args.tls, args.bulk.timeout)?;
-    let (client, start) = (args.bulk.connect(connection).await?, Instant::now());
+    let client = args.bulk.connect(connection).await?;
+    let start = Instant::now();
     let result = redis::write(&client, args, &server, globals.json).await;
     client.close().await;
     conclude(result, start, false, globals)
@@ -266,10 +273,12 @@ fn conclude(
     }
 }
 
-/// Warns if databases other than the default have keys, or may have.
-async fn warn_of_other_databases(client: &Client, args: &Args, json: bool) {
-    let others = match generation_backup::occupied_databases(client, Duration::ZERO).await {
-        Ok(occupied) if occupied.iter().all(|database| *database == 0) => return,
+/// Fails if an export of all keys has left out databases that have keys. It only warns if they may have some, or the export is of a prefix.
+async fn check_other_databases(client: &Client, args: &Args, json: bool) -> Result<(), Failure> {
+    let occupied = generation_backup::occupied_databases(client, Duration::ZERO).await;
+    let is_incomplete = occupied.is_ok() && args.prefix.bytes().is_empty();
+    let others = match occupied {
+        Ok(occupied) if occupied.iter().all(|database| *database == 0) => return Ok(()),
         Ok(occupied) => {
             let others: Vec<String> = occupied.range(1..).map(u8::to_string).collect();
             format!("there are keys in database {} too", others.join(", "))
@@ -284,7 +293,12 @@ async fn warn_of_other_databases(client: &Client, args: &Args, json: bool) {
             "the file"
         }
     );
-    warn("other_databases", &message, json);
+    let failure = Failure::new(Exit::Rejected, message).with_code("other_databases");
+    if is_incomplete {
+        return Err(failure);
+    }
+    warn(failure.code, &failure.message, json);
+    Ok(())
 }
 
 async fn to_text(format: Format, args: &Args, connection: &Connection, globals: &Globals) -> Result<Exit, Failure> {
@@ -328,14 +342,17 @@ async fn to_text(format: Format, args: &Args, connection: &Connection, globals: 
         // A page that was cut by a full disk must not stay; if that fails too, the failure to report is the first.
         let _ = file.set_len(complete_len);
     }
-    if result.is_ok() && args.database.is_none() {
-        warn_of_other_databases(&client, args, globals.json).await;
-    }
+    let others = if result.is_ok() && args.database.is_none() {
+        check_other_databases(&client, args, globals.json).await
+    } else {
+        Ok(())
+    };
     client.close().await;
     match result {
         Ok(()) => {
             target.complete(&args.file)?;
-            conclude(Ok(summary), start, matches!(target, Target::Stdout), globals)
+            let exit = conclude(Ok(summary), start, matches!(target, Target::Stdout), globals)?;
+            others.map(|()| exit)
         }
         Err(Stop::Closed) => Ok(Exit::Ok),
         Err(Stop::Failure(mut failure)) => {
@@ -375,13 +392,19 @@ fn open(path: &Path, resumes: bool) -> Result<(Target, Box<dyn Write>), Failure>
     let mut name = path.as_os_str().to_owned();
     if !direct {
         name.push(".partial");
+        let ignored = gitignore::add_file(path).and_then(|()| gitignore::add_file(Path::new(&name)));
+        ignored.map_err(|error| file_failure(path, &error))?;
     }
     let path = PathBuf::from(name);
     let mut options = OpenOptions::new();
     options.write(true);
     match (direct, resumes) {
         (true, _) => &mut options,
-        (false, false) => options.create(true).truncate(true),
+        (false, false) => {
+            // The file of an earlier attempt would keep its mode. If it cannot be removed, the creation fails.
+            let _ = std::fs::remove_file(&path);
+            options.create_new(true).mode(0o600)
+        }
         (false, true) => options.append(true),
     };
     let file = options.open(&path).map_err(|error| file_failure(&path, &error))?;

@@ -271,7 +271,8 @@ async fn execute(command: &KvCommand, connection: &Connection, json: bool, out: 
     // Arguments are looked at before the cluster is asked for anything.
     match command {
         KvCommand::Get(args) => {
-            let (key, consistency) = (args.keys.key(&args.key)?, args.read.consistency()?);
+            let key = args.keys.key(&args.key)?;
+            let consistency = args.read.consistency()?;
             let client = connection.connect_for_data().await?;
             let exit = get(&client, &key, consistency, json, out).await;
             client.close().await;
@@ -333,7 +334,8 @@ async fn get(
 ) -> Result<Exit, Stop> {
     let reply = match client.get(key).consistency(consistency.clone()).await {
         Err(Error::Rejected(Rejected::WrongType)) => {
-            let (consistency, style) = (&consistency, if json { Style::Json } else { Style::Items });
+            let consistency = &consistency;
+            let style = if json { Style::Json } else { Style::Items };
             match (Printer {
                 client,
                 consistency,

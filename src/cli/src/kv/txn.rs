@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::PathBuf;
 
+use encoding_rs::UTF_8;
 use generation_client::{Op, OpResult, Transaction};
 use generation_engine::MAX_VALUE_BYTES;
 use generation_http::{TransactionResults, parse_transaction};
@@ -93,15 +94,17 @@ impl Args {
                 "longer than {MAX_DOCUMENT_BYTES} bytes; split the transaction"
             )));
         }
-        // PowerShell redirects output as UTF-16 with a byte order mark.
-        if let Some(utf16) = json.strip_prefix(b"\xff\xfe") {
-            let units: Vec<u16> = utf16.as_chunks().0.iter().copied().map(u16::from_le_bytes).collect();
-            json = String::from_utf16(&units)
-                .map_err(|error| invalid(&error))?
-                .into_bytes();
-        }
-        parse_transaction(&json).map_err(|error| invalid(&error))
+        parse(&json).map_err(|error| invalid(&error))
     }
+}
+
+/// Parses a document in UTF-8, or in the UTF-16 that a byte order mark announces, as PowerShell writes it.
+fn parse(document: &[u8]) -> Result<Transaction, String> {
+    let (json, encoding, is_malformed) = UTF_8.decode(document);
+    if is_malformed {
+        return Err(format!("it is not valid {}; save it as UTF-8", encoding.name()));
+    }
+    parse_transaction(json.as_bytes()).map_err(|error| error.to_string())
 }
 
 fn describe(op: &Op, result: &OpResult) -> String {
@@ -111,5 +114,37 @@ fn describe(op: &Op, result: &OpResult) -> String {
         None if op.is_incr() => result.counter.to_string(),
         None if result.version == 0 => "deleted".to_owned(),
         None => format!("version {}", result.version),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DOCUMENT: &str = "{\"then\": [\n{\"op\": \"get\", \"key\": \"müller🙂\"}\n]}\n";
+
+    #[test]
+    fn a_document_is_read_however_it_was_saved() {
+        for line_end in ["\n", "\r\n", "\r"] {
+            let text = DOCUMENT.replace('\n', line_end);
+            let marked = format!("\u{feff}{text}");
+            let utf16 = |unit: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(unit).collect::<Vec<u8>>();
+            for file in [
+                text.as_bytes(),
+                marked.as_bytes(),
+                &utf16(u16::to_le_bytes),
+                &utf16(u16::to_be_bytes),
+            ] {
+                let transaction = parse(file).unwrap();
+                assert_eq!(transaction.operations(true)[0].key(), "müller🙂".as_bytes());
+            }
+        }
+    }
+
+    #[test]
+    fn invalid_text_is_refused_and_not_replaced() {
+        let latin_1 = b"{\"then\": [{\"op\": \"get\", \"key\": \"m\xfcller\"}]}";
+        assert!(parse(latin_1).unwrap_err().contains("not valid UTF-8"));
+        assert!(parse(b"\xff\xfe\x00\xd8").unwrap_err().contains("not valid UTF-16LE"));
     }
 }

@@ -152,7 +152,8 @@ async fn print(stream: &mut WatchStream, limit: Option<u64>, json: bool, out: &m
                 if json {
                     out.json(&Line::Change(&change, stream.token().at(change.shard)))?;
                 } else {
-                    let (key, value) = (escape(&change.key), escape(&change.value));
+                    let key = escape(&change.key);
+                    let value = escape(&change.value);
                     out.line(&format!("{}\t{key}\t{value}", change.kind.name()))?;
                 }
             }

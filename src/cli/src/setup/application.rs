@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use super::host::Host;
 use super::listener_certificate::{CHAIN_FILE, KEY_FILE, ListenerCertificate};
 use super::password::Password;
-use crate::Failure;
 use crate::cluster::Preset;
+use crate::{Failure, secrets};
 
 /// The file with the URL, in the directory `client`.
 pub(super) const URL_FILE: &str = "redis-url";
@@ -18,7 +18,7 @@ pub(super) const URL_FILE: &str = "redis-url";
 #[command(next_help_heading = "Redis applications")]
 pub(super) struct Options {
     /// Stand in for a Redis server: every database is unsharded and does not evict, there is one shard for each core of a node, and
-    /// the application gets a password. Without it, the databases are sharded, and evict when they are full.
+    /// the application gets a password. Without it, the databases are sharded.
     #[arg(long, conflicts_with_all = ["add", "no_redis"])]
     pub(super) as_redis: bool,
     /// Keep the application's password, which is the one line of this file, or for `-` of standard input. A weak one is refused.
@@ -129,13 +129,18 @@ impl<'a> Application<'a> {
         Some(self.url_with(endpoint, &password.percent_encoded()))
     }
 
-    /// The URL for the output, which does not repeat a password that the user has.
-    pub(super) fn shown_url(&self) -> Option<String> {
+    /// The URL for the output, which has no password that the user has already, or that would reach a log.
+    pub(super) fn shown_url(&self, json: bool) -> Option<String> {
         let endpoint = self.endpoint.as_ref()?;
         match &self.password {
             None => Some(self.url_with(endpoint, "TOKEN")),
-            Some(password) if password.is_given => Some(self.url_with(endpoint, "PASSWORD")),
-            Some(_) => self.url(),
+            Some(password) if password.is_given || !secrets::may_print(json) => {
+                Some(self.url_with(endpoint, "PASSWORD"))
+            }
+            Some(_) => {
+                secrets::protect_output();
+                self.url()
+            }
         }
     }
 
@@ -164,7 +169,7 @@ impl<'a> Application<'a> {
 
     /// The last step of a new cluster, which ends with the URL. `quota` is that of a database for queues, which a cache does not have.
     pub(super) fn last_step(&self, out: &Path, node_count: usize, quota: Option<&str>) -> String {
-        let (Some(endpoint), Some(url)) = (&self.endpoint, self.shown_url()) else {
+        let (Some(endpoint), Some(url)) = (&self.endpoint, self.shown_url(false)) else {
             return String::new();
         };
         let mut text = String::new();

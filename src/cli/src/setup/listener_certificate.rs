@@ -36,7 +36,8 @@ impl ListenerCertificate {
             String::from_utf8(without_byte_order_marks(&text))
                 .map_err(|_| failed(path, &"expected PEM, saved as ASCII or UTF-8"))
         };
-        let (chain_pem, key_pem) = (read(chain_path)?, read(key_path)?);
+        let chain_pem = read(chain_path)?;
+        let key_pem = read(key_path)?;
         let chain = CertificateDer::pem_slice_iter(chain_pem.as_bytes()).collect::<Result<Vec<_>, _>>();
         let chain = chain.ok().filter(|chain| !chain.is_empty());
         let chain = chain.ok_or_else(|| failed(chain_path, &"expected certificates in PEM, the server's first"))?;
@@ -57,7 +58,8 @@ impl ListenerCertificate {
 
     /// Whether a client that connects to `host` accepts its names.
     pub(super) fn covers(&self, host: &str) -> bool {
-        let (leaf, name) = (ParsedCertificate::try_from(&self.leaf), ServerName::try_from(host));
+        let leaf = ParsedCertificate::try_from(&self.leaf);
+        let name = ServerName::try_from(host);
         leaf.ok()
             .zip(name.ok())
             .is_some_and(|(leaf, name)| rustls::client::verify_server_name(&leaf, &name).is_ok())
@@ -72,7 +74,8 @@ impl ListenerCertificate {
 /// Refuses a server's certificate that has expired. Other dates get a warning: a client may not need the rest of the chain, and the
 /// cluster may start later.
 fn check_dates(chain: &[CertificateDer<'_>], path: &Path) -> Result<(), Failure> {
-    let (now, date) = (SystemTime::now(), humantime::format_rfc3339_seconds);
+    let now = SystemTime::now();
+    let date = humantime::format_rfc3339_seconds;
     for (number, certificate) in (1..).zip(chain) {
         let Some(validity) = validity_s(certificate) else {
             continue;

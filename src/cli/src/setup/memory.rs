@@ -26,7 +26,8 @@ impl Sizes {
         let usual = || USUAL_CORES.map(|processors| config.default_cores(processors)).to_vec();
         let mut all = config.cores.map_or_else(usual, |cores| vec![cores]);
         all.dedup();
-        let (shards, is_budget_derived) = (config.shards, config.memory.budget.is_none());
+        let shards = config.shards;
+        let is_budget_derived = config.memory.budget.is_none();
         let size = |cores| {
             config.shards = match shards {
                 0 if as_redis => cores,

@@ -14,12 +14,12 @@ mod spares;
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::fs::{self, DirBuilder};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use bytesize::ByteSize;
+use generation_backup::gitignore;
 use generation_health::redundancy::TWO_REPLICAS;
 use generation_host::config::{Sources, gossip_port};
 use generation_host::tls::identity::{Role, check_name};
@@ -77,6 +77,9 @@ pub struct Args {
     /// miss, and the cluster heals by itself. `cluster init --replication-factor 3` keeps three copies.
     #[arg(long, conflicts_with_all = ["add", "as_redis"])]
     as_cache: bool,
+    /// Make a replicated LRU cache: a full store evicts the least recently used entries instead of refusing writes.
+    #[arg(long, conflicts_with_all = ["add", "as_redis", "as_cache"])]
+    evict: bool,
     /// Also write this many directories for later nodes of a cache. They name no address, and a node that starts with one joins by
     /// itself. Each gives access to all keys until its certificate is revoked.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=1000))]
@@ -94,7 +97,7 @@ pub struct Args {
     /// The failure domain of each host, in the same order.
     #[arg(long, value_name = "ZONE,...", value_delimiter = ',')]
     zones: Vec<String>,
-    /// Set a key in each node's configuration, such as memory.policy=no-evict (repeatable).
+    /// Set a key in each node's configuration, such as cores=4 (repeatable).
     #[arg(long = "set", value_name = "KEY=VALUE")]
     settings: Vec<String>,
     /// Listen on IPv6 as well as IPv4, for host names that have IPv6 addresses.
@@ -187,7 +190,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     )?;
     declared::check(&nodes[0], &record, &application)?;
     let policy = declared::policy(&nodes[0], &out)?;
-    let policy = policy.as_ref().map(|(name, text)| (*name, text.as_str(), 0o644));
+    let policy = policy.as_ref().map(|(name, text)| (*name, text.as_str(), 0o600));
     let own_certificate: Vec<_> = application
         .certificate
         .iter()
@@ -257,7 +260,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         let steps = next_steps(&out, named, &application, args.add);
         return print(&(steps + &seeds::advice(&reseeded) + &spares::advice(&out, spares)));
     }
-    let redis_url = application.shown_url().filter(|_| !args.add);
+    let redis_url = application.shown_url(true).filter(|_| !args.add);
     let written = summary(
         &out,
         (authority.cluster(), &record.id),
@@ -308,7 +311,12 @@ impl Args {
             .as_cache
             .then(|| ["durability=cache", "memory.policy=s3-fifo"].map(str::to_owned));
         let cache = cache.into_iter().flatten();
-        let implied = cache.chain(limit).chain(memory).chain(self.application.settings());
+        let evict = self.evict.then(|| "memory.policy=lru".to_owned());
+        let implied = cache
+            .chain(evict)
+            .chain(limit)
+            .chain(memory)
+            .chain(self.application.settings());
         implied.chain(self.settings.iter().cloned())
     }
 }
@@ -416,8 +424,10 @@ fn write_clients(
     (authority, trusted): (&Authority, &str),
 ) -> Result<(), Failure> {
     let seeds = record.nodes.iter().chain(&record.seeds).filter(|seed| !seed.is_empty());
-    let (cluster, seeds) = (&args.cluster, toml::Value::from(seeds.cloned().collect::<Vec<_>>()));
-    let (preset, url) = (application.preset().text(), application.url().map(|url| url + "\n"));
+    let cluster = &args.cluster;
+    let seeds = toml::Value::from(seeds.cloned().collect::<Vec<_>>());
+    let preset = application.preset().text();
+    let url = application.url().map(|url| url + "\n");
     for (name, role, (file, text)) in [
         ("admin", Role::Admin("ops".into()), (Preset::FILE, preset)),
         ("client", Role::Client("app".into()), (URL_FILE, url)),
@@ -441,11 +451,13 @@ fn write_clients(
 /// Gives each host an id in `record`, and a configuration that has been checked.
 fn plan(args: &Args, record: &mut Record) -> Result<Vec<Node>, Failure> {
     check_hosts(args, record)?;
-    let (hosts, spares) = (&args.hosts, usize::from(args.spare.unwrap_or(0)));
+    let hosts = &args.hosts;
+    let spares = usize::from(args.spare.unwrap_or(0));
     let first_id = record.nodes.len() as u64 + 1;
     record.nodes.extend(hosts.iter().map(Host::to_string));
     record.nodes.extend(vec![String::new(); spares]);
-    let (all, lasting) = (Record::hosts(&record.nodes)?, Record::hosts(&record.seeds)?);
+    let all = Record::hosts(&record.nodes)?;
+    let lasting = Record::hosts(&record.seeds)?;
     let Some(first) = all.first() else {
         return Err(Failure::usage("name the hosts of the first nodes, as well as --spare"));
     };
@@ -464,9 +476,11 @@ fn plan(args: &Args, record: &mut Record) -> Result<Vec<Node>, Failure> {
 }
 
 fn check_hosts(args: &Args, record: &Record) -> Result<(), Failure> {
-    let (hosts, zones) = (&args.hosts, &args.zones);
+    let hosts = &args.hosts;
+    let zones = &args.zones;
     if !zones.is_empty() && zones.len() != hosts.len() {
-        let (zones, hosts) = (zones.len(), hosts.len());
+        let zones = zones.len();
+        let hosts = hosts.len();
         return Err(Failure::usage(format!(
             "--zones names {zones} zones for {hosts} hosts; give one for each host"
         )));
@@ -573,10 +587,9 @@ fn read(path: &Path) -> Result<String, Failure> {
     fs::read_to_string(path).map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
 }
 
-/// Makes a directory that only its owner can enter, with `files`: their names, contents and modes.
+/// Makes a directory that only its owner can enter and that Git ignores, with `files`: their names, contents and modes.
 fn write_directory(directory: &Path, files: &[(&str, &str, u32)]) -> Result<(), Failure> {
-    let made = fs::create_dir_all(directory.parent().unwrap_or(directory));
-    made.and_then(|()| DirBuilder::new().mode(0o700).create(directory))
+    gitignore::create_directory(directory, 0o700)
         .map_err(|error| Failure::usage(format!("{}: {error}", directory.display())))?;
     let mut files = files.iter();
     files.try_for_each(|(name, text, mode)| write_file(&directory.join(name), text.as_bytes(), *mode, false))
@@ -592,7 +605,9 @@ fn next_steps(out: &Path, nodes: &[Node], application: &Application<'_>, is_addi
         out.join("ca").display()
     );
     for node in nodes {
-        let (id, name, directory) = (node.id, &node.host.name, quoted(node.directory(out)));
+        let id = node.id;
+        let name = &node.host.name;
+        let directory = quoted(node.directory(out));
         if nodes.iter().filter(|other| other.host.name == *name).count() > 1 {
             // The installer sets up one node on a host.
             let _ = writeln!(

@@ -7,6 +7,7 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use generation_access::TokenHash;
+use generation_client::secret::HIDDEN;
 
 use crate::Failure;
 use crate::access::new_token;
@@ -42,7 +43,10 @@ impl Password {
                 .map_err(|error| error.to_string())
                 .and_then(Self::from_input)
         };
-        read.map_err(|problem| Failure::usage(format!("--password-file {}: {problem}", path.display())))
+        let name = path.to_string_lossy();
+        let may_be_password = name.len() >= MIN_CHARACTERS && !path.exists();
+        let name = if may_be_password { HIDDEN } else { &name };
+        read.map_err(|problem| Failure::usage(format!("--password-file {name}: {problem}")))
     }
 
     /// The error never shows the password.
@@ -53,11 +57,8 @@ impl Password {
             .read_to_end(&mut bytes)
             .map_err(|error| error.to_string())?;
         // This removes a byte-order mark, and reads UTF-16 if the mark says so.
-        let mut decoded = " ".repeat(4 * MAX_FILE_BYTES);
-        let (_, _, len, is_malformed) = encoding_rs::UTF_8
-            .new_decoder()
-            .decode_to_str(&bytes, &mut decoded, true);
-        let text = decoded[..len].trim_matches(['\r', '\n']);
+        let (decoded, _, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
+        let text = decoded.trim_matches(['\r', '\n']);
         if bytes.len() > MAX_FILE_BYTES || text.len() > MAX_BYTES || text.contains(['\r', '\n']) {
             return Err(format!(
                 "expected only the password, on one line of at most {MAX_BYTES} bytes"

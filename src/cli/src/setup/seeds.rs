@@ -44,7 +44,8 @@ pub(super) fn advice(changed: &[PathBuf]) -> String {
 fn add_to(path: &Path, hosts: &[Host]) -> Result<bool, String> {
     let mut text = fs::read_to_string(path).map_err(|error| error.to_string())?;
     let ClientFile { seeds } = toml::from_str(&text).map_err(|error| error.message().to_owned())?;
-    let (span, mut seeds) = (seeds.span(), seeds.into_inner());
+    let span = seeds.span();
+    let mut seeds = seeds.into_inner();
     let mut added: Vec<String> = hosts.iter().map(Host::to_string).collect();
     added.retain(|host| !seeds.contains(host));
     if added.is_empty() {

@@ -1,7 +1,7 @@
 //! `generation snapshot now`: a snapshot of every replica, each with all writes that were acknowledged before the command.
 //!
-//! A replica that lags answers with what it has, and so does a node of an earlier release. So each snapshot is compared with the highest
-//! index that a replica of its shard had applied. Replicas that move meanwhile are followed to their new nodes.
+//! A replica that lags answers with what it has. So each snapshot is compared with the highest index that a replica of its shard had
+//! applied. Replicas that move meanwhile are followed to their new nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -64,7 +64,8 @@ impl Now {
                 "there is no shard {shard}; shards are 0 to {last}"
             )));
         }
-        let (mut asked, mut failures) = (BTreeSet::new(), Vec::new());
+        let mut asked = BTreeSet::new();
+        let mut failures = Vec::new();
         loop {
             let all = self.replicas(&client.known_map());
             let pending: Vec<Replica> = all.difference(&asked).copied().collect();
@@ -124,7 +125,8 @@ impl Now {
     /// Returns the index of a snapshot that reaches `least_index`.
     async fn take(&self, client: &Client, replica: Replica, least_index: u64) -> Result<u64, Failure> {
         let start = Instant::now();
-        let (mut previous, mut progressed_at) = (None, start);
+        let mut previous = None;
+        let mut progressed_at = start;
         loop {
             let index = client.take_snapshot(replica.node, replica.shard, self.wait).await?;
             if index >= least_index {

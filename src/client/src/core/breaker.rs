@@ -193,7 +193,8 @@ mod tests {
     fn it_is_probed_once_a_rest_and_rests_grow() {
         let mut breaker = opened();
         assert_eq!(breaker.admit(S), Admission::Refuse);
-        let (mut now, mut last) = (S, Duration::ZERO);
+        let mut now = S;
+        let mut last = Duration::ZERO;
         for _ in 0..8 {
             let begun = now;
             while breaker.admit(now) == Admission::Refuse {
@@ -234,7 +235,10 @@ mod tests {
         #[test]
         fn it_neither_gives_up_a_node_for_good_nor_pesters_it(steps in prop::collection::vec((0u64..800, 0u8..4, any::<u64>()), 1..300)) {
             let mut breaker = Breaker::default();
-            let (mut now, mut row, mut refused_since, mut probed) = (Duration::ZERO, 0, None, None);
+            let mut now = Duration::ZERO;
+            let mut row = 0;
+            let mut refused_since = None;
+            let mut probed = None;
             for (ms, what, random) in steps {
                 now += Duration::from_millis(ms);
                 match what {

@@ -68,7 +68,8 @@ pub fn choose(candidates: &[Candidate<'_>], own: Option<&str>, not: Option<u64>,
         let first = (random >> 32) as usize % count;
         // One of the others, if there are any.
         let second = (first + 1 + (random as u32) as usize % count.saturating_sub(1).max(1)) % count;
-        let (first, second) = (circle().nth(first)?, circle().nth(second)?);
+        let first = circle().nth(first)?;
+        let second = circle().nth(second)?;
         let is_second = second.estimate.is_better_than(&first.estimate);
         return Some(if is_second { second.target } else { first.target });
     }

@@ -31,7 +31,8 @@ pub struct CollectionItem {
 impl CollectionItem {
     /// An item by its name and value, such as a field of a hash.
     pub fn new(name: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
-        let (name, value) = (name.into(), value.into());
+        let name = name.into();
+        let value = value.into();
         Self {
             name,
             value,
@@ -39,7 +40,7 @@ impl CollectionItem {
         }
     }
 
-    /// The same field of a hash with this expiry, in milliseconds since the Unix epoch. It needs a cluster of format 8.
+    /// The same field of a hash with this expiry, in milliseconds since the Unix epoch.
     #[must_use]
     pub fn expiring(self, expires_at_ms: Option<u64>) -> Self {
         Self {
@@ -115,7 +116,8 @@ pub const fn has_room(count: usize, len_bytes: usize, item: &CollectionItem) -> 
 /// Cuts items into the parts that are written by one request each.
 pub fn parts(mut items: &[CollectionItem]) -> impl Iterator<Item = &[CollectionItem]> {
     std::iter::from_fn(move || {
-        let (mut count, mut len_bytes) = (0, 0);
+        let mut count = 0;
+        let mut len_bytes = 0;
         while let Some(item) = items.get(count).filter(|item| has_room(count, len_bytes, item)) {
             (count, len_bytes) = (count + 1, len_bytes + item.encoded_len());
         }
@@ -172,10 +174,8 @@ mod tests {
     #[test]
     fn parts_are_bounded_by_count_and_bytes_and_a_long_item_goes_alone() {
         let lens = |items: &[CollectionItem]| parts(items).map(<[_]>::len).collect::<Vec<_>>();
-        let (short, long) = (
-            CollectionItem::element(""),
-            CollectionItem::element(vec![0; PART_BYTES]),
-        );
+        let short = CollectionItem::element("");
+        let long = CollectionItem::element(vec![0; PART_BYTES]);
         assert_eq!(lens(&vec![short.clone(); Load::MAX_ITEMS + 1]), [Load::MAX_ITEMS, 1]);
         assert_eq!(lens(&[short.clone(), long, short.clone(), short]), [1, 1, 2]);
         assert!(lens(&[]).is_empty());

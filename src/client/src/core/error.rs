@@ -173,7 +173,7 @@ pub enum Rejected {
     /// The shard's memory budget or the database's quota is exhausted, and nothing can be evicted. Or the node has too little free memory
     /// for a long value.
     #[error(
-        "the shard is out of memory or entries, or the database is at its quota, and nothing may be evicted (the policy is no-evict, or pinned entries are at their limit): delete entries, or raise the cluster's `memory.budget` or `memory.max_records`, or the quota that `generation database list` shows; or a long value does not fit the node's free memory: raise `memory.limit`"
+        "the shard is out of memory or entries, or the database is at its quota, and nothing may be evicted (the policy is no-evict, or pinned entries are at their limit): delete entries, or raise the cluster's `memory.budget` or `memory.max_records`, or the quota that `generation database list` shows, or allow eviction with `generation database set N --policy evict`; or a long value does not fit the node's free memory: raise `memory.limit`"
     )]
     OutOfMemory,
     /// The key is empty.
@@ -359,15 +359,12 @@ pub enum ConnectError {
         /// The node's cluster.
         found: String,
     },
-    /// The node supports another major version of the protocol, or no common application protocol.
-    #[error(
-        "{peer} does not support protocol version {} ({reason}): upgrade the older side",
-        generation_proto::MAJOR
-    )]
+    /// The node is older than release 0.8.0, or it has another major version of the protocol, or no common application protocol.
+    #[error("{peer} and this client have no protocol version in common ({reason}): upgrade the older side")]
     Version {
         /// The address.
         peer: String,
-        /// The node's error message.
+        /// The versions of the two sides, or the node's error message.
         reason: String,
     },
     /// The node was removed from the cluster, and none of the members that it knows answers.
@@ -647,7 +644,8 @@ impl Refusal<'_> {
     }
 
     fn in_doubt(&self) -> Error {
-        let (peer, message) = (self.peer.to_owned(), self.message.to_owned());
+        let peer = self.peer.to_owned();
+        let message = self.message.to_owned();
         if self.is_write {
             InDoubt::Unknown { peer, message }.into()
         } else {

@@ -175,7 +175,8 @@ mod tests {
 
     #[test]
     fn a_node_that_was_slow_once_is_tried_again() {
-        let (slow, quick) = (Load::default(), Load::default());
+        let slow = Load::default();
+        let quick = Load::default();
         slow.measure(100 * MS, MS);
         let mut now = MS;
         let mut tried = |until: Duration| {
@@ -197,7 +198,9 @@ mod tests {
         #[test]
         fn the_average_is_within_its_samples(samples in prop::collection::vec((1u64..10_000_000_000, 0u64..10_000_000_000), 1..100)) {
             let load = Load::default();
-            let (mut now, mut low, mut high) = (Duration::ZERO, Duration::MAX, Duration::ZERO);
+            let mut now = Duration::ZERO;
+            let mut low = Duration::MAX;
+            let mut high = Duration::ZERO;
             for (latency, passed) in samples {
                 now += Duration::from_nanos(passed);
                 let latency = Duration::from_nanos(latency);

@@ -315,7 +315,8 @@ impl NearCache {
         let Consistency::Stale { max_age_ms } = consistency else {
             return None;
         };
-        let (known, half) = (self.live(shard)?, Duration::from_millis(max_age_ms.into()) / 2);
+        let known = self.live(shard)?;
+        let half = Duration::from_millis(max_age_ms.into()) / 2;
         if known.asked + half > now {
             return None;
         }

@@ -117,7 +117,8 @@ mod tests {
     fn an_epoch_that_nobody_has_is_given_up() {
         let mut refresh = Refresh::default();
         assert!(refresh.wanted(Reason::Epoch(u32::MAX), 1, MS).is_some());
-        let (mut now, mut fetches) = (MS, 1);
+        let mut now = MS;
+        let mut fetches = 1;
         while let Some(pause) = refresh.finished(1, now) {
             now += pause;
             fetches += 1;
@@ -144,7 +145,9 @@ mod tests {
         #[test]
         fn fetches_are_bounded_by_time(steps in prop::collection::vec((0u64..30, any::<bool>(), 0u32..5), 1..400)) {
             let mut refresh = Refresh::default();
-            let (mut now, mut due, mut fetches) = (Duration::ZERO, None, 0u32);
+            let mut now = Duration::ZERO;
+            let mut due = None;
+            let mut fetches = 0u32;
             for (ms, leader, epoch) in steps {
                 now += MS * ms as u32;
                 if due.is_some_and(|due| due <= now) {

@@ -80,7 +80,7 @@ impl Budget {
     }
 
     /// Adds a whole retry, for one that cannot add load because it waits for room in a window.
-    pub(crate) fn grant(&self) {
+    pub fn grant(&self) {
         let add = |tokens: u32| Some(tokens.saturating_add(RETRY_COST).min(self.capacity));
         let _ = self.tokens.try_update(Ordering::Relaxed, Ordering::Relaxed, add);
     }
@@ -516,7 +516,8 @@ mod tests {
             budget_percent: 0,
             ..RetryPolicy::default()
         };
-        let (budget, timeout) = (Budget::new(&policy), Duration::from_secs(30));
+        let budget = Budget::new(&policy);
+        let timeout = Duration::from_secs(30);
         let numbered = || Attempts::new(timeout, true).of_write(timeout).numbered();
         assert!(budget.withdraw());
         let after =

@@ -89,7 +89,9 @@ impl FromStr for SessionToken {
             let error = || ParseTokenError(part.to_owned());
             let mut numbers = part.split('.');
             let mut next = || numbers.next().ok_or_else(error);
-            let (shard, epoch, index) = (next()?, next()?, next()?);
+            let shard = next()?;
+            let epoch = next()?;
+            let index = next()?;
             if numbers.next().is_some() {
                 return Err(error());
             }

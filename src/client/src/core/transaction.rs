@@ -116,10 +116,16 @@ impl Op {
         Self::new(key.as_ref(), Verb::Touch)
     }
 
-    /// Moves an entry of any type to another key. It is for Generation's own tools, and is not part of the stable interface.
+    /// Moves an entry of any type to another key.
+    #[cfg(feature = "internal")]
     #[doc(hidden)]
     pub fn rename(key: impl AsRef<[u8]>, to: impl AsRef<[u8]>) -> Self {
-        Self::new(key.as_ref(), Verb::Rename(to.as_ref().to_vec()))
+        Self::renaming(key.as_ref(), to.as_ref())
+    }
+
+    /// The step that moves the entry of `key` to the key `to`.
+    pub(crate) fn renaming(key: &[u8], to: &[u8]) -> Self {
+        Self::new(key, Verb::Rename(to.to_vec()))
     }
 
     /// The time to live, in whole milliseconds and at least one. An increment sets it only on a counter that it creates.

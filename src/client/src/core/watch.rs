@@ -100,7 +100,7 @@ impl Following {
     }
 
     /// Has a shard that was [added](Self::add) go on from its position in `token`.
-    pub(crate) fn resume(&mut self, shard: u16, token: &WatchToken) {
+    pub fn resume(&mut self, shard: u16, token: &WatchToken) {
         let followed = &mut self.shards[usize::from(shard)];
         (followed.epoch, followed.version) = token.at(shard);
     }

@@ -46,12 +46,12 @@ pub use self::cache::Cache;
 pub use self::command::Subscription;
 pub use self::queue::{Job, Queue, Worker};
 use super::client::ClientBuilder;
-use super::events::WatchEvent;
-use super::multi::{MultiDelete, MultiGet, MultiPut, PutItem};
-use super::ops::{Delete, Get, Incr, Put, Touch};
-use super::runtime_thread::RuntimeThread;
+use super::operations::multi::{MultiDelete, MultiGet, MultiPut, PutItem};
+use super::operations::ops::{Delete, Get, Incr, Put, Touch};
+use super::runtime::runtime_thread::RuntimeThread;
 use super::scan::{Cursor, Listing, ScanPage, ScanStream};
-use super::watch::WatchStream;
+use super::watches::events::WatchEvent;
+use super::watches::watch::WatchStream;
 use crate::core::consistency::Consistency;
 use crate::core::error::{ConnectError, Error};
 use crate::core::metrics::{DetourMetrics, Metrics, SocketMetrics};
@@ -245,6 +245,11 @@ impl Client {
         self.client.detours()
     }
 
+    /// As [`crate::Client::revoked_nodes`].
+    pub fn revoked_nodes(&self) -> Vec<u64> {
+        self.client.revoked_nodes()
+    }
+
     /// As [`crate::Client::socket_metrics`].
     pub fn socket_metrics(&self) -> SocketMetrics {
         self.client.socket_metrics()
@@ -273,7 +278,7 @@ impl Client {
 
     /// Calls `work`, and sends `context` with the requests that it makes on this thread; see [`crate::Client::traced`].
     pub fn traced<T>(context: crate::TraceContext, work: impl FnOnce() -> T) -> T {
-        super::attempt::TRACE.sync_scope(context, work)
+        super::requests::attempt::TRACE.sync_scope(context, work)
     }
 
     /// Makes one node write a snapshot; see [`crate::Client::take_snapshot`].

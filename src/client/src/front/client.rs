@@ -1,5 +1,8 @@
 //! The client as callers hold it: how it is built, and one method for each operation.
 
+#[cfg(feature = "internal")]
+mod internal;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,22 +14,22 @@ use generation_proto::reply::Stat;
 use generation_proto::trace::TraceContext;
 use generation_proto::{Map, Operation, RequestOptions};
 
-use super::attempt::{TRACE, To, request_len};
-use super::collection::{LoadCollection, ReadCollection};
 use super::config::{ClientConfig, Credential};
 use super::handle::Client;
-use super::lock::{Election, Lock};
-use super::multi::{MultiDelete, MultiGet, MultiPut, PutItem};
-use super::near::Near;
-use super::ops::{Delete, Get, Incr, Put, Touch};
-use super::prefix::DeletePrefix;
+use super::locks::lock::{Election, Lock};
+use super::operations::collection::{LoadCollection, ReadCollection};
+use super::operations::multi::{MultiDelete, MultiGet, MultiPut, PutItem};
+use super::operations::ops::{Delete, Get, Incr, Put, Touch};
+use super::operations::prefix::DeletePrefix;
+use super::operations::transaction::{Transact, Update};
+use super::requests::attempt::{TRACE, To};
 use super::scan::Scan;
-use super::seeds::{Resolve, Resolver};
+use super::state::seeds::{Resolve, Resolver};
 use super::state::{FOREVER, Inner, Settings};
-use super::tls::Identity;
-use super::transaction::{Transact, Update};
-use super::tunnel::Transport;
-use super::watch::Watch;
+use super::transport::tls::Identity;
+use super::transport::tunnel::Transport;
+use super::watches::near::Near;
+use super::watches::watch::Watch;
 use crate::core::collection::CollectionItem;
 use crate::core::consistency::Consistency;
 use crate::core::error::{ConnectError, Error, NotSent};
@@ -424,9 +427,14 @@ impl Client {
         self.inner.detours()
     }
 
+    /// The nodes that this client refuses, because the access policy has revoked the certificate that they showed last. It sends no request.
+    pub fn revoked_nodes(&self) -> Vec<u64> {
+        self.inner.connections.revocations().nodes()
+    }
+
     /// The counters of the client's UDP sockets. It sends no request.
     pub fn socket_metrics(&self) -> SocketMetrics {
-        self.inner.pool.sockets.metrics()
+        self.inner.connections.sockets.metrics()
     }
 
     /// Fetches the counters of every node, with one result per node in the order of the map. A lazy client that cannot get
@@ -458,7 +466,8 @@ impl Client {
 
     /// Fetches one node's slow requests, and its hottest and largest keys. It requires an administrator's certificate.
     pub async fn diagnostics_of(&self, node: u64) -> Result<Report, Error> {
-        let (operation, options) = (Operation::Diagnostics(Topic::Requests), RequestOptions::default());
+        let operation = Operation::Diagnostics(Topic::Requests);
+        let options = RequestOptions::default();
         let answer = self.inner.call(To::Node(node), operation, options, None, None).await?;
         Report::decode(&answer.body()).map_err(|error| answer.malformed(&error))
     }
@@ -529,7 +538,8 @@ impl Client {
         verb: generation_proto::access::Verb,
         body: &[u8],
     ) -> Result<Bytes, Error> {
-        let (to, operation) = (node.map_or(To::Any, To::Node), Operation::Access { verb, body });
+        let to = node.map_or(To::Any, To::Node);
+        let operation = Operation::Access { verb, body };
         let answer = self.inner.call(to, operation, RequestOptions::default(), None, None);
         Ok(answer.await?.body())
     }
@@ -549,70 +559,6 @@ impl Client {
             .call(to, Operation::Backup(request), options, None, Some(timeout))
             .await?;
         Ok((answer.meta, answer.body()))
-    }
-
-    /// Makes one attempt at a [`Backup::ImportOrder`] with a page of encoded keys, and returns the body of the reply. It is for
-    /// Generation's own tools, and is not part of the stable interface.
-    #[doc(hidden)]
-    pub async fn ask_backup_with_keys(
-        &self,
-        node: u64,
-        request: Backup,
-        page: &[u8],
-        timeout: Duration,
-    ) -> Result<Bytes, Error> {
-        let (inner, to, operation) = (&self.inner, To::Node(node), Operation::Backup(request));
-        let target = inner.target(to, operation.opcode(), 0)?;
-        let (len, options) = (request_len(&operation) + page.len(), RequestOptions::default());
-        let deadline = tokio::time::Instant::now() + timeout;
-        let attempt = inner.attempt_with(to, target, operation, page, len, options, (deadline, deadline), timeout);
-        Ok(attempt.await.map_err(|failure| failure.error)?.body())
-    }
-
-    /// Where the databases' keys are, as of the latest [map](Client::map). It is for Generation's own tools, and is not part of
-    /// the stable interface.
-    #[doc(hidden)]
-    pub fn placement(&self) -> generation_proto::placement::Placement {
-        self.inner.placement()
-    }
-
-    /// Sends a raw request to the leader of `shard`, without a session or the near cache, and returns the reply. It is for
-    /// Generation's own tools, and is not part of the stable interface.
-    #[doc(hidden)]
-    pub async fn ask_shard(
-        &self,
-        shard: u16,
-        operation: Operation<'_>,
-        options: RequestOptions,
-    ) -> Result<(Meta, Bytes), Error> {
-        let answer = self
-            .inner
-            .call(To::Shard(shard), operation, options, None, None)
-            .await?;
-        Ok((answer.meta, answer.body()))
-    }
-
-    /// Sends a procedure's program to the leader of `slot`, without a session, and returns the body of the reply. It is for
-    /// Generation's own tools, and is not part of the stable interface.
-    #[doc(hidden)]
-    pub async fn ask_procedure(&self, (database, slot): (u8, u16), program: &[u8]) -> Result<Bytes, Error> {
-        let procedure = generation_proto::procedure::Procedure {
-            slot: Some(slot),
-            databases: 1 << database,
-            program,
-            caller: &[],
-        };
-        self.inner.wait_for_map(None).await?;
-        let shard = self.inner.read_routes().shard_of_slot(slot);
-        let answer = self.ask_shard(shard, Operation::Job(procedure), RequestOptions::default());
-        Ok(answer.await?.1)
-    }
-
-    /// Waits until the map shows every split that a reply reflects. It is for Generation's own tools, and is not part of the stable
-    /// interface.
-    #[doc(hidden)]
-    pub async fn catch_up_with(&self, meta: &Meta) -> Result<(), Error> {
-        self.inner.catch_up_with(meta, None).await
     }
 
     /// Pings any node, and returns the round-trip time.
@@ -723,27 +669,27 @@ impl ClientBuilder {
     #[must_use]
     pub fn config(mut self, config: ClientConfig) -> Self {
         self.cluster = config.cluster;
-        self.seeds = config.seeds;
         self.ca = Some(config.ca.into());
         self.certificate = Some(config.certificate.into());
         self.key = Some(config.key.into());
         self.zone = config.zone;
-        self
+        self.seeds(config.seeds)
     }
 
     /// Adds a seed node, as `HOST:PORT`. One reachable seed is enough to discover the other nodes. A name may resolve to several
     /// addresses, of one node or of many.
     #[must_use]
     pub fn seed(mut self, seed: impl Into<String>) -> Self {
-        self.seeds.push(seed.into());
+        // A URL with a password is no address, and errors and `Debug` would repeat it.
+        self.seeds.push(crate::secret::shown(&seed.into()).to_owned());
         self
     }
 
     /// Replaces the list of seed nodes.
     #[must_use]
     pub fn seeds<S: Into<String>>(mut self, seeds: impl IntoIterator<Item = S>) -> Self {
-        self.seeds = seeds.into_iter().map(Into::into).collect();
-        self
+        self.seeds.clear();
+        seeds.into_iter().fold(self, Self::seed)
     }
 
     /// The resolver for seed names; the system's by default. It is called when the client connects, whenever no node in the map
@@ -902,15 +848,6 @@ impl ClientBuilder {
         let near = self.near.take();
         let (identity, settings) = self.validate(false)?;
         Ok(start(Inner::without_map(identity, settings)?, near))
-    }
-
-    /// Connects to the node at the seed, even if it was removed from its cluster, and returns its id. It is for Generation's own tools,
-    /// and is not part of the stable interface.
-    #[doc(hidden)]
-    pub async fn connect_to_seed(self) -> Result<(Client, u64), ConnectError> {
-        let client = self.open(true).await?;
-        let node = client.inner.seeds.answered();
-        Ok((client, node))
     }
 
     async fn open(mut self, is_direct: bool) -> Result<Client, ConnectError> {

@@ -4,11 +4,12 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use generation_proto::text_file::without_byte_order_marks;
-use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::pem::{self, PemObject};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde::Deserialize;
 
 use crate::core::error::ConnectError;
+use crate::secret::{holds_secret, shown, shown_path};
 
 /// The contents of a `client.toml`, as `generation dev` writes it:
 ///
@@ -22,7 +23,7 @@ use crate::core::error::ConnectError;
 /// ```
 ///
 /// Paths are relative to the file. Unknown keys are refused.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClientConfig {
     /// Name of the cluster.
@@ -37,6 +38,20 @@ pub struct ClientConfig {
     pub key: PathBuf,
     /// The client's zone ([`crate::ClientBuilder::zone`]).
     pub zone: Option<String>,
+}
+
+/// Hides a key that was given in place of a path, and a password in a seed.
+impl std::fmt::Debug for ClientConfig {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ClientConfig")
+            .field("cluster", &self.cluster)
+            .field("seeds", &self.seeds.iter().map(|seed| shown(seed)).collect::<Vec<_>>())
+            .field("ca", &shown_path(&self.ca))
+            .field("certificate", &shown_path(&self.certificate))
+            .field("key", &shown_path(&self.key))
+            .field("zone", &self.zone)
+            .finish()
+    }
 }
 
 /// Why a configuration file cannot be used.
@@ -75,47 +90,36 @@ impl ClientConfig {
     /// `~/.config/generation/client.toml`. If the variable names a missing file, that is an error. `$GENERATION_SEEDS`, with addresses
     /// separated by commas, replaces the file's seeds.
     pub fn from_env() -> Result<Self, ConfigError> {
-        let (variable, home) = (std::env::var_os("GENERATION_CONFIG"), std::env::home_dir());
-        let path = Self::locate(variable, home.as_deref(), Path::new(""));
-        Self::load(path.map_err(|searched| ConfigError::NotFound { searched })?).map(Self::with_seeds_from_env)
+        let variable = std::env::var_os("GENERATION_CONFIG");
+        let home = std::env::home_dir();
+        let path = locate(variable, home.as_deref(), Path::new(""));
+        Self::load(path.map_err(|searched| ConfigError::NotFound { searched })?).map(with_seeds_from_env)
     }
 
-    /// Replaces the seeds by those of `$GENERATION_SEEDS`, if it names any. It is for Generation's own tools, and is not part of the
-    /// stable interface.
+    /// Replaces the seeds by those of `$GENERATION_SEEDS`, if it names any.
+    #[cfg(feature = "internal")]
     #[doc(hidden)]
     #[must_use]
-    pub fn with_seeds_from_env(mut self) -> Self {
-        let variable = std::env::var("GENERATION_SEEDS").unwrap_or_default();
-        let seeds = variable.split(',').map(str::trim).filter(|seed| !seed.is_empty());
-        let seeds: Vec<String> = seeds.map(str::to_owned).collect();
-        if !seeds.is_empty() {
-            self.seeds = seeds;
-        }
-        self
+    pub fn with_seeds_from_env(self) -> Self {
+        with_seeds_from_env(self)
     }
 
-    /// The file for [`ClientConfig::from_env`], or the paths that were tried. It is for Generation's own tools, and is not part of the
-    /// stable interface.
+    /// The file for [`ClientConfig::from_env`], or the paths that were tried.
+    #[cfg(feature = "internal")]
     #[doc(hidden)]
     pub fn locate(variable: Option<OsString>, home: Option<&Path>, current: &Path) -> Result<PathBuf, Vec<PathBuf>> {
-        if let Some(path) = variable.filter(|value| !value.is_empty()) {
-            return Ok(path.into());
-        }
-        let mut candidates = vec![current.join(".generation/client.toml")];
-        candidates.extend(home.map(|home| home.join(".config/generation/client.toml")));
-        let found = candidates.iter().find(|path| path.symlink_metadata().is_ok());
-        found.cloned().ok_or(candidates)
+        locate(variable, home, current)
     }
 
     /// Reads the file at `path`. Relative paths in it are resolved against the file's directory.
     pub fn load(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
         let path = path.as_ref();
         let text = std::fs::read_to_string(path).map_err(|error| ConfigError::Unreadable {
-            path: path.to_owned(),
+            path: shown_path(path).to_owned(),
             reason: error.to_string(),
         })?;
         let mut config = Self::from_toml(&text).map_err(|reason| ConfigError::Invalid {
-            path: path.to_owned(),
+            path: shown_path(path).to_owned(),
             reason,
         })?;
         let directory = path.parent().unwrap_or_else(|| Path::new(""));
@@ -126,7 +130,11 @@ impl ClientConfig {
     }
 
     fn from_toml(text: &str) -> Result<Self, String> {
-        let config: Self = toml::from_str(text).map_err(|error| error.to_string().trim_end().to_owned())?;
+        let config: Self = toml::from_str(text).map_err(|error: toml::de::Error| {
+            // The whole error quotes its line, which may hold a key, or be that of a file of secrets.
+            let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+            format!("line {}: {}", before.matches('\n').count() + 1, shown(error.message()))
+        })?;
         if config.seeds.is_empty() {
             return Err("`seeds` is empty: name at least one node as HOST:PORT".to_owned());
         }
@@ -134,9 +142,32 @@ impl ClientConfig {
     }
 }
 
+/// Replaces the seeds by those of `$GENERATION_SEEDS`, if it names any.
+fn with_seeds_from_env(mut config: ClientConfig) -> ClientConfig {
+    let variable = std::env::var("GENERATION_SEEDS").unwrap_or_default();
+    let seeds = variable.split(',').map(str::trim).filter(|seed| !seed.is_empty());
+    let seeds: Vec<String> = seeds.map(str::to_owned).collect();
+    if !seeds.is_empty() {
+        config.seeds = seeds;
+    }
+    config
+}
+
+/// The file for [`ClientConfig::from_env`], or the paths that were tried.
+fn locate(variable: Option<OsString>, home: Option<&Path>, current: &Path) -> Result<PathBuf, Vec<PathBuf>> {
+    if let Some(path) = variable.filter(|value| !value.is_empty()) {
+        return Ok(path.into());
+    }
+    let mut candidates = vec![current.join(".generation/client.toml")];
+    candidates.extend(home.map(|home| home.join(".config/generation/client.toml")));
+    let found = candidates.iter().find(|path| path.symlink_metadata().is_ok());
+    found.cloned().ok_or(candidates)
+}
+
 /// A certificate, a certificate chain or a private key, as a file, as PEM text or in DER.
 ///
-/// Paths and strings convert to [`Credential::File`], so `builder.ca("ca.pem")` reads a file.
+/// Paths and strings convert to [`Credential::File`], so `builder.ca("ca.pem")` reads a file. Text, as from an environment variable, needs
+/// [`Credential::pem`]. Neither `Debug` nor an error shows a key, also if it was given as a path.
 #[derive(Clone)]
 pub enum Credential {
     /// A PEM file. It is read again every second, so a renewed certificate needs no restart.
@@ -162,7 +193,7 @@ impl Credential {
         let certificates = match self.pem_text(what)? {
             Some(text) => CertificateDer::pem_slice_iter(&text)
                 .collect::<Result<Vec<_>, _>>()
-                .map_err(|error| self.unusable(what, &error.to_string()))?,
+                .map_err(|error| self.unusable(what, pem_problem(&error)))?,
             None => self
                 .der_items()
                 .iter()
@@ -177,7 +208,9 @@ impl Credential {
 
     pub(super) fn key(&self, what: &str) -> Result<PrivateKeyDer<'static>, ConnectError> {
         match self.pem_text(what)? {
-            Some(text) => PrivateKeyDer::from_pem_slice(&text).map_err(|error| self.unusable(what, &error.to_string())),
+            Some(text) => {
+                PrivateKeyDer::from_pem_slice(&text).map_err(|error| self.unusable(what, pem_problem(&error)))
+            }
             None => match self.der_items() {
                 [der] => PrivateKeyDer::try_from(der.clone()).map_err(|error| self.unusable(what, error)),
                 _ => Err(self.unusable(what, "it must contain exactly one key")),
@@ -189,7 +222,13 @@ impl Credential {
         match self {
             Self::File(path) => std::fs::read(path)
                 .map(|text| Some(without_byte_order_marks(&text)))
-                .map_err(|error| ConnectError::Config(format!("cannot read {what} {}: {error}", path.display()))),
+                .map_err(|error| {
+                    ConnectError::Config(if holds_secret(&path.to_string_lossy()) {
+                        format!("{what} was given as text in place of a path: name a file, or use `Credential::pem`")
+                    } else {
+                        format!("cannot read {what} {}: {error}", path.display())
+                    })
+                }),
             Self::Pem(text) => Ok(Some(without_byte_order_marks(text))),
             Self::Der(_) => Ok(None),
         }
@@ -204,10 +243,18 @@ impl Credential {
 
     fn unusable(&self, what: &str, reason: &str) -> ConnectError {
         let place = match self {
-            Self::File(path) => format!(" {}", path.display()),
+            Self::File(path) => format!(" {}", shown_path(path).display()),
             Self::Pem(_) | Self::Der(_) => String::new(),
         };
         ConnectError::Config(format!("{what}{place} cannot be used: {reason}"))
+    }
+}
+
+/// Describes an error of the PEM parser, whose own message can quote the text.
+fn pem_problem(error: &pem::Error) -> &'static str {
+    match error {
+        pem::Error::NoItemsFound => "it contains none in PEM form",
+        _ => "it is not valid PEM; check that it is whole, and has kept its line breaks",
     }
 }
 
@@ -215,7 +262,7 @@ impl Credential {
 impl std::fmt::Debug for Credential {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::File(path) => write!(f, "File({})", path.display()),
+            Self::File(path) => write!(f, "File({})", shown_path(path).display()),
             Self::Pem(_) => f.write_str("Pem(..)"),
             Self::Der(_) => f.write_str("Der(..)"),
         }
@@ -288,5 +335,34 @@ mod tests {
     fn a_private_key_is_not_printed() {
         let key = Credential::pem("-----BEGIN PRIVATE KEY-----");
         assert_eq!(format!("{key:?}"), "Pem(..)");
+
+        let body = "MC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g";
+        let text = format!("-----BEGIN PRIVATE KEY-----\n{body}\n-----END PRIVATE KEY-----\n");
+        let numbers = format!("{:?}", body.as_bytes()).replace(['[', ']'], "");
+        let mut printed = Vec::new();
+        for credential in [
+            Credential::from(text.clone()),
+            Credential::from(body),
+            Credential::pem(text.replace('\n', "\\n")),
+            Credential::pem(text.replace('\n', " ")),
+        ] {
+            let errors = [
+                credential.key("key").unwrap_err(),
+                credential.certificates("ca").unwrap_err(),
+            ];
+            printed.push(format!("{credential:?} {errors:?}"));
+        }
+        for value in [
+            format!("{text:?}"),
+            format!("\"{body}"),
+            format!("1\nzone = [{text:?}]"),
+        ] {
+            let config = ClientConfig::from_toml(&GOOD.replace("\"keys/client.key\"", &value));
+            printed.push(format!("{config:?}"));
+        }
+        printed.push(format!("{:?}", ClientConfig::load(&text)));
+        for text in printed {
+            assert!(!text.contains(body) && !text.contains(&numbers), "{text}");
+        }
     }
 }

@@ -3,10 +3,10 @@
 use std::fmt;
 use std::sync::Arc;
 
-use super::hints::Hints;
-use super::near::Near;
-use super::sessions::Sessions;
 use super::state::Inner;
+use super::state::sessions::Sessions;
+use super::waiters::hints::Hints;
+use super::watches::near::Near;
 
 /// A client of one cluster.
 ///

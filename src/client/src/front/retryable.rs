@@ -2,8 +2,8 @@
 
 use super::cache::{CacheError, LoadError};
 use super::config::ConfigError;
-use super::lease::{LockLost, is_transient};
-use super::prefix::DeletePrefixError;
+use super::locks::lease::{LockLost, is_transient};
+use super::operations::prefix::DeletePrefixError;
 use super::queue::QueueError;
 use super::scan::ParseCursorError;
 use crate::core::retryable::{Retryable, never_retryable};

@@ -17,13 +17,13 @@ use generation_proto::limits::MAX_BATCH;
 use generation_proto::reply::{Page, PageEntry, ReplyError};
 use generation_proto::{Operation, RequestOptions, request};
 
-use super::answer::Answer;
-use super::attempt::To;
-use super::lifetime::AbortOnDrop;
-use super::options::{common_options, database_option, read_options};
-use super::pieces;
+use super::connections::answer::Answer;
+use super::requests::attempt::To;
+use super::requests::options::{common_options, database_option, read_options};
+use super::requests::pieces;
+use super::runtime::lifetime::AbortOnDrop;
+use super::runtime::tasks::spawn;
 use super::state::Inner;
-use super::tasks::spawn;
 use crate::core::collection::ListedCollection;
 use crate::core::consistency::Consistency;
 use crate::core::error::{Error, NotSent, Rejected};
@@ -154,7 +154,8 @@ impl Listing {
     /// Adds an entry of a page. In place of a value that was not asked for, a collection has its kind.
     fn add(&mut self, entry: &PageEntry<'_>, has_value: bool, shard: u16) -> Result<(), ReplyError> {
         let (key, value) = keep_both(entry.key, entry.value);
-        let (version, expires_at_ms) = (entry.version, Some(entry.expires_at_ms).filter(|at_ms| *at_ms != 0));
+        let version = entry.version;
+        let expires_at_ms = Some(entry.expires_at_ms).filter(|at_ms| *at_ms != 0);
         match value.first().filter(|_| !has_value) {
             None => self.strings.push(ScanEntry {
                 key,

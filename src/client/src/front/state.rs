@@ -1,4 +1,19 @@
 //! The state that all clones of a client share.
+//!
+//! [`Inner`] owns it. The submodules are its parts: the seeds, the write sessions, and what commands, typed caches and queues remember
+//! between calls. The modules `routing` and `requests` add the methods of [`Inner`] that send requests.
+
+pub(super) mod command_keys;
+pub(super) mod due_times;
+mod failed_shards;
+mod first_map;
+pub(super) mod invalidations;
+pub(super) mod outages;
+pub(super) mod own_changes;
+pub(super) mod queue_state;
+pub(super) mod running;
+pub(super) mod seeds;
+pub(super) mod sessions;
 
 use std::fmt;
 use std::sync::atomic::AtomicU16;
@@ -11,21 +26,21 @@ use generation_proto::{Map, splitmix};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, timeout};
 
-use super::command_keys::CommandKeys;
-use super::failed_shards::FailedShards;
-use super::first_map::FirstMap;
-use super::health::Health;
-use super::invalidations::Invalidations;
-use super::lifetime::{Cleanups, Restartable, Signal};
-use super::outages::Outages;
-use super::own_changes::OwnChanges;
-use super::pool::Pool;
-use super::queue_state::QueueState;
-use super::running::Running;
-use super::seeds::{Resolver, Seeds};
-use super::sessions::Sessions;
-use super::tls::Identity;
-use super::tunnel::{Transport, Tunnel};
+use self::command_keys::CommandKeys;
+use self::failed_shards::FailedShards;
+use self::first_map::FirstMap;
+use self::invalidations::Invalidations;
+use self::outages::Outages;
+use self::own_changes::OwnChanges;
+use self::queue_state::QueueState;
+use self::running::Running;
+use self::seeds::{Resolver, Seeds};
+use self::sessions::Sessions;
+use super::connections::health::Health;
+use super::connections::manager::ConnectionManager;
+use super::runtime::lifetime::{Cleanups, Restartable, Signal};
+use super::transport::tls::Identity;
+use super::transport::tunnel::{Transport, Tunnel};
 use crate::core::consistency::Consistency;
 use crate::core::error::ConnectError;
 use crate::core::hedge::{HedgePolicy, Latencies};
@@ -61,14 +76,14 @@ pub(crate) struct Settings {
     pub(crate) consistency: Consistency,
     pub(crate) follower_reads: bool,
     pub(crate) zone: Option<String>,
-    /// See [`ClientBuilder::connect_to_seed`](crate::ClientBuilder::connect_to_seed).
+    /// It connects to the node at the seed, even if that was removed from its cluster.
     pub(crate) is_direct: bool,
 }
 
 /// The state shared by all clones of a client.
 pub(crate) struct Inner {
     pub(super) settings: Settings,
-    pub(super) pool: Arc<Pool>,
+    pub(super) connections: Arc<ConnectionManager>,
     pub(super) seeds: Seeds,
     pub(super) health: Arc<Health>,
     pub(super) routes: RwLock<Routes>,
@@ -142,7 +157,7 @@ impl Counters {
 impl Inner {
     pub(crate) async fn connect(identity: Identity, settings: Settings) -> Result<Self, ConnectError> {
         let mut inner = Self::without_map(identity, settings)?;
-        let (map, placement) = inner.seeds.map(&inner.pool).await?;
+        let (map, placement) = inner.seeds.map(&inner.connections).await?;
         let mut routes = Routes::new(map).map_err(|error| ConnectError::Handshake {
             peer: inner.settings.seeds.join(", "),
             reason: error.to_string(),
@@ -164,9 +179,9 @@ impl Inner {
         let random = Arc::new(AtomicU64::new(u64::from_le_bytes(start)));
         let origin = Instant::now();
         let health = Arc::new(Health::new(origin));
-        let pool = {
+        let connections = {
             let random = random.clone();
-            Arc::new(Pool::new(
+            Arc::new(ConnectionManager::new(
                 identity,
                 settings.cluster.clone(),
                 settings.name.clone(),
@@ -187,7 +202,7 @@ impl Inner {
         Ok(Self {
             budget: Budget::new(&settings.retry),
             settings,
-            pool,
+            connections,
             seeds,
             health,
             last_seen: (0..generation_proto::limits::MAX_SHARDS)
@@ -238,7 +253,7 @@ impl Inner {
 
     pub(crate) fn metrics(&self) -> Metrics {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let connections = self.pool.open_connections();
+        let connections = self.connections.open_connections();
         let is_silent = |node: u64| {
             let mut of_node = connections.iter().filter(|connection| connection.peer.node == node);
             of_node.any(|connection| connection.is(Hearing::Silent))
@@ -265,7 +280,7 @@ impl Inner {
     }
 
     pub(crate) fn permits_taken(&self) -> usize {
-        self.pool.permits_taken()
+        self.connections.permits_taken()
     }
 
     pub(crate) fn random(&self) -> u64 {
@@ -290,10 +305,8 @@ impl Inner {
     }
 
     pub(crate) fn on_wire(&self, consistency: &Consistency, shard: u16) -> generation_proto::Consistency {
-        let (seen, shards) = (
-            self.seen.lock().unwrap_or_else(PoisonError::into_inner),
-            self.shards.load(Ordering::Relaxed),
-        );
+        let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let shards = self.shards.load(Ordering::Relaxed);
         // A shard that the map lacks was split off, maybe from this one, whose replicas may not know that yet.
         let is_map_behind = match consistency {
             Consistency::ReadYourWrites => seen.len() > shards.into(),
@@ -335,7 +348,7 @@ impl Inner {
             self.close_sessions(&self.queues.sessions).await;
         };
         let _ = join(timeout(CLEANUP_TIMEOUT, cleanups), self.close_sessions(&self.sessions)).await;
-        let connections = self.pool.close();
+        let connections = self.connections.close();
         self.moved.notify_waiters();
         join_all(connections.iter().map(|connection| connection.close_sent())).await;
         let tunnels = connections.iter().filter_map(|open| open.peer.tunnel.as_deref());
@@ -350,7 +363,7 @@ impl Inner {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.pool.close();
+        self.connections.close();
     }
 }
 

@@ -83,7 +83,8 @@ async fn what_the_client_says_of_a_write_is_true() {
     let tasks: Vec<_> = (0..TASKS)
         .map(|task| tokio::spawn(count(client.clone(), task)))
         .collect();
-    let (mut done, mut in_doubt) = (0, 0);
+    let mut done = 0;
+    let mut in_doubt = 0;
     for (n, task) in tasks.into_iter().enumerate() {
         let reported = task.await.unwrap();
         let stored = node.stored(format!("counter{n}").as_bytes()).unwrap();

@@ -127,6 +127,21 @@ async fn another_version_is_named() {
 }
 
 #[tokio::test]
+async fn a_node_below_protocol_1_15_is_refused() {
+    let authority = Authority::new();
+    let node = FakeNode::start(&authority, 1, 1);
+    node.set_minor(14);
+    let error = authority.builder(&[&node]).connect().await.unwrap_err();
+    assert!(matches!(error, ConnectError::Version { .. }), "{error}");
+    for part in ["has version 1.14", "needs at least 1.15", "0.8.0"] {
+        assert!(error.to_string().contains(part), "{error}");
+    }
+    node.set_minor(15);
+    let client = authority.builder(&[&node]).connect().await.unwrap();
+    client.put("k", "v").await.unwrap();
+}
+
+#[tokio::test]
 async fn silence_is_not_waited_for_forever() {
     let silent = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let authority = Authority::new();

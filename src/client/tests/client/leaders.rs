@@ -49,7 +49,8 @@ impl Apart {
 
     /// Stops it for as long as the result is kept.
     fn freeze(&self) -> mpsc::Sender<()> {
-        let ((stands, standing), (thaw, thawed)) = (mpsc::channel(), mpsc::channel());
+        let (stands, standing) = mpsc::channel();
+        let (thaw, thawed) = mpsc::channel();
         self.orders.send((stands, thawed)).unwrap();
         standing.recv().unwrap();
         thaw
@@ -106,7 +107,8 @@ async fn a_request_under_way_to_a_leader_that_died_is_settled_when_there_is_anot
     // Far longer than the test takes: none of these may wait for its time to be over.
     let timeout = Duration::from_mins(10);
     let write = tokio::spawn({
-        let (client, key) = (client.clone(), key.clone());
+        let client = client.clone();
+        let key = key.clone();
         async move { client.incr(&key, 100).timeout(timeout).await }
     });
     let numbered = tokio::spawn({
@@ -229,10 +231,10 @@ async fn a_live_leader_that_was_replaced_may_still_answer() {
     assert_eq!(write.await.unwrap().unwrap().meta.node, 1);
 }
 
-/// Has a node answer `Moved` to reads and writes, unless it `forwards` and is asked to.
-fn follow_node_1(node: &FakeNode, forwards: bool) {
-    node.script(move |seen| {
-        if seen.key.is_empty() || forwards && seen.asks_to_forward {
+/// Has a node answer `Moved` to reads and writes, unless it is asked to forward them.
+fn follow_node_1(node: &FakeNode) {
+    node.script(|seen| {
+        if seen.key.is_empty() || seen.asks_to_forward {
             return Act::Serve;
         }
         Act::Move(Moved {
@@ -247,8 +249,9 @@ fn follow_node_1(node: &FakeNode, forwards: bool) {
 #[tokio::test]
 async fn another_node_forwards_while_the_leader_is_out_of_reach() {
     let (first, second, client) = two(2).await;
-    follow_node_1(&second, true);
-    let (key, timeout) = (key_of_shard(0), Duration::from_mins(1));
+    follow_node_1(&second);
+    let key = key_of_shard(0);
+    let timeout = Duration::from_mins(1);
     let frozen = first.freeze();
     let sent = tokio::spawn({
         let client = client.clone();
@@ -265,22 +268,4 @@ async fn another_node_forwards_while_the_leader_is_out_of_reach() {
     drop(frozen);
     assert_eq!(sent.await.unwrap().unwrap().counter, 1);
     assert_eq!(client.put(&key, "v").timeout(timeout).await.unwrap().meta.node, 1);
-}
-
-#[tokio::test]
-async fn a_node_that_cannot_forward_is_asked_only_once() {
-    let authority = Arc::new(Authority::new());
-    let first = Apart::start(&authority);
-    let second = FakeNode::start_beside(&authority, 2, 1, first.node());
-    second.set_map(map_of(5, &[(1, first.node().addr, 1), (2, second.addr, 1)], 1, 5));
-    follow_node_1(&second, false);
-    let frozen = first.freeze();
-    let timeout = Duration::from_mins(10);
-    let builder = authority.builder(&[&second]).connect_timeout(timeout);
-    let client = builder.connect().await.unwrap();
-    let write = tokio::spawn(async move { client.put(key_of_shard(0), "v").timeout(timeout).await });
-    until("node 2 is asked", || second.count(Opcode::Put) == 1).await;
-    drop(frozen);
-    assert_eq!(write.await.unwrap().unwrap().meta.node, 1);
-    assert_eq!(second.count(Opcode::Put), 1);
 }

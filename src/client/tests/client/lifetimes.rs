@@ -20,7 +20,8 @@ fn within_a_minute<F: IntoFuture>(runtime: &Runtime, work: F) -> F::Output {
 fn a_client_works_on_another_runtime_while_its_first_is_idle_and_after_that_has_ended() {
     let authority = Authority::new();
     let (_nodes, node) = beside(&authority);
-    let (first, second) = (runtime(), runtime());
+    let first = runtime();
+    let second = runtime();
     let client = first
         .block_on(authority.builder(&[&node]).near_cache("k", 1 << 20).connect())
         .unwrap();
@@ -45,7 +46,8 @@ fn a_client_works_on_another_runtime_while_its_first_is_idle_and_after_that_has_
 #[test]
 fn the_first_write_after_a_pause_beyond_the_idle_timeout_succeeds() {
     let authority = Authority::new();
-    let ((_nodes, node), paused) = (beside(&authority), runtime());
+    let (_nodes, node) = beside(&authority);
+    let paused = runtime();
     let client = paused.block_on(authority.builder(&[&node]).connect()).unwrap();
     within_a_minute(&paused, client.incr("k", 1)).unwrap();
     runtime().block_on(crate::until("the node forgets the client", || {

@@ -131,7 +131,8 @@ async fn many_writes_at_once_share_a_session_and_its_window() {
     let (_authority, node, client) = start().await;
     let key = key_of_shard(1);
     let counts = (0..1_500).map(|_| {
-        let (client, key) = (client.clone(), key.clone());
+        let client = client.clone();
+        let key = key.clone();
         async move { client.incr(&key, 1).await.unwrap().counter }
     });
     let mut counts = futures_util::future::join_all(counts).await;

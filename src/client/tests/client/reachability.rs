@@ -95,7 +95,9 @@ async fn the_map_of_a_seed_that_is_cut_off_is_passed_over() {
 
 /// Relays datagrams between a node and a client, except those from the first port that the client uses.
 async fn drop_first_flow(socket: tokio::net::UdpSocket, node: SocketAddr) {
-    let (mut buffer, mut dead, mut client) = (vec![0; 1 << 16], None, node);
+    let mut buffer = vec![0; 1 << 16];
+    let mut dead = None;
+    let mut client = node;
     while let Ok((len, from)) = socket.recv_from(&mut buffer).await {
         if from == node {
             socket.send_to(&buffer[..len], client).await.unwrap();
@@ -137,7 +139,7 @@ async fn the_error_says_why_the_http_port_of_a_silent_seed_is_no_way_in() {
     };
     let builder = Authority::new().builder(&[]);
     let connecting = builder.seed(listener.local_addr().unwrap().to_string()).connect();
-    // What the plaintext listener of an older release answers to TLS.
+    // What the plaintext listener of a node before 0.8.0 answers to TLS.
     let answering = async {
         let (mut stream, _) = listener.accept().await.unwrap();
         stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.unwrap();
@@ -145,5 +147,5 @@ async fn the_error_says_why_the_http_port_of_a_silent_seed_is_no_way_in() {
     };
     let (refused, _stream) = tokio::join!(connecting, answering);
     let refused = refused.unwrap_err().to_string();
-    assert!(refused.contains("the node's release is older"), "{refused}");
+    assert!(refused.contains("the node is older than 0.8.0"), "{refused}");
 }

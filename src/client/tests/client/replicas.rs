@@ -296,7 +296,8 @@ async fn a_linearizable_read_that_its_leader_does_not_answer_is_asked_of_a_follo
     for follower in &nodes[1..] {
         follower.delay(Opcode::Hello, Duration::from_millis(200));
     }
-    let (one, several) = (client.get("k").send(), client.multi_get(["k", "l"]).send());
+    let one = client.get("k").send();
+    let several = client.multi_get(["k", "l"]).send();
     let (one, several) = tokio::join!(one, several);
     assert_ne!(one.unwrap().meta.node, 1);
     assert_ne!(several[0].as_ref().unwrap().meta.node, 1);

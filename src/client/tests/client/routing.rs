@@ -132,7 +132,8 @@ async fn a_shard_that_moved_is_looked_for_by_itself_in_a_batch_of_several() {
     let authority = Authority::new();
     let (first, second, client) = two(&authority).await;
     // Of the shards in the batch, the first stays and the last has moved. Both nodes know it and neither of their maps does.
-    let (stays, moves) = (key_of_shard(0), key_of_shard(3));
+    let stays = key_of_shard(0);
+    let moves = key_of_shard(3);
     first.refuse_key(moves.clone(), Status::Moved);
     second.refuse_key(stays.clone(), Status::Moved);
     for round in 0..3 {

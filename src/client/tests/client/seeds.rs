@@ -179,3 +179,9 @@ async fn what_is_wrong_with_a_name_is_said() {
     let foreign = connect(Names::of(&[foreign.addr])).await;
     assert!(foreign.to_string().contains("cluster `other`, not `test`"), "{foreign}");
 }
+
+#[test]
+fn a_password_in_a_seed_is_not_printed() {
+    let builder = generation_client::Client::builder().seed("redis://:very-secret@db");
+    assert!(!format!("{builder:?}").contains("very-secret"));
+}

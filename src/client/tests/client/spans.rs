@@ -36,7 +36,8 @@ impl Subscriber for Spans {
 
 #[tokio::test]
 async fn a_command_has_a_span_with_its_name_and_without_its_arguments() {
-    let (authority, spans) = (Authority::new(), Spans::default());
+    let authority = Authority::new();
+    let spans = Spans::default();
     let node = FakeNode::start(&authority, 1, 1);
     let client = authority.builder(&[&node]).connect().await.unwrap().in_database(2);
     let _default = tracing::subscriber::set_default(spans.clone());

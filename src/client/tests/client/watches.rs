@@ -46,7 +46,7 @@ async fn every_change_of_the_keys_is_told_and_no_other() {
     client.put("user:0", "before").await.unwrap();
     let mut users = client.watch("user:").start().await.unwrap();
     let mut one = client.watch_key("user:1").keys_only().start().await.unwrap();
-    // One stream for each core of the node, whatever the number of shards; and one for the key's.
+    // One request for each core of the node, whatever the number of shards; and one for the key's.
     assert_eq!(node.count(Opcode::Watch), 3);
     let put = client.put("user:1", "Ada").await.unwrap();
     let expected = Change {
@@ -180,7 +180,8 @@ async fn what_is_missing_is_said_and_listed() {
     let mut plain = client.watch("").start().await.unwrap();
     let mut whole = client.watch("").with_entries().start().await.unwrap();
     // Until something was heard since the last event of each shard, its token is that of before.
-    let (mut shown, mut listed) = (BTreeMap::new(), 0);
+    let mut shown = BTreeMap::new();
+    let mut listed = 0;
     let mut take = async |stream: &mut WatchStream, until: usize| {
         listed = 0;
         let mut compacted = 0;
@@ -237,11 +238,13 @@ async fn a_split_during_a_listing_or_before_a_resumption_is_no_gap() {
     let node = FakeNode::start(&authority, 1, 1);
     let client = authority.builder(&[&node]).connect().await.unwrap();
     let map = client.known_map();
-    let (last, keys) = (map.ranges[0].last, (0..).map(|number| format!("key{number}")));
+    let last = map.ranges[0].last;
+    let keys = (0..).map(|number| format!("key{number}"));
     // More than a page, all of the first shard.
     let keys: Vec<String> = keys.filter(|key| slot_of(key.as_bytes()) <= last).take(1_200).collect();
     client.multi_put(keys.iter().map(|key| (key, "old"))).await;
-    let (mut earlier, mut resumed) = (client.watch("").with_entries().start().await.unwrap(), BTreeMap::new());
+    let mut earlier = client.watch("").with_entries().start().await.unwrap();
+    let mut resumed = BTreeMap::new();
     mirror(&mut earlier, vec![0, 1, 2, 3], &mut resumed).await;
     let token = earlier.token().clone();
     drop(earlier);

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -18,7 +18,7 @@ use generation_proto::reply::{self, HelloReply, MultiResult, Page, PageEntry, Re
 use generation_proto::request::{KeyList, Scan};
 use generation_proto::{
     Condition, Consistency, Decoder, Frame, Limits, Notice, NoticeKind, Opcode, Operation, Request, ShardLeader,
-    ShardSession, Side, SlotTable, Status,
+    ShardSession, Side, SlotTable, Status, credit,
 };
 use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, SanType};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -217,6 +217,8 @@ struct World {
     script: Mutex<Script>,
     map: Mutex<Map>,
     hello: Mutex<Option<Status>>,
+    /// The minor version in its reply to `Hello`.
+    minor: AtomicU16,
     /// By opcode, for requests that no script sees.
     delays: Mutex<BTreeMap<u8, Duration>>,
     entries: Arc<Entries>,
@@ -233,6 +235,20 @@ struct World {
     /// Who wants to be told of leaders, with the id of the request.
     listeners: Mutex<Vec<(Sender, u64)>>,
     limits: Limits,
+}
+
+/// The provider that the client's features select.
+#[allow(
+    deprecated,
+    reason = "rustls deprecates ring for its lack of post-quantum key exchange"
+)]
+fn crypto_provider() -> rustls::crypto::CryptoProvider {
+    #[cfg(feature = "tokio-aws-lc-rs")]
+    use rustls::crypto::aws_lc_rs::default_provider;
+    #[cfg(not(feature = "tokio-aws-lc-rs"))]
+    use rustls::crypto::ring::default_provider;
+
+    default_provider()
 }
 
 /// A running node.
@@ -308,7 +324,7 @@ impl FakeNode {
         entries: Arc<Entries>,
         max_value_len: usize,
     ) -> Self {
-        let provider = Arc::new(generation_client::crypto_provider());
+        let provider = Arc::new(crypto_provider());
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from(authority.certificate.clone())).unwrap();
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
@@ -338,6 +354,7 @@ impl FakeNode {
             script: Mutex::new(Arc::new(|_| Act::Serve)),
             map: Mutex::new(map_of(1, &[(id, addr, cores)], id, 1)),
             hello: Mutex::new(None),
+            minor: AtomicU16::new(generation_proto::MINOR),
             delays: Mutex::default(),
             entries,
             counts: Mutex::default(),
@@ -414,7 +431,9 @@ impl FakeNode {
     pub(crate) fn split(&self) {
         let world = &self.world;
         let mut map = world.map.lock().unwrap();
-        let (last, shard, child) = (map.ranges[0].last, SHARDS, map.shards[0].clone());
+        let last = map.ranges[0].last;
+        let shard = SHARDS;
+        let child = map.shards[0].clone();
         let first = last / 2 + 1;
         map.ranges[0].last = first - 1;
         map.ranges.insert(1, SlotRange { first, last, shard });
@@ -437,6 +456,11 @@ impl FakeNode {
     /// From now on `Hello` is refused.
     pub(crate) fn refuse_hello(&self, status: Status) {
         *self.world.hello.lock().unwrap() = Some(status);
+    }
+
+    /// Sets the minor version of the protocol that it claims in later replies to `Hello`.
+    pub(crate) fn set_minor(&self, minor: u16) {
+        self.world.minor.store(minor, Ordering::SeqCst);
     }
 
     /// Delays the replies to `Hello`, `Map` or `Leaders`.
@@ -582,6 +606,27 @@ async fn accept(endpoint: quinn::Endpoint, world: Arc<World>) {
 
 type Sender = Arc<tokio::sync::Mutex<quinn::SendStream>>;
 
+/// The watches of one stream by request id, each with the flag that cancels it. Their credit is not enforced.
+#[derive(Default)]
+struct Watches(BTreeMap<u64, Arc<AtomicBool>>);
+
+impl Watches {
+    fn add(&mut self, id: u64) -> Arc<AtomicBool> {
+        self.0.entry(id).or_default().clone()
+    }
+
+    /// Returns whether the frame grants credit or cancels a watch. No script sees those, and the client ignores their replies.
+    fn take_grant(&mut self, frame: &Frame) -> bool {
+        let grant = credit::of(frame).filter(|_| frame.opcode == Opcode::Ping.code());
+        if grant == Some(credit::CANCEL)
+            && let Some(is_cancelled) = self.0.remove(&frame.request_id)
+        {
+            is_cancelled.store(true, Ordering::SeqCst);
+        }
+        grant.is_some()
+    }
+}
+
 async fn serve(
     world: Arc<World>,
     connection: quinn::Connection,
@@ -591,9 +636,13 @@ async fn serve(
     mut recv: quinn::RecvStream,
 ) {
     let mut decoder = Decoder::new(Side::Server, world.limits.max_frame_len());
+    let mut watches = Watches::default();
     while let Ok(Some(chunk)) = recv.read_chunk(usize::MAX, true).await {
         decoder.feed(chunk.bytes);
         while let Some(frame) = decoder.next_frame().expect("the client sends frames") {
+            if watches.take_grant(&frame) {
+                continue;
+            }
             let act = world.act(&frame, core, on_lane);
             let world = world.clone();
             if frame.opcode == Opcode::Leaders.code() {
@@ -601,7 +650,8 @@ async fn serve(
                 world.listeners.lock().unwrap().push(listener);
             }
             if frame.opcode == Opcode::Watch.code() && matches!(act, Act::Serve) {
-                tokio::spawn(notify(world.clone(), send.clone(), frame.clone()));
+                let is_cancelled = watches.add(frame.request_id);
+                tokio::spawn(notify(world.clone(), send.clone(), frame.clone(), is_cancelled));
             }
             if matches!(act, Act::Close) {
                 connection.close(7u32.into(), b"closed by the test");
@@ -624,7 +674,8 @@ async fn serve(
                 Act::CutBody => {
                     let meta = ReplyMeta::default();
                     let options = ReplyOptions::default();
-                    let (id, opcode) = (frame.request_id, frame.opcode);
+                    let id = frame.request_id;
+                    let opcode = frame.opcode;
                     Reply {
                         id,
                         opcode,
@@ -672,7 +723,7 @@ async fn serve(
 }
 
 /// Tells what happens to the keys that are watched, for as long as somebody takes it.
-async fn notify(world: Arc<World>, send: Sender, request: Frame) {
+async fn notify(world: Arc<World>, send: Sender, request: Frame, is_cancelled: Arc<AtomicBool>) {
     let decoded = Request::decode(&request, &world.limits).unwrap();
     let Operation::Watch(watch) = decoded.operation else {
         unreachable!("asked for by the caller")
@@ -690,7 +741,7 @@ async fn notify(world: Arc<World>, send: Sender, request: Frame) {
     };
     // Whoever begins to watch is told where it is, though nothing has happened.
     let mut is_first = true;
-    loop {
+    while !is_cancelled.load(Ordering::SeqCst) {
         let mut changed = std::pin::pin!(world.entries.changed.notified());
         changed.as_mut().enable();
         let mut body = BytesMut::new();
@@ -866,8 +917,7 @@ impl World {
                 }
                 HelloReply {
                     major: generation_proto::MAJOR,
-                    // Each of its watches has a stream. The server's tests cover shared ones.
-                    minor: generation_proto::credit::SINCE_MINOR - 1,
+                    minor: self.minor.load(Ordering::SeqCst),
                     node: self.id,
                     core,
                     cores: self.cores,

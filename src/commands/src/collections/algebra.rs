@@ -44,7 +44,8 @@ impl Input {
 
     /// Takes a batch of members with their weighted scores, after `skipped` others.
     fn batch(self, call: &mut Call<'_>, skipped: u64) -> Result<Members, Error> {
-        let (mut batch, first) = (Members::new(), if self.is_plain { 0 } else { self.len });
+        let mut batch = Members::new();
+        let first = if self.is_plain { 0 } else { self.len };
         call.open(self.key)?;
         call.walk(
             self.key,
@@ -128,7 +129,8 @@ impl Combination {
     /// The size of an intersection, up to `limit` unless that is 0.
     pub(super) fn count(mut self, call: &mut Call<'_>, limit: u64) -> Result<u64, Error> {
         self.order(call)?;
-        let (most, mut count) = (if limit == 0 { u64::MAX } else { limit }, 0);
+        let most = if limit == 0 { u64::MAX } else { limit };
+        let mut count = 0;
         self.filter(call, |_, batch| {
             count += batch.len() as u64;
             Ok(count < most)
@@ -172,7 +174,8 @@ impl Combination {
         call: &mut Call<'_>,
         mut take: impl FnMut(&mut Call<'_>, &Members) -> Result<bool, Error>,
     ) -> Result<(), Error> {
-        let (is_common, mut done) = (self.operation == Operation::Intersection, 0);
+        let is_common = self.operation == Operation::Intersection;
+        let mut done = 0;
         while done < self.inputs[0].len {
             let mut batch = self.inputs[0].batch(call, done)?;
             done += batch.len() as u64;

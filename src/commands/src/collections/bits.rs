@@ -11,7 +11,7 @@ use crate::word::integer;
 /// The bytes of a string that are read in one piece.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// About what a write into a long string copies from format 8 on.
+/// About what a write into a long string copies.
 const PAGE_BYTES: usize = 4 << 10;
 
 /// What one operation of `BITFIELD` counts as, in Lua instructions.
@@ -35,21 +35,12 @@ const fn mask(bit: u64) -> u8 {
     0x80 >> (bit % 8)
 }
 
-/// The most of a string that any write into it copies.
-fn copied_bytes(call: &Call<'_>) -> usize {
-    if call.keys.get().has_page_edits() {
-        PAGE_BYTES
-    } else {
-        usize::MAX
-    }
-}
-
 /// Writes into the first key's string.
 fn write(call: &mut Call<'_>, at: usize, bytes: &[u8]) -> Result<(), Error> {
     call.check_len(at + bytes.len())?;
     let len = call.string_len(0)?.unwrap_or(0);
     call.approach(len, at)?;
-    call.spend((len.min(copied_bytes(call)) + at.saturating_sub(len) + bytes.len()) / BYTES_PER_WORK);
+    call.spend((len.min(PAGE_BYTES) + at.saturating_sub(len) + bytes.len()) / BYTES_PER_WORK);
     call.edit(|keys| keys.write(0, Some(at as u32), bytes))
 }
 
@@ -71,7 +62,8 @@ pub(crate) fn get(call: &mut Call<'_>) -> Outcome {
 
 /// `GETRANGE`.
 pub(crate) fn substring(call: &mut Call<'_>) -> Outcome {
-    let (start, end) = (integer(call.args.at(2))?, integer(call.args.at(3))?);
+    let start = integer(call.args.at(2))?;
+    let end = integer(call.args.at(3))?;
     let range = range(call.string_len(0)?.unwrap_or(0), start, end);
     call.expect(range.len() / BYTES_PER_WORK)?;
     call.check_copy(range.len())?;
@@ -121,7 +113,8 @@ fn within(
     fill: u8,
     mut take: impl FnMut(u64, &[u8]) -> bool,
 ) -> Result<(), Error> {
-    let (first, end) = ((bits.start / 8) as usize, bits.end.div_ceil(8) as usize);
+    let first = (bits.start / 8) as usize;
+    let end = bits.end.div_ceil(8) as usize;
     let filled = |byte: &mut u8, inside: u8| *byte = *byte & inside | fill & !inside;
     for start in (first..end).step_by(PIECE_BYTES).take_while(|_| !bits.is_empty()) {
         call.pace()?;
@@ -141,11 +134,13 @@ fn within(
 }
 
 pub(crate) fn count_ones(call: &mut Call<'_>) -> Outcome {
-    let (bounds, len) = (bounds(call, 2)?, call.string_len(0)?.unwrap_or(0));
+    let bounds = bounds(call, 2)?;
+    let len = call.string_len(0)?.unwrap_or(0);
     if bounds.1 < bounds.0 && bounds.0 < 0 {
         return count(0);
     }
-    let (bits, mut ones) = (bits(bounds, len), 0);
+    let bits = bits(bounds, len);
+    let mut ones = 0;
     within(call, bits, 0, |_, piece| {
         let (words, rest) = piece.as_chunks();
         ones += u64::from(
@@ -169,7 +164,8 @@ pub(crate) fn position(call: &mut Call<'_>) -> Outcome {
     let (bounds, Some(len)) = (bounds(call, 3)?, call.string_len(0)?) else {
         return count(if flip == 0 { -1 } else { 0 });
     };
-    let (bits, mut found) = (bits(bounds, len), None);
+    let bits = bits(bounds, len);
+    let mut found = None;
     within(call, bits.clone(), flip, |start, piece| {
         let skipped = 16
             * piece
@@ -192,7 +188,8 @@ pub(crate) fn position(call: &mut Call<'_>) -> Outcome {
 
 /// Combines `other` into as many bytes.
 fn merge(bytes: &mut [u8], other: &[u8], operation: impl Fn(u128, u128) -> u128) {
-    let ((words, rest), (other_words, other_rest)) = (bytes.as_chunks_mut(), other.as_chunks());
+    let (words, rest) = bytes.as_chunks_mut();
+    let (other_words, other_rest) = other.as_chunks();
     for (word, other) in words.iter_mut().zip(other_words) {
         *word = operation(u128::from_ne_bytes(*word), u128::from_ne_bytes(*other)).to_ne_bytes();
     }
@@ -212,14 +209,17 @@ pub(crate) fn combine(call: &mut Call<'_>) -> Outcome {
         "not" => return Err(Error::new("ERR BITOP NOT must be called with a single source key.")),
         _ => return Err(Error::SYNTAX),
     };
-    let (sources, mut shortest, mut len) = (1..call.args.len() - 2, usize::MAX, 0);
+    let sources = 1..call.args.len() - 2;
+    let mut shortest = usize::MAX;
+    let mut len = 0;
     for key in sources.clone() {
         call.open(key)?;
         let own = call.string_len(key)?.unwrap_or(0);
         (shortest, len) = (shortest.min(own), len.max(own));
     }
     // Zeros follow each source.
-    let (is_and, mut result) = (word.as_str() == "and", vec![0; len]);
+    let is_and = word.as_str() == "and";
+    let mut result = vec![0; len];
     for key in sources {
         call.open(key)?;
         let end = if is_and {
@@ -268,7 +268,10 @@ struct Field {
 
 impl Field {
     fn all(call: &mut Call<'_>) -> Result<Vec<Self>, Error> {
-        let (args, mut fields, mut overflow, mut at) = (call.args, Vec::new(), Overflow::Wrap, 2);
+        let args = call.args;
+        let mut fields = Vec::new();
+        let mut overflow = Overflow::Wrap;
+        let mut at = 2;
         while at < args.len() {
             call.proceed(10);
             let word = call.word(at);
@@ -350,7 +353,8 @@ pub(crate) fn fields(call: &mut Call<'_>, may_write: bool) -> Outcome {
         return Err(Error::new("ERR BITFIELD_RO only supports the GET subcommand"));
     }
     call.string_len(0)?;
-    let (mut patches, mut results) = (BTreeMap::new(), call.rows());
+    let mut patches = BTreeMap::new();
+    let mut results = call.rows();
     for field in fields {
         call.pace()?;
         call.spend(FIELD_WORK);
@@ -384,10 +388,11 @@ pub(crate) fn fields(call: &mut Call<'_>, may_write: bool) -> Outcome {
         )?;
     }
     // The last comes first, so that a string that would become too long stays as it is. Those that are close are one write.
-    let (mut end, mut bytes) = (0, Vec::new());
+    let mut end = 0;
+    let mut bytes = Vec::new();
     for (at, byte) in patches.into_iter().rev().map(|(at, byte)| (at as usize, byte)) {
         call.proceed(1);
-        if !bytes.is_empty() && end - bytes.len() - at > copied_bytes(call) {
+        if !bytes.is_empty() && end - bytes.len() - at > PAGE_BYTES {
             write_reversed(call, end, &mut bytes)?;
         }
         if bytes.is_empty() {

@@ -31,7 +31,8 @@ pub(crate) fn dump(call: &mut Call<'_>) -> Outcome {
             Head::of_string(&body)
         }
         Held::Collection(kind, count) => {
-            let (items, mut kept) = (span::Itemized::new(call, kind, count), 0);
+            let items = span::Itemized::new(call, kind, count);
+            let mut kept = 0;
             if kind == Kind::Hash && Fields::of(call, 0)?.extent(call)?.len() == 0 {
                 return reply(Value::Nil);
             }
@@ -76,7 +77,8 @@ pub(crate) fn restore(call: &mut Call<'_>) -> Outcome {
     }
     let time_ms = u64::try_from(integer(call.args.at(2))?);
     let time_ms = time_ms.map_err(|_| Error::new("ERR Invalid TTL value, must be >= 0"))?;
-    let (now_ms, mut items) = (call.setting.unix_ms, Items::new());
+    let now_ms = call.setting.unix_ms;
+    let mut items = Items::new();
     let expires_at_ms = (time_ms > 0).then(|| time_ms.saturating_add(if is_absolute { 0 } else { now_ms }));
     let shape = decode(call, &mut items)?;
     let items = || {
@@ -106,7 +108,10 @@ pub(crate) fn restore(call: &mut Call<'_>) -> Outcome {
 
 /// Whether it replaces the key, and whether its time is absolute. The hints for eviction are checked and not used.
 fn options(call: &Call<'_>) -> Result<(bool, bool), Error> {
-    let (mut replaces, mut is_absolute, mut hint, mut at) = (false, false, None, 4);
+    let mut replaces = false;
+    let mut is_absolute = false;
+    let mut hint = None;
+    let mut at = 4;
     while at < call.args.len() {
         match (call.word(at).as_str(), call.args.get(at + 1)) {
             ("replace", _) => replaces = true,
@@ -131,7 +136,9 @@ fn options(call: &Call<'_>) -> Result<(bool, bool), Error> {
 
 /// Adds the payload's items to `items`.
 fn decode(call: &mut Call<'_>, items: &mut Items) -> Result<Shape, Error> {
-    let (bytes, setting, call) = (call.args.at(3), call.setting, RefCell::new(call));
+    let bytes = call.args.at(3);
+    let setting = call.setting;
+    let call = RefCell::new(call);
     let decoded = payload::decode_in_steps(
         bytes,
         (setting.limits.max_txn_len().max(setting.max_long_len), 0),

@@ -67,12 +67,11 @@ impl Fields {
     }
 
     /// Checks that a field may be given an expiry.
-    pub(super) fn check_expirable(call: &Call<'_>, field: &[u8]) -> Result<(), Error> {
+    pub(super) fn check_expirable(field: &[u8]) -> Result<(), Error> {
         if field.len() > MAX_FIELD_LEN {
             return Err(format!("ERR the name of a field that expires may have {MAX_FIELD_LEN} bytes").into());
         }
-        let too_early = Error::new("ERR fields can expire once every node runs this release: finish the upgrade first");
-        call.keys.get().has_page_edits().then_some(()).ok_or(too_early)
+        Ok(())
     }
 
     /// The value of a field.
@@ -128,7 +127,8 @@ impl Fields {
     /// Gives the rank of each field that has not expired, by its place among those.
     pub(super) fn live_ranks(self, call: &mut Call<'_>, extent: &Extent) -> Result<impl Fn(u64) -> u64 + use<>, Error> {
         call.check_room(extent.expired as usize * size_of::<u64>())?;
-        let (first, mut gaps) = (extent.ranks.start, Vec::new());
+        let first = extent.ranks.start;
+        let mut gaps = Vec::new();
         call.walk(self.key, 1..1 + extent.expired, false, |call, (name, value)| {
             if let Some(Indexed::ByTime(_, field)) = Indexed::decode(name, value) {
                 gaps.push(call.search(self.key, field).0);
@@ -211,7 +211,8 @@ impl Fields {
     }
 
     fn count_expired(self, call: &Call<'_>) -> Result<u64, Error> {
-        let (clock, up_to) = (call.clock(), |at_ms| call.search(self.key, &after(at_ms)).0 - 1);
+        let clock = call.clock();
+        let up_to = |at_ms| call.search(self.key, &after(at_ms)).0 - 1;
         let expired = up_to(clock.passed_ms);
         (up_to(clock.due_ms) == expired).then_some(expired).ok_or(LONG)
     }
@@ -256,7 +257,8 @@ impl Fields {
         while call.search(self.key, &FIRST_POSITION).0 > 0 {
             call.pace()?;
             let (name, value) = call.element(self.key, 0);
-            let (name, value) = ([&FIRST_POSITION, &name[POSITION_LEN..]].concat(), value.to_vec());
+            let name = [&FIRST_POSITION, &name[POSITION_LEN..]].concat();
+            let value = value.to_vec();
             call.put(self.key, Hash, (&name, &value))?;
             call.splice(self.key, Hash, 0..1, &[])?;
         }

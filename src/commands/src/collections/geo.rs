@@ -15,7 +15,8 @@ const PLACE_WORK: usize = 15;
 /// The place whose longitude and latitude are the arguments from `at` on.
 fn place_at(call: &Call<'_>, at: usize) -> Result<Place, Error> {
     let degrees = |at| parse_f64(call.args.at(at)).ok_or(Error::NOT_A_FLOAT);
-    let (longitude, latitude) = (degrees(at)?, degrees(at + 1)?);
+    let longitude = degrees(at)?;
+    let latitude = degrees(at + 1)?;
     let invalid = || format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}").into();
     Some(Place { longitude, latitude })
         .filter(|place| place.is_valid())
@@ -59,7 +60,9 @@ fn shown_place(call: &Call<'_>, place: Place) -> Value<'static> {
 /// `GEOADD`.
 #[expect(clippy::float_cmp, reason = "a score has changed unless it is the same number")]
 pub(crate) fn add(call: &mut Call<'_>) -> Outcome {
-    let (args, mut flags, mut first) = (call.args, [false; 3], 2);
+    let args = call.args;
+    let mut flags = [false; 3];
+    let mut first = 2;
     while let Some(flag) = ["nx", "xx", "ch"]
         .iter()
         .position(|flag| *flag == call.word(first).as_str())

@@ -23,7 +23,8 @@ fn put(call: &mut Call<'_>, mut fields: Fields, (field, value): (&[u8], &[u8])) 
 }
 
 fn put_all(call: &mut Call<'_>) -> Result<usize, Error> {
-    let (args, mut added) = (call.args, 0);
+    let args = call.args;
+    let mut added = 0;
     if !args.len().is_multiple_of(2) {
         return Err(call.arity());
     }
@@ -58,7 +59,8 @@ pub(crate) fn set_many(call: &mut Call<'_>) -> Outcome {
 }
 
 pub(crate) fn set_if_absent(call: &mut Call<'_>) -> Outcome {
-    let (args, fields) = (call.args, Fields::of(call, 0)?);
+    let args = call.args;
+    let fields = Fields::of(call, 0)?;
     count(fields.get(call, args.at(2))?.is_none() && put(call, fields, (args.at(2), args.at(3)))?)
 }
 
@@ -68,7 +70,8 @@ pub(crate) fn get(call: &mut Call<'_>) -> Outcome {
 }
 
 pub(crate) fn get_many(call: &mut Call<'_>) -> Outcome {
-    let (fields, mut rows) = (Fields::of(call, 0)?, call.rows());
+    let fields = Fields::of(call, 0)?;
+    let mut rows = call.rows();
     for field in call.args.from(2) {
         call.pace()?;
         let value = fields.get(call, field)?;
@@ -78,7 +81,8 @@ pub(crate) fn get_many(call: &mut Call<'_>) -> Outcome {
 }
 
 pub(crate) fn delete(call: &mut Call<'_>) -> Outcome {
-    let (mut fields, mut removed) = (Fields::of(call, 0)?, 0_usize);
+    let mut fields = Fields::of(call, 0)?;
+    let mut removed = 0_usize;
     for field in call.args.from(2) {
         call.pace()?;
         removed += usize::from(fields.delete(call, field)?);
@@ -111,7 +115,8 @@ pub(crate) fn values(call: &mut Call<'_>) -> Outcome {
 }
 
 pub(crate) fn add(call: &mut Call<'_>) -> Outcome {
-    let (name, delta) = (call.args.at(2), integer(call.args.at(3))?);
+    let name = call.args.at(2);
+    let delta = integer(call.args.at(3))?;
     let fields = Fields::of(call, 0)?;
     let current = fields.get(call, name)?.map_or(Some(0), parse_i64);
     let current = current.ok_or(Error::new("ERR hash value is not an integer"))?;
@@ -121,10 +126,8 @@ pub(crate) fn add(call: &mut Call<'_>) -> Outcome {
 }
 
 pub(crate) fn add_float(call: &mut Call<'_>) -> Outcome {
-    let (name, delta) = (
-        call.args.at(2),
-        Decimal::parse(call.args.at(3)).ok_or(Error::NOT_A_FLOAT)?,
-    );
+    let name = call.args.at(2);
+    let delta = Decimal::parse(call.args.at(3)).ok_or(Error::NOT_A_FLOAT)?;
     if !delta.is_finite() {
         return Err(Error::new("ERR value is NaN or Infinity"));
     }
@@ -148,7 +151,8 @@ pub(crate) fn draw(call: &mut Call<'_>) -> Outcome {
 }
 
 pub(crate) fn scan(call: &mut Call<'_>) -> Outcome {
-    let (cursor, fields) = (members::cursor(call)?, Fields::of(call, 0)?);
+    let cursor = members::cursor(call)?;
+    let fields = Fields::of(call, 0)?;
     let scanned = Scanned {
         ranks: fields.ranks(call),
         head: &[],

@@ -135,9 +135,11 @@ impl Run {
 /// Raises a register of a sparse string. Returns whether it was lower, or `None` if the string cannot hold the rank.
 fn raise_sparse(string: &mut Vec<u8>, mut index: usize, rank: u8) -> Option<bool> {
     let mut rest = &string[HEAD_LEN..];
-    let (mut before, mut from_before) = (Run { value: 0, len: 0 }, rest.len());
+    let mut before = Run { value: 0, len: 0 };
+    let mut from_before = rest.len();
     let Run { value, len } = loop {
-        let (from_run, run) = (rest.len(), Run::take(&mut rest)?);
+        let from_run = rest.len();
+        let run = Run::take(&mut rest)?;
         if index < run.len {
             break run;
         }
@@ -148,7 +150,8 @@ fn raise_sparse(string: &mut Vec<u8>, mut index: usize, rank: u8) -> Option<bool
     }
     // Its neighbours are encoded again, because they may join it.
     let parts = [(value, index), (rank, 1), (value, len - index - 1)].map(|(value, len)| Run { value, len });
-    let (mut open, mut encoded) = (before, Vec::new());
+    let mut open = before;
+    let mut encoded = Vec::new();
     for run in parts.into_iter().chain(Run::take(&mut rest)).filter(|run| run.len > 0) {
         if run.value == open.value && run.value > 0 {
             open.len += run.len;
@@ -185,7 +188,8 @@ impl Histogram {
             }
             return Some(Self(counts));
         }
-        let (mut rest, mut left) = (&string[HEAD_LEN..], REGISTERS);
+        let mut rest = &string[HEAD_LEN..];
+        let mut left = REGISTERS;
         while !rest.is_empty() {
             let run = Run::take(&mut rest)?;
             left = left.checked_sub(run.len)?;
@@ -270,7 +274,8 @@ impl Sketch {
             }
             return Some(());
         }
-        let (mut rest, mut registers) = (&string[HEAD_LEN..], &mut self.registers[..]);
+        let mut rest = &string[HEAD_LEN..];
+        let mut registers = &mut self.registers[..];
         while !rest.is_empty() {
             let Run { value, len } = Run::take(&mut rest)?;
             let run = registers.split_off_mut(..len)?;
@@ -283,9 +288,11 @@ impl Sketch {
 
     /// The sparse string, in which each of the first `single` registers is a run of its own.
     fn sparse(&self, single: usize) -> Vec<u8> {
-        let (mut out, (first, rest)) = (HEAD.to_vec(), self.registers.split_at(single));
+        let mut out = HEAD.to_vec();
+        let (first, rest) = self.registers.split_at(single);
         for run in first.chunks(1).chain(rest.chunk_by(|register, next| register == next)) {
-            let (value, len) = (run[0], run.len());
+            let value = run[0];
+            let len = run.len();
             Run { value, len }.put(&mut out);
         }
         out
@@ -308,7 +315,8 @@ impl Sketch {
     fn store(&self, call: &mut Call<'_>) -> Result<(), Error> {
         let old_len = head(call, 0)?.map_or(0, |(_, len)| len);
         let may_be_sparse = !self.has_dense_source && self.registers.iter().all(|register| *register <= SPARSE_MAX);
-        let (mut new, mut single) = (may_be_sparse.then(|| self.sparse(0)), 0);
+        let mut new = may_be_sparse.then(|| self.sparse(0));
+        let mut single = 0;
         while let Some(lacking @ 1..) = new.as_ref().map(|new| old_len.saturating_sub(new.len()))
             && single < REGISTERS
         {
@@ -393,7 +401,8 @@ fn add_to_dense(call: &mut Call<'_>, head: [u8; HEAD_LEN]) -> Outcome {
 
 /// Adds the elements to a sparse string. Returns whether it has changed, or `None` if it has to be [stored](Sketch::store) anew.
 fn add_to_sparse(call: &Call<'_>, string: &mut Vec<u8>) -> Option<bool> {
-    let (old_len, mut has_changed) = (string.len(), false);
+    let old_len = string.len();
+    let mut has_changed = false;
     for element in call.args.from(2) {
         let (index, rank) = observe(call, element);
         call.spend_bytes(string.len());
@@ -422,7 +431,8 @@ pub fn add(call: &mut Call<'_>) -> Outcome {
         call.edit(|keys| keys.write(0, Some(0), &string))?;
         return count(1);
     }
-    let (mut has_changed, mut sketch) = (old.is_none(), Sketch::of(call, 1)?);
+    let mut has_changed = old.is_none();
+    let mut sketch = Sketch::of(call, 1)?;
     for element in call.args.from(2) {
         call.pace()?;
         let (index, rank) = observe(call, element);
@@ -463,13 +473,13 @@ mod tests {
 
     #[test]
     fn packed_registers_are_raised_and_counted_as_unpacked_ones() {
-        let (mut sketch, mut string, mut seed) = (Sketch::empty(), [&HEAD[..], &ALL_ZEROS].concat(), 1);
+        let mut sketch = Sketch::empty();
+        let mut string = [&HEAD[..], &ALL_ZEROS].concat();
+        let mut seed = 1;
         for spread in [40, 400, REGISTERS].repeat(200) {
             let bits = generation_proto::splitmix::next(&mut seed);
-            let (index, rank) = (
-                (bits as usize % spread + REGISTERS - 20) % REGISTERS,
-                (bits >> 62) as u8 + 1,
-            );
+            let index = (bits as usize % spread + REGISTERS - 20) % REGISTERS;
+            let rank = (bits >> 62) as u8 + 1;
             assert_eq!(
                 raise_sparse(&mut string, index, rank),
                 Some(sketch.registers[index] < rank)
@@ -489,7 +499,8 @@ mod tests {
 
     #[test]
     fn every_encoding_holds_the_same_registers() {
-        let (mut sketch, empty) = (Sketch::empty(), Sketch::empty().dense());
+        let mut sketch = Sketch::empty();
+        let empty = Sketch::empty().dense();
         sketch.registers[5..11].fill(SPARSE_MAX);
         sketch.registers[REGISTERS - 1] = 1;
         for string in [sketch.sparse(0), sketch.sparse(8), sketch.sparse(REGISTERS)] {

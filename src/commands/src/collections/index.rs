@@ -1,4 +1,4 @@
-//! The two elements of a sorted set's member. From format 8 on a long member is held once: its element of the index is *abridged*.
+//! The two elements of a sorted set's member. A long member is held once: its element of the index is *abridged*.
 //!
 //! ```text
 //! whole     name 1, position, member                  value score
@@ -8,6 +8,7 @@
 //! # Invariants
 //! - Among the members of one score, an abridged one is the first that is not before its start. So one search finds it.
 //! - A member stays whole if its abridged name is taken, or is the name of a member of 4 bytes. So hashes may collide.
+//! - A member of any length may be whole, because formats 6 and 7 stored all members so.
 
 use generation_proto::collection::Kind::SortedSet;
 use generation_proto::collection::{BY_MEMBER, BY_SCORE, POSITION_LEN};
@@ -69,7 +70,8 @@ pub(super) fn put(
     (rank, old): (u64, Option<Score>),
     score: Score,
 ) -> Result<(), Error> {
-    let (member, replaced) = (member_of(&name[1..]), rank..rank + u64::from(old.is_some()));
+    let member = member_of(&name[1..]);
+    let replaced = rank..rank + u64::from(old.is_some());
     let is_short = !is_long(name);
     if is_short {
         call.splice(key, SortedSet, replaced.clone(), &[(name, &score)])?;
@@ -87,7 +89,7 @@ pub(super) fn put(
     if is_short {
         call.splice(key, SortedSet, rank..rank, &[(&ranked, &[])])?;
     } else {
-        let is_free = |name: &[u8; 9]| call.keys.get().has_page_edits() && call.search(key, name).1.is_none();
+        let is_free = |name: &[u8; 9]| call.search(key, name).1.is_none();
         if let Some(abridged) = abridged_name(member).filter(is_free) {
             let before = rank.checked_sub(1).map_or(&[][..], |rank| call.element(key, rank).0);
             let value = start_after(before, &ranked);
@@ -104,7 +106,8 @@ pub(super) fn put(
 
 /// Keeps the member after a new one, which has this rank and name, the first that is not before its start.
 fn lengthen_next(call: &mut Call<'_>, key: usize, rank: u64, ranked: &[u8]) -> Result<(), Error> {
-    let (next, least) = (call.element(key, rank + 1).0, 1 + size_of::<Score>() + START_BYTES);
+    let next = call.element(key, rank + 1).0;
+    let least = 1 + size_of::<Score>() + START_BYTES;
     if next.get(..least) != ranked.get(..least) {
         return Ok(());
     }

@@ -13,7 +13,8 @@ const EMBEDDED_BYTES: usize = 44;
 
 /// The database that a `COPY` names, and whether it replaces what is there.
 pub fn options(args: Args<'_>) -> Result<(Option<u8>, bool), Error> {
-    let (mut options, mut rest) = ((None, false), args.from(3));
+    let mut options = (None, false);
+    let mut rest = args.from(3);
     while let Some(option) = rest.next() {
         match Word::new(option).as_str() {
             "replace" => options.1 = true,

@@ -94,14 +94,16 @@ pub(crate) fn transfer(call: &mut Call<'_>, ends: Option<(End, End)>, has_timeou
         Some(ends) => ends,
         None => (call.end(3, ENDS)?, call.end(4, ENDS)?),
     };
-    let (from_right, to_right) = (from == End::Back, to == End::Back);
+    let from_right = from == End::Back;
+    let to_right = to == End::Back;
     if has_timeout {
         timeout(args.at(args.len() - 1))?;
     }
     if call.count(0, List)? == 0 {
         return reply(Value::Nil);
     }
-    let (source_len, target_len) = (call.count(0, List)?, call.count(1, List)?);
+    let source_len = call.count(0, List)?;
+    let target_len = call.count(1, List)?;
     let mut rank = end_of(source_len, 1, from_right).start;
     let stored = call.element(0, rank).1;
     call.check_copy(stored.len())?;
@@ -142,7 +144,8 @@ pub(crate) fn get(call: &mut Call<'_>) -> Outcome {
 }
 
 pub(crate) fn set(call: &mut Call<'_>) -> Outcome {
-    let (len, value) = (Some(call.count(0, List)?).filter(|len| *len > 0), call.args.at(3));
+    let len = Some(call.count(0, List)?).filter(|len| *len > 0);
+    let value = call.args.at(3);
     let rank = indexed(call, len.ok_or(Error::NO_SUCH_KEY)?)?.ok_or(Error::new("ERR index out of range"))?;
     call.check_len(value.len())?;
     call.splice(0, List, rank..rank + 1, &[(&[], value)])?;
@@ -150,7 +153,8 @@ pub(crate) fn set(call: &mut Call<'_>) -> Outcome {
 }
 
 pub(crate) fn trim(call: &mut Call<'_>) -> Outcome {
-    let (indexes, len) = (indexes(call.args, 2)?, call.count(0, List)?);
+    let indexes = indexes(call.args, 2)?;
+    let len = call.count(0, List)?;
     let kept = ranks(indexes, len);
     call.splice(0, List, kept.end..len, &[])?;
     call.splice(0, List, 0..kept.start, &[])?;
@@ -188,11 +192,9 @@ pub(crate) fn insert(call: &mut Call<'_>) -> Outcome {
     let is_after = ["before", "after"]
         .iter()
         .position(|side| *side == call.word(2).as_str());
-    let (is_after, len, value) = (
-        is_after.ok_or(Error::SYNTAX)? as u64,
-        call.count(0, List)?,
-        call.args.at(4),
-    );
+    let is_after = is_after.ok_or(Error::SYNTAX)? as u64;
+    let len = call.count(0, List)?;
+    let value = call.args.at(4);
     call.check_len(value.len())?;
     let mut pivot = None;
     find(call, call.args.at(3), (0..len, false), |_, rank| {
@@ -208,9 +210,11 @@ pub(crate) fn insert(call: &mut Call<'_>) -> Outcome {
 pub(crate) fn remove(call: &mut Call<'_>) -> Outcome {
     let wanted = negatable(call.args.at(2))?;
     let most = if wanted == 0 { u64::MAX } else { wanted.unsigned_abs() };
-    let (mut unseen, mut removed) = (0..call.count(0, List)?, 0);
+    let mut unseen = 0..call.count(0, List)?;
+    let mut removed = 0;
     while removed < most && !unseen.is_empty() {
-        let (mut found, batch) = (Vec::new(), REMOVED_AT_ONCE.min(most - removed));
+        let mut found = Vec::new();
+        let batch = REMOVED_AT_ONCE.min(most - removed);
         find(call, call.args.at(3), (unseen.clone(), wanted < 0), |_, rank| {
             found.push(rank);
             Ok((found.len() as u64) < batch)
@@ -229,7 +233,10 @@ pub(crate) fn remove(call: &mut Call<'_>) -> Outcome {
 }
 
 pub(crate) fn position(call: &mut Call<'_>) -> Outcome {
-    let (mut rank, mut most, mut within, mut rest) = (1, None, 0, call.args.from(3));
+    let mut rank = 1;
+    let mut most = None;
+    let mut within = 0;
+    let mut rest = call.args.from(3);
     while let Some(option) = rest.next() {
         let value = rest.next().ok_or(Error::SYNTAX)?;
         match Word::new(option).as_str() {
@@ -247,8 +254,10 @@ pub(crate) fn position(call: &mut Call<'_>) -> Outcome {
     }
     let unless_zero = |limit| if limit == 0 { u64::MAX } else { limit };
     let ranks = end_of(call.count(0, List)?, unless_zero(within), rank < 0);
-    let (mut skipped, mut left) = (rank.unsigned_abs() - 1, most.map_or(1, unless_zero));
-    let (mut rows, mut last) = (call.rows(), Value::Nil);
+    let mut skipped = rank.unsigned_abs() - 1;
+    let mut left = most.map_or(1, unless_zero);
+    let mut rows = call.rows();
+    let mut last = Value::Nil;
     find(call, call.args.at(2), (ranks, rank < 0), |call, rank| {
         if skipped > 0 {
             skipped -= 1;

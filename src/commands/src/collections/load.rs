@@ -15,7 +15,8 @@ const OUT_OF_TURN: Error = Error::new("ERR the key does not hold the earlier par
 /// The arguments are the key and the part. Replies 1, or 0 if the key is present and was to be absent.
 pub(crate) fn load(call: &mut Call<'_>) -> Outcome {
     let load = Load::decode(call.args.at(1), &call.setting.limits).map_err(|_| Error::SYNTAX)?;
-    let (is_first, held) = (load.offset == 0, call.held(0));
+    let is_first = load.offset == 0;
+    let held = call.held(0);
     if is_first && load.if_absent && !matches!(held, Held::Absent) {
         return count(0);
     }
@@ -63,7 +64,9 @@ pub(super) fn extend<'e>(
     if kind != Kind::List {
         return items.try_for_each(|item| call.pace().and_then(|()| add(call, kind, item)));
     }
-    let (limit, len, mut longest) = (call.setting.longest_value(), call.count(0, kind)?, 0);
+    let limit = call.setting.longest_value();
+    let len = call.count(0, kind)?;
+    let mut longest = 0;
     let values = items.map(|(_, value, _)| (&[][..], value)).take_while(|(_, value)| {
         longest = longest.max(value.len());
         longest <= limit
@@ -76,7 +79,7 @@ fn add(call: &mut Call<'_>, kind: Kind, (name, value, expiry): Item<'_>) -> Resu
     match kind {
         Kind::Hash => {
             call.check_len(name.len() + value.len())?;
-            expiry.map_or(Ok(()), |_| Fields::check_expirable(call, name))?;
+            expiry.map_or(Ok(()), |_| Fields::check_expirable(name))?;
             let lifetime = expiry.map_or(Lifetime::Endless, |at_ms| Lifetime::Until(call.clock().of_wall(at_ms)));
             Fields::of(call, 0)?.put(call, (name, value), lifetime).map(drop)
         }

@@ -84,7 +84,8 @@ impl Call<'_> {
                 self.edit(|keys| keys.stage((name, value), PIECE_BYTES).map(|more| has_more = more))?;
                 self.end_slice()?;
             }
-            let (place, next) = (self.place(key), ranks.start + 1);
+            let place = self.place(key);
+            let next = ranks.start + 1;
             self.edit(|keys| keys.splice(place, kind, ranks, &[(name, value)]))?;
             ranks = next..next;
             if is_long {
@@ -147,7 +148,8 @@ pub(crate) fn write_piece(
     wants_expiry: bool,
     out: &mut Vec<u8>,
 ) -> Option<u64> {
-    let (end, mut len) = (offset + PIECE_BYTES, 0);
+    let end = offset + PIECE_BYTES;
+    let mut len = 0;
     let add = |bytes: &[u8]| {
         let clamp = |at: usize| at.saturating_sub(len).min(bytes.len());
         out.extend_from_slice(&bytes[clamp(offset)..clamp(end)]);
@@ -160,7 +162,8 @@ pub(crate) fn write_piece(
             len = whole;
         }
         Held::Collection(kind, count) => {
-            let (items, mut head) = (span::Itemized::new(call, kind, count), Vec::new());
+            let items = span::Itemized::new(call, kind, count);
+            let mut head = Vec::new();
             items.begin_page(call, &mut head).filter(|total| rank < *total)?;
             let (name, value) = call.element(0, items.ranks.start + rank);
             let expiry = items

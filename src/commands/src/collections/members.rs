@@ -99,7 +99,8 @@ pub(super) fn scan_where(
     mut scanned: Scanned,
     is_shown: impl Fn(&Call<'_>, &[u8]) -> Result<bool, Error>,
 ) -> Outcome {
-    let (mut glob, mut count) = (None, 10);
+    let mut glob = None;
+    let mut count = 10;
     let mut options = call.args.from(3).filter(|_| !scanned.ranks.is_empty());
     while let Some(option) = options.next() {
         match Word::new(option).as_str() {
@@ -121,7 +122,11 @@ pub(super) fn scan_where(
     let from = u32::try_from(cursor).map_or(end, |cursor| {
         call.search(0, &[scanned.head, &cursor.to_be_bytes()].concat()).0
     });
-    let (mut found, mut seen, mut bytes, mut last, mut next) = (call.rows(), 0, 0, 0, 0);
+    let mut found = call.rows();
+    let mut seen = 0;
+    let mut bytes = 0;
+    let mut last = 0;
+    let mut next = 0;
     call.walk(0, from.max(start)..end, false, |call, (name, value)| {
         let name = name.get(scanned.head.len()..).unwrap_or_default();
         let position = name.first_chunk().copied().map_or(0, u32::from_be_bytes);

@@ -23,8 +23,8 @@ pub(crate) const WINDOW: usize = 64;
 const BATCH_ELEMENTS: usize = 1_024;
 pub(super) const BATCH_BYTES: usize = 256 << 10;
 
-/// Ends a read that is too long for one piece. A client sees it only through a gateway of an earlier release.
-/// Later gateways compare its text, so that never changes.
+/// Ends a read that is too long for one piece. No client sees it: the gateway sends the read again as a procedure.
+/// Gateways compare its text, also those of 0.8.0, so that never changes.
 pub const LONG: Error =
     Error::new("ERR this read is long, and needs every node to run this release: finish the upgrade first")
         .of_kind(ErrorKind::NeedsSlices);
@@ -152,7 +152,8 @@ impl Call<'_> {
     ) -> Result<(), Error> {
         while !ranks.is_empty() {
             self.pace()?;
-            let (mut seen, mut goes_on) = (0, Ok(false));
+            let mut seen = 0;
+            let mut goes_on = Ok(false);
             self.visit(key, ranks.clone(), is_backwards, |name, value| {
                 (seen, goes_on) = (seen + 1, visit(self, (name, value)));
                 matches!(goes_on, Ok(true)) && !self.is_spent()
@@ -173,7 +174,8 @@ impl Call<'_> {
         mut rank: u64,
         elements: impl Iterator<Item = Element<'e>>,
     ) -> Result<(), Error> {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         for element in elements {
             let len = element.0.len() + element.1.len();
             if batch.len() == BATCH_ELEMENTS || (bytes + len > BATCH_BYTES && !batch.is_empty()) {

@@ -61,7 +61,8 @@ impl<T: Copy> Pile<T> {
 
     /// Adds the string that some parts make.
     pub(super) fn push(&mut self, call: &Call<'_>, parts: &[&[u8]], tag: T) -> Result<(), Error> {
-        let (start, len) = (self.bytes.len(), parts.iter().map(|part| part.len()).sum::<usize>());
+        let start = self.bytes.len();
+        let len = parts.iter().map(|part| part.len()).sum::<usize>();
         call.check_room(self.size() + len)?;
         call.spend(COPY_WORK / 4);
         call.spend_bytes(len);
@@ -110,7 +111,8 @@ impl<T: Copy> Pile<T> {
         let passes = self.len().max(1).ilog2() as usize;
         call.expect(passes * (self.len() * COMPARE_WORK + self.bytes.len() / COMPARED_BYTES_PER_WORK))?;
         self.places.sort_by(|left, right| {
-            let (left, right) = (left.of(&self.bytes), right.of(&self.bytes));
+            let left = left.of(&self.bytes);
+            let right = right.of(&self.bytes);
             call.proceed(COMPARE_WORK + left.0.len().min(right.0.len()) / COMPARED_BYTES_PER_WORK);
             compare(left, right)
         });

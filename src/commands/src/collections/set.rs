@@ -61,7 +61,8 @@ pub(crate) fn all(call: &mut Call<'_>) -> Outcome {
 }
 
 pub(crate) fn transfer(call: &mut Call<'_>) -> Outcome {
-    let (args, member) = (call.args, call.args.at(3));
+    let args = call.args;
+    let member = call.args.at(3);
     if call.count(0, Set)? == 0 {
         return count(0);
     }
@@ -151,7 +152,8 @@ pub(crate) fn count_common(call: &mut Call<'_>) -> Outcome {
     if keys > call.args.len() - 2 {
         return Err(Error::new("ERR Number of keys can't be greater than number of args"));
     }
-    let (mut limit, mut rest) = (0, call.args.from(2 + keys));
+    let mut limit = 0;
+    let mut rest = call.args.from(2 + keys);
     while let Some(option) = rest.next() {
         let value = rest.next().filter(|_| Word::new(option).as_str() == "limit");
         limit = at_least(0, value.ok_or(Error::SYNTAX)?, "ERR LIMIT can't be negative")?;

@@ -29,7 +29,8 @@ impl<'a> Pattern<'a> {
         let Some(star) = text.iter().position(|byte| *byte == b'*') else {
             return if text == b"#" { Self::Itself } else { Self::Nothing };
         };
-        let (before, after) = (&text[..star], &text[star + 1..]);
+        let before = &text[..star];
+        let after = &text[star + 1..];
         match after.windows(2).position(|pair| pair == b"->") {
             Some(arrow) if arrow + 2 < after.len() => Self::Key([before, &after[..arrow]], Some(&after[arrow + 2..])),
             _ => Self::Key([before, after], None),
@@ -62,18 +63,16 @@ struct Options<'a> {
 
 impl<'a> Options<'a> {
     fn new(args: Args<'a>, may_store: bool) -> Result<Self, Error> {
-        let (mut at, mut options) = (
-            2,
-            Self {
-                by: Pattern::Itself,
-                gets: Vec::new(),
-                is_descending: false,
-                is_lexical: false,
-                skipped: 0,
-                most: usize::MAX,
-                destination: None,
-            },
-        );
+        let mut at = 2;
+        let mut options = Self {
+            by: Pattern::Itself,
+            gets: Vec::new(),
+            is_descending: false,
+            is_lexical: false,
+            skipped: 0,
+            most: usize::MAX,
+            destination: None,
+        };
         while at < args.len() {
             let word = Word::new(args.at(at));
             at += 1;
@@ -117,9 +116,12 @@ fn look_up<'e>(
     mut wanted: impl Iterator<Item = (Pattern<'e>, &'e [u8])>,
     mut take: impl FnMut(&Call<'_>, &[u8], Option<&[u8]>) -> Result<(), Error>,
 ) -> Result<(), Error> {
-    let (max_len, mut has_opened) = (call.setting.limits.max_key_len, false);
+    let max_len = call.setting.limits.max_key_len;
+    let mut has_opened = false;
     loop {
-        let (mut batch, mut keys, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut keys = Vec::new();
+        let mut bytes = 0;
         for (pattern, element) in wanted.by_ref().take(WINDOW) {
             let key = pattern.key(element, max_len);
             batch.push((pattern, element, key.is_some().then_some(1 + keys.len())));
@@ -188,10 +190,8 @@ fn sorted(call: &mut Call<'_>, elements: &Pile<Weight>, options: &Options<'_>) -
         },
     )?;
     weighed.sort(call, |(left, left_weight), (right, right_weight)| {
-        let (left, right) = (
-            left.split_at(left_weight.len as usize),
-            right.split_at(right_weight.len as usize),
-        );
+        let left = left.split_at(left_weight.len as usize);
+        let right = right.split_at(right_weight.len as usize);
         let order = left_weight
             .number
             .total_cmp(&right_weight.number)
@@ -213,7 +213,8 @@ pub(crate) fn sort(call: &mut Call<'_>, may_store: bool) -> Outcome {
     if kind == Kind::Set && matches!(options.by, Pattern::Nothing) {
         (options.by, options.is_lexical) = (Pattern::Itself, true);
     }
-    let (mut ranks, is_sorted) = (0..len, !matches!(options.by, Pattern::Nothing));
+    let mut ranks = 0..len;
+    let is_sorted = !matches!(options.by, Pattern::Nothing);
     if !is_sorted {
         let start = len.min(std::mem::take(&mut options.skipped) as u64);
         let end = len.min(start.saturating_add(options.most as u64));

@@ -90,7 +90,8 @@ pub(super) fn whole_where(
 impl Span {
     /// Appends the part that follows `skip` elements. Returns what the next part must skip, if there is one.
     pub(crate) fn write(&self, call: &Call<'_>, skip: u64, protocol: Protocol, out: &mut Vec<u8>) -> Option<u64> {
-        let (len, is_resp3) = (self.ranks.end - self.ranks.start, protocol == Protocol::Resp3);
+        let len = self.ranks.end - self.ranks.start;
+        let is_resp3 = protocol == Protocol::Resp3;
         let is_paired = self.shape == Shape::Ranked { with_scores: true };
         match self.shape {
             _ if skip > 0 => {}
@@ -174,7 +175,8 @@ impl Itemized {
             None if self.kind == Kind::Stream => Head::of(call, 0).ok()??.len,
             None => total,
         };
-        let (kind, items) = (self.kind, Items::default());
+        let kind = self.kind;
+        let items = Items::default();
         ItemPage {
             kind,
             total,
@@ -198,8 +200,10 @@ pub(crate) fn write_items(
         return None;
     };
     let items = Itemized::new(call, kind, count);
-    let (total, first) = (items.begin_page(call, out)?, items.ranks.start);
-    let (mut done, mut lookup_bytes) = (skip, 0);
+    let total = items.begin_page(call, out)?;
+    let first = items.ranks.start;
+    let mut done = skip;
+    let mut lookup_bytes = 0;
     call.visit(
         0,
         first + skip.min(total)..first + total.min(skip.saturating_add(limit.max(1).into())),

@@ -152,7 +152,10 @@ struct Trimming {
 
 impl Trimming {
     fn new(call: &Call<'_>, is_add: bool) -> Result<Self, Error> {
-        let (args, mut options, mut is_rough, mut at) = (call.args, Self::default(), false, 2);
+        let args = call.args;
+        let mut options = Self::default();
+        let mut is_rough = false;
+        let mut at = 2;
         let unsigned = |at: usize, name: &str| {
             u64::try_from(integer(args.at(at))?)
                 .map_err(|_| Error::from(format!("ERR The {name} argument must be >= 0.")))
@@ -201,7 +204,8 @@ impl Trimming {
 }
 
 pub(crate) fn add(call: &mut Call<'_>) -> Outcome {
-    let (args, options) = (call.args, Trimming::new(call, true)?);
+    let args = call.args;
+    let options = Trimming::new(call, true)?;
     let asked = args.get(options.end).unwrap_or(b"*");
     let (given, is_counted) = match asked.strip_suffix(b"-*") {
         _ if asked == b"*" => (None, true),
@@ -259,12 +263,11 @@ pub(crate) fn len(call: &mut Call<'_>) -> Outcome {
 
 /// `XRANGE` and `XREVRANGE`.
 pub(crate) fn range(call: &mut Call<'_>, from: End) -> Outcome {
-    let (args, is_backwards) = (call.args, from == End::Back);
+    let args = call.args;
+    let is_backwards = from == End::Back;
     let (first, last) = if is_backwards { (3, 2) } else { (2, 3) };
-    let (bounds, mut most) = (
-        (parse_bound(args.at(first), false)?, parse_bound(args.at(last), true)?),
-        u64::MAX,
-    );
+    let bounds = (parse_bound(args.at(first), false)?, parse_bound(args.at(last), true)?);
+    let mut most = u64::MAX;
     for at in (4..args.len()).step_by(2) {
         let value = args.get(at + 1).filter(|_| call.word(at).as_str() == "count");
         most = integer(value.ok_or(Error::SYNTAX)?)?.max(0).cast_unsigned();
@@ -299,7 +302,10 @@ pub(crate) fn delete(call: &mut Call<'_>) -> Outcome {
 }
 
 pub(crate) fn set_id(call: &mut Call<'_>) -> Outcome {
-    let (args, id, mut added, mut deleted) = (call.args, parse_id(call.args.at(2), 0)?, None, Id(0));
+    let args = call.args;
+    let id = parse_id(call.args.at(2), 0)?;
+    let mut added = None;
+    let mut deleted = Id(0);
     for at in (3..args.len()).step_by(2) {
         match (call.word(at).as_str(), args.get(at + 1)) {
             ("entriesadded", Some(value)) => {

@@ -26,7 +26,11 @@ pub(crate) fn longest_common(call: &mut Call<'_>) -> Outcome {
         Held::Collection(..) => Err(Error::new("ERR The specified keys must contain string values")),
     };
     let lens = [len_of(0)?, len_of(1)?];
-    let (mut wants_len, mut wants_runs, mut shows_lens, mut least, mut at) = (false, false, false, 0, 3);
+    let mut wants_len = false;
+    let mut wants_runs = false;
+    let mut shows_lens = false;
+    let mut least = 0;
+    let mut at = 3;
     while at < call.args.len() {
         match (call.word(at).as_str(), call.args.get(at + 1)) {
             ("len", _) => wants_len = true,
@@ -74,13 +78,12 @@ pub(crate) fn longest_common(call: &mut Call<'_>) -> Outcome {
 /// The runs of the subsequence, the last first. `progress` is told of the pairs that are done.
 fn runs(one: &[u8], other: &[u8], mut progress: impl FnMut(usize)) -> Vec<Run> {
     const _: () = assert!(MAX_PAIRS.isqrt() <= u16::MAX as usize, "a length fits the row");
-    let (mut row, mut shortens_one) = (
-        vec![0_u16; other.len()],
-        vec![0_u64; (one.len() * other.len()).div_ceil(64)],
-    );
+    let mut row = vec![0_u16; other.len()];
+    let mut shortens_one = vec![0_u64; (one.len() * other.len()).div_ceil(64)];
     let mut pair = 0;
     for byte in one.iter().take_while(|_| !other.is_empty()) {
-        let (mut diagonal, mut left) = (0, 0);
+        let mut diagonal = 0;
+        let mut left = 0;
         for (above, theirs) in row.iter_mut().zip(other) {
             shortens_one[pair / 64] |= u64::from(*above > left) << (pair % 64);
             left = if byte == theirs { diagonal + 1 } else { left.max(*above) };
@@ -92,7 +95,8 @@ fn runs(one: &[u8], other: &[u8], mut progress: impl FnMut(usize)) -> Vec<Run> {
         }
     }
     progress(pair % PAIRS_PER_STEP);
-    let (mut ends, mut runs) = ([one.len(), other.len()], Vec::<Run>::new());
+    let mut ends = [one.len(), other.len()];
+    let mut runs = Vec::<Run>::new();
     while let [Some(own), Some(theirs)] = ends.map(|end| end.checked_sub(1)) {
         if one[own] != other[theirs] {
             let pair = own * other.len() + theirs;

@@ -61,7 +61,8 @@ fn take(
 ) -> Result<u64, Error> {
     let mut removed = 0;
     while !ranks.is_empty() {
-        let (mut batch, mut taken) = (Pile::new(), Vec::new());
+        let mut batch = Pile::new();
+        let mut taken = Vec::new();
         call.walk(key, ranks.clone(), true, |call, (name, _)| {
             ranks.end -= 1;
             call.spend_bytes(name.len());
@@ -109,7 +110,8 @@ pub(super) fn store(call: &mut Call<'_>, key: usize, mut members: Members) -> Ou
     call.open(key)?;
     call.remove(key)?;
     // The long ones are added one by one, because each depends on its neighbours.
-    let (len, mut long) = (members.len(), Members::new());
+    let len = members.len();
+    let mut long = Members::new();
     for (name, score) in members.iter() {
         call.proceed(1);
         if index::is_long(name) {
@@ -126,7 +128,8 @@ pub(super) fn store(call: &mut Call<'_>, key: usize, mut members: Members) -> Ou
         members.iter().map(|(name, score)| (name, &score[..])),
     )?;
     sort_by_score(call, &mut members)?;
-    let (mut rest, mut rank) = (members.iter(), 0);
+    let mut rest = members.iter();
+    let mut rank = 0;
     while rest.len() > 0 {
         let mut batch = Pile::new();
         while let Some((name, score)) = batch.has_room().then(|| rest.next()).flatten() {
@@ -146,7 +149,8 @@ pub(super) fn store(call: &mut Call<'_>, key: usize, mut members: Members) -> Ou
 #[expect(clippy::float_cmp, reason = "a score has changed unless it is the same number")]
 pub(crate) fn add(call: &mut Call<'_>, is_incrby: bool) -> Outcome {
     let args = call.args;
-    let (mut flags, mut at) = ([false, false, false, false, false, is_incrby], 2);
+    let mut flags = [false, false, false, false, false, is_incrby];
+    let mut at = 2;
     while let Some(flag) = ["nx", "xx", "gt", "lt", "ch", "incr"].iter().position(|flag| {
         args.get(at)
             .is_some_and(|word| word.eq_ignore_ascii_case(flag.as_bytes()))
@@ -175,7 +179,8 @@ pub(crate) fn add(call: &mut Call<'_>, is_incrby: bool) -> Outcome {
         call.check_len(member.len())?;
     }
     len_of(call, 0)?;
-    let (mut counted, mut last) = (0_usize, None);
+    let mut counted = 0_usize;
+    let mut last = None;
     for (score, member) in pairs() {
         call.proceed(4);
         let decide = |old: Option<f64>| {
@@ -236,7 +241,8 @@ pub(crate) fn rank(call: &mut Call<'_>, from: End) -> Outcome {
         4 => return Err(Error::SYNTAX),
         _ => return Err(call.arity()),
     };
-    let (len, member) = (len_of(call, 0)?, call.args.at(2));
+    let len = len_of(call, 0)?;
+    let member = call.args.at(2);
     let Some(score) = score(call, 0, member) else {
         return reply(if with_score { Value::NilArray } else { Value::Nil });
     };
@@ -304,7 +310,8 @@ pub(crate) fn pop_many(call: &mut Call<'_>, has_timeout: bool) -> Outcome {
     let Some((key, stored)) = call.first_present(keys.len(), SortedSet)? else {
         return reply(Value::NilArray);
     };
-    let (ranks, mut rows) = (end_of(stored / 2, wanted, end == End::Back), call.rows());
+    let ranks = end_of(stored / 2, wanted, end == End::Back);
+    let mut rows = call.rows();
     call.walk(key, ranks.clone(), end == End::Back, |call, (name, _)| {
         let (member, score) = ranked(name);
         let pair = Value::Array(vec![Value::Bulk(member.into()), Value::Double(score)]);
@@ -318,14 +325,16 @@ pub(crate) fn pop_many(call: &mut Call<'_>, has_timeout: bool) -> Outcome {
 }
 
 pub(crate) fn draw(call: &mut Call<'_>) -> Outcome {
-    let (options, len) = (members::draw_options(call, "withscores")?, len_of(call, 0)?);
+    let options = members::draw_options(call, "withscores")?;
+    let len = len_of(call, 0)?;
     members::draw(call, len, options, |(name, _)| {
         (ranked(name).0, Value::Double(ranked(name).1))
     })
 }
 
 pub(crate) fn scan(call: &mut Call<'_>) -> Outcome {
-    let (cursor, len) = (members::cursor(call)?, len_of(call, 0)?);
+    let cursor = members::cursor(call)?;
+    let len = len_of(call, 0)?;
     let scanned = Scanned {
         ranks: len..2 * len,
         head: &[BY_MEMBER],

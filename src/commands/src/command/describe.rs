@@ -16,7 +16,8 @@ type Fields = Vec<(&'static str, Value<'static>)>;
 
 /// The reply to `COMMAND` and its subcommands.
 pub fn describe(args: Args<'_>) -> Result<Value<'static>, Error> {
-    let (all, named) = (Command::ALL.iter().copied(), args.from(2).map(Command::find));
+    let all = Command::ALL.iter().copied();
+    let named = args.from(2).map(Command::find);
     let documented = |command: Command| [Value::bulk(command.spec().name), documents(command.spec())];
     Ok(match (Word::new(args.get(1).unwrap_or(b"info")).as_str(), args.len()) {
         ("info", ..=2) => Value::Array(all.map(|command| information(command, None)).collect()),
@@ -88,7 +89,8 @@ fn information(command: Command, subcommand: Option<Subcommand>) -> Value<'stati
     };
     let writes = spec.kind == Kind::Write || spec.has(Flags::FLUSHES);
     let reads = spec.kind == Kind::Read || (spec.has(Flags::KEYSPACE) && !writes);
-    let (is_fast, blocks) = (spec.price != Price::Long, spec.blocking.is_some());
+    let is_fast = spec.price != Price::Long;
+    let blocks = spec.blocking.is_some();
     let flags = words(&[
         (writes, "write"),
         (reads, "readonly"),

@@ -65,10 +65,6 @@ impl Flags {
     pub(crate) const ONLY_READS: Self = Self(1 << 12);
     /// Its arguments may have a password, so `MONITOR` does not show them.
     pub const SECRET: Self = Self(1 << 13);
-    /// It came with the feature `ExpiringFields`.
-    pub(crate) const SINCE_FIELDS: Self = Self(1 << 14);
-    /// It came with the feature `QueueCommands`.
-    pub(crate) const SINCE_QUEUES: Self = Self(1 << 15);
 }
 
 /// One row of the table of commands.

@@ -59,7 +59,7 @@ commands! {
     /// $key #start #end: Returns a part of a string.
     Substr "substr" 4 Read First Short [] .runs(bits::substring);
     /// $key1 $key2 [LEN] [IDX] [MINMATCHLEN #min-match-len] [WITHMATCHLEN]: Returns the longest common subsequence of two strings.
-    Lcs "lcs" -3 Read Two Long [SINCE_FIELDS] .runs(subsequence::longest_common);
+    Lcs "lcs" -3 Read Two Long [] .runs(subsequence::longest_common);
     /// $key...: Returns several strings.
     Mget "mget" -2 Read All Short [] .routed(tips::BY_SLOT);
     /// $key value [NX|XX|IFEQ expected] [GET] [EX #seconds|PX #milliseconds|EXAT #unix-seconds|PXAT #unix-milliseconds|KEEPTTL]: Stores a string.
@@ -97,15 +97,15 @@ commands! {
     /// <$key value>...: Stores several strings if all their keys are absent.
     MsetNx "msetnx" -3 Write Pairs Short [GROWS] .emits(&[strings("set")]);
     /// #numkeys <$key value>... [NX|XX] [EX #seconds|PX #milliseconds|EXAT #unix-seconds|PXAT #unix-milliseconds|KEEPTTL]: Stores several strings with an expiry.
-    MsetEx "msetex" -4 Write CountedPairs Short [GROWS SINCE_QUEUES] .routed(tips::BY_SLOT_OK) .emits(&[strings("set"), generic("expire").named(events::expiry_of_pairs)]);
+    MsetEx "msetex" -4 Write CountedPairs Short [GROWS] .routed(tips::BY_SLOT_OK) .emits(&[strings("set"), generic("expire").named(events::expiry_of_pairs)]);
 }
 "hyperloglog" {
     /// $key [element]...: Adds elements to those that are counted.
-    PfAdd "pfadd" -2 Update First Short [GROWS SINCE_QUEUES] .cuts((2, 1)) .runs(hyperloglog::add) .emits(&[strings("pfadd")]);
+    PfAdd "pfadd" -2 Update First Short [GROWS] .cuts((2, 1)) .runs(hyperloglog::add) .emits(&[strings("pfadd")]);
     /// $key...: Estimates how many distinct elements were added to any of the keys.
-    PfCount "pfcount" -2 Read All Long [SINCE_QUEUES] .runs(hyperloglog::estimate);
+    PfCount "pfcount" -2 Read All Long [] .runs(hyperloglog::estimate);
     /// $destination [$key]...: Adds the elements of some keys to another.
-    PfMerge "pfmerge" -2 Merge All Long [GROWS SINCE_QUEUES] .runs(hyperloglog::merge) .emits(&[strings("pfadd")]);
+    PfMerge "pfmerge" -2 Merge All Long [GROWS] .runs(hyperloglog::merge) .emits(&[strings("pfadd")]);
 }
 "bitmap" {
     /// $key #offset: Returns a bit.
@@ -166,10 +166,10 @@ commands! {
     /// $key #ttl payload [REPLACE] [ABSTTL] [IDLETIME #seconds] [FREQ #frequency]: Stores a value that DUMP has returned.
     Restore "restore" -4 Write First Long [GROWS] .runs(dump::restore) .emits(&[generic("restore").if_present(), DELETED]);
     /// $key [BY pattern] [LIMIT #offset #count] [GET pattern]... [ASC|DESC] [ALPHA] [STORE $destination]: Sorts a list, a set or a sorted set.
-    Sort "sort" -2 Copy FirstAndSorted Long [GROWS SINCE_QUEUES] .runs(|call| sort::sort(call, true))
+    Sort "sort" -2 Copy FirstAndSorted Long [GROWS] .runs(|call| sort::sort(call, true))
         .emits(&[lists("sortstore").if_present(), DELETED]);
     /// $key [BY pattern] [LIMIT #offset #count] [GET pattern]... [ASC|DESC] [ALPHA]: Sorts a list, a set or a sorted set, and only reads.
-    SortRo "sort_ro" -2 Read First Long [SINCE_QUEUES] .runs(|call| sort::sort(call, false));
+    SortRo "sort_ro" -2 Read First Long [] .runs(|call| sort::sort(call, false));
     /// <ENCODING|REFCOUNT> $key: Describes how a value is stored.
     Object "object" -2 Read Second Short [INSPECTS] .runs(keys::object);
     /// #cursor [MATCH pattern] [COUNT #count] [TYPE type]: Returns a page of the database's keys.
@@ -217,34 +217,34 @@ commands! {
     /// $key #cursor [MATCH pattern] [COUNT #count] [NOVALUES]: Returns a page of the fields.
     Hscan "hscan" -3 Read First Long [] .runs(hash::scan);
     /// $key #seconds [NX|XX|GT|LT] <FIELDS #numfields field...>: Sets when fields expire.
-    Hexpire "hexpire" -6 Write First Short [GROWS SINCE_FIELDS] .runs(|call| expiry::expire(call, Time::Seconds))
+    Hexpire "hexpire" -6 Write First Short [GROWS] .runs(|call| expiry::expire(call, Time::Seconds))
         .emits(events::FIELDS_TIMED);
     /// $key #milliseconds [NX|XX|GT|LT] <FIELDS #numfields field...>: Sets when fields expire.
-    HpExpire "hpexpire" -6 Write First Short [GROWS SINCE_FIELDS] .runs(|call| expiry::expire(call, Time::Milliseconds))
+    HpExpire "hpexpire" -6 Write First Short [GROWS] .runs(|call| expiry::expire(call, Time::Milliseconds))
         .emits(events::FIELDS_TIMED);
     /// $key #unix-seconds [NX|XX|GT|LT] <FIELDS #numfields field...>: Sets when fields expire.
-    HexpireAt "hexpireat" -6 Write First Short [GROWS SINCE_FIELDS] .runs(|call| expiry::expire(call, Time::UnixSeconds))
+    HexpireAt "hexpireat" -6 Write First Short [GROWS] .runs(|call| expiry::expire(call, Time::UnixSeconds))
         .emits(events::FIELDS_TIMED);
     /// $key #unix-milliseconds [NX|XX|GT|LT] <FIELDS #numfields field...>: Sets when fields expire.
-    HpExpireAt "hpexpireat" -6 Write First Short [GROWS SINCE_FIELDS] .runs(|call| expiry::expire(call, Time::UnixMilliseconds))
+    HpExpireAt "hpexpireat" -6 Write First Short [GROWS] .runs(|call| expiry::expire(call, Time::UnixMilliseconds))
         .emits(events::FIELDS_TIMED);
     /// $key <FIELDS #numfields field...>: Returns the seconds until fields expire.
-    Httl "httl" -5 Read First Short [SINCE_FIELDS] .runs(|call| expiry::expiries(call, Time::Seconds));
+    Httl "httl" -5 Read First Short [] .runs(|call| expiry::expiries(call, Time::Seconds));
     /// $key <FIELDS #numfields field...>: Returns the milliseconds until fields expire.
-    HpTtl "hpttl" -5 Read First Short [SINCE_FIELDS] .runs(|call| expiry::expiries(call, Time::Milliseconds));
+    HpTtl "hpttl" -5 Read First Short [] .runs(|call| expiry::expiries(call, Time::Milliseconds));
     /// $key <FIELDS #numfields field...>: Returns when fields expire, in Unix seconds.
-    HexpireTime "hexpiretime" -5 Read First Short [SINCE_FIELDS] .runs(|call| expiry::expiries(call, Time::UnixSeconds));
+    HexpireTime "hexpiretime" -5 Read First Short [] .runs(|call| expiry::expiries(call, Time::UnixSeconds));
     /// $key <FIELDS #numfields field...>: Returns when fields expire, in Unix milliseconds.
-    HpExpireTime "hpexpiretime" -5 Read First Short [SINCE_FIELDS] .runs(|call| expiry::expiries(call, Time::UnixMilliseconds));
+    HpExpireTime "hpexpiretime" -5 Read First Short [] .runs(|call| expiry::expiries(call, Time::UnixMilliseconds));
     /// $key <FIELDS #numfields field...>: Removes the expiry of fields.
-    Hpersist "hpersist" -5 Write First Short [SINCE_FIELDS] .runs(expiry::persist) .emits(&[hashes("hpersist")]);
+    Hpersist "hpersist" -5 Write First Short [] .runs(expiry::persist) .emits(&[hashes("hpersist")]);
     /// $key <FIELDS #numfields field...>: Returns the values of fields, and deletes them.
-    HgetDel "hgetdel" -5 Update First Short [SINCE_FIELDS] .runs(expiry::take) .emits(&[hashes("hdel"), DELETED]);
+    HgetDel "hgetdel" -5 Update First Short [] .runs(expiry::take) .emits(&[hashes("hdel"), DELETED]);
     /// $key [EX #seconds|PX #milliseconds|EXAT #unix-seconds|PXAT #unix-milliseconds|PERSIST] <FIELDS #numfields field...>: Returns the values of fields, and sets their expiry.
-    HgetEx "hgetex" -5 Update First Short [SINCE_FIELDS] .runs(expiry::get)
+    HgetEx "hgetex" -5 Update First Short [] .runs(expiry::get)
         .emits(&[hashes("hexpire").named(events::expiry_of_get_fields).unless_noted(), events::FIELDS_EXPIRED, DELETED]);
     /// $key [NX|XX] [FNX|FXX] [EX #seconds|PX #milliseconds|EXAT #unix-seconds|PXAT #unix-milliseconds|KEEPTTL] <FIELDS #numfields <field value>...>: Sets fields with their expiry.
-    HsetEx "hsetex" -6 Write First Short [GROWS SINCE_FIELDS] .runs(expiry::set)
+    HsetEx "hsetex" -6 Write First Short [GROWS] .runs(expiry::set)
         .emits(&[hashes("hset").unless_noted(), hashes("hexpire").named(events::expiry_of_set_fields).unless_noted(), events::FIELDS_EXPIRED, DELETED]);
 }
 "set" {
@@ -423,28 +423,28 @@ commands! {
 }
 "geo" {
     /// $key [NX|XX] [CH] <%longitude %latitude member>...: Adds places.
-    GeoAdd "geoadd" -5 Update First Short [GROWS SINCE_QUEUES] .runs(geo::add) .emits(&[sorted("zadd")]);
+    GeoAdd "geoadd" -5 Update First Short [GROWS] .runs(geo::add) .emits(&[sorted("zadd")]);
     /// $key member other [M|KM|FT|MI]: Returns the distance between two places.
-    GeoDist "geodist" -4 Read First Short [SINCE_QUEUES] .runs(geo::distance);
+    GeoDist "geodist" -4 Read First Short [] .runs(geo::distance);
     /// $key [member]...: Returns the geohashes of places.
-    GeoHash "geohash" -2 Read First Short [SINCE_QUEUES] .runs(geo::hashes);
+    GeoHash "geohash" -2 Read First Short [] .runs(geo::hashes);
     /// $key [member]...: Returns the longitudes and latitudes of places.
-    GeoPos "geopos" -2 Read First Short [SINCE_QUEUES] .runs(geo::positions);
+    GeoPos "geopos" -2 Read First Short [] .runs(geo::positions);
     /// $key <FROMMEMBER member|FROMLONLAT %longitude %latitude> <BYRADIUS %radius <M|KM|FT|MI>|BYBOX %width %height <M|KM|FT|MI>> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT #count [ANY]] [ASC|DESC]: Returns the places in a circle or a box.
-    GeoSearch "geosearch" -7 Read First Long [SINCE_QUEUES] .runs(|call| search(call, Form::Search));
+    GeoSearch "geosearch" -7 Read First Long [] .runs(|call| search(call, Form::Search));
     /// $destination $source <FROMMEMBER member|FROMLONLAT %longitude %latitude> <BYRADIUS %radius <M|KM|FT|MI>|BYBOX %width %height <M|KM|FT|MI>> [COUNT #count [ANY]] [ASC|DESC] [STOREDIST]: Stores the places in a circle or a box.
-    GeoSearchStore "geosearchstore" -8 Store Two Long [GROWS SINCE_QUEUES] .runs(|call| search(call, Form::Store))
+    GeoSearchStore "geosearchstore" -8 Store Two Long [GROWS] .runs(|call| search(call, Form::Store))
         .emits(&[sorted("geosearchstore").if_present(), DELETED]);
     /// $key %longitude %latitude %radius <M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT #count [ANY]] [ASC|DESC] [STORE $destination|STOREDIST $destination]: Returns or stores the places in a circle.
-    GeoRadius "georadius" -6 Copy FirstAndNearby Long [GROWS SINCE_QUEUES] .runs(|call| search(call, Form::AroundPlace(true)))
+    GeoRadius "georadius" -6 Copy FirstAndNearby Long [GROWS] .runs(|call| search(call, Form::AroundPlace(true)))
         .emits(&[sorted("georadiusstore").if_present(), DELETED]);
     /// $key %longitude %latitude %radius <M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT #count [ANY]] [ASC|DESC]: Returns the places in a circle.
-    GeoRadiusRo "georadius_ro" -6 Read First Long [SINCE_QUEUES] .runs(|call| search(call, Form::AroundPlace(false)));
+    GeoRadiusRo "georadius_ro" -6 Read First Long [] .runs(|call| search(call, Form::AroundPlace(false)));
     /// $key member %radius <M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT #count [ANY]] [ASC|DESC] [STORE $destination|STOREDIST $destination]: Returns or stores the places around another.
-    GeoRadiusByMember "georadiusbymember" -5 Copy FirstAndNearby Long [GROWS SINCE_QUEUES] .runs(|call| search(call, Form::AroundMember(true)))
+    GeoRadiusByMember "georadiusbymember" -5 Copy FirstAndNearby Long [GROWS] .runs(|call| search(call, Form::AroundMember(true)))
         .emits(&[sorted("georadiusstore").if_present(), DELETED]);
     /// $key member %radius <M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT #count [ANY]] [ASC|DESC]: Returns the places around another.
-    GeoRadiusByMemberRo "georadiusbymember_ro" -5 Read First Long [SINCE_QUEUES] .runs(|call| search(call, Form::AroundMember(false)));
+    GeoRadiusByMemberRo "georadiusbymember_ro" -5 Read First Long [] .runs(|call| search(call, Form::AroundMember(false)));
 }
 "stream" {
     /// $key [NOMKSTREAM] [<MAXLEN|MINID> [=|~] threshold [LIMIT #count]] id <field value>...: Appends an entry.
@@ -460,9 +460,9 @@ commands! {
     /// $key id...: Deletes entries.
     Xdel "xdel" -3 Write First Short [] .cuts((2, 1)) .runs(stream::delete) .emits(&[streams("xdel")]);
     /// $key [KEEPREF|DELREF|ACKED] <IDS #numids id...>: Deletes entries, with regard to the groups that refer to them.
-    XdelEx "xdelex" -5 Write First Long [SINCE_FIELDS] .runs(|call| delete::delete(call, false)) .emits(&[streams("xdel").if_noted()]);
+    XdelEx "xdelex" -5 Write First Long [] .runs(|call| delete::delete(call, false)) .emits(&[streams("xdel").if_noted()]);
     /// $key group [KEEPREF|DELREF|ACKED] <IDS #numids id...>: Marks pending entries as done, and deletes them.
-    XackDel "xackdel" -6 Write First Long [TAKES_JOBS SINCE_FIELDS] .runs(|call| delete::delete(call, true))
+    XackDel "xackdel" -6 Write First Long [TAKES_JOBS] .runs(|call| delete::delete(call, true))
         .emits(&[streams("xdel").if_noted()]);
     /// $key last-id [ENTRIESADDED #count] [MAXDELETEDID id]: Sets the last id of a stream.
     XsetId "xsetid" -3 Write First Short [GROWS] .runs(stream::set_id) .emits(&[streams("xsetid")]);

@@ -2,7 +2,6 @@
 //! so it is routed, retried and numbered in a session as any other. A native client may send it too.
 //!
 //! # Format
-//! From format 8 on:
 //! ```text
 //! program  u8 6, a string that is empty unless it is a retry, u8 verb, and by verb:
 //!          0 read    nothing, or the u64 tag of the catalog that the sender has
@@ -81,7 +80,8 @@ fn parts(program: &[u8]) -> Option<(bool, u8, &[u8])> {
 
 /// Executes a request's program on a catalog with this tag.
 pub fn execute(program: &[u8], catalog: &[u8], tag: u64) -> Executed {
-    let (mut changed, mut is_retry) = (None, false);
+    let mut changed = None;
+    let mut is_retry = false;
     let reply = match parts(program) {
         Some((_, READ, known)) if known == tag.to_le_bytes() => b"+".to_vec(),
         Some((_, READ, _)) => [b"=", &tag.to_le_bytes()[..], catalog].concat(),

@@ -141,14 +141,12 @@ impl Calls<'_> {
                 // Its event is not that of its step.
                 if self.messages.len() > logged {
                     self.messages.truncate(logged);
-                    let (keys, change) = (
-                        [(self.database, key, Access::Update)],
-                        Change {
-                            place: 0,
-                            is_present: true,
-                            is_noted: false,
-                        },
-                    );
+                    let keys = [(self.database, key, Access::Update)];
+                    let change = Change {
+                        place: 0,
+                        is_present: true,
+                        is_noted: false,
+                    };
                     self.log().add_command((command, args), &keys, &[change]);
                 }
                 sum
@@ -183,7 +181,8 @@ impl Calls<'_> {
         if let Some(error) = Error::of_reply(earlier_replies) {
             return Err(Halt::Failed(error));
         }
-        let (step, database) = (MoveStep::decode(bytes).ok_or_else(Halt::malformed)?, self.database);
+        let step = MoveStep::decode(bytes).ok_or_else(Halt::malformed)?;
+        let database = self.database;
         let reply = self.draft.move_step(database, step)?;
         if let Some(name) = step.event(reply).filter(|_| self.asks.wants_events) {
             self.messages.clear();
@@ -205,7 +204,9 @@ impl Calls<'_> {
             ((key_end - part.key.len()) as u32, key_end as u32),
             (0, body.len() as u32),
         ];
-        let (args, handler, command) = (Args::new(body, &spans), load::load, None);
+        let args = Args::new(body, &spans);
+        let handler = load::load;
+        let command = None;
         self.work += body.len().min(self.context.limits.max_txn_len()) / BYTES_PER_WORK;
         self.start(
             Function {
@@ -284,13 +285,12 @@ impl Calls<'_> {
 
     /// Executes a script's `SELECT`, which lasts until that script ends.
     fn select(&mut self, args: Args<'_>) -> Result<Value<'static>, Halt> {
-        let covered = selected(args).and_then(|database| Ok((database, self.draft.covers(database)?)));
-        match covered {
-            Ok((database, true)) => {
+        match selected(args) {
+            Ok(database) if self.draft.covers(database) => {
                 self.database = database;
                 Ok(Value::OK)
             }
-            Ok((_, false)) => Err(Halt::NeedsFullProcedure),
+            Ok(_) => Err(Halt::NeedsFullProcedure),
             Err(error) => Ok(error.into()),
         }
     }
@@ -409,7 +409,7 @@ fn unfit(step: &Step<'_>, error: &dyn std::fmt::Display) -> Result<StepResult<'s
 }
 
 /// A result that borrows nothing.
-pub fn without_value(result: &StepResult<'_>) -> StepResult<'static> {
+fn without_value(result: &StepResult<'_>) -> StepResult<'static> {
     StepResult {
         outcome: result.outcome,
         previous_version: result.previous_version,

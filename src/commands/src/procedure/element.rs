@@ -47,7 +47,8 @@ impl ElementChange<'_> {
         ];
         let args: OwnedArgs = words.into_iter().chain(self.new).collect();
         let script = Script::new(SCRIPT.as_bytes()).expect("invariant: it is short, and has no flags");
-        let (mut unit, mut program) = (Unit::command(self.database), ProgramWriter::default());
+        let mut unit = Unit::command(self.database);
+        let mut program = ProgramWriter::default();
         unit.add_script(Command::Eval, args.args(), script.into());
         program.add(&unit, true);
         program.finish(Protocol::Resp2, Asks::default())

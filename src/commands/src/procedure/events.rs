@@ -306,10 +306,6 @@ impl Keyspace for Recorder<'_> {
         self.keys.read(key, range)
     }
 
-    fn has_page_edits(&self) -> bool {
-        self.keys.has_page_edits()
-    }
-
     fn footprint(&self, key: usize) -> (u64, bool) {
         self.keys.footprint(key)
     }

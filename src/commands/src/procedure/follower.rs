@@ -126,7 +126,8 @@ pub fn is_well_formed(program: &[u8], max_long_len: usize) -> bool {
 
 /// Whether a unit has only what a follower may send. The leader asks again, because only it sees the whole of a parcel.
 pub(super) fn is_block(unit: &Parsed<'_>) -> bool {
-    let (mut items, mut spans) = (unit.rest, Vec::new());
+    let mut items = unit.rest;
+    let mut spans = Vec::new();
     while !items.is_empty() {
         let Some(Item::Command(args)) = Item::take(&mut items, &mut spans) else {
             return false;

@@ -12,7 +12,7 @@
 //! - `Cancel` makes every move fail to arrive whose `Check` came before it.
 //!
 //! # Format
-//! From format 9 on: u64 id, the key as a string, u8 action, and three u64 with the action's fields or 0.
+//! A step is a u64 id, the key as a string, u8 action, and three u64 with the action's fields or 0.
 
 use bytes::Buf as _;
 use generation_proto::keyspace::DATABASES;
@@ -130,7 +130,8 @@ impl<'a> MoveStep<'a> {
     }
 
     pub(super) fn decode(mut rest: &'a [u8]) -> Option<Self> {
-        let (id, key) = (rest.try_get_u64_le().ok()?, take_string(&mut rest)?);
+        let id = rest.try_get_u64_le().ok()?;
+        let key = take_string(&mut rest)?;
         let code = rest.try_get_u8().ok()?;
         let [first, second, third] = <[_; 3]>::try_from(rest.as_chunks().0).ok()?.map(u64::from_le_bytes);
         let action = match code {

@@ -1,4 +1,4 @@
-//! Procedures that run under the number of a native client, from format 9 on. A first source of 40 plus signs, without a script, marks one.
+//! Procedures that run under the number of a native client. A first source of 40 plus signs, without a script, marks one.
 //!
 //! Its retry may come through another gateway, which must not publish its messages again. So a leader logs one that has published even
 //! if it has written nothing, and refuses one whose number is used up instead of answering it from the log.

@@ -83,7 +83,8 @@ impl<'a> Piece<'a> {
     pub fn decode(bytes: &'a [u8]) -> Option<Self> {
         let (parcel, rest) = bytes.split_at_checked(Reference::LEN)?;
         let (offset, bytes) = rest.split_first_chunk()?;
-        let (parcel, offset) = (Reference::decode(parcel)?, u32::from_le_bytes(*offset) as usize);
+        let parcel = Reference::decode(parcel)?;
+        let offset = u32::from_le_bytes(*offset) as usize;
         (offset + bytes.len() <= parcel.len_bytes).then_some(Self { parcel, offset, bytes })
     }
 }
@@ -193,7 +194,8 @@ impl Parcels {
         let Contents::Reply(bytes, inserts) = &parcel.contents else {
             return None;
         };
-        let (end, mut out) = (piece.offset + PIECE_BYTES, Vec::with_capacity(PIECE_BYTES));
+        let end = piece.offset + PIECE_BYTES;
+        let mut out = Vec::with_capacity(PIECE_BYTES);
         Rope { bytes, inserts }.read(piece.offset..end, &mut out);
         parcel.used_at = now;
         if end >= piece.parcel.len_bytes {
@@ -270,7 +272,8 @@ mod tests {
 
     #[test]
     fn pieces_may_be_repeated_and_missing_ones_are_asked_for() {
-        let (mut parcels, now) = (Parcels::default(), start());
+        let mut parcels = Parcels::default();
+        let now = start();
         let mut send = |offset, bytes| match parcels.receive(piece(1, 6, offset, bytes), now).unwrap() {
             Receipt::Wants(offset) => Err(offset),
             Receipt::Whole(unit) => Ok(unit),
@@ -288,7 +291,8 @@ mod tests {
 
     #[test]
     fn a_unit_is_refused_if_its_leader_has_no_memory_for_it() {
-        let (mut parcels, now) = (Parcels::default(), start());
+        let mut parcels = Parcels::default();
+        let now = start();
         parcels.set_free_bytes(1_000);
         assert!(parcels.receive(piece(1, 500, 0, b"a"), now).is_ok());
         let refusal = parcels.receive(piece(2, 501, 0, b"a"), now).err().unwrap().0;
@@ -300,7 +304,8 @@ mod tests {
 
     #[test]
     fn units_that_arrive_together_do_not_count_on_the_same_memory() {
-        let (mut parcels, now) = (Parcels::default(), start());
+        let mut parcels = Parcels::default();
+        let now = start();
         parcels.set_free_bytes(1_000);
         let mut begin = |id, now| parcels.receive(piece(id, 400, 0, b"a"), now).is_ok();
         assert_eq!(
@@ -311,7 +316,8 @@ mod tests {
 
     #[test]
     fn the_reply_of_a_client_that_has_gone_is_dropped_once_the_node_needs_its_memory() {
-        let (mut parcels, now) = (Parcels::default(), start());
+        let mut parcels = Parcels::default();
+        let now = start();
         parcels.post(1, (vec![0; 100], Vec::new()), now).unwrap();
         for (free_bytes, kept) in [(LEAST_ROOM_BYTES, 1), (0, 0)] {
             parcels.set_free_bytes(free_bytes);
@@ -322,14 +328,16 @@ mod tests {
 
     #[test]
     fn light_parcels_are_limited_in_number() {
-        let (mut parcels, now) = (Parcels::default(), start());
+        let mut parcels = Parcels::default();
+        let now = start();
         let begun = (0..).take_while(|id| parcels.receive(piece(*id, 2, 0, b"a"), now).is_ok());
         assert_eq!(begun.take(2 * MAX_PARCELS).count(), MAX_PARCELS);
     }
 
     #[test]
     fn an_abandoned_parcel_gives_way() {
-        let (mut parcels, now) = (Parcels::default(), start());
+        let mut parcels = Parcels::default();
+        let now = start();
         let mut begin = |id, now| parcels.receive(piece(id, ROOM_BYTES + 1, 0, b"a"), now).is_ok();
         assert_eq!(
             [begin(1, now), begin(2, now), begin(2, now + KEPT_IN_NEED)],

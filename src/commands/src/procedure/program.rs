@@ -1,7 +1,7 @@
 //! Encodes and decodes the Redis commands that a gateway sends to a shard's leader, and the results that come back.
 //!
 //! A client may be connected to any node, but its writes and scripts run at the leader of their shard. The gateway sends them there as a
-//! *procedure*, whose encoded form is a *program*. Nodes of format 6 and later exchange programs and results. Sessions keep results to
+//! *procedure*, whose encoded form is a *program*. Nodes exchange programs and results. Sessions keep results to
 //! answer retries, so the encoding of results is also a storage format.
 //!
 //! - A program holds the *sources* of Lua scripts, and a list of units.
@@ -21,43 +21,44 @@
 //! [`Item`], and answers each with a [`UnitResult`].
 //!
 //! # Format
-//! Numbers are little-endian. A *string* is a u32 length followed by that many bytes. "Format N" marks what needs that format or a later
-//! one.
+//! Numbers are little-endian. A *string* is a u32 length followed by that many bytes.
 //!
 //! ```text
 //! program    u8 RESP version and flags, a string with all sources, then each unit as a string
 //!   flag 4     the request is about function libraries, and has a format of its own (see crate::libraries)
-//!   flag 8     format 8: return the keys that the scripts read
-//!   flag 16    format 7: return keyspace events
-//!   flag 32    format 7: scripts that publish need the subscriber counts of their channels
-//!   flag 64    format 7: a string of subscriber counts follows the sources
-//!   flag 128   format 8: sent by an import that follows another server (see super::follower); no other flag, and no sources
+//!   flag 8     return the keys that the scripts read
+//!   flag 16    return keyspace events
+//!   flag 32    scripts that publish need the subscriber counts of their channels
+//!   flag 64    a string of subscriber counts follows the sources
+//!   flag 128   sent by an import that follows another server (see super::follower); no other flag, and no sources
 //!
 //! source     the 40 hexadecimal digits of the script's SHA-1, then the script as a string
 //!            A first source of 40 dashes with an empty script marks the program as a retry.
 //!
-//! unit       u8 kind (format 8: plus 128 for a brief read), u8 database, then by kind:
+//! unit       u8 kind (plus 128 for a brief read), u8 database, then by kind:
+//!            From format 12 on: if the kind has 64 set, a u16 follows the database. It is the slot of this unit and of the later ones,
+//!            and is in the procedure's shard. The first unit has none.
 //!   0 transaction  its body, as in the native protocol
 //!   1 command      one item
 //!   2 block        u8 database of the watched keys, a string of watches (each a key as a string and a u64 version), then items
-//!                  Format 8: the database byte may carry a Guard, 64 for a probe or 128 for a term. The term follows it as a u64.
-//!                  Format 9: if the byte has 32 set, a string follows the watches. For each watch of version 0, it holds the
+//!                  The database byte may carry a Guard, 64 for a probe or 128 for a term. The term follows it as a u64.
+//!                  If the byte has 32 set, a string follows the watches. For each watch of version 0, it holds the
 //!                  u64 log index at which the key was absent.
 //!   3 load         its body, as in the native protocol
-//!   4 piece        format 8, alone in its program: a reference to a parcel, u32 offset, bytes
+//!   4 piece        alone in its program: a reference to a parcel, u32 offset, bytes
 //!                  The parcel is a unit as a string. A piece without bytes requests a piece of a reply.
-//!   5 move         format 9, alone in its program: one item, whose target key is in another slot of the shard
-//!   6 member       format 9, only together with other members: u16 slot, u64 connection, one item
+//!   5 move         alone in its program: one item, whose target key is in another slot of the shard
+//!   6 member       only together with other members: u16 slot, u64 connection, one item
 //!
 //! item       u8 kind, then by kind:
 //!   0 command      u32 number of arguments, then each as a string. A script is named by its SHA-1.
-//!                  Format 8: a function is named by one argument, the SHA-1 of its library followed by its own name.
+//!                  A function is named by one argument, the SHA-1 of its library followed by its own name.
 //!   1 SELECT       u8 database
 //!   2 reply        a string: a reply that the gateway already knows
-//!   3 steps        format 8: the shape of the reply (a u8 and two i64), then the body of a transaction as a string
-//!   4 plain        format 8: a shape as above, u8 verb, u64 argument, then the key and the value as strings
+//!   3 steps        the shape of the reply (a u8 and two i64), then the body of a transaction as a string
+//!   4 plain        a shape as above, u8 verb, u64 argument, then the key and the value as strings
 //!                  The verbs are 0 get, 1 put, 2 put if absent, 3 delete, 4 increment and 5 touch.
-//!   5 move step    format 9: a string with one step of a move between shards (see super::moves)
+//!   5 move step    a string with one step of a move between shards (see super::moves)
 //!
 //! results    for each unit that ran, u8 kind and a string:
 //!   0              a transaction's reply
@@ -108,6 +109,9 @@ const MEMBER: u8 = 6;
 
 /// The flag in a unit's kind byte that marks a brief read.
 const BRIEF: u8 = 128;
+
+/// The flag in a unit's kind byte that announces another slot.
+const CHANGES_SLOT: u8 = 64;
 
 const WANTS_READS: u8 = 8;
 const WANTS_EVENTS: u8 = 16;
@@ -435,15 +439,18 @@ pub fn program_of_load(database: u8, load: &Load<'_>) -> Bytes {
 /// The unit's header and the load's other fields are put in front of the first piece here. A client thus supplies only items, and cannot
 /// choose which kind of unit runs.
 pub fn program_of_load_piece(database: u8, load: &Load<'_>, piece: LoadPiece<'_>) -> Bytes {
-    let (mut head, items) = (BytesMut::from(&[LOAD, database][..]), Items::default());
+    let mut head = BytesMut::from(&[LOAD, database][..]);
+    let items = Items::default();
     Load {
         is_piece: false,
         items,
         ..*load
     }
     .encode(&mut head);
-    let (len, mut program) = (head.len() + piece.total_bytes as usize, ProgramWriter::default());
-    let (id, len_bytes) = (piece.id, len + 4);
+    let len = head.len() + piece.total_bytes as usize;
+    let mut program = ProgramWriter::default();
+    let id = piece.id;
+    let len_bytes = len + 4;
     let offset = if piece.offset == 0 {
         0
     } else {
@@ -509,6 +516,15 @@ impl ProgramWriter {
         });
     }
 
+    /// Puts the last unit, and those that are added later, into another slot of the shard. `start` is the [length](Self::len_bytes) that
+    /// the units had before the last one, which is not the first.
+    pub fn change_slot(&mut self, start: usize, slot: u16) {
+        let kind_at = start + size_of::<u32>();
+        self.units[kind_at] |= CHANGES_SLOT;
+        self.units.splice(kind_at + 2..kind_at + 2, slot.to_le_bytes());
+        end_string(&mut self.units, kind_at);
+    }
+
     /// Creates a writer with capacity for `len_bytes` bytes of units.
     pub fn with_capacity(len_bytes: usize) -> Self {
         Self {
@@ -545,8 +561,10 @@ impl ProgramWriter {
     /// Adds the next piece of a parcel. Returns whether it is the last.
     #[cold]
     fn add_piece(&mut self, unit: &Unit, upload: &Upload) -> bool {
-        let (len, offset) = (unit.len_bytes(), upload.offset);
-        let (id, len_bytes) = (upload.id, len + 4);
+        let len = unit.len_bytes();
+        let offset = upload.offset;
+        let id = upload.id;
+        let len_bytes = len + 4;
         let start = self.begin_piece(Reference { id, len_bytes }, offset);
         if offset == 0 {
             self.units.extend((len as u32).to_le_bytes());
@@ -649,7 +667,8 @@ impl<'a> Program<'a> {
     pub(super) fn source(&self, digest: &[u8]) -> Option<&'a [u8]> {
         let mut rest = self.sources;
         loop {
-            let (own, source) = (rest.split_off(..DIGEST_LEN)?, take_string(&mut rest)?);
+            let own = rest.split_off(..DIGEST_LEN)?;
+            let source = take_string(&mut rest)?;
             if own == digest {
                 return Some(source);
             }
@@ -686,7 +705,7 @@ pub fn parcel_bytes(program: &[u8]) -> usize {
     last.map_or(0, |piece| piece.parcel.len_bytes)
 }
 
-/// Returns a copy of a program that is marked as a [retry](is_retry). Leaders of format 6 ignore the mark.
+/// Returns a copy of a program that is marked as a [retry](is_retry).
 pub fn as_retry(program: &[u8]) -> Option<Vec<u8>> {
     with_source(program, RETRY)
 }
@@ -709,11 +728,13 @@ pub fn commands_in(program: &[u8]) -> usize {
     if parsed.as_ref().is_some_and(|parsed| parsed.piece().is_some()) {
         return usize::from(parcel_bytes(program) > 0);
     }
-    let (mut units, mut spans) = (parsed.map_or(&[][..], |program| program.units), Vec::new());
+    let mut units = parsed.map_or(&[][..], |program| program.units);
+    let mut spans = Vec::new();
     let mut commands = 0;
     while let Some(unit) = take_string(&mut units) {
         let block = Parsed::new(unit).filter(|unit| matches!(unit.kind, Kind::Block(_)));
-        let (mut items, before) = (block.map_or(&[][..], |block| block.rest), commands);
+        let mut items = block.map_or(&[][..], |block| block.rest);
+        let before = commands;
         while !items.is_empty() && Item::take(&mut items, &mut spans).is_some() {
             commands += 1;
         }
@@ -733,6 +754,8 @@ pub struct Parsed<'a> {
     pub(crate) is_brief: bool,
     /// `Some` for a unit of a batch.
     pub member: Option<Member>,
+    /// The slot of this unit and the later ones, if it is not that of the previous unit.
+    pub(crate) slot: Option<u16>,
     /// The items, or the transaction's body.
     pub rest: &'a [u8],
 }
@@ -789,9 +812,15 @@ impl<'a> Watches<'a> {
 
 impl<'a> Parsed<'a> {
     pub(super) fn new(mut rest: &'a [u8]) -> Option<Self> {
-        let (kind, database) = (*rest.split_off_first()?, take_database(&mut rest)?);
-        let (is_brief, mut member) = (kind & BRIEF != 0, None);
-        let kind = match kind & !BRIEF {
+        let kind = *rest.split_off_first()?;
+        let database = take_database(&mut rest)?;
+        let is_brief = kind & BRIEF != 0;
+        let mut member = None;
+        let slot = match kind & CHANGES_SLOT {
+            0 => None,
+            _ => Some(u16::from_le_bytes(generation_proto::wire::take_array(&mut rest)?)),
+        };
+        let kind = match kind & !(BRIEF | CHANGES_SLOT) {
             TRANSACTION => Kind::Transaction,
             COMMAND | MOVE => Kind::Command,
             MEMBER => {
@@ -809,6 +838,7 @@ impl<'a> Parsed<'a> {
             kind,
             is_brief,
             member,
+            slot,
             rest,
         })
     }
@@ -936,7 +966,8 @@ impl<'a> UnitResult<'a> {
 
     /// Decodes the first result of `rest` and advances past it.
     pub fn take(rest: &mut &'a [u8]) -> Option<Self> {
-        let (kind, mut bytes) = (*rest.split_off_first()?, take_string(rest)?);
+        let kind = *rest.split_off_first()?;
+        let mut bytes = take_string(rest)?;
         Some(match kind {
             0 => Self::Transaction(bytes),
             1 => Self::Reply(bytes),

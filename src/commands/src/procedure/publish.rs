@@ -47,7 +47,9 @@ impl Calls<'_> {
         if self.messages.is_empty() || !self.asks.needs_counts {
             return Ok(());
         }
-        let (mut seen, mut channels, mut is_whole) = (BTreeSet::new(), Vec::new(), true);
+        let mut seen = BTreeSet::new();
+        let mut channels = Vec::new();
+        let mut is_whole = true;
         for message in Message::decode_all(&self.messages).filter(|message| message.count_at.is_none()) {
             if seen.len() < MAX_COUNTED && seen.insert(message.address()) {
                 is_whole &= self.count_of(&message).is_some();

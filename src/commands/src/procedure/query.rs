@@ -4,8 +4,7 @@
 //! program  u8 RESP version, one item (`program`) and u8 1, or `Query::items`
 //! ```
 //!
-//! It runs in one piece. One that turns out to be [long](is_long) says so, and its gateway sends it again as a procedure. Gateways of
-//! format 6 cannot do that. They leave out the last byte, and get more time.
+//! It runs in one piece. One that turns out to be [long](is_long) says so, and its gateway sends it again as a procedure.
 
 use generation_proto::collection::{Query, QueryReply};
 
@@ -17,11 +16,8 @@ use crate::command::{Command, Flags, Kind};
 use crate::parser::Args;
 use crate::value::{Error, ErrorKind, Protocol, Value};
 
-/// Ends the program of a gateway that can send it again as a procedure.
+/// The last byte of a command's program. Without it, a replica of 0.8.0 lets a query run 16 times as long.
 const MAY_BE_PROCEDURE: u8 = 1;
-
-/// The work that a query of any other gateway may take, in Lua instructions.
-const LEGACY_WORK: usize = 16 * SLICE_WORK;
 
 /// What a query has done.
 #[derive(Debug, Clone, Copy)]
@@ -125,22 +121,16 @@ fn command(
     setting: Setting,
     body: &mut Vec<u8>,
 ) -> Option<(Option<u64>, usize, bool)> {
-    let (mut rest, mut spans) = (query.program, Vec::new());
+    let mut rest = query.program;
+    let mut spans = Vec::new();
     let protocol = Protocol::from_code(*rest.split_off_first()?)?;
     let Item::Command(args) = Item::take(&mut rest, &mut spans)? else {
         return None;
     };
     let spec = Command::of(args).ok()?.spec();
     let handler = spec.handler.filter(|_| spec.kind == Kind::Read)?;
-    let budget = if rest == [MAY_BE_PROCEDURE] {
-        SLICE_WORK
-    } else {
-        LEGACY_WORK
-    };
-    let (mut call, mut next) = (
-        Call::new(Keys::Whole(keys), (spec.name, args), (setting, protocol), budget),
-        None,
-    );
+    let mut call = Call::new(Keys::Whole(keys), (spec.name, args), (setting, protocol), SLICE_WORK);
+    let mut next = None;
     match handler(&mut call).unwrap_or_else(|error| Reply::Value(error.into())) {
         Reply::Span(span) => next = span.write(&call, query.resume.skip, protocol, body),
         Reply::Value(value) => value.encode(protocol, body),

@@ -6,6 +6,9 @@
 //!
 //! A *batch* is a procedure whose units, its *members*, have slots and connections of their own. No member may hold up the
 //! others, so the batch ends before one that would wait or pause, or that has a long reply.
+//!
+//! A later unit of one connection's procedure may change to another slot. The procedure ends before it if the shard does not have that slot,
+//! or a long unit has locked it. Only a first unit goes on after a pause, so a unit that becomes long is always in the procedure's own slot.
 
 mod following;
 
@@ -16,7 +19,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use generation_lua::{Clock, MEMORY_BYTES};
 use generation_proto::Limits;
+use generation_proto::limits::MAX_LONG_VALUE_LEN;
 use generation_proto::placement::Routing;
 use siphasher::sip128::SipHasher13;
 
@@ -33,8 +38,8 @@ use crate::parser::{Args, Span};
 use crate::plan::{Context, is_too_large};
 use crate::rope::{Insert, Rope};
 use crate::script::{
-    Clock, Digest, Execution, INSTRUCTIONS_PER_MICROSECOND, Interpreter, Invocation, MEMORY_BYTES, Progress, Script,
-    ScriptCache, ScriptOwner, Tenure,
+    Digest, Execution, INSTRUCTIONS_PER_MICROSECOND, Interpreter, Invocation, Progress, Script, ScriptCache,
+    ScriptOwner, Tenure,
 };
 use crate::value::{Error, ErrorKind, Protocol, Value, put_length};
 
@@ -50,9 +55,6 @@ const SLICE_WORK: usize = 200_000;
 /// The work that each unit which has ended adds to its procedure's slice, up to a second slice. So a chain of short commands runs whole.
 const UNIT_ALLOWANCE: usize = 200;
 
-/// The work of a block after which it is stopped, unless the runner is [unbounded](Runner::unbounded).
-const BLOCK_WORK: usize = 20_000_000;
-
 /// What a piece of a parcel counts as, in Lua instructions.
 const PIECE_WORK: usize = 30_000;
 
@@ -63,7 +65,7 @@ const FULL_RESULT_BYTES: usize = 64 << 10;
 pub const BRIEF_REPLY_BYTES: usize = 4 << 10;
 const BRIEF_RESULT_BYTES: usize = 32 << 10;
 
-/// What the procedures of one core share.
+/// What the procedures of one core share. It stops no unit for its work or its time: its caller does that between slices.
 pub struct Runner {
     clock: Clock,
     idle: Vec<Interpreter>,
@@ -77,12 +79,10 @@ pub struct Runner {
     replies: Vec<u8>,
     spans: Vec<Span>,
     stack: SpareStack,
-    is_bounded: bool,
     parcels: Rc<RefCell<Parcels>>,
     /// As in [`Context`].
     max_long_len: usize,
     budget_bytes: u64,
-    format: u8,
     free_bytes: usize,
     /// A command has lacked free memory.
     is_short: bool,
@@ -143,8 +143,6 @@ struct Underway {
     /// The stored strings that belong into them, and the bytes of those replies that have a long element.
     inserts: Vec<Insert>,
     long_bytes: usize,
-    /// The procedure's work when it started.
-    work: usize,
 }
 
 /// What a procedure has done.
@@ -182,11 +180,9 @@ impl Runner {
             replies: Vec::new(),
             spans: Vec::new(),
             stack: SpareStack::default(),
-            is_bounded: true,
             parcels: Rc::default(),
             max_long_len: 0,
             budget_bytes: u64::MAX,
-            format: generation_proto::format::NEWEST,
             free_bytes: usize::MAX,
             is_short: false,
             slice_work: SLICE_WORK,
@@ -196,11 +192,6 @@ impl Runner {
     /// Sets [`Setting::max_long_len`](super::Setting::max_long_len) for later procedures.
     pub const fn allow_long_values(&mut self, max_long_len: usize) {
         self.max_long_len = max_long_len;
-    }
-
-    /// Sets the cluster's format for later procedures.
-    pub const fn set_format(&mut self, format: u8) {
-        self.format = format;
     }
 
     /// Drops the parcels that nobody has come for, and takes the memory budget of the node.
@@ -225,15 +216,6 @@ impl Runner {
     fn note_failure(&mut self, value: &Value<'_>) {
         if matches!(value, Value::Error(error) if error.is(ErrorKind::LacksMemory)) {
             self.is_short = true;
-        }
-    }
-
-    /// A runner that stops no unit for its work or its time. Its caller does that between slices.
-    #[must_use]
-    pub fn unbounded(self) -> Self {
-        Self {
-            is_bounded: false,
-            ..self
         }
     }
 
@@ -274,7 +256,6 @@ impl Runner {
             program,
             slot,
             context: Context {
-                format: self.format,
                 has_partial_reads: true,
                 routing,
                 limits,
@@ -304,7 +285,8 @@ impl Runner {
         let Some(mut program) = Program::parse(&bytes) else {
             return Some(Finished::default());
         };
-        let (parcel, mut source) = (program.piece().map(|piece| self.take_piece(piece, run, draft)), &bytes);
+        let parcel = program.piece().map(|piece| self.take_piece(piece, run, draft));
+        let mut source = &bytes;
         match &parcel {
             None => {}
             Some(Some(unit)) => (program.units, source) = (unit, unit),
@@ -359,7 +341,8 @@ impl Runner {
         if let Some(parcel) = &run.parcel {
             return Some(parcel.unit.clone());
         }
-        let (now, results) = ((self.clock)(), &mut run.finished.results);
+        let now = (self.clock)();
+        let results = &mut run.finished.results;
         self.work = self.work.wrapping_add(PIECE_WORK);
         if piece.bytes.is_empty() {
             let bytes = self.parcels.borrow_mut().fetch(piece, now);
@@ -489,7 +472,8 @@ impl<'a> Slice<'a> {
     }
 
     fn next_unit(&mut self) -> Option<&'a [u8]> {
-        let (units, finished) = (self.program.units, &self.run.finished);
+        let units = self.program.units;
+        let finished = &self.run.finished;
         let is_full = self.run.has_paused
             || self.work() >= self.slice_work()
             || finished.results.len() >= FULL_RESULT_BYTES
@@ -512,6 +496,15 @@ impl<'a> Slice<'a> {
         if let Some(member) = parsed.member {
             (self.calls.slot, self.is_batch) = (Some(member.slot), true);
             if !self.calls.draft.admit_member(member) {
+                return Err(Halt::NotBrief);
+            }
+        }
+        if let Some(slot) = parsed.slot {
+            if self.run.finished.units == 0 {
+                return Err(Halt::malformed());
+            }
+            self.calls.slot = Some(slot);
+            if !self.calls.draft.admit_slot(slot) {
                 return Err(Halt::NotBrief);
             }
         }
@@ -551,7 +544,8 @@ impl<'a> Slice<'a> {
     /// As [`Slice::begin`], for a follower's block.
     #[cold]
     fn begin_following(&mut self, parsed: Parsed<'_>) -> Result<bool, Halt> {
-        let (database, end) = (parsed.database, self.bytes.len() - self.run.left.unwrap_or(0));
+        let database = parsed.database;
+        let end = self.bytes.len() - self.run.left.unwrap_or(0);
         let items = end - parsed.rest.len()..end;
         match Following::begin(parsed, &mut self.calls)? {
             ControlFlow::Break(reply) => self.answer(&reply),
@@ -573,7 +567,6 @@ impl<'a> Slice<'a> {
             count: 0,
             inserts: Vec::new(),
             long_bytes: 0,
-            work: self.work(),
         }
     }
 
@@ -607,9 +600,6 @@ impl<'a> Slice<'a> {
                 }
                 None if self.calls.pending.is_some() => unit.add(self.calls.resume()?, self.program.protocol),
                 None if self.calls.work >= self.slice_work() || self.calls.draft.wants_pause() => false,
-                None if self.runner.is_bounded && self.work() - unit.work > BLOCK_WORK => {
-                    return Err(stopped(&format_args!("its commands exceeded {BLOCK_WORK} instructions")).into());
-                }
                 None => self.item(&mut unit)?,
             };
             if unit.replies.len() - before > self.calls.context.limits.max_value_len || !unit.inserts.is_empty() {
@@ -638,7 +628,8 @@ impl<'a> Slice<'a> {
         if unit.replies.len() + self.calls.messages.len() > MAX_REPLY_BYTES || !unit.inserts.is_empty() {
             self.post(&mut unit)?;
         }
-        let (reply, messages) = (&unit.replies[..], &std::mem::take(&mut self.calls.messages)[..]);
+        let reply = &unit.replies[..];
+        let messages = &std::mem::take(&mut self.calls.messages)[..];
         let result = match messages {
             [] => UnitResult::Reply(reply),
             _ => UnitResult::Published { reply, messages },
@@ -654,9 +645,9 @@ impl<'a> Slice<'a> {
     /// Checks that a reply may go on growing beyond one message.
     #[cold]
     fn check_reply_room(&self, unit: &Underway) -> Result<(), Halt> {
-        let (context, len) = (self.calls.context, unit.replies.len());
+        let len = unit.replies.len();
         let may_be_parcel = Message::decode_all(&self.calls.messages).next().is_none();
-        let limit = MAX_REPLY_BYTES + if may_be_parcel { context.max_parcel_bytes() } else { 0 };
+        let limit = MAX_REPLY_BYTES + if may_be_parcel { MAX_LONG_VALUE_LEN } else { 0 };
         if len + self.calls.messages.len() > limit + unit.long_bytes {
             return Err(stopped(&format_args!("its reply exceeded {limit} bytes")).into());
         }
@@ -666,17 +657,16 @@ impl<'a> Slice<'a> {
     /// Takes note of the long values in the reply that starts at this position.
     #[cold]
     fn note_long_reply(&mut self, unit: &mut Underway, start: usize) -> Result<(), Halt> {
-        let most = self.calls.context.max_parcel_bytes();
         if self.calls.context.has_long_values() && unit.replies.len() - start > self.calls.context.limits.max_value_len
         {
-            unit.long_bytes = most.min(unit.long_bytes + unit.replies.len() - start);
+            unit.long_bytes = MAX_LONG_VALUE_LEN.min(unit.long_bytes + unit.replies.len() - start);
             // The next reply is appended, which copies those before it. The last reading may not have seen this one.
             self.calls.context.free_bytes = self.runner.free_bytes.saturating_sub(2 * unit.replies.len() - start);
             if unit.replies.len() > MAX_REPLY_BYTES && !unit.items.is_empty() {
                 self.check_reply_room(unit)?;
             }
         }
-        let limit = 2 * most + MAX_REPLY_BYTES;
+        let limit = 2 * MAX_LONG_VALUE_LEN + MAX_REPLY_BYTES;
         if unit.rope().len_bytes() > limit {
             return Err(stopped(&format_args!("its reply exceeded {limit} bytes")).into());
         }
@@ -687,7 +677,8 @@ impl<'a> Slice<'a> {
     /// long string. The counts of a unit's messages are written into its reply, which therefore has to be whole.
     #[cold]
     fn post(&mut self, unit: &mut Underway) -> Result<(), Halt> {
-        let (len, mut reply) = (unit.rope().len_bytes(), Vec::new());
+        let len = unit.rope().len_bytes();
+        let mut reply = Vec::new();
         let publishes = Message::decode_all(&self.calls.messages).next().is_some();
         if publishes && len + self.calls.messages.len() > MAX_REPLY_BYTES {
             return Err(stopped(&format_args!(
@@ -705,7 +696,8 @@ impl<'a> Slice<'a> {
         if publishes || (len + self.calls.messages.len() <= MAX_REPLY_BYTES && !unit.inserts.iter().any(is_long)) {
             unit.rope().read(0..len, &mut reply);
         } else {
-            let (id, now) = (self.runner.draw_seed() as u64, (self.runner.clock)());
+            let id = self.runner.draw_seed() as u64;
+            let now = (self.runner.clock)();
             let contents = (std::mem::take(&mut unit.replies), std::mem::take(&mut unit.inserts));
             let posted = self.runner.parcels.borrow_mut().post(id, contents, now);
             posted.map_err(Halt::Failed)?.encode(&mut reply);
@@ -716,7 +708,8 @@ impl<'a> Slice<'a> {
 
     /// Starts a unit's next item. Returns whether that has ended.
     fn item(&mut self, unit: &mut Underway) -> Result<bool, Halt> {
-        let (mut rest, mut spans) = (&self.bytes[unit.items.clone()], std::mem::take(&mut self.runner.spans));
+        let mut rest = &self.bytes[unit.items.clone()];
+        let mut spans = std::mem::take(&mut self.runner.spans);
         let value = match Item::take(&mut rest, &mut spans).ok_or_else(Halt::malformed)? {
             Item::Reply(reply) => Some(Value::Encoded(reply.into())),
             Item::Steps(shape, body) => self
@@ -813,7 +806,7 @@ impl<'a> Slice<'a> {
         let runner = &mut *self.runner;
         let interpreter = self.run.interpreter.get_or_insert_with(|| {
             let idle = runner.idle.pop();
-            idle.unwrap_or_else(|| Interpreter::new(Rc::clone(&runner.clock)).bounded(runner.is_bounded))
+            idle.unwrap_or_else(|| Interpreter::new(Rc::clone(&runner.clock)).unbounded())
         });
         self.calls.is_in_script = true;
         let mut calls = ScriptCalls {

@@ -128,7 +128,8 @@ impl Bench {
     /// Runs a command from a script, which returns the length of its reply.
     fn run_in_script(&mut self, line: &str) -> Vec<u8> {
         let source = "local reply = redis.call(unpack(ARGV)) return type(reply) == 'number' and reply or #reply";
-        let (mut unit, args) = (Unit::command(0), words(&format!("eval - 0 {line}")));
+        let mut unit = Unit::command(0);
+        let args = words(&format!("eval - 0 {line}"));
         unit.add_script(
             Command::Eval,
             args.args(),
@@ -155,7 +156,8 @@ impl Bench {
         for slice in 1..=most {
             let before = self.runner.work();
             let finished = self.runner.advance(&mut run, &mut self.model);
-            let (counted, done) = (self.runner.work() - before, self.model.work.take());
+            let counted = self.runner.work() - before;
+            let done = self.model.work.take();
             let reply = finished.map(|finished| match UnitResult::take(&mut &finished.results[..]) {
                 Some(UnitResult::Reply(reply)) => reply.to_vec(),
                 other => panic!("{name:?}: {other:?}"),
@@ -186,7 +188,9 @@ impl Bench {
 
     /// Runs a read as a query, and checks its work. Returns whether it asks to be sent as a procedure.
     fn query(&mut self, command: Command, args: &OwnedArgs) -> bool {
-        let (program, mut buffer, mut body) = (query::program(args.args(), Protocol::Resp2), Vec::new(), Vec::new());
+        let program = query::program(args.args(), Protocol::Resp2);
+        let mut buffer = Vec::new();
+        let mut body = Vec::new();
         let read = Query::new(command.keys(args.args()), &program, &mut buffer);
         let keys: Vec<_> = read.keys().map(|key| (0, key, Access::Read)).collect();
         let setting = Setting {
@@ -194,7 +198,6 @@ impl Bench {
             budget_bytes: u64::MAX,
             free_bytes: usize::MAX,
             database: 0,
-            format: generation_proto::format::NEWEST,
             unix_ms: 1_000,
             limits: Limits::default(),
             seed: 1,
@@ -248,7 +251,8 @@ impl Generator {
     /// Ranges take all or nearly all, and counts have no end.
     fn value(&self, argument: &Argument, number: usize) -> Vec<u8> {
         let name = self.args.args().at(0);
-        let (is_lexical, is_stream) = (name.windows(3).any(|part| part == b"lex"), self.key == "stream");
+        let is_lexical = name.windows(3).any(|part| part == b"lex");
+        let is_stream = self.key == "stream";
         let text = match (argument.kind, argument.name.as_str()) {
             ("key", "destination" | "newkey") => "other",
             ("key", _) if name.starts_with(b"sort") => "set",
@@ -282,14 +286,18 @@ impl Generator {
 const MOST_SLICES: usize = 16;
 
 fn every_command_works_in_short_pieces(size: Size) {
-    let (mut bench, mut failed, mut sliced) = (Bench::filled(size), BTreeSet::new(), BTreeSet::new());
+    let mut bench = Bench::filled(size);
+    let mut failed = BTreeSet::new();
+    let mut sliced = BTreeSet::new();
     let filled = bench.model.clone();
     for &command in Command::ALL {
         let spec = command.spec();
         if !matches!(spec.kind, Kind::Read | Kind::Write) {
             continue;
         }
-        let (arguments, mut seen, mut has_worked) = (spec.documents().0, BTreeSet::new(), false);
+        let arguments = spec.documents().0;
+        let mut seen = BTreeSet::new();
+        let mut has_worked = false;
         for (variant, repeats) in [(0, 2), (1, 2), (2, 2), (0, size.count)] {
             let key = GROUPS
                 .into_iter()
@@ -400,22 +408,19 @@ fn long_commands_of_a_script_pause_it_and_give_their_whole_reply() {
 
 #[test]
 fn a_procedure_ends_with_a_script_that_has_paused_for_lack_of_time() {
-    let (start, readings) = (clock::start(), std::cell::Cell::new(0));
+    let start = clock::start();
+    let readings = std::cell::Cell::new(0);
     let clock = move || start + std::time::Duration::from_millis(2) * readings.replace(readings.get() + 1);
-    let (mut runner, mut model, mut program) = (
-        Runner::new(Rc::new(clock), 1),
-        Model::default(),
-        ProgramWriter::default(),
-    );
+    let mut runner = Runner::new(Rc::new(clock), 1);
+    let mut model = Model::default();
+    let mut program = ProgramWriter::default();
     let script = Script::new(b"redis.call('rpush', 'a', 1) return redis.call('rpush', 'a', 2)").unwrap();
     let mut unit = Unit::command(0);
     unit.add_script(Command::Eval, words("eval - 0").args(), Arc::new(script));
     program.add(&unit, true);
     program.add(&unit, true);
-    let (program, slot) = (
-        program.finish(Protocol::Resp2, Asks::default()),
-        generation_proto::slot::slot_of(b"a"),
-    );
+    let program = program.finish(Protocol::Resp2, Asks::default());
+    let slot = generation_proto::slot::slot_of(b"a");
     let mut run = runner.start(program.into(), Some(slot), Default::default(), 1_000);
     assert!(runner.advance(&mut run, &mut model).is_none());
     let finished = (0..100).find_map(|_| runner.advance(&mut run, &mut model)).unwrap();
@@ -428,7 +433,8 @@ fn a_procedure_ends_with_a_script_that_has_paused_for_lack_of_time() {
 
 #[test]
 fn a_command_with_more_keys_than_are_open_at_once_sees_each() {
-    let (mut bench, numbers) = (Bench::new(), 0..200);
+    let mut bench = Bench::new();
+    let numbers = 0..200;
     for number in numbers.clone() {
         bench.run(&words(&format!("sadd s{number} all m{number}")));
     }

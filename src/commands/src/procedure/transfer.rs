@@ -3,10 +3,6 @@
 //!
 //! A `COPY` is a `DUMP` and a `RESTORE`. A `MOVE` surrounds them with [steps](super::moves) that make it atomic.
 
-mod legacy;
-
-use generation_proto::format::Feature;
-
 use super::moves::{Action, CANCELLED, MoveStep, REFUSED};
 use super::program::Unit;
 use crate::collections::keys;
@@ -29,8 +25,6 @@ const UNREADABLE: Error = Error::new("ERR internal error: a reply of the shard c
 pub enum Next {
     /// It sends a unit.
     Run(Unit, Place),
-    /// It reads the version of a key, as a number.
-    ReadVersion(Vec<u8>, Place),
     /// It answers the command.
     Done(Value<'static>),
 }
@@ -44,7 +38,6 @@ enum Phase {
     Restoring,
     /// With whether the key has arrived, or why it has not.
     Unlocking(Result<bool, Error>),
-    Legacy(legacy::Move),
 }
 
 /// The source or the target.
@@ -97,44 +90,33 @@ impl Transfer {
         self.source.key.len() + self.target.key.len()
     }
 
-    /// Takes the version that its last unit has written.
-    pub const fn note_version(&mut self, version: u64) {
-        if let Phase::Legacy(steps) = &mut self.phase {
-            steps.note_version(version);
-        }
-    }
-
     /// Starts the command, or goes on with the reply to its last request. `None`: that has not come.
     pub fn advance<'r>(&mut self, reply: impl FnOnce() -> Option<&'r [u8]>, cx: &Context) -> Option<Next> {
         if self.attempts == 0 {
-            return Some(self.start(cx));
+            return Some(self.start());
         }
         let next = self.follow(reply()?, cx);
         Some(next.unwrap_or_else(|error| self.end(Err(error))))
     }
 
-    fn start(&mut self, cx: &Context) -> Next {
+    fn start(&mut self) -> Next {
         self.attempts += 1;
         if !self.is_move {
             self.phase = Phase::Dumping;
-            return self.source.dump(self.source.block(None));
-        }
-        if !cx.supports(Feature::RecordedMoves) {
-            self.phase = Phase::Legacy(legacy::Move::default());
-            return self.source.read_version();
+            return self.source.dump(self.source.block());
         }
         self.phase = Phase::Checking;
         self.run(Action::Check, self.target.place)
     }
 
     fn follow(&mut self, mut reply: &[u8], cx: &Context) -> Result<Next, Error> {
-        Ok(match &mut self.phase {
-            Phase::Legacy(steps) => steps.follow(reply, &self.source, &self.target, cx)?,
+        Ok(match &self.phase {
             Phase::Checking => match first_number(&mut reply)? {
                 REFUSED => self.end(Ok(false)),
                 count => {
                     (self.phase, self.cancellations) = (Phase::Locking, count.cast_unsigned());
-                    let (target, timeout_ms) = (self.target.place, self.attempts * TIMEOUT_MS);
+                    let target = self.target.place;
+                    let timeout_ms = self.attempts * TIMEOUT_MS;
                     self.run(Action::Lock { target, timeout_ms }, self.source.place)
                 }
             },
@@ -149,7 +131,7 @@ impl Transfer {
             Phase::Dumping => self.restore(reply, cx)?,
             Phase::Restoring => self.end(is_restored(reply)),
             // If the unlock has failed, the source's leader will make up for it.
-            Phase::Unlocking(Err(error)) if error.0 == CANCELLED && self.attempts < MAX_ATTEMPTS => self.start(cx),
+            Phase::Unlocking(Err(error)) if error.0 == CANCELLED && self.attempts < MAX_ATTEMPTS => self.start(),
             Phase::Unlocking(outcome) => done(outcome.clone()),
         })
     }
@@ -168,9 +150,7 @@ impl Transfer {
         let Some(mut unit) = self.target.restore(reply, self.replaces, cx)? else {
             return Ok(self.end(Ok(false)));
         };
-        if cx.supports(Feature::RecordedMoves) {
-            unit.add_move_step(|out| self.step(action).encode(out));
-        }
+        unit.add_move_step(|out| self.step(action).encode(out));
         self.phase = Phase::Restoring;
         Ok(Next::Run(unit, self.target.place))
     }
@@ -186,7 +166,8 @@ impl Transfer {
     }
 
     fn step(&self, action: Action) -> MoveStep<'_> {
-        let (id, key) = (self.id ^ u64::from(self.attempts) << 56, &self.target.key[..]);
+        let id = self.id ^ u64::from(self.attempts) << 56;
+        let key = &self.target.key[..];
         MoveStep { id, key, action }
     }
 
@@ -196,27 +177,18 @@ impl Transfer {
 }
 
 impl Side {
-    /// An empty block. With a version, it runs only while the key has that.
-    fn block(&self, version: Option<u64>) -> Unit {
-        let watch = version.map(|version| (self.key.clone(), version));
-        Unit::block(self.place.database, self.place.database, watch.as_slice())
+    /// An empty block.
+    fn block(&self) -> Unit {
+        Unit::block(self.place.database, self.place.database, &[])
     }
 
-    /// Completes a block with commands that take only the key.
-    fn run(&self, mut block: Unit, commands: &[Command]) -> Next {
-        for &command in commands {
+    /// Completes a block with the commands that read the key's expiry and its value.
+    fn dump(&self, mut block: Unit) -> Next {
+        for command in [Command::PexpireTime, Command::Dump] {
             let args: OwnedArgs = [command.spec().name.as_bytes(), &self.key].into_iter().collect();
             block.add_command(command, args.args());
         }
         Next::Run(block, self.place)
-    }
-
-    fn dump(&self, block: Unit) -> Next {
-        self.run(block, &[Command::PexpireTime, Command::Dump])
-    }
-
-    fn read_version(&self) -> Next {
-        Next::ReadVersion(self.key.clone(), self.place)
     }
 
     /// The block that writes what [`Side::dump`] has returned, unless the key was absent.
@@ -230,7 +202,7 @@ impl Side {
         let payload = len.and_then(|len| replies.get(..len)).ok_or(UNREADABLE)?;
         let words = [b"restore", &self.key[..], time.as_bytes(), payload, b"absttl"].into_iter();
         let args: OwnedArgs = words.chain(replaces.then_some(&b"replace"[..])).collect();
-        let mut block = self.block(None);
+        let mut block = self.block();
         if cx.has_long_argument(args.args()) {
             block.add_long(Command::Restore, args.args(), None);
         } else {

@@ -81,7 +81,8 @@ fn visit_unit(place: usize, unit: &Parsed<'_>, visit: &mut dyn FnMut(Use<'_>) ->
         key: &[],
         is_write: true,
     };
-    let (mut items, mut spans) = (unit.rest, Vec::new());
+    let mut items = unit.rest;
+    let mut spans = Vec::new();
     match unit.kind {
         UnitKind::Load => Load::decode(unit.rest, &limits)
             .iter()
@@ -96,7 +97,8 @@ fn visit_unit(place: usize, unit: &Parsed<'_>, visit: &mut dyn FnMut(Use<'_>) ->
                         None
                     }
                     Item::Plain(_, step) => {
-                        let (command, key) = (command_of_step(&step, true).spec().name, step.key);
+                        let command = command_of_step(&step, true).spec().name;
+                        let key = step.key;
                         let is_write = step.writes();
                         visit(Use {
                             command,
@@ -144,7 +146,8 @@ fn visit_steps(
     Txn::decode_spanning(body, limits).iter().try_for_each(|txn| {
         let command = command_of_transaction(*txn);
         txn.steps().try_for_each(|step| {
-            let (key, is_write) = (step.key, step.action != Action::Get);
+            let key = step.key;
+            let is_write = step.action != Action::Get;
             visit(Use {
                 command,
                 key,
@@ -157,7 +160,8 @@ fn visit_steps(
 
 /// The command of a query's program, if it has one.
 pub fn command_of_query(program: &[u8]) -> Option<&'static str> {
-    let (mut rest, mut spans) = (program.get(1..).filter(|_| program[0] != 0)?, Vec::new());
+    let mut rest = program.get(1..).filter(|_| program[0] != 0)?;
+    let mut spans = Vec::new();
     match Item::take(&mut rest, &mut spans)? {
         Item::Command(args) => Some(Command::of(args).ok()?.spec().name),
         Item::Select(_) | Item::Reply(_) | Item::Steps(..) | Item::Plain(..) | Item::Move(_) => None,

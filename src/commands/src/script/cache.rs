@@ -286,7 +286,8 @@ impl ScriptCache {
         });
         let script = Arc::clone(&known.script);
         if known.holders.insert(holder) {
-            let (part, len) = (scripts.parts.entry(holder).or_default(), script.source().len());
+            let part = scripts.parts.entry(holder).or_default();
+            let len = script.source().len();
             part.by_age.push_back(script.digest);
             (part.bytes, scripts.bytes, scripts.count) = (part.bytes + len, scripts.bytes + len, scripts.count + 1);
         }
@@ -351,7 +352,8 @@ mod tests {
 
     #[test]
     fn an_owner_loses_and_drops_only_its_own_scripts_on_every_node() {
-        let (near, far) = (ScriptCache::within(1_000), ScriptCache::within(1_000));
+        let near = ScriptCache::within(1_000);
+        let far = ScriptCache::within(1_000);
         let [greedy, other] = ["token/a", "token/b"].map(|name| ScriptOwner::of(Some(name)));
         let load = |source: &str, owner| {
             far.answer(&near.announce(source.as_bytes(), owner).message);
@@ -381,10 +383,8 @@ mod tests {
         add("return 'first sent'", "a", Tenure::Passing);
         let mut loaded = vec![add("return 'first sent'", "a", Tenure::Loaded)];
         loaded.extend((0..50).map(|number| add(&format!("return -{number}"), "a", Tenure::Loaded)));
-        let (used, once) = (
-            add("return 'used'", "a", Tenure::Passing),
-            add("return 'once'", "a", Tenure::Passing),
-        );
+        let used = add("return 'used'", "a", Tenure::Passing);
+        let once = add("return 'once'", "a", Tenure::Passing);
         for number in 0..1_000 {
             add(&format!("return {number}"), ["a", "b"][number % 2], Tenure::Passing);
             assert!(is_known(used));
@@ -428,7 +428,8 @@ mod tests {
 
     #[test]
     fn a_core_uses_its_copy_until_the_node_drops_a_script() {
-        let (cache, owner) = (ScriptCache::within(12), ScriptOwner::of(None));
+        let cache = ScriptCache::within(12);
+        let owner = ScriptOwner::of(None);
         let mut core = crate::script::CoreScripts::new(cache.clone());
         let script = || Script::new(b"return 1").unwrap();
         let digest = script().digest;

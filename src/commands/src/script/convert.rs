@@ -110,7 +110,8 @@ fn push_encoded(stack: &Stack<'_>, rest: &mut &[u8], protocol: Protocol) {
     const WHOLE: &str = "invariant: a command encodes whole values";
     let end = rest.iter().position(|byte| *byte == b'\r').expect(WHOLE);
     let line = rest.split_off(..end + 2).expect(WHOLE);
-    let (marker, text) = (line[0], &line[1..end]);
+    let marker = line[0];
+    let text = &line[1..end];
     let number = parse_i64(text).unwrap_or(-1);
     stack.charge(4);
     match (marker, usize::try_from(number)) {

@@ -134,7 +134,9 @@ fn named_arguments(stack: &Stack<'_>) -> Result<Function, Error> {
              (representing named arguments).",
         ));
     }
-    let (callback, key, value) = (2, 3, 4);
+    let callback = 2;
+    let key = 3;
+    let value = 4;
     let mut function = Function::default();
     stack.push_nil();
     stack.push_nil();
@@ -181,7 +183,8 @@ fn name_at(stack: &Stack<'_>, index: Index) -> Result<String, Error> {
 
 /// Reads the sequence in the top cell.
 fn flags_at(stack: &Stack<'_>, table: Index) -> Result<u8, Error> {
-    let (mut flags, mut position) = (0, 1);
+    let mut flags = 0;
+    let mut position = 1;
     while stack.get_item(table, position) != Type::Nil {
         let find = |word: &[u8]| FLAGS.iter().position(|flag| word.eq_ignore_ascii_case(flag.as_bytes()));
         let bit = stack.with_string(-1, find).flatten();

@@ -53,7 +53,8 @@ struct Encoder<'a> {
 impl Encoder<'_> {
     /// Pops a value and writes it.
     fn value(&mut self, depth: usize) {
-        let (stack, index) = (self.stack, self.stack.top());
+        let stack = self.stack;
+        let index = self.stack.top();
         stack.charge(VALUE_STEPS);
         match stack.kind(index) {
             Type::Boolean if self.has_booleans && self.is_resp3 => {
@@ -75,7 +76,8 @@ impl Encoder<'_> {
 
     /// Writes the table at the top, and leaves some of its fields above it.
     fn table(&mut self, depth: usize) {
-        let (stack, table) = (self.stack, self.stack.top());
+        let stack = self.stack;
+        let table = self.stack.top();
         let has = |field, kind| stack.get_field(table, field) == kind;
         if has("err", Type::String) {
             self.put_line(b'-', line_bytes(stack, -1).trim_ascii_end());

@@ -118,7 +118,8 @@ impl Script {
         if source.len() > MAX_SCRIPT_BYTES {
             return Err(format!("ERR a script may have {MAX_SCRIPT_BYTES} bytes").into());
         }
-        let (mut shebang_len, mut flags) = (0, Flags::default());
+        let mut shebang_len = 0;
+        let mut flags = Flags::default();
         if source.starts_with(b"#!") {
             let end = source.iter().position(|&byte| byte == b'\n');
             shebang_len = end.ok_or(Error::new("ERR Invalid script shebang"))?;
@@ -138,7 +139,8 @@ impl Script {
         let end = source.iter().position(|&byte| byte == b'\n');
         let shebang_len = end.ok_or(Error::new("ERR Invalid library metadata"))?;
         let mut words = source[2..shebang_len].split(u8::is_ascii_whitespace);
-        let (engine, mut name) = (words.next().unwrap_or_default(), None);
+        let engine = words.next().unwrap_or_default();
+        let mut name = None;
         for word in words.filter(|word| !word.is_empty()) {
             let named = word.split_at_checked(5);
             let Some((_, given)) = named.filter(|(key, _)| key.eq_ignore_ascii_case(b"name=")) else {

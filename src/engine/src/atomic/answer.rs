@@ -91,7 +91,8 @@ impl Answer {
             refusal,
             results,
         };
-        let (prefix, head) = (prefix(version, KIND_PROCEDURE), reply.head().to_bytes());
+        let prefix = prefix(version, KIND_PROCEDURE);
+        let head = reply.head().to_bytes();
         Self([&prefix[..], &head, results.unwrap_or_default()].concat().into())
     }
 

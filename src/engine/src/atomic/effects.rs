@@ -30,7 +30,7 @@ use crate::collection::pages::are_patches;
 use crate::collection::{LAST_KIND, Size, are_edits};
 use crate::config::{DATABASES, MAX_VALUE_BYTES};
 
-/// Most units of a procedure, and most entries that a [checked](Stage::Checked) one changes.
+/// Most units of a procedure.
 pub const MAX_EFFECTS: usize = 16_384;
 
 const DELETE: u8 = 0;
@@ -61,16 +61,18 @@ impl Scope {
     }
 
     pub(crate) fn decode(reader: &mut Reader<'_>) -> Option<Self> {
-        let (slot, databases) = (reader.u16()?, reader.u16()?);
+        let slot = reader.u16()?;
+        let databases = reader.u16()?;
         Some(Self { slot, databases })
     }
 }
 
-/// What effects are of their procedure. All but the first kind need [`crate::format::Feature::LongUnits`], and are not refused for lack of
-/// room: the leader has checked that on the same state.
+/// The part of their procedure that effects are. Only those of the first kind can be refused for lack of room. For the others, the leader
+/// has checked that on the same state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
-    /// All of it. Each replica checks that each unit fits.
+    /// All of it, as format 6 logs it: each replica checks that each unit fits. [Void](Effects::void) effects have this stage in
+    /// every format.
     Checked,
     /// All of it.
     Whole,
@@ -82,7 +84,7 @@ pub enum Stage {
     End,
     /// One step of taking the long unit back.
     Abort,
-    /// All of a procedure that replaces the [catalog](crate::Catalog). Needs [`crate::format::Feature::Functions`].
+    /// All of a procedure that replaces the [catalog](crate::Catalog).
     Catalog,
     /// The shard's new [`crate::Moves`], behind the procedure that has changed them.
     Moves,
@@ -274,7 +276,8 @@ impl<'a> Effects<'a> {
             Some(Some(14)) => Stage::Moves,
             Some(_) => return None,
         };
-        let (read_index, growth) = (reader.u64()?, (reader.u32()?, reader.u32()?));
+        let read_index = reader.u64()?;
+        let growth = (reader.u32()?, reader.u32()?);
         let units = counted(reader)?;
         let reply = match reader.u8()? {
             0 => None,
@@ -288,7 +291,10 @@ impl<'a> Effects<'a> {
         if stage == Stage::Catalog {
             return Some(Self::of_catalog(units, read_index, reply));
         }
-        let (mut rest, mut count, mut changes, mut has_copies) = (Reader::new(units), 0, 0, false);
+        let mut rest = Reader::new(units);
+        let mut count = 0;
+        let mut changes = 0;
+        let mut has_copies = false;
         while rest.remaining() > 0 {
             let mut unit = Reader::new(counted(&mut rest)?);
             count += 1;
@@ -366,10 +372,13 @@ impl<'a> Effect<'a> {
         let (database, key) = name(reader)?;
         let mut entry = None;
         if kind != DELETE {
-            let (expires_at_ms, pinned) = (reader.u64()?, reader.u8().filter(|flag| *flag <= 1)? == 1);
+            let expires_at_ms = reader.u64()?;
+            let pinned = reader.u8().filter(|flag| *flag <= 1)? == 1;
             let value = match kind {
                 WRITE => {
-                    let (front, back, middle) = (reader.u32()? as usize, reader.u32()? as usize, counted(reader)?);
+                    let front = reader.u32()? as usize;
+                    let back = reader.u32()? as usize;
+                    let middle = counted(reader)?;
                     let fits = front + middle.len() + back <= MAX_VALUE_BYTES;
                     fits.then_some(NewValue::String(Unchanged { front, back }, middle))?
                 }
@@ -431,7 +440,9 @@ impl<'a> Rework<'a> {
         let origin = Origin::decode(reader)?;
         // No shard holds more, and sums of such numbers do not overflow.
         let mut number = || reader.with(take_varint).filter(|number| *number < 1 << 40);
-        let (count, bytes, added_cost) = (number()?, number()?, number()?);
+        let count = number()?;
+        let bytes = number()?;
+        let added_cost = number()?;
         Some(Self {
             kind,
             origin,
@@ -474,7 +485,8 @@ impl EffectsWriter {
 
     /// The effects, for the entry after `read_index`. A `reply` is kept in the procedure's session.
     pub fn finish<'a>(&'a self, stage: Stage, read_index: u64, reply: Option<&'a [u8]>) -> Effects<'a> {
-        let (totals, clamp) = (self.totals, |amount: i64| u32::try_from(amount).unwrap_or(u32::MAX));
+        let totals = self.totals;
+        let clamp = |amount: i64| u32::try_from(amount).unwrap_or(u32::MAX);
         Effects {
             read_index,
             growth: (clamp(totals.peak.0), clamp(totals.peak.1)),
@@ -538,7 +550,8 @@ impl EffectsWriter {
 
     /// Ends the unit that began at `start`, and has changed the shard's bytes and entries by `growth`.
     pub(crate) fn end_unit(&mut self, start: usize, growth: (i64, i64)) {
-        let (totals, len) = (&mut self.totals, self.bytes.len());
+        let totals = &mut self.totals;
+        let len = self.bytes.len();
         put_at(&mut self.bytes, start, ((len - start - 4) as u32).to_le_bytes());
         (totals.len, totals.units) = (len, totals.units + 1);
         totals.net = (totals.net.0 + growth.0, totals.net.1 + growth.1);

@@ -1,7 +1,7 @@
 //! Holds the stored form of atomic operations fixed: log entries, answers, the image of sessions, and the state hash.
 //!
 //! Logs and snapshots of every release contain these bytes, and replicas of different releases must compute the same ones. A
-//! difference from the expected values is a change of format ([`crate::format`]), not a reason to update them.
+//! difference from the expected values is a change of format ([`generation_proto::format`]), not a reason to update them.
 
 use std::fmt::Write as _;
 
@@ -87,7 +87,9 @@ impl Recorder {
     }
 
     fn apply(&mut self, operation: &Operation<'_>) -> Reply {
-        let (index, mut writer, mut replies) = (self.machine.log_index() + 1, BatchWriter::new(), Vec::new());
+        let index = self.machine.log_index() + 1;
+        let mut writer = BatchWriter::new();
+        let mut replies = Vec::new();
         writer.push(operation).unwrap();
         let entry = writer.finish(1_000 + 10 * index);
         self.note("entry", &entry);
@@ -108,8 +110,10 @@ impl Recorder {
                 share: None,
             }),
         };
-        let (positions, answer_len) = (atomic.positions(), atomic.bare_answer_len());
-        let (cost, records) = (atomic.max_cost(), atomic.max_records());
+        let positions = atomic.positions();
+        let answer_len = atomic.bare_answer_len();
+        let cost = atomic.max_cost();
+        let records = atomic.max_records();
         writeln!(self.text, "bounds {positions} {answer_len} {cost} {records}").unwrap();
         let Reply::Atomic(answer) = self.apply(&Operation::Atomic(atomic)) else {
             panic!("the session refuses {atomic:?}")
@@ -276,8 +280,10 @@ impl Generator {
 /// The checksum covers which bodies are accepted, what they do, and how answers are read, including malformed ones.
 #[test]
 fn generated_and_damaged_transactions_have_fixed_results() {
-    let (mut generator, mut checksum) = (Generator { state: 1 }, 0);
-    let (mut accepted, mut refused) = (0, 0);
+    let mut generator = Generator { state: 1 };
+    let mut checksum = 0;
+    let mut accepted = 0;
+    let mut refused = 0;
     for _ in 0..40 {
         let mut recorder = Recorder::new(ShardConfig {
             budget_bytes: generator.pick(&[300, 1_000, 100_000]),

@@ -1,12 +1,13 @@
 //! Reading a log entry.
 
+use generation_proto::format;
+
 use super::{Configuration, MAX_BATCH_BYTES, MAX_OPERATIONS, Operation, code, flag};
 use crate::atomic::Atomic;
 use crate::codec::Reader;
 use crate::command::{Command, Condition};
 use crate::config::{DATABASES, MAX_VALUE_BYTES, Policy};
 use crate::databases::Rule;
-use crate::format;
 use crate::session::keys::Claim;
 use crate::session::{KeyShare, SESSION_WINDOW, SessionLimits, SessionWrite};
 use crate::split::Split;
@@ -104,7 +105,7 @@ impl<'a> Batch<'a> {
             found => return Err(BatchError::UnsupportedVersion { found }),
         };
         let reserved = reader.take(3).ok_or(truncated)?;
-        let has_page_edits = reserved[0] == 1 && format::supports(version, format::Feature::LongValues);
+        let has_page_edits = reserved[0] == 1 && version >= super::versions::PAGE_EDITS;
         if reserved != [has_page_edits.into(), 0, 0] {
             return Err(BatchError::InvalidField {
                 field: "reserved bytes",
@@ -116,7 +117,8 @@ impl<'a> Batch<'a> {
             return Err(BatchError::TooManyOperations { count: operations });
         }
         let time_ms = reader.u64().ok_or(truncated)?;
-        let (mut decoded, mut positions): (Vec<Operation<'a>>, _) = (spare.0, 0);
+        let mut decoded: Vec<Operation<'a>> = spare.0;
+        let mut positions = 0;
         // No operation is shorter than its code and its flags.
         decoded.reserve((operations as usize).min(reader.remaining() / 2));
         for _ in 0..operations {
@@ -195,7 +197,8 @@ impl<'a> Batch<'a> {
 #[inline]
 fn usual_put<'a>(reader: &mut Reader<'a>) -> Option<(Command<'a>, Option<SessionWrite>)> {
     let mut ahead = reader.clone();
-    let (code, flags) = (ahead.u8()?, ahead.u8()?);
+    let code = ahead.u8()?;
+    let flags = ahead.u8()?;
     if code != code::PUT || flags & !(flag::SESSION | flag::EXPIRY) != 0 {
         return None;
     }
@@ -241,7 +244,7 @@ fn unprefixed<'a>(reader: &mut Reader<'a>, total: usize) -> Result<Operation<'a>
     let code = fields.need(Reader::u8)?;
     let flags = fields.need(Reader::u8)?;
     let allowed = allowed_flags(code).ok_or(BatchError::UnknownOperation { code, offset })?;
-    let allowed = allowed | ((flags & flag::SESSION) * flag::KEY);
+    let allowed = allowed | ((flags & flag::SESSION) * flag::KEY) | ((flags & flag::KEY) * (flag::DATED / flag::KEY));
     if flags & !allowed != 0 || flags & flag::CONDITION == flag::CONDITION {
         return Err(BatchError::InvalidFlags { flags, offset });
     }
@@ -300,7 +303,7 @@ fn unprefixed<'a>(reader: &mut Reader<'a>, total: usize) -> Result<Operation<'a>
                 session: fields.need(Reader::u128)?,
             });
         }
-        code::KEY_CLAIM => return fields.claim().map(Operation::ClaimKey),
+        code::KEY_CLAIM => return fields.claim(flags).map(Operation::ClaimKey),
         code::KEYS_EXPIRE => return Ok(Operation::ExpireKeys),
         code::CONFIGURE | code::RECONFIGURE => {
             let bytes = fields.bytes(Configuration::BYTES)?;
@@ -331,12 +334,12 @@ fn allowed_flags(code: u8) -> Option<u8> {
         code::INCR | code::TOUCH | code::TXN | code::DELETE_PREFIX | code::EFFECTS | code::STAGED_EFFECTS => {
             Some(flag::SESSION)
         }
+        code::KEY_CLAIM => Some(flag::DATED),
         code::EVICT
         | code::EXPIRE
         | code::SESSION_OPEN
         | code::SESSION_EXPIRE
         | code::SESSION_CLOSE
-        | code::KEY_CLAIM
         | code::KEYS_EXPIRE
         | code::CONFIGURE
         | code::RECONFIGURE
@@ -446,18 +449,25 @@ impl<'a> Fields<'_, 'a> {
         })
     }
 
-    fn claim(&mut self) -> Result<Claim, BatchError> {
+    fn claim(&mut self, flags: u8) -> Result<Claim, BatchError> {
         Ok(Claim {
             key: self.need(Reader::u128)?,
             request: self.need(Reader::u64)?,
-            share: self.share()?,
+            share: self.share(flags)?,
         })
     }
 
-    fn share(&mut self) -> Result<KeyShare, BatchError> {
+    fn share(&mut self, flags: u8) -> Result<KeyShare, BatchError> {
         Ok(KeyShare {
             owner: self.need(Reader::u32)?,
             limit_kib: self.need(Reader::u32)?,
+            claimed_at_s: match flags & flag::DATED {
+                0 => 0,
+                _ => match self.need(Reader::u32)? {
+                    0 => return Err(self.invalid("date of a claim")),
+                    at_s => at_s,
+                },
+            },
         })
     }
 
@@ -474,7 +484,7 @@ impl<'a> Fields<'_, 'a> {
             session,
             seq,
             first_unacked: seq - distance,
-            share: (flags & flag::KEY != 0).then(|| self.share()).transpose()?,
+            share: (flags & flag::KEY != 0).then(|| self.share(flags)).transpose()?,
         })
     }
 }

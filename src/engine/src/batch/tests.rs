@@ -2,6 +2,9 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
+use crate::atomic::{DeletePrefix, Effects, Request, Scope, Stage};
+use crate::slots::Slots;
+use crate::split::Division;
 use crate::version::Version;
 
 /// An operation that owns its bytes.
@@ -18,7 +21,8 @@ impl Owned {
     fn borrow(&self) -> Operation<'_> {
         let (command, session) = match self {
             Owned::Put(key, value, expires_at_ms, condition, session) => {
-                let (expires_at_ms, condition) = (*expires_at_ms, *condition);
+                let expires_at_ms = *expires_at_ms;
+                let condition = *condition;
                 (
                     Command::Put {
                         key,
@@ -182,7 +186,7 @@ proptest! {
     fn noise_never_panics(mut bytes in vec(any::<u8>(), 0..200)) {
         let _ = Batch::parse(&bytes);
         if let Some(head) = bytes.first_chunk_mut::<8>() {
-            *head = [BATCH_VERSION, 0, 0, 0, 3, 0, 0, 0];
+            *head = [format::FIRST, 0, 0, 0, 3, 0, 0, 0];
         }
         if let Ok(again) = rewrite(&bytes) {
             prop_assert_eq!(again, bytes);
@@ -190,10 +194,95 @@ proptest! {
     }
 }
 
+/// The numbers are stored, so they are spelt out.
 #[test]
-fn idempotency_keys_make_an_entry_one_of_format_6() {
-    let share = crate::session::KeyShare { owner: 3, limit_kib: 4 };
-    let (key, request) = (1, 2);
+fn an_entry_has_the_version_of_the_first_format_with_its_operation() {
+    let incr = |database| Operation::Command {
+        command: Command::Incr { key: b"k", delta: 1 },
+        session: None,
+        database,
+    };
+    let atomic = |request| {
+        Operation::Atomic(Atomic {
+            request,
+            database: 0,
+            session: None,
+        })
+    };
+    let deletion = |is_confined| {
+        atomic(Request::DeletePrefix(DeletePrefix {
+            prefix: b"k",
+            cursor: 0,
+            limit: 1,
+            dry_run: false,
+            is_confined,
+        }))
+    };
+    let effects = |stage| atomic(Request::Effects(Effects::empty(stage, 0, None)));
+    let scope = Scope { slot: 0, databases: 1 };
+    let configuration = Configuration {
+        policy: Policy::Lru,
+        budget_bytes: 1,
+        max_records: None,
+        sessions: SessionLimits::default(),
+    };
+    let division = Division {
+        attempt: 1,
+        child: 1,
+        kept: Slots { first: 0, end: 1 },
+        given: Slots { first: 1, end: 2 },
+        voters: &[],
+    };
+    for (operation, version) in [
+        (incr(0), 1),
+        (Operation::OpenSession { session: 1 }, 1),
+        (Operation::ExpireSession { session: 1 }, 1),
+        (Operation::CloseSession { session: 1 }, 1),
+        (Operation::Configure(configuration), 1),
+        (Operation::AllocateReplicaId, 1),
+        (Operation::Reconfigure(configuration), 2),
+        (Operation::SetClockOffset(0), 2),
+        (Operation::RaiseIndex(1), 3),
+        (incr(1), 5),
+        (deletion(false), 5),
+        (effects(Stage::Checked), 6),
+        (Operation::SetDatabase(1, Rule::default()), 6),
+        (Operation::Split(Split::Cancel(1)), 6),
+        (Operation::Split(Split::Prune), 6),
+        (effects(Stage::Whole), 7),
+        (effects(Stage::First(scope)), 7),
+        (effects(Stage::Part(scope)), 7),
+        (effects(Stage::End), 7),
+        (effects(Stage::Abort), 7),
+        (effects(Stage::Catalog), 8),
+        (deletion(true), 8),
+        (effects(Stage::Moves), 9),
+        (Operation::Split(Split::Divide(division)), 10),
+        (Operation::SetClockOffset(-1), 11),
+    ] {
+        let mut writer = BatchWriter::new();
+        writer.push(&operation).unwrap();
+        assert_eq!(writer.finish(7)[0], version, "{operation:?}");
+    }
+    let mut marked = BatchWriter::new();
+    marked.mark_page_edits();
+    assert_eq!(marked.finish(7)[..2], [8, 1]);
+}
+
+#[test]
+fn idempotency_keys_make_an_entry_one_of_format_6_and_their_dates_one_of_format_12() {
+    keyed_operations_have_format(0, format::JOBS);
+    keyed_operations_have_format(1_800_000_000, format::SAFE_DEFAULTS);
+}
+
+fn keyed_operations_have_format(claimed_at_s: u32, expected: u8) {
+    let share = crate::session::KeyShare {
+        owner: 3,
+        limit_kib: 4,
+        claimed_at_s,
+    };
+    let key = 1;
+    let request = 2;
     let keyed = Operation::Command {
         command: Command::Incr { key: b"k", delta: 1 },
         session: Some(SessionWrite {
@@ -212,7 +301,8 @@ fn idempotency_keys_make_an_entry_one_of_format_6() {
         let mut writer = BatchWriter::new();
         writer.push(&operation).unwrap();
         let bytes = writer.finish(7);
-        assert_eq!(bytes[0], format::JOBS);
+        let has_share = operation != Operation::ExpireKeys;
+        assert_eq!(bytes[0], if has_share { expected } else { format::JOBS });
         assert!(Batch::parse(&bytes).unwrap().operations().eq([operation]));
         assert!((0..bytes.len()).all(|len| Batch::parse(&bytes[..len]).is_err()));
     }
@@ -289,7 +379,8 @@ fn an_entry_holds_65536_operations() {
 
 #[test]
 fn the_largest_operation_fits_an_empty_entry_and_bytes_are_bounded() {
-    let (key, value) = (vec![1; MAX_KEY_BYTES], vec![2; MAX_VALUE_BYTES]);
+    let key = vec![1; MAX_KEY_BYTES];
+    let value = vec![2; MAX_VALUE_BYTES];
     let condition = Condition::IfVersion(Version::from(1));
     let command = Command::Put {
         key: &key,
@@ -418,7 +509,7 @@ fn errors_say_what_and_where() {
         Batch::parse(&bytes),
         Err(BatchError::UnknownOperation { code: 200, offset: 16 })
     );
-    let found = crate::format::NEWEST + 1;
+    let found = generation_proto::format::NEWEST + 1;
     bytes[0] = found;
     assert_eq!(Batch::parse(&bytes), Err(BatchError::UnsupportedVersion { found }));
     assert_eq!(Batch::parse(&[]), Err(BatchError::Truncated { offset: 0 }));

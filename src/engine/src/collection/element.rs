@@ -70,7 +70,8 @@ pub fn lengths(start: &[u8]) -> Option<(usize, usize, &[u8])> {
 /// The two lengths at the start of a run, and what follows them.
 #[inline(never)]
 fn long_lengths(mut run: &[u8]) -> Option<(usize, usize, &[u8])> {
-    let (name_len, value_len) = (take_varint(&mut run)?, take_varint(&mut run)?);
+    let name_len = take_varint(&mut run)?;
+    let value_len = take_varint(&mut run)?;
     Some((name_len.try_into().ok()?, value_len.try_into().ok()?, run))
 }
 
@@ -140,7 +141,9 @@ fn after_long(run: &[u8], at: usize) -> usize {
 /// In a run that is ordered by name: where `name` is or would be, and its value.
 #[inline]
 pub(super) fn search<'a>(run: &'a [u8], name: &[u8]) -> (Bookmark, Option<&'a [u8]>) {
-    let (wanted, mut rank, mut at) = (prefix::<8>(name) as u64, 0_u32, 0);
+    let wanted = prefix::<8>(name) as u64;
+    let mut rank = 0_u32;
+    let mut at = 0;
     let value = loop {
         // Most names differ within their first bytes. What follows a short one only makes it seem later than it is.
         while let Some(&[name_len, value_len, ref first @ ..]) =

@@ -30,16 +30,17 @@ pub(crate) fn exercise(data: &[u8]) {
         return;
     };
     let machine = || Machine::new(ShardConfig::default(), SessionLimits::default(), 1);
-    let (leader, follower, unit, entry) = (machine(), machine(), Unit::default(), BatchWriter::new());
-    let (mut pair, mut model) = (
-        Pair {
-            leader,
-            follower,
-            unit,
-            entry,
-        },
-        Model::new(),
-    );
+    let leader = machine();
+    let follower = machine();
+    let unit = Unit::default();
+    let entry = BatchWriter::new();
+    let mut pair = Pair {
+        leader,
+        follower,
+        unit,
+        entry,
+    };
+    let mut model = Model::new();
     let mut image: Option<(Restore, u128)> = None;
     for procedure in steps.chunks(16).take(40) {
         match procedure[procedure.len() - 1] >> 5 {
@@ -101,12 +102,14 @@ impl Pair {
 
     /// Runs a procedure of up to four steps in a new entry.
     fn short(&mut self, procedure: &[u8], model: &mut Model) {
-        let (index, mut effects, mut draft) = (self.open(), EffectsWriter::default(), model.clone());
-        let (unit, shard) = (&mut self.unit, self.leader.shard_mut());
+        let index = self.open();
+        let mut effects = EffectsWriter::default();
+        let mut draft = model.clone();
+        let unit = &mut self.unit;
+        let shard = self.leader.shard_mut();
         let admission = Admission {
-            loan_bytes: u64::MAX,
+            borrow_above_bytes: u64::MAX,
             claim: Claim::None,
-            is_checked: procedure.len() % 2 == 1,
             max_bytes: 1 << 20,
         };
         unit.begin(shard);
@@ -126,7 +129,7 @@ impl Pair {
             }
         }
         unit.discard(shard);
-        let stage = if admission.is_checked {
+        let stage = if procedure.len() % 2 == 1 {
             Stage::Checked
         } else {
             Stage::Whole
@@ -138,8 +141,10 @@ impl Pair {
     fn long(&mut self, procedure: &[u8], model: &mut Model, is_aborted: bool) {
         let mut draft = model.clone();
         for (place, step) in procedure.as_chunks::<4>().0.iter().enumerate() {
-            let (index, mut effects) = (self.open(), EffectsWriter::default());
-            let (unit, shard) = (&mut self.unit, self.leader.shard_mut());
+            let index = self.open();
+            let mut effects = EffectsWriter::default();
+            let unit = &mut self.unit;
+            let shard = self.leader.shard_mut();
             let stage = if place == 0 {
                 unit.begin(shard);
                 Stage::First(SCOPE)
@@ -153,7 +158,8 @@ impl Pair {
             self.log(effects.finish(stage, index, None));
             self.commit();
         }
-        let (mut loader, mut image) = (LongLoader::default(), self.follower.shard().long_image());
+        let mut loader = LongLoader::default();
+        let mut image = self.follower.shard().long_image();
         while let Some(long) = &mut image {
             let mut slice = Vec::new();
             let is_done = long.slice(1_000, &mut slice) == Progress::Done;
@@ -183,7 +189,8 @@ fn operation(effects: Effects<'_>) -> Operation<'_> {
 
 /// Runs one command.
 fn run(unit: &mut Unit, shard: &mut Shard, step: &[u8], draft: &mut Model) {
-    let ([name], [other]) = (&[step[0] % KEYS], &[step[1] % KEYS]);
+    let [name] = &[step[0] % KEYS];
+    let [other] = &[step[1] % KEYS];
     let mut key = unit.open(shard, (0, std::slice::from_ref(name)), false);
     match step[0] / KEYS % 8 {
         0 => {
@@ -191,10 +198,8 @@ fn run(unit: &mut Unit, shard: &mut Shard, step: &[u8], draft: &mut Model) {
             draft.remove(name);
         }
         1 | 2 if name != other && draft.contains_key(name) => {
-            let (mut to, is_move) = (
-                unit.open(shard, (0, std::slice::from_ref(other)), false),
-                step[2] & 1 == 1,
-            );
+            let mut to = unit.open(shard, (0, std::slice::from_ref(other)), false);
+            let is_move = step[2] & 1 == 1;
             unit.copy(shard, [&mut key, &mut to], is_move)
                 .expect("within the limits");
             draft.insert(*other, draft[name].clone());
@@ -241,7 +246,8 @@ fn damaged(bytes: &[u8], [low, high, mask]: [u8; 3]) -> Vec<u8> {
 
 fn restore_damaged(shard: &mut Shard, damage: [u8; 3]) {
     let head = shard.snapshot_begin().expect("none is under way");
-    let (mut restore, mut is_accepted) = (Shard::restore(ShardConfig::default(), head), true);
+    let mut restore = Shard::restore(ShardConfig::default(), head);
+    let mut is_accepted = true;
     let mut push = |entry: super::engine::SnapshotEntry<'_>| {
         let value = damaged(entry.value, damage);
         let mut entry = super::engine::SnapshotEntry { value: &value, ..entry };

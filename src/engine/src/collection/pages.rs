@@ -110,8 +110,10 @@ impl Pages {
     /// Overwrites the string from `offset` on, and extends it if necessary. If `offset` is beyond the end, zeros fill
     /// the gap.
     pub fn write(&mut self, offset: usize, bytes: &[u8]) {
-        let (end, mut run) = (offset + bytes.len(), Vec::new());
-        let (len, last) = (self.len.max(end), end.div_ceil(PAGE_BYTES));
+        let end = offset + bytes.len();
+        let mut run = Vec::new();
+        let len = self.len.max(end);
+        let last = end.div_ceil(PAGE_BYTES);
         self.hash_pages();
         for first in (offset.min(self.len) / PAGE_BYTES..last).step_by(BATCH_PAGES) {
             let pages = first..last.min(first + BATCH_PAGES);
@@ -295,7 +297,8 @@ impl<'a> Text<'a> {
             Self::Flat(bytes) => visit(&bytes[range]),
             Self::Paged(pages) if range.len() == pages.len => pages.tree.each_value(&mut visit),
             Self::Paged(pages) => {
-                let (first, last) = (range.start / PAGE_BYTES, range.end.div_ceil(PAGE_BYTES));
+                let first = range.start / PAGE_BYTES;
+                let last = range.end.div_ceil(PAGE_BYTES);
                 let mut at = first * PAGE_BYTES;
                 let mut of_page = |_, page: &'a [u8]| {
                     visit(&page[range.start.saturating_sub(at)..page.len().min(range.end - at)]);
@@ -316,7 +319,8 @@ impl<'a> Text<'a> {
 
     /// Returns the bytes in `range`, clipped to the string's length. They are copied only if they span several pages.
     pub fn slice(self, range: Range<usize>) -> Cow<'a, [u8]> {
-        let (len, mut bytes) = (range.end.min(self.len()).saturating_sub(range.start), Cow::default());
+        let len = range.end.min(self.len()).saturating_sub(range.start);
+        let mut bytes = Cow::default();
         self.pieces(range, |piece| match &mut bytes {
             _ if piece.len() == len => bytes = Cow::Borrowed(piece),
             bytes => {
@@ -410,7 +414,8 @@ pub(crate) fn are_patches(mut patches: &[u8]) -> bool {
 /// Decodes the first patch as its offset and bytes, and advances `patches`. Returns `None` if it is truncated, or ends
 /// beyond the maximum length of a string.
 fn take_patch<'a>(patches: &mut &'a [u8]) -> Option<(usize, &'a [u8])> {
-    let (offset, len) = (take_varint(patches)?, take_varint(patches)?);
+    let offset = take_varint(patches)?;
+    let len = take_varint(patches)?;
     (offset + len <= MAX_STRING_BYTES as u64).then_some(())?;
     Some((offset as usize, patches.split_off(..len as usize)?))
 }
@@ -433,9 +438,11 @@ mod tests {
         fn writes_and_reads_are_those_of_an_array(
             steps in prop::collection::vec((position(), position(), position()), 1..8),
         ) {
-            let (mut pages, mut model) = (Pages::new(&[]), Vec::new());
+            let mut pages = Pages::new(&[]);
+            let mut model = Vec::new();
             for (number, (offset, len, from)) in steps.into_iter().enumerate() {
-                let (clone, before) = (pages.clone(), model.clone());
+                let clone = pages.clone();
+                let before = model.clone();
                 let bytes: Vec<u8> = (0..len).map(|at| (at % 251 + number) as u8).collect();
                 pages.write(offset, &bytes);
                 model.resize(model.len().max(offset + len), 0);

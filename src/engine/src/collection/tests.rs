@@ -44,13 +44,16 @@ proptest! {
     fn a_list_follows_its_model_and_its_stored_form_shows_no_shape(
         steps in prop::collection::vec((0..1_001_u64, 0..4_usize, 0..4_usize, 0..40_usize), 1..60),
     ) {
-        let (mut list, mut model, mut scrap) = (Collection::new(LIST), Model::new(), Scrap::default());
+        let mut list = Collection::new(LIST);
+        let mut model = Model::new();
+        let mut scrap = Scrap::default();
         for (serial, (at, removed, added, len)) in steps.into_iter().enumerate() {
             let start = at * model.len() as u64 / 1_000;
             let ranks = start..(start + [0, 1, 30, 900][removed]).min(model.len() as u64);
             let (count, len) = if len == 0 { (2, 5_000) } else { ([0, 1, 3, 1_100][added], len) };
             let added: Model = (0..count).map(|number| (vec![], vec![(serial + number) as u8; len])).collect();
-            let (earlier, before) = (list.clone(), model.clone());
+            let earlier = list.clone();
+            let before = model.clone();
             splice(&mut list, &ranks, &added, &mut scrap);
             model.splice(ranks.start as usize..ranks.end as usize, added);
             list.elements().check();
@@ -65,14 +68,17 @@ proptest! {
 
     #[test]
     fn names_are_found_where_they_share_long_prefixes(numbers in prop::collection::vec(0..900_u16, 1..1_500)) {
-        let (mut set, mut model, mut scrap) = (Collection::new(2), Model::new(), Scrap::default());
+        let mut set = Collection::new(2);
+        let mut model = Model::new();
+        let mut scrap = Scrap::default();
         for number in numbers {
             let name = [&vec![7; usize::from(number % 3) * 9][..], &number.to_be_bytes()].concat();
             let found = model.binary_search_by(|(own, _)| own.cmp(&name));
             let (Ok(rank) | Err(rank)) = found;
             let expected = (rank as u64, found.ok().map(|rank| &model[rank].1[..]));
             prop_assert_eq!(set.elements().search(&name), expected);
-            let (removed, added) = (usize::from(found.is_ok()), vec![(name, vec![number as u8])]);
+            let removed = usize::from(found.is_ok());
+            let added = vec![(name, vec![number as u8])];
             let added = if found.is_ok() && number % 2 == 0 { vec![] } else { added };
             splice(&mut set, &(rank as u64..(rank + removed) as u64), &added, &mut scrap);
             model.splice(rank..rank + removed, added);
@@ -84,7 +90,8 @@ proptest! {
     #[test]
     fn a_bookmark_changes_no_edit(edits in prop::collection::vec((0..1_200_u16, 0..3_u64, 0..60_u64), 1..60), len in 1..600_u16) {
         let model: Model = (0..len).map(|n| ((2 * n).to_be_bytes().to_vec(), vec![0; usize::from(n % 140)])).collect();
-        let (mut marked, mut scrap) = (built(2, &model), Scrap::default());
+        let mut marked = built(2, &model);
+        let mut scrap = Scrap::default();
         let mut plain = built(2, &model);
         for (number, distance, removed) in edits {
             let (bookmark, _) = marked.elements().find(&number.to_be_bytes());
@@ -136,7 +143,8 @@ fn the_stored_form_and_the_cost_are_frozen() {
 
 #[test]
 fn a_long_range_is_detached_and_freed_in_steps() {
-    let (mut list, mut scrap) = (built(LIST, &numbered(100_000)), Scrap::default());
+    let mut list = built(LIST, &numbered(100_000));
+    let mut scrap = Scrap::default();
     splice(&mut list, &(1..99_999), &[], &mut scrap);
     assert_eq!(list.elements().size(), Size { count: 2, bytes: 20 });
     let mut steps = 0;

@@ -123,7 +123,9 @@ impl Tree {
 
     /// If it is ordered by name: where `name` is or would be, and its value.
     pub(super) fn search(&self, name: &[u8]) -> (Bookmark, Option<&[u8]>) {
-        let (prefix, mut rank, mut tree) = (element::prefix::<16>(name), 0, self);
+        let prefix = element::prefix::<16>(name);
+        let mut rank = 0;
+        let mut tree = self;
         loop {
             match &tree.node {
                 Node::Leaf(block) => {
@@ -258,7 +260,8 @@ impl Tree {
         };
         let children = Arc::get_mut(children)?;
         let (place, start) = locate(children, self.sum, ranks.start);
-        let (child, removed) = (&children[place], ranks.end - ranks.start);
+        let child = &children[place];
+        let removed = ranks.end - ranks.start;
         if start + removed > child.sum.count {
             return None;
         }
@@ -296,7 +299,9 @@ impl Tree {
         }
         let children = Arc::make_mut(children);
         let (mut place, mut start) = locate(children, self.sum, ranks.start);
-        let (first, mut left, mut added) = (place, ranks.end - ranks.start, added);
+        let first = place;
+        let mut left = ranks.end - ranks.start;
+        let mut added = added;
         while left > 0 || !added.is_empty() {
             let count = children[place].sum.count;
             let removed = left.min(count - start);
@@ -367,11 +372,9 @@ impl Tree {
         };
         let run = run_in(block, self.sum);
         let span = element::span(run, self.sum.count, ranks, cut.bookmark);
-        let (old_len, len, end) = (
-            run.len(),
-            run.len() - span.len() + added.len(),
-            span.start + added.len(),
-        );
+        let old_len = run.len();
+        let len = run.len() - span.len() + added.len();
+        let end = span.start + added.len();
         // A long element that is removed need not be hashed.
         if len as u64 > LEAF_BYTES || old_len > MOVED_BYTES {
             return None;
@@ -436,13 +439,15 @@ const fn room_for(len: usize) -> usize {
 #[inline]
 fn locate(children: &[Tree], sum: Sum, rank: u64) -> (usize, u64) {
     if rank < sum.count / 2 {
-        let (mut place, mut rank) = (0, rank);
+        let mut place = 0;
+        let mut rank = rank;
         while let Some(later) = rank.checked_sub(children[place].sum.count) {
             (place, rank) = (place + 1, later);
         }
         return (place, rank);
     }
-    let (mut place, mut start) = (children.len(), sum.count);
+    let mut place = children.len();
+    let mut start = sum.count;
     loop {
         place -= 1;
         start -= children[place].sum.count;

@@ -138,7 +138,8 @@ impl Keys {
         if key.is_free || key.places.iter().any(|place| place.queue != ABSENT) {
             return;
         }
-        let (bucket, next) = (bucket_of(key.hash), key.next);
+        let bucket = bucket_of(key.hash);
+        let next = key.next;
         let mut before = self.buckets[bucket];
         if before == slot {
             self.buckets[bucket] = next;

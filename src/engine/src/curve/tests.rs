@@ -10,7 +10,9 @@ type Trace = fn(u64, &mut u64) -> (u64, usize, u64);
 
 /// Replays a trace with a read in each millisecond. Returns the misses and the estimate.
 fn replay(policy: Policy, entries: u64, trace: Trace) -> (u64, MissCurve) {
-    let (mut cache, mut random, mut misses) = (Cache::new(policy, entries), 1, 0);
+    let mut cache = Cache::new(policy, entries);
+    let mut random = 1;
+    let mut misses = 0;
     cache.now_ms = 1_000_000 * HALF_LIFE_MS;
     for read in 0..READS {
         cache.now_ms += 1;

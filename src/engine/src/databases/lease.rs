@@ -3,7 +3,7 @@
 /// Whether a leader may answer a database's reads on its lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum LeaseUse {
-    /// It may if the database evicts, unless the cluster was upgraded from a format without leases.
+    /// It may in a cache, whose guarantee rests on clocks anyway.
     #[default]
     Default,
     /// It may.

@@ -71,7 +71,8 @@ impl Shortage {
 impl fmt::Display for Shortage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Example { database, shard, .. } = self.example;
-        let (held, room) = (self.example.bytes.div_ceil(1 << 10), self.example.room_bytes >> 10);
+        let held = self.example.bytes.div_ceil(1 << 10);
+        let room = self.example.room_bytes >> 10;
         let what = if self.example.is_of_pins {
             "pinned entries of "
         } else {

@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 use std::ops::{Range, RangeInclusive};
 
-use super::pool::{Info, Pool, VOID};
+use super::heap::{Info, SegmentHeap, VOID};
 use crate::arena::Ref;
 use crate::segment;
 
@@ -58,19 +58,19 @@ impl Table {
     }
 
     /// See [`super::Index::reserve`]. Returns whether it has taken segments.
-    pub(super) fn reserve(&mut self, pool: &mut Pool, entries: u64) -> bool {
+    pub(super) fn reserve(&mut self, heap: &mut SegmentHeap, entries: u64) -> bool {
         let mut depth = 0;
         // Hashes spread entries evenly, but for some 25 more or less a segment.
         while entries >> depth > segment::FULL as u64 * 9 / 10 && depth < MOST_RESERVED {
             depth += 1;
         }
-        if depth == 0 || pool.used() > 0 {
+        if depth == 0 || heap.used() > 0 {
             return false;
         }
         (self.segments, self.shift) = (1 << depth, 64 - depth);
-        self.directory = pool.reserve(self.segments).collect();
+        self.directory = heap.reserve(self.segments).collect();
         for (pointer, &number) in (0_u64..).zip(&self.directory) {
-            pool.infos[number as usize] = self.info(pointer << self.shift, depth as u8);
+            heap.infos[number as usize] = self.info(pointer << self.shift, depth as u8);
         }
         true
     }
@@ -81,8 +81,8 @@ impl Table {
     }
 
     #[inline]
-    pub(super) fn find(&self, pool: &Pool, hash: u64, mut accept: impl FnMut(Ref) -> bool) -> Option<Ref> {
-        let found = pool.segment(self.locate(hash)).find(hash, &mut accept);
+    pub(super) fn find(&self, heap: &SegmentHeap, hash: u64, mut accept: impl FnMut(Ref) -> bool) -> Option<Ref> {
+        let found = heap.segment(self.locate(hash)).find(hash, &mut accept);
         if found.is_some() || self.overflow.is_empty() {
             return found;
         }
@@ -94,21 +94,21 @@ impl Table {
 
     /// Adds an entry, if its segment has room.
     #[inline]
-    pub(super) fn try_insert(&self, pool: &mut Pool, hash: u64, entry: Ref) -> bool {
+    pub(super) fn try_insert(&self, heap: &mut SegmentHeap, hash: u64, entry: Ref) -> bool {
         let number = self.locate(hash);
-        let full = usize::from(pool.infos[number as usize].entries) >= segment::FULL;
-        let is_added = !full && pool.segment_mut(number).insert(hash, entry);
+        let full = usize::from(heap.infos[number as usize].entries) >= segment::FULL;
+        let is_added = !full && heap.segment_mut(number).insert(hash, entry);
         if is_added {
-            pool.infos[number as usize].entries += 1;
+            heap.infos[number as usize].entries += 1;
         }
         is_added
     }
 
     /// Adds an entry whose segment has no room.
     #[cold]
-    pub(super) fn grow_for(&mut self, pool: &mut Pool, hash: u64, entry: Ref, entries: &impl Entries) {
-        while self.split(pool, hash, entries) {
-            if self.try_insert(pool, hash, entry) {
+    pub(super) fn grow_for(&mut self, heap: &mut SegmentHeap, hash: u64, entry: Ref, entries: &impl Entries) {
+        while self.split(heap, hash, entries) {
+            if self.try_insert(heap, hash, entry) {
                 return;
             }
         }
@@ -119,39 +119,44 @@ impl Table {
     #[inline]
     pub(super) fn remove(
         &mut self,
-        pool: &mut Pool,
+        heap: &mut SegmentHeap,
         hash: u64,
         mut accept: impl FnMut(Ref) -> bool,
     ) -> Option<(Ref, bool)> {
         let number = self.locate(hash);
-        let Some(removed) = pool.segment_mut(number).remove(hash, &mut accept) else {
+        let Some(removed) = heap.segment_mut(number).remove(hash, &mut accept) else {
             let mut overflow = self.overflow.range((hash, 0)..=(hash, Ref::MAX));
             let found = *overflow.find(|&&(_, entry)| accept(entry))?;
             self.overflow.remove(&found);
             return Some((found.1, false));
         };
-        let info = &mut pool.infos[number as usize];
+        let info = &mut heap.infos[number as usize];
         info.entries -= 1;
         Some((removed, usize::from(info.entries) <= SPARSE / 2))
     }
 
-    pub(super) fn replace(&mut self, pool: &mut Pool, hash: u64, old: Ref, new: Ref) {
+    pub(super) fn replace(&mut self, heap: &mut SegmentHeap, hash: u64, old: Ref, new: Ref) {
         if !self.overflow.is_empty() && self.overflow.remove(&(hash, old)) {
             self.overflow.insert((hash, new));
             return;
         }
-        let replaced = pool.segment_mut(self.locate(hash)).replace(hash, old, new);
+        let replaced = heap.segment_mut(self.locate(hash)).replace(hash, old, new);
         assert!(replaced, "invariant: an entry that moves is in the index");
     }
 
     /// The last hash that belongs to the same segment as this one.
-    pub(super) fn last_beside(&self, pool: &Pool, hash: u64) -> u64 {
-        hash | u64::MAX >> pool.infos[self.locate(hash) as usize].depth
+    pub(super) fn last_beside(&self, heap: &SegmentHeap, hash: u64) -> u64 {
+        hash | u64::MAX >> heap.infos[self.locate(hash) as usize].depth
     }
 
     /// The entries with some hashes of one segment, as (hash, entry).
-    pub(super) fn within(&self, pool: &Pool, hashes: RangeInclusive<u64>, entries: &impl Entries) -> Vec<(u64, Ref)> {
-        let mut group = hashed(pool, self.locate(*hashes.start()), entries);
+    pub(super) fn within(
+        &self,
+        heap: &SegmentHeap,
+        hashes: RangeInclusive<u64>,
+        entries: &impl Entries,
+    ) -> Vec<(u64, Ref)> {
+        let mut group = hashed(heap, self.locate(*hashes.start()), entries);
         group.retain(|(hash, _)| hashes.contains(hash));
         group.extend(self.overflow.range((*hashes.start(), 0)..=(*hashes.end(), Ref::MAX)));
         group
@@ -159,24 +164,25 @@ impl Table {
 
     /// Frees the segment of `hash`, appends its entries and the overflow to `out`, and returns its last hash. Nothing
     /// may be looked up in that segment's range afterwards.
-    pub(super) fn drain(&mut self, pool: &mut Pool, hash: u64, out: &mut Vec<Ref>) -> u64 {
-        let (number, last) = (self.locate(hash), self.last_beside(pool, hash));
+    pub(super) fn drain(&mut self, heap: &mut SegmentHeap, hash: u64, out: &mut Vec<Ref>) -> u64 {
+        let number = self.locate(hash);
+        let last = self.last_beside(heap, hash);
         out.extend(std::mem::take(&mut self.overflow).into_iter().map(|(_, entry)| entry));
         if number != VOID {
-            out.extend(pool.segment(number).refs());
-            pool.free(number);
+            out.extend(heap.segment(number).refs());
+            heap.free(number);
         }
         last
     }
 
-    /// Moves a segment into a gap of the pool, if it is this table's and not that of one which the database had before.
-    pub(super) fn relocate(&mut self, pool: &mut Pool, number: u32) -> bool {
-        let Info { start, depth, .. } = pool.infos[number as usize];
+    /// Moves a segment into a gap of the heap, if it is this table's and not that of one which the database had before.
+    pub(super) fn relocate(&mut self, heap: &mut SegmentHeap, number: u32) -> bool {
+        let Info { start, depth, .. } = heap.infos[number as usize];
         let hash = u64::from(start) << 32;
         let is_own = self.locate(hash) == number;
         if is_own {
             let pointers = self.pointers(hash, depth);
-            self.directory[pointers].fill(pool.relocate(number));
+            self.directory[pointers].fill(heap.relocate(number));
         }
         is_own
     }
@@ -197,60 +203,62 @@ impl Table {
     }
 
     /// Splits the segment of `hash`, or takes the first one; `false` if that leads nowhere.
-    fn split(&mut self, pool: &mut Pool, hash: u64, entries: &impl Entries) -> bool {
+    fn split(&mut self, heap: &mut SegmentHeap, hash: u64, entries: &impl Entries) -> bool {
         let number = self.locate(hash);
-        let depth = pool.infos[number as usize].depth;
-        if pool.is_exhausted() || u32::from(depth) == 64 - self.shift && !self.double() {
+        let depth = heap.infos[number as usize].depth;
+        if heap.is_exhausted() || u32::from(depth) == 64 - self.shift && !self.double() {
             return false;
         }
         self.segments += 1;
         if number == VOID {
-            let first = pool.allocate(self.info(0, 0));
+            let first = heap.allocate(self.info(0, 0));
             self.directory.fill(first);
             return true;
         }
-        let (hashed, bit) = (hashed(pool, number, entries), 1 << (63 - depth));
-        let upper = pool.allocate(self.info(hash | bit, depth + 1));
-        pool.infos[number as usize] = self.info(hash & !bit, depth + 1);
-        pool.segment_mut(number).clear();
+        let hashed = hashed(heap, number, entries);
+        let bit = 1 << (63 - depth);
+        let upper = heap.allocate(self.info(hash | bit, depth + 1));
+        heap.infos[number as usize] = self.info(hash & !bit, depth + 1);
+        heap.segment_mut(number).clear();
         let pointers = self.pointers(hash | bit, depth + 1);
         self.directory[pointers].fill(upper);
-        self.refill(pool, hashed);
+        self.refill(heap, hashed);
         true
     }
 
     /// Joins the segment of `hash`, which is sparse, with its neighbour, if that is sparse too. Returns whether it has.
     #[cold]
-    pub(super) fn join(&mut self, pool: &mut Pool, hash: u64, entries: &impl Entries) -> bool {
+    pub(super) fn join(&mut self, heap: &mut SegmentHeap, hash: u64, entries: &impl Entries) -> bool {
         let number = self.locate(hash);
-        let own = pool.infos[number as usize];
+        let own = heap.infos[number as usize];
         if own.depth == 0 {
             return false;
         }
         let buddy = self.locate(hash ^ 1 << (64 - own.depth));
-        let of_buddy = pool.infos[buddy as usize];
+        let of_buddy = heap.infos[buddy as usize];
         if of_buddy.depth != own.depth || usize::from(own.entries + of_buddy.entries) > SPARSE {
             return false;
         }
-        let mut all = hashed(pool, buddy, entries);
-        all.extend(hashed(pool, number, entries));
-        let (kept, pointers) = (number.min(buddy), self.pointers(hash, own.depth - 1));
+        let mut all = hashed(heap, buddy, entries);
+        all.extend(hashed(heap, number, entries));
+        let kept = number.min(buddy);
+        let pointers = self.pointers(hash, own.depth - 1);
         self.directory[pointers].fill(kept);
-        pool.infos[kept as usize] = self.info(hash, own.depth - 1);
-        pool.segment_mut(kept).clear();
-        self.refill(pool, all);
-        pool.free(number.max(buddy));
+        heap.infos[kept as usize] = self.info(hash, own.depth - 1);
+        heap.segment_mut(kept).clear();
+        self.refill(heap, all);
+        heap.free(number.max(buddy));
         self.segments -= 1;
         self.halve();
         true
     }
 
     /// Adds entries to segments that were cleared for them.
-    fn refill(&mut self, pool: &mut Pool, hashed: Vec<(u64, Ref)>) {
+    fn refill(&mut self, heap: &mut SegmentHeap, hashed: Vec<(u64, Ref)>) {
         for (hash, entry) in hashed {
             let number = self.locate(hash);
-            if pool.segment_mut(number).insert(hash, entry) {
-                pool.infos[number as usize].entries += 1;
+            if heap.segment_mut(number).insert(hash, entry) {
+                heap.infos[number as usize].entries += 1;
             } else {
                 self.overflow.insert((hash, entry));
             }
@@ -288,13 +296,14 @@ impl Table {
 
     /// Panics on a broken invariant from the hash `from` on. Adds its segments to `seen`, and returns the number of its
     /// entries.
-    pub(super) fn check(&self, pool: &Pool, from: u64, seen: &mut BTreeSet<u32>, entries: &impl Entries) -> u64 {
+    pub(super) fn check(&self, heap: &SegmentHeap, from: u64, seen: &mut BTreeSet<u32>, entries: &impl Entries) -> u64 {
         assert_eq!(self.directory.len(), 1 << (64 - self.shift));
-        let (mut count, mut next) = (0, (self.segments > 0).then_some(from));
+        let mut count = 0;
+        let mut next = (self.segments > 0).then_some(from);
         while let Some(hash) = next {
             let number = self.locate(hash);
             assert!(seen.insert(number), "a segment is named in two places");
-            let info = pool.infos[number as usize];
+            let info = heap.infos[number as usize];
             assert_eq!(
                 (u64::from(info.start) << 32, info.database),
                 (hash, self.database),
@@ -302,7 +311,7 @@ impl Table {
             );
             let named = &self.directory[self.pointers(hash, info.depth)];
             assert!(named.iter().all(|&named| named == number), "a segment lacks a pointer");
-            let segment = pool.segment(number);
+            let segment = heap.segment(number);
             segment.check(|entry| entries.hash(entry));
             let mut found = 0;
             for entry in segment.refs() {
@@ -315,7 +324,7 @@ impl Table {
             }
             assert_eq!(found, info.entries, "a segment's entries are miscounted");
             count += u64::from(found);
-            next = self.last_beside(pool, hash).checked_add(1);
+            next = self.last_beside(heap, hash).checked_add(1);
         }
         for &(hash, entry) in &self.overflow {
             assert_eq!(entries.hash(entry), hash, "an entry overflowed under another hash");
@@ -325,10 +334,10 @@ impl Table {
 }
 
 /// Every entry of a segment with its hash.
-fn hashed(pool: &Pool, number: u32, entries: &impl Entries) -> Vec<(u64, Ref)> {
+fn hashed(heap: &SegmentHeap, number: u32, entries: &impl Entries) -> Vec<(u64, Ref)> {
     const AHEAD: usize = 16;
-    let mut hashed: Vec<(u64, Ref)> = Vec::with_capacity(usize::from(pool.infos[number as usize].entries));
-    hashed.extend(pool.segment(number).refs().map(|entry| (0, entry)));
+    let mut hashed: Vec<(u64, Ref)> = Vec::with_capacity(usize::from(heap.infos[number as usize].entries));
+    hashed.extend(heap.segment(number).refs().map(|entry| (0, entry)));
     hashed
         .iter()
         .take(AHEAD)

@@ -1,9 +1,10 @@
 //! A frame: what one group commit writes. The format is drawn at the head of [`crate::journal`].
 
+use generation_mutants::mutants::{Mutant, active};
+
 use super::BLOCK_BYTES;
 use super::record::{Record, RecordFault};
 use crate::codec::{Reader, put_at, u32_at, u64_at};
-use crate::mutants::{Mutant, active};
 
 const MAGIC: &[u8; 4] = b"GNJF";
 const VERSION: u8 = 1;
@@ -187,7 +188,8 @@ impl<'a> Frame<'a> {
         let checksum = crc32c::crc32c(&header[..HEADER_CHECKSUM_AT]);
         let checksum = crc32c::crc32c_append(checksum, &[0; 4]);
         let checksum = crc32c::crc32c_append(checksum, &header[HEADER_CHECKSUM_AT + 4..]);
-        let (len, end) = (u32_at(header, 16) as usize, u32_at(header, 60) as usize);
+        let len = u32_at(header, 16) as usize;
+        let end = u32_at(header, 60) as usize;
         let sound = checksum == u32_at(header, HEADER_CHECKSUM_AT)
             && header[..4] == *MAGIC
             && header[4] == VERSION

@@ -4,8 +4,8 @@
 //! All numbers are little-endian.
 //! ```text
 //!    0  u8×8  magic "GNJOURNL"
-//!    8  u8    format that the cluster uses (`crate::format`)
-//!    9  u8    from format 9 on, its provenance: 0 unknown, 1 created, 2 upgraded
+//!    8  u8    format that the cluster uses (`generation_proto::format`)
+//!    9  u8    ignored, and written as 0; in formats 9 to 11 it may be 1 or 2
 //!   10  u8×2  reserved, 0
 //!   12  u32   checksum (CRC-32C) of the block with this field as 0
 //!   16  u128  cluster
@@ -17,8 +17,9 @@
 //!   62  zeros to 4096
 //! ```
 
+use generation_proto::format;
+
 use super::BLOCK_BYTES;
-use crate::format::{self, Feature, Provenance};
 
 const MAGIC: &[u8; 8] = b"GNJOURNL";
 const FIELDS_END: usize = 62;
@@ -81,58 +82,17 @@ pub fn format_of(bytes: &[u8]) -> u8 {
     bytes.get(8).copied().unwrap_or(format::FIRST)
 }
 
-/// The facts about its cluster that a journal is marked with.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Mark {
-    format: u8,
-    provenance: Provenance,
-}
-
-impl Mark {
-    /// The mark of a new journal.
-    pub const FIRST: Self = Self::new(format::FIRST, Provenance::Unknown);
-
-    /// A mark that has `provenance` if its format can hold that.
-    pub const fn new(format: u8, provenance: Provenance) -> Self {
-        let is_stored = format::supports(format, Feature::Leases);
-        let provenance = if is_stored { provenance } else { Provenance::Unknown };
-        Self { format, provenance }
-    }
-
-    /// The mark of a file that [`Identity::check`] has accepted.
-    pub fn of(bytes: &[u8]) -> Self {
-        Self::new(
-            format_of(bytes),
-            Provenance::from_code(bytes.get(9).copied().unwrap_or(0)),
-        )
-    }
-
-    /// The format that the cluster uses.
-    pub const fn format(self) -> u8 {
-        self.format
-    }
-
-    /// The cluster's provenance. Only its replicas tell a node of the first release from a new one.
-    pub const fn provenance(self, has_replicas: bool) -> Provenance {
-        if !format::supports(self.format, Feature::Leases) && (has_replicas || self.format > format::FIRST) {
-            Provenance::Upgraded
-        } else {
-            self.provenance
-        }
-    }
-}
-
 impl Identity {
     /// The bytes of a new journal's file.
     pub fn encode(&self) -> Vec<u8> {
-        self.encode_as(Mark::FIRST)
+        self.encode_as(format::FIRST)
     }
 
-    /// The file's bytes with a mark.
-    pub fn encode_as(&self, mark: Mark) -> Vec<u8> {
+    /// The file's bytes, marked with `format`.
+    pub fn encode_as(&self, format: u8) -> Vec<u8> {
         let mut block = Vec::with_capacity(BLOCK_BYTES);
         block.extend(MAGIC);
-        block.extend([mark.format, mark.provenance as u8, 0, 0, 0, 0, 0, 0]);
+        block.extend([format, 0, 0, 0, 0, 0, 0, 0]);
         block.extend(self.cluster.to_le_bytes());
         block.extend(self.journal.to_le_bytes());
         block.extend(self.node.to_le_bytes());

@@ -173,7 +173,8 @@ impl Index {
         let mut choice: Option<ForcedSnapshot> = None;
         for (shard, log) in &self.shards {
             let held = log.runs.iter().take_while(|run| run.frame.generation == *oldest);
-            let (mut held_bytes, mut up_to) = (0, None);
+            let mut held_bytes = 0;
+            let mut up_to = None;
             for run in held {
                 held_bytes += run.frame.len;
                 up_to = Some(run.last);
@@ -360,7 +361,8 @@ impl ShardLog {
             None => self.state.first = found,
             Some(last) if last.index + 1 == found => {}
             Some(last) => {
-                let (shard, expected) = (self.state.shard, last.index + 1);
+                let shard = self.state.shard;
+                let expected = last.index + 1;
                 return Err(IndexError::Hole { shard, expected, found });
             }
         }

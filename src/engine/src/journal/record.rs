@@ -244,7 +244,8 @@ impl<'a> Record<'a> {
                 }
             }
             kind::VOTE => {
-                let (term, leader) = (reader.u64().ok_or(length)?, reader.u64().ok_or(length)?);
+                let term = reader.u64().ok_or(length)?;
+                let leader = reader.u64().ok_or(length)?;
                 let vote = Vote {
                     term,
                     leader,
@@ -272,7 +273,8 @@ impl<'a> Record<'a> {
             _ => {
                 let replica = reader.u64().ok_or(length)?;
                 let first = reader.u64().ok_or(length)?;
-                let (term, leader) = (reader.u64().ok_or(length)?, reader.u64().ok_or(length)?);
+                let term = reader.u64().ok_or(length)?;
+                let leader = reader.u64().ok_or(length)?;
                 let vote = match detail & 3 {
                     0 if (term, leader) == (0, 0) => None,
                     1 => Some(Vote {
@@ -317,7 +319,9 @@ impl ShardState {
 
 fn log_id(reader: &mut Reader<'_>) -> Result<LogId, RecordFault> {
     let mut field = || reader.u64().ok_or(RecordFault::Length);
-    let (term, leader, index) = (field()?, field()?, field()?);
+    let term = field()?;
+    let leader = field()?;
+    let index = field()?;
     if index > Version::MAX_INDEX {
         return Err(RecordFault::LogIndex(index));
     }

@@ -2,12 +2,13 @@
 
 use std::collections::VecDeque;
 
+use generation_mutants::mutants::{Mutant, active};
+
 use super::frame::{FrameBuilder, Stamp};
 use super::index::{Index, IndexError};
 use super::record::{Record, ShardState};
 use super::segment::SegmentHeader;
 use super::{BLOCK_BYTES, FRAME_HEADER_BYTES, Placement};
-use crate::mutants::{Mutant, active};
 
 /// A frame that is ready to be written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -248,10 +249,8 @@ impl Writer {
         let left = |files: usize| (free_files + files).saturating_sub(reserved);
         // More than these change nothing, and a large journal has thousands.
         let enough = reserved + 2;
-        let (now, next) = (
-            left(self.recyclable().take(enough).count()),
-            left(self.index.dead(self.durable_up_to).take(enough).count()),
-        );
+        let now = left(self.recyclable().take(enough).count());
+        let next = left(self.index.dead(self.durable_up_to).take(enough).count());
         now <= 1 && next <= now
     }
 

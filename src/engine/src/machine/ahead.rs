@@ -167,6 +167,7 @@ impl Machine {
     /// What its session says of a procedure.
     pub fn standing(&self, write: &SessionWrite) -> Standing {
         let fresh = self.sessions.acknowledged_by_new(self.shard.shard_time_ms(), write);
+        let fresh = fresh.filter(|_| !write.share.is_some_and(|share| self.may_have_forgotten(share)));
         fresh.map_or(Standing::Decided, |acknowledged_bytes| Standing::New {
             acknowledged_bytes,
         })

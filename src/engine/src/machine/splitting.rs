@@ -1,12 +1,13 @@
 //! Applies the operations of a split ([`crate::split`]), and refuses those that a split rules out.
 
+use generation_mutants::mutants::{Mutant, active};
+
 use super::{Machine, Reply};
 use crate::atomic::Request;
 use crate::batch::{self, Batch, Operation};
-use crate::mutants::{Mutant, active};
 use crate::session::SessionTable;
 use crate::slots::Slots;
-use crate::split::{Attempt, Division, Ownership, Pruning, Seal, Split};
+use crate::split::{Attempt, Division, Ownership, Pruning, Split};
 use crate::{Change, ChangeKind, Progress, Version};
 
 #[cfg(test)]
@@ -85,31 +86,17 @@ impl Machine {
 
     /// Applies an operation in a shard that does not follow. Its effect shows in the ownership.
     #[cold]
-    pub(super) fn apply_split(&mut self, split: Split<'_>, mut notify: impl FnMut(Change<'_>)) -> Reply {
+    pub(crate) fn apply_split(&mut self, split: Split<'_>, mut notify: impl FnMut(Change<'_>)) -> Reply {
         let mut next = *self.shard.ownership();
-        let sealed = next.seal;
-        let is_sealed_for = |attempt| sealed.is_some_and(|seal| seal.attempt <= attempt);
         match split {
             Split::Divide(division) if self.accepts(&division) => {
                 self.child = Some(Box::new(self.divide(&division)));
                 (next.slots, next.pruning) = (Some(division.kept), Pruning::Unpublished);
                 (next.decided, next.committed) = (division.attempt, division.attempt);
             }
-            Split::Seal(attempt) if self.may_split(attempt) => {
-                next.seal = Some(Seal {
-                    attempt,
-                    index: self.shard.applied_index(),
-                    digest: self.shard.content_hash().wrapping_add(self.sessions.digest()),
-                });
-            }
-            Split::Unseal(attempt) if is_sealed_for(attempt) => next.seal = None,
             Split::Cancel(attempt) => {
                 next.decided = next.decided.max(attempt);
-                next.seal.take_if(|seal| seal.attempt <= attempt);
-            }
-            Split::Commit(seal, kept) if sealed == Some(seal) => {
-                (next.slots, next.seal, next.pruning) = (Some(kept), None, Pruning::Due);
-                (next.decided, next.committed) = (seal.attempt, seal.attempt);
+                self.lift_seal(&mut next, attempt);
             }
             Split::Prune => {
                 let version = Version::new(self.shard.applied_index(), 0);
@@ -129,18 +116,17 @@ impl Machine {
                 });
                 return Reply::Configured;
             }
-            _ => return Reply::Splitting,
-        }
-        if sealed.is_some() && next.seal.is_none() {
-            // The victims that were proposed meanwhile have been refused.
-            self.shard.forget_proposals();
+            Split::Seal(_) | Split::Unseal(_) | Split::Commit(..) => return self.apply_as_parent(split),
+            Split::Divide(_) | Split::Replay { .. } | Split::Activate(_) => return Reply::Splitting,
         }
         self.shard.set_ownership(next);
         Reply::Configured
     }
 
-    fn may_split(&self, attempt: Attempt) -> bool {
-        let (shard, ownership) = (&self.shard, self.shard.ownership());
+    /// Whether an attempt may begin with the next log entry.
+    pub(crate) fn may_split(&self, attempt: Attempt) -> bool {
+        let shard = &self.shard;
+        let ownership = self.shard.ownership();
         ownership.is_settled() && attempt > ownership.decided && shard.long_since().is_none() && !shard.has_departure()
     }
 

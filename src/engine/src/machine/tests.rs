@@ -1,3 +1,5 @@
+mod outages;
+
 use super::*;
 use crate::batch::BatchWriter;
 use crate::command::{Command, Condition};
@@ -167,7 +169,8 @@ fn the_log_says_what_the_policy_is_until_there_are_entries() {
         condition: Condition::None,
     });
     for own in [Policy::Lru, Policy::S3Fifo, Policy::NoEvict] {
-        let (mut first, mut second) = (of(own), of(Policy::S3Fifo));
+        let mut first = of(own);
+        let mut second = of(Policy::S3Fifo);
         let configuration = Configuration {
             policy: Policy::S3Fifo,
             budget_bytes: 1 << 20,
@@ -345,7 +348,11 @@ fn attempts_with_a_session_and_with_a_key_count_once_in_any_order() {
             share,
         }),
     };
-    let share = Some(KeyShare { owner: 1, limit_kib: 9 });
+    let share = Some(KeyShare {
+        owner: 1,
+        limit_kib: 9,
+        claimed_at_s: 0,
+    });
     let attempts = [
         [Operation::OpenSession { session }, incr(None)],
         [Operation::ExpireKeys, incr(share)],
@@ -371,7 +378,8 @@ fn attempts_with_a_session_and_with_a_key_count_once_in_any_order() {
 
 #[test]
 fn an_entry_with_an_earlier_time_revives_nothing() {
-    let (mut machine, key) = (machine(), b"k");
+    let mut machine = machine();
+    let key = b"k";
     let put = |condition| Command::Put {
         key,
         value: b"v",
@@ -405,7 +413,7 @@ fn effects_hold_only_in_the_entry_after_the_one_that_was_read() {
     assert_eq!(apply(&mut machine, 3, 1_000, &[effects]), [Reply::Outdated]);
 }
 
-crate::planted! {
+generation_mutants::planted! {
     an_entry_with_an_earlier_time_revives_nothing: TimeBackwards,
     effects_hold_only_in_the_entry_after_the_one_that_was_read: JobUnguarded,
 }

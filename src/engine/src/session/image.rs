@@ -3,11 +3,12 @@
 use std::collections::VecDeque;
 use std::ops::Bound;
 
+use generation_mutants::mutants::{Mutant, active};
+
 use super::{Kept, SESSION_WINDOW, Session, SessionTable};
 use crate::atomic::Answer;
 use crate::codec::Reader;
 use crate::command::Outcome;
-use crate::mutants::{Mutant, active};
 use crate::progress::Progress;
 use crate::version::Version;
 

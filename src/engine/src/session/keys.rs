@@ -6,8 +6,10 @@
 //!
 //! # What holds
 //! - **A write with a receipt is not executed again**, and is answered with that receipt.
-//! - **A record lives for the retention after its last use**, in shard time, rounded up to [`ACTIVITY_STEP_MS`]. From then on it is dead
-//!   to every operation, whether or not it has been removed. Nothing removes it earlier.
+//! - **A record lives for the retention after its last use**, by the table's [`clock`], rounded up to [`ACTIVITY_STEP_MS`]. From then on it
+//!   is dead to every operation, whether or not it has been removed. Nothing removes it earlier.
+//! - **A write whose receipt [may have expired](KeyTable::may_have_forgotten) is not executed.** The clocks of two shards pause at different
+//!   times, so a claim can outlive its receipts. It therefore has the date of its first attempt, which the writes of a repetition carry.
 //! - **A record counts [`RECORD_BYTES`]**, and a transaction's also its answer and [`ANSWER_OVERHEAD`].
 //! - **No owner takes the whole table.** One may hold at most a multiple of what is still free (Choudhury and Hahne's dynamic threshold),
 //!   so a lone owner gets most of it and competing owners converge on equal parts. A repetition needs no room.
@@ -24,12 +26,20 @@
 //!  0  u8×12  id
 //! 12  u32    owner
 //! 16  u64    bits 0-6 kind: 0 to 7 an outcome as in `crate::session`, 8 answer, 9 claim; bit 7 used again;
-//!            bits 8-63 last use, in steps of shard time
+//!            bits 8-63 last use, in steps of the clock's time
 //! 24  u64    version, of an outcome; Unix milliseconds, of an answer; the request's digest, of a claim
-//! 32  u64    value, of a counter; 0, of a claim; otherwise the shard's index
+//! 32  u64    value, of a counter; of a claim, the shard time at which it was made (from format 12) or 0; otherwise the shard's index
 //! 40  of an answer only: u32 length, the answer
 //! ```
+//! From format 12, a clock that has started precedes them:
+//! ```text
+//!  0  u64    the shard time of its last reading
+//!  8  u64    the length of all its pauses, in milliseconds
+//! 16  u64    10
+//! 24  u64×2  the shard times at which its last pause began and ended
+//! ```
 
+mod clock;
 #[cfg(test)]
 mod tests;
 mod undo;
@@ -37,6 +47,7 @@ mod undo;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use self::clock::KeyClock;
 pub(super) use self::undo::KeyChange;
 use super::ACTIVITY_STEP_MS;
 use super::image::{ANSWER, outcome_fields, outcome_of};
@@ -65,6 +76,9 @@ const EXPIRED_PER_RECORD: usize = 2;
 /// Records that one [`KeyTable::expire`] examines.
 const EXPIRED_PER_SWEEP: usize = 2048;
 
+/// By how much the times of two shards may differ, in milliseconds. The clocks of the nodes that lead agree within this.
+const SKEW_MS: u64 = 1_000;
+
 const CHUNK_RECORDS: usize = 512;
 
 /// A record in an image, without its answer.
@@ -77,6 +91,7 @@ const TIME_SHIFT: u32 = 8;
 
 const COUNTER: u8 = 1;
 const CLAIM: u8 = 9;
+const CLOCK: u8 = 10;
 
 const _: () = assert!(
     size_of::<Record>() as u64 + 16 <= RECORD_BYTES,
@@ -97,8 +112,10 @@ pub struct Claim {
 /// What became of a [`Claim`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Claimed {
-    /// The key stands for this request, now or since before.
+    /// The key stands for this request from now on.
     Granted,
+    /// It has stood for this request since this shard time, which is 0 if the claim has no date.
+    Renewed(u64),
     /// It stands for another.
     Taken,
     /// Its owner has no room.
@@ -134,11 +151,11 @@ pub struct KeyImageError {
     pub offset: usize,
 }
 
-/// A moment of shard time, and how long records live.
+/// A moment by the table's clock, and how long records live.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Retention {
-    pub(crate) now_ms: u64,
-    pub(crate) idle_ms: u64,
+    now_ms: u64,
+    idle_ms: u64,
 }
 
 impl Retention {
@@ -310,8 +327,10 @@ pub struct KeyTable {
     owners: BTreeMap<u32, u64>,
     used_bytes: u64,
     digest: u128,
+    clock: KeyClock,
     /// What an image under way has yet to write.
     image: Queue,
+    image_clock: KeyClock,
     /// The changes of a log entry that is not committed, while it is open.
     undo: Option<Vec<KeyChange>>,
 }
@@ -325,6 +344,7 @@ impl KeyTable {
             owners: self.owners.clone(),
             used_bytes: self.used_bytes,
             digest: self.digest,
+            clock: self.clock,
             ..Self::default()
         }
     }
@@ -347,6 +367,7 @@ impl KeyTable {
     /// Appends the next slice of the image: whole records, some `max_bytes` of them. Without an image under way it appends nothing.
     pub fn image_slice(&mut self, max_bytes: usize, out: &mut Vec<u8>) -> Progress {
         let start = out.len();
+        out.extend(std::mem::take(&mut self.image_clock).encoded().iter().flatten());
         while !self.image.is_empty() {
             let (record, answer) = self.image.get(self.image.front);
             out.extend(record.encoded());
@@ -366,6 +387,9 @@ impl KeyTable {
     /// Adds the records of the next slice of an image. Limits are not applied: an image holds what was admitted.
     pub fn load(&mut self, slice: &[u8]) -> Result<(), KeyImageError> {
         let mut reader = Reader::new(slice);
+        if self.is_empty() && !self.clock.is_started() {
+            self.clock = KeyClock::decode(&mut reader).unwrap_or_default();
+        }
         while reader.remaining() > 0 {
             let offset = slice.len() - reader.remaining();
             let new = decode(&mut reader).filter(|(record, _)| self.find(record.id).is_none());
@@ -378,26 +402,56 @@ impl KeyTable {
     /// Begins an image of the table as it is now. One that was under way is given up.
     pub(super) fn image_begin(&mut self) {
         self.image = self.queue.clone();
+        self.image_clock = self.clock;
     }
 
     pub(super) fn image_abandon(&mut self) {
         self.image = Queue::default();
+        self.image_clock = KeyClock::default();
     }
 
-    /// A sum over the records. It is 0 without any, so that replicas of older releases have the same state hash.
-    pub(super) const fn digest(&self) -> u128 {
-        self.digest
+    /// A sum over the records of its image. It is 0 without any, so that replicas of older releases have the same state hash.
+    pub(super) fn digest(&self) -> u128 {
+        let of_clock = self.clock.encoded().map_or(0, |bytes| digest::entry(0, &bytes, 0, 0));
+        self.digest.wrapping_add(of_clock)
     }
 
-    pub(crate) fn claim(&mut self, retention: Retention, claim: &Claim) -> Claimed {
+    /// The retention at the shard time `now_ms`.
+    pub(super) fn retention(&self, now_ms: u64, idle_ms: u64) -> Retention {
+        let now_ms = self.clock.time_ms(now_ms, idle_ms);
+        Retention { now_ms, idle_ms }
+    }
+
+    /// Keeps the clock running at the shard time `now_ms`. Only an operation that `is_dated` starts it.
+    pub(crate) fn read_clock(&mut self, now_ms: u64, idle_ms: u64, is_dated: bool) {
+        if is_dated || self.clock.is_started() {
+            self.note_clock();
+            self.clock = self.clock.read(now_ms, idle_ms);
+        }
+    }
+
+    /// Whether a receipt that was kept after the time `claimed_ms` of another shard may have expired by the shard time `now_ms`.
+    pub(crate) fn may_have_forgotten(&self, claimed_ms: u64, now_ms: u64, idle_ms: u64) -> bool {
+        let clock = self.clock.read(now_ms, idle_ms);
+        clock.elapsed_ms(claimed_ms.saturating_sub(SKEW_MS)) >= idle_ms
+    }
+
+    /// Whether its clock needs a reading at the shard time `now_ms`, or [`KeyTable::expire`] has anything to do.
+    pub(super) fn needs_sweep(&self, now_ms: u64, idle_ms: u64) -> bool {
+        !self.is_empty() && (self.clock.is_due(now_ms, idle_ms) || self.is_due(self.retention(now_ms, idle_ms)))
+    }
+
+    /// A new claim that is to be dated gets the shard time `now_ms`.
+    pub(crate) fn claim(&mut self, retention: Retention, claim: &Claim, now_ms: u64) -> Claimed {
         let id = Id::new(claim.key, 0);
         if let Some(serial) = self.find_live(retention, id) {
             let (record, _) = self.queue.get(serial);
             if (record.kind(), record.words[0]) != (CLAIM, claim.request) {
                 return Claimed::Taken;
             }
+            let claimed_ms = record.words[1];
             self.renew(retention, serial);
-            return Claimed::Granted;
+            return Claimed::Renewed(claimed_ms);
         }
         if !self.admits(retention, claim.share, RECORD_BYTES, CLAIM_FACTOR) {
             return Claimed::Full;
@@ -406,7 +460,7 @@ impl KeyTable {
             id,
             owner: claim.share.owner,
             state: retention.stamp() | u64::from(CLAIM),
-            words: [claim.request, 0],
+            words: [claim.request, if claim.share.is_dated() { now_ms } else { 0 }],
         };
         self.store(record, None);
         Claimed::Granted
@@ -453,7 +507,7 @@ impl KeyTable {
     }
 
     /// Whether [`KeyTable::expire`] has anything to do.
-    pub(crate) fn is_due(&self, retention: Retention) -> bool {
+    fn is_due(&self, retention: Retention) -> bool {
         let front = (!self.queue.is_empty()).then(|| self.queue.get(self.queue.front).0);
         front.is_some_and(|record| record.state & REUSED != 0 || retention.has_lapsed(record))
     }
@@ -465,7 +519,8 @@ impl KeyTable {
 
     /// Validates the whole table against its invariants.
     pub(super) fn check(&self) {
-        let (mut owners, mut digest) = (BTreeMap::new(), 0_u128);
+        let mut owners = BTreeMap::new();
+        let mut digest = 0_u128;
         let count = self.queue.back.wrapping_sub(self.queue.front);
         for serial in (0..count).map(|place| self.queue.front.wrapping_add(place)) {
             let (record, answer) = self.queue.get(serial);
@@ -590,7 +645,7 @@ fn decode(reader: &mut Reader<'_>) -> Option<(Record, Option<Answer>)> {
             let len = reader.u32()?;
             Some((record, Some(Answer::from_bytes(reader.take(len as usize)?)?)))
         }
-        CLAIM => (record.words[1] == 0).then_some((record, None)),
+        CLAIM => Some((record, None)),
         _ => record.receipt(None).map(|_| (record, None)),
     }
 }

@@ -199,7 +199,8 @@ impl Harness {
         }
         life.active_ms = now_ms;
         life.acked = life.acked.max(write.first_unacked);
-        let (acked, before) = (life.acked, life.executed.get(&write.seq).copied());
+        let acked = life.acked;
+        let before = life.executed.get(&write.seq).copied();
         let used = self.model.lives.len() as u64 * SESSION_BYTES + (self.model.kept() + 1) * REPLY_BYTES;
         match (before, verdict) {
             (_, Verdict::Acknowledged) => assert!(write.seq < acked && runs == 0),
@@ -249,7 +250,9 @@ proptest! {
         for step in before {
             harness.step(step);
         }
-        let (digest, len, replies) = (harness.table.digest(), harness.table.len(), harness.table.replies());
+        let digest = harness.table.digest();
+        let len = harness.table.len();
+        let replies = harness.table.replies();
         harness.table.image_begin();
         let mut slices = Vec::new();
         let mut progress = Progress::More;

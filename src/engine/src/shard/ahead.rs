@@ -12,12 +12,13 @@
 
 use std::collections::VecDeque;
 
+use generation_mutants::mutants::{Mutant, active};
+
 use super::Shard;
 use super::closed_undo::ClosedUndo;
 use super::long_units::Long;
 use super::undo::Undo;
 use crate::arena::Ref;
-use crate::mutants::{Mutant, active};
 use crate::snapshot::Tolerated;
 
 /// Size of a filter of removed keys, in words of 64 bits.

@@ -1,10 +1,11 @@
 //! Replaces a shard's [`Catalog`], which holds the cluster's libraries of functions, and undoes such a replacement.
 
+use generation_mutants::mutants::{Mutant, active};
+
 use super::Shard;
 use super::undo::{Old, Stamp};
 use crate::catalog::Catalog;
 use crate::codec::Reader;
-use crate::mutants::{Mutant, active};
 use crate::version::Version;
 
 impl Shard {
@@ -44,7 +45,9 @@ mod tests {
 
     /// Executes a request in a new entry, as it is read back from the log.
     fn execute(machine: &mut Machine, request: Request<'_>) {
-        let (database, session, mut bytes) = (0, None, Vec::new());
+        let database = 0;
+        let session = None;
+        let mut bytes = Vec::new();
         let atomic = Atomic {
             request,
             database,
@@ -89,7 +92,8 @@ mod tests {
         };
         execute(&mut machine, Request::DeletePrefix(flush));
         machine.commit_entry();
-        let (head, mut state) = (machine.shard_mut().snapshot_begin().unwrap(), Vec::new());
+        let head = machine.shard_mut().snapshot_begin().unwrap();
+        let mut state = Vec::new();
         encode_state(&head, &machine.head(), &mut state);
         let restored = Shard::restore(ShardConfig::default(), decode_state(&state).unwrap().0);
         assert_eq!(restored.finish().unwrap().catalog().bytes(), b"first");
@@ -113,7 +117,8 @@ mod tests {
             arrivals: [(9, 10)].into(),
             cancellations: 11,
         };
-        let (mut machine, mut bytes) = (with_catalog(b"first"), Vec::new());
+        let mut machine = with_catalog(b"first");
+        let mut bytes = Vec::new();
         moves.encode(&mut bytes);
         let before = machine.shard().state_hash();
         execute(&mut machine, Request::Effects(Effects::of_moves(&bytes, 1)));
@@ -126,7 +131,8 @@ mod tests {
 
         execute(&mut machine, Request::Effects(Effects::of_moves(&bytes, 1)));
         machine.commit_entry();
-        let (head, mut state) = (machine.shard_mut().snapshot_begin().unwrap(), Vec::new());
+        let head = machine.shard_mut().snapshot_begin().unwrap();
+        let mut state = Vec::new();
         encode_state(&head, &machine.head(), &mut state);
         let restored = Shard::restore(ShardConfig::default(), decode_state(&state).unwrap().0);
         let restored = restored.finish().unwrap();
@@ -134,7 +140,7 @@ mod tests {
         assert!(restored.is_locked(5, b"key") && !restored.is_locked(7, b"key"));
     }
 
-    crate::planted! {
+    generation_mutants::planted! {
         a_catalog_that_is_not_committed_is_taken_back: CatalogNotUndone,
     }
 }

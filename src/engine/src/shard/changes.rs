@@ -3,12 +3,13 @@
 //! Reporting is a separate path around [`Shard::apply`], so a shard without listeners pays nothing for it. With
 //! listeners, a command costs one more lookup before it is applied and one after.
 
+use generation_mutants::mutants::{Mutant, active};
+
 use super::Shard;
 use crate::arena::Ref;
 use crate::collection::HASH;
 use crate::collection::pages::Text;
 use crate::command::{Command, Outcome};
-use crate::mutants::{Mutant, active};
 use crate::version::Version;
 
 /// How an entry has changed.

@@ -14,6 +14,8 @@
 #[cfg(test)]
 mod tests;
 
+use generation_mutants::mutants::{Mutant, active};
+
 use super::closed_undo::Name;
 use super::undo::{Old, Stamp};
 use super::uses::{Executors, Purpose};
@@ -21,7 +23,6 @@ use super::{EntryRef, Obstacle, Shard};
 use crate::arena::Ref;
 use crate::collection::pages::Text;
 use crate::entry::Form;
-use crate::mutants::{Mutant, active};
 
 /// The committed state of a key.
 #[derive(Debug, Clone, Copy)]

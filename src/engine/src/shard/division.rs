@@ -84,7 +84,8 @@ impl Shard {
         // Until the first write, the limits come from each replica's own configuration and are not replicated, so they
         // are not divided.
         if self.time_ms > 0 {
-            let (bytes, records) = (self.config.budget_bytes, self.config.max_records);
+            let bytes = self.config.budget_bytes;
+            let records = self.config.max_records;
             let bytes = share(bytes, [(self.used_bytes(), kept), (child.used_bytes(), given)]);
             let records = records.map(|limit| share(limit, [(self.store.len(), kept), (child.store.len(), given)]));
             self.set_budget(bytes[0], records.map(|records| records[0]));
@@ -156,7 +157,8 @@ impl Shard {
     /// Copies the next entries in eviction order, for about [`STEP_WORK`]. An entry that the child already has only
     /// gets its new place in the order.
     fn walk_step(&mut self, child: &mut Self, original: Original) -> Progress {
-        let (mut list, mut work) = (0, 0);
+        let mut list = 0;
+        let mut work = 0;
         while work < STEP_WORK {
             let Some((entry, is_selected)) = self.store.walk_mirror(&mut list) else {
                 return Progress::Done;
@@ -165,7 +167,8 @@ impl Shard {
             if !is_selected {
                 continue;
             }
-            let (database, key) = (self.store.database_of(entry), self.store.key(entry));
+            let database = self.store.database_of(entry);
+            let key = self.store.key(entry);
             let hash = self.hash_in(database, key);
             if let Some(copy) = child.store.find_in(database, hash, key) {
                 child.store.follow_use(copy, &self.store, entry);

@@ -1,10 +1,12 @@
 //! Applies a procedure's *effects*: the net changes of keys that the leader logged after running it. Other replicas
 //! apply these instead of running its commands.
 //!
-//! From format 7 on, the leader has already checked the limits, and an effect replaces whatever its key holds, expired
-//! or not. Effects of format 6 are checked by every replica, in `txn`.
+//! The leader has already checked the limits, and an effect replaces whatever its key holds, expired or not. Effects of
+//! format 6 have other rules, which are in `old_formats::checked_effects`.
 
 use std::collections::VecDeque;
+
+use generation_mutants::mutants::{Mutant, active};
 
 use super::changes::{Notifier, Was, Written};
 use super::long_units::Saved;
@@ -15,7 +17,6 @@ use crate::atomic::effects::{Effect, NewEntry, NewValue, Origin, Stage, Unchange
 use crate::atomic::{Answer, Effects};
 use crate::collection::pages::{Pages, Text};
 use crate::collection::{Collection, Scrap, ranks_of_head};
-use crate::mutants::{Mutant, active};
 use crate::store::Lifetime;
 use crate::version::Version;
 
@@ -29,13 +30,15 @@ impl Shard {
     /// Applies a procedure's effects. Returns the answer and whether all units were applied, or `None` if the effects
     /// continue or end a long unit that is not running, or begin one while another is open.
     pub(crate) fn apply_effects(&mut self, effects: &Effects<'_>, mut notify: Notifier<'_>) -> Option<(Answer, bool)> {
-        let (mut version, mut applied) = (Version::ABSENT, 0);
+        let mut version = Version::ABSENT;
+        let mut applied = 0;
         match effects.stage {
             Stage::Checked => return Some(self.apply_checked(effects, notify)),
             Stage::Whole => {
                 for unit in effects.units() {
                     let is_notified = applied == 0 || !active(Mutant::UnitsUntold);
-                    let (notify, position) = (notify.as_mut().filter(|_| is_notified), self.position);
+                    let notify = notify.as_mut().filter(|_| is_notified);
+                    let position = self.position;
                     version = version.max(self.apply_unit(
                         unit,
                         effects.has_copies,
@@ -50,7 +53,8 @@ impl Shard {
             }
             Stage::First(scope) | Stage::Part(scope) => {
                 let first = self.open_long(scope, matches!(effects.stage, Stage::First(_)))?;
-                let (mut saved, counts) = (Saved::staging(effects.reply.unwrap_or_default()), *self.key_counts());
+                let mut saved = Saved::staging(effects.reply.unwrap_or_default());
+                let counts = *self.key_counts();
                 for unit in effects.units() {
                     self.apply_unit(unit, effects.has_copies, Some((&mut saved, first)), None);
                 }
@@ -90,7 +94,9 @@ impl Shard {
                     }),
             );
         }
-        let (outer, mut version, mut written) = (self.store.database, Version::ABSENT, Vec::new());
+        let outer = self.store.database;
+        let mut version = Version::ABSENT;
+        let mut written = Vec::new();
         for effect in unit {
             let Effect { database, key, .. } = effect;
             version = Version::new(self.index, self.position as u16);

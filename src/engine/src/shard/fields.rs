@@ -71,7 +71,8 @@ impl Shard {
             self.remove_entry(hash, entry);
             return Outcome::Applied { version };
         }
-        let (key, stamp) = (self.store.key(entry).to_vec(), Stamp::of(&self.store.view(entry)));
+        let key = self.store.key(entry).to_vec();
+        let stamp = Stamp::of(&self.store.view(entry));
         let edit = |hash: &mut Collection, scrap: &mut Scrap| hash.remove_expired(expired.min(FIELDS_PER_STEP), scrap);
         self.in_database(self.store.database_of(entry), |shard| {
             shard.store_collection((hash, &key, Some(entry)), (None, edit), version, stamp.lifetime);

@@ -6,11 +6,12 @@
 #[cfg(test)]
 mod tests;
 
+use generation_mutants::mutants::{Mutant, active};
+
 use super::undo::{Old, Stamp};
 use super::{Change, ChangeKind, Prior, Shard};
 use crate::arena::Ref;
 use crate::atomic::{Answer, MAX_NOTIFIED_BY_FLUSH as MAX_NOTIFIED_KEYS};
-use crate::mutants::{Mutant, active};
 use crate::version::Version;
 
 impl Shard {
@@ -97,7 +98,9 @@ impl Shard {
     /// Returns the selected database's entries with their hashes and versions, sorted so that all replicas have the
     /// same order. Entries that a split has given away are omitted.
     fn owned_entries(&self) -> Vec<(u64, Version, Ref)> {
-        let (database, mut found, mut next) = (self.store.database, Vec::new(), Some(0));
+        let database = self.store.database;
+        let mut found = Vec::new();
+        let mut next = Some(0);
         while let Some(from) = next {
             let (group, last) = self.store.group_from(1 << database, from);
             let owned = group

@@ -31,6 +31,8 @@ mod tests;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use generation_mutants::mutants::{Mutant, active};
+
 use self::assembly::Assembly;
 use self::before::Added;
 pub(super) use self::before::Counts;
@@ -45,7 +47,6 @@ use crate::collection::element::MAX_ELEMENT_BYTES;
 use crate::collection::{LongElement, PACKED_BYTES, Scrap};
 use crate::digest;
 use crate::entry::Form;
-use crate::mutants::{Mutant, active};
 use crate::version::Version;
 
 /// Maximum number of keys that a long unit may write and still have its changes reported one by one.
@@ -416,11 +417,13 @@ impl Shard {
             self.has_unreported = true;
             return;
         }
-        let (mut seen, mut written) = (BTreeSet::new(), Vec::new());
+        let mut seen = BTreeSet::new();
+        let mut written = Vec::new();
         for part in &long.parts {
             for (place, &version) in part.versions.iter().enumerate() {
                 let earlier = part.undo.get(place);
-                let (database, key) = (earlier.database, earlier.key);
+                let database = earlier.database;
+                let key = earlier.key;
                 if seen.insert((database, key)) {
                     let entry = self.store.find_in(database, self.hash_in(database, key), key);
                     written.push(Written {

@@ -3,11 +3,12 @@
 //! A *departure* is a key that is being moved from this shard to another. It can be neither read nor written until the
 //! move ends.
 
+use generation_mutants::mutants::{Mutant, active};
+
 use super::undo::Old;
 use super::{Shard, Stamp};
 use crate::codec::Reader;
 use crate::moves::{Departure, Moves};
-use crate::mutants::{Mutant, active};
 
 /// A shard's record of moves, with its cached contribution to the state hash.
 #[derive(Debug, Default)]

@@ -4,13 +4,14 @@
 //! database's quota, and then within the shard's budget. It never offers a key that the write uses, or one that a
 //! paused procedure or a long unit depends on. Such keys are *spared*.
 
+use generation_mutants::mutants::{Mutant, active};
+
 use super::rules::numbers;
 use super::txn::draft::Draft;
 use super::{ByDatabase, Shard};
 use crate::atomic::Request;
 use crate::batch::Operation;
 use crate::command::Victim;
-use crate::mutants::{Mutant, active};
 
 /// Maximum number of entries that one call offers, and also the maximum that it spares.
 const MAX_OFFERED: usize = 16_384;
@@ -26,9 +27,6 @@ pub struct Need {
     pub by_database: ByDatabase,
     /// Hashes of the keys that the write uses, which must not be evicted for it.
     pub spared: Vec<u64>,
-    /// Expired entries that must be removed before the write. The caller logs their removal, and [`Shard::offer_room`]
-    /// ignores them.
-    pub expired: Vec<Victim>,
     /// The shard's expected size in bytes after the victims of the last call of [`Shard::offer_room`] are removed.
     /// `None` before the first call.
     pub reached_bytes: Option<u64>,
@@ -84,7 +82,8 @@ impl Shard {
                 Request::Txn(txn) => {
                     let mut draft = Draft::new(self, txn.into(), self.time_ms, usize::MAX);
                     (draft.database, draft.position) = (atomic.database, 1);
-                    let (mut added, mut freed) = ((0, 0), (0, 0));
+                    let mut added = (0, 0);
+                    let mut freed = (0, 0);
                     let is_aborted = draft.run(txn.program).1.is_some();
                     for row in draft.rows.iter().filter(|row| row.is_modified() && !is_aborted) {
                         if row.entry.is_some() {
@@ -120,7 +119,8 @@ impl Shard {
     /// Victims that only compensate for what others have written since the last call with this `need` do not count
     /// towards that limit, so every call makes progress.
     pub fn offer_room_within(&mut self, need: &mut Need, max_victims: usize, victims: &mut Vec<Victim>) -> bool {
-        let (most_bytes, most_records) = (self.config.budget_bytes, self.config.max_records.unwrap_or(u64::MAX));
+        let most_bytes = self.config.budget_bytes;
+        let most_records = self.config.max_records.unwrap_or(u64::MAX);
         let exceeds_quota = |number: u8| {
             let added = need.by_database[usize::from(number)];
             // In a database that does not evict, an unknown part may have expired, so the write may still fit.
@@ -148,8 +148,10 @@ impl Shard {
         // Nothing is evicted for a write that a quota is going to refuse.
         let may_fit = !self.has_quotas() || self.offer_expired(&need.by_database, &mut choice);
         for number in numbers(self.rules.bounded).filter(|_| may_fit && !active(Mutant::QuotaIgnored)) {
-            let (place, before) = (usize::from(number), choice.freed.0);
-            let (added, held) = (need.by_database[place], self.store.census().usage[place].bytes);
+            let place = usize::from(number);
+            let before = choice.freed.0;
+            let added = need.by_database[place];
+            let held = self.store.census().usage[place].bytes;
             // A paused procedure makes room for its own growth, so other writes do not evict for it.
             if self.is_held()
                 && (self.is_database_spared(number)
@@ -165,7 +167,8 @@ impl Shard {
                 choice.take(self, victim);
             }
         }
-        let (bytes, records) = (self.store.used_bytes() + need.bytes, self.store.len() + need.records);
+        let bytes = self.store.used_bytes() + need.bytes;
+        let records = self.store.len() + need.records;
         while (bytes - choice.freed.0 > most_bytes || records - choice.freed.1 > most_records)
             && may_fit
             && choice.goes_on(choice.freed.0 < need.bytes || choice.freed.1 < need.records)
@@ -186,7 +189,8 @@ impl Shard {
     /// fits. Returns `false` if there are too few.
     fn offer_expired(&mut self, by_database: &ByDatabase, choice: &mut Choice<'_>) -> bool {
         self.with_fixed_quota().all(|number| {
-            let (place, before) = (usize::from(number), choice.freed.0);
+            let place = usize::from(number);
+            let before = choice.freed.0;
             let added = by_database[place];
             if added == 0 || !self.may_reclaim_expired_in(number) {
                 return true;

@@ -86,7 +86,8 @@ impl<'k> Opened<'k> {
         let entry = self
             .stored
             .filter(|&entry| !self.is_live && !shard.has_expired(entry))?;
-        let (hash, version) = (self.hash, shard.store.version(entry));
+        let hash = self.hash;
+        let version = shard.store.version(entry);
         Some(Victim { hash, version })
     }
 

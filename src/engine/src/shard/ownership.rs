@@ -1,15 +1,16 @@
 //! Tracks which slots a shard owns after a split, and removes the entries of the others.
 //!
 //! An entry in a slot that the shard no longer owns is a *leftover*, and removing leftovers through the log is
-//! *pruning*. A [division](super::division) needs no pruning. A split by an earlier release does, and so may a
+//! *pruning*. A [division](super::division) needs no pruning. A copying split of formats 6 to 9 does, and so may a
 //! recovery.
 //!
 //! Pruning goes in hash order, and each step ends after a fixed number of entries or bytes, so all replicas remove the
 //! same entries.
 
+use generation_mutants::mutants::{Mutant, active};
+
 use super::Shard;
 use crate::digest;
-use crate::mutants::{Mutant, active};
 use crate::slots::slot_of;
 use crate::split::{Ownership, Pruning};
 
@@ -78,7 +79,10 @@ impl Shard {
             Pruning::Due => 0,
             Pruning::At(cursor) => cursor,
         };
-        let (mut found, mut examined, mut bytes, mut last) = (Vec::new(), 0, 0, None);
+        let mut found = Vec::new();
+        let mut examined = 0;
+        let mut bytes = 0;
+        let mut last = None;
         let pruning = 'step: loop {
             let (group, end) = self.store.group_from(u16::MAX, at);
             for (hash, entry) in group {
@@ -87,7 +91,8 @@ impl Shard {
                     break 'step Pruning::At(hash);
                 }
                 (examined, last) = (examined + 1, Some(hash));
-                let (database, key) = (self.store.database_of(entry), self.store.key(entry));
+                let database = self.store.database_of(entry);
+                let key = self.store.key(entry);
                 if !self.owns(database, key) {
                     bytes += self.store.cost(entry);
                     found.push((hash, self.store.view(entry).version));

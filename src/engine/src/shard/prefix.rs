@@ -4,9 +4,10 @@
 //! of a replica's index, so all replicas delete the same keys. A step compacts no more memory than a single write does,
 //! and leaves the rest to [`Shard::repack`].
 
+use generation_mutants::mutants::{Mutant, active};
+
 use super::{Change, ChangeKind, Prior, Shard};
 use crate::atomic::{Answer, DeletePrefix};
-use crate::mutants::{Mutant, active};
 use crate::version::Version;
 
 /// Total cost of matching entries after which a step ends. Removing an entry hashes its value, so the work grows with
@@ -32,7 +33,8 @@ impl Shard {
         matches.sort_unstable();
         self.store.maintain();
         // A step exceeds its limit only if hashes collide. The extra removals then share its last position.
-        let (last, mut version) = (self.position + u32::from(step.limit) - 1, Version::ABSENT);
+        let last = self.position + u32::from(step.limit) - 1;
+        let mut version = Version::ABSENT;
         for (hash, written) in matches {
             let position = self.position.min(last);
             self.position = position + 1;
@@ -57,7 +59,10 @@ impl Shard {
     /// Returns the hash and version of each live entry that a step deletes, and the cursor of the next step.
     fn find_prefixed(&self, step: &DeletePrefix<'_>) -> (Vec<(u64, Version)>, Option<u64>) {
         let mut matches = Vec::new();
-        let (mut at, mut examined, mut bytes, mut last) = (step.cursor, 0, 0, None);
+        let mut at = step.cursor;
+        let mut examined = 0;
+        let mut bytes = 0;
+        let mut last = None;
         let is_confined = step.is_confined && !active(Mutant::WalkUnconfined);
         let databases = if is_confined {
             1 << self.store.database

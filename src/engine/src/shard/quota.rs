@@ -4,11 +4,12 @@
 //! Such a database evicts its own oldest entries, but never a key that the commands name. A database that does not
 //! evict can only lose expired entries, and does so for [one write at a time](Shard::offer_room).
 
+use generation_mutants::mutants::{Mutant, active};
+
 use super::Shard;
 use super::rules::numbers;
 use crate::command::{Command, Victim};
 use crate::config::DATABASES;
-use crate::mutants::{Mutant, active};
 
 /// A number of bytes for each database.
 pub type ByDatabase = [u64; DATABASES as usize];
@@ -71,7 +72,8 @@ impl Shard {
         };
         let mut fits = !self.with_fixed_quota().any(needs_expired);
         for number in numbers(self.rules.bounded).filter(|_| !active(Mutant::QuotaIgnored)) {
-            let (quota, ceiling) = (self.quota(number), self.quota_ceiling(number));
+            let quota = self.quota(number);
+            let ceiling = self.quota_ceiling(number);
             let usage = self.store.census().usage[usize::from(number)];
             let own = || {
                 let own = commands.clone().filter(|(database, _)| *database == number);
@@ -81,7 +83,9 @@ impl Shard {
             if usage.bytes + own().map(Command::max_cost).sum::<u64>() <= quota {
                 continue;
             }
-            let (mut incoming, mut named, fixed) = (0, Vec::new(), self.unevictable_bytes(number));
+            let mut incoming = 0;
+            let mut named = Vec::new();
+            let fixed = self.unevictable_bytes(number);
             let repeated = self.repeated_keys(commands);
             for command in own() {
                 let (hash, (needed, _)) = self.in_database(number, |shard| {
@@ -94,7 +98,8 @@ impl Shard {
             self.touch_all(&named);
             named.sort_unstable();
             let kept = usage.bytes - self.store.offered_in(number);
-            let (mut freed, mut count) = (0, 0);
+            let mut freed = 0;
+            let mut count = 0;
             while kept - freed + incoming > quota
                 && victims.len() < max_victims
                 && (freed < incoming || (count < Self::MAX_VICTIMS_PER_CALL && freed < Self::MAX_VICTIM_BYTES_PER_CALL))

@@ -2,6 +2,8 @@
 //! [`Restore::finish`] verifies them against the snapshot's header. A [pre-copy](super::precopy) also removes entries, and
 //! gets its real header only with the [cut](Restore::cut).
 
+use generation_mutants::mutants::{Mutant, active};
+
 use super::collections::FREED_PER_ENTRY;
 use super::{GROUP, MAX_EXPIRY_MS, Shard, valid_key};
 use crate::arena::Ref;
@@ -11,7 +13,6 @@ use crate::config::{DATABASES, ShardConfig};
 use crate::digest;
 use crate::entry::Form;
 use crate::list::List;
-use crate::mutants::{Mutant, active};
 use crate::snapshot::fragments::Fragments;
 use crate::snapshot::{Part, SnapshotEntry, SnapshotHead};
 use crate::store::{DroppedEntries, LEVELS, Levels};
@@ -187,7 +188,8 @@ impl Restore {
             .complete(entry.value, &mut collection, self.shard.store.scrap());
         appended.ok_or(RestoreError::Entry)?;
         if part.is_last {
-            let (form, mut description) = (Form::of_collection(collection.tree().is_some()), [0; _]);
+            let form = Form::of_collection(collection.tree().is_some());
+            let mut description = [0; _];
             let added = self.add(hash, entry, (form, Text::Flat(collection.stored(&mut description))));
             self.shard.store.attach_collection(added, collection);
         } else {
@@ -211,7 +213,8 @@ impl Restore {
     /// # Errors
     /// If the entries do not match the snapshot's header.
     pub fn finish(mut self) -> Result<Shard, RestoreError> {
-        let (shard, head) = (&mut self.shard, &self.head);
+        let shard = &mut self.shard;
+        let head = &self.head;
         shard.store.finish_restore(&self.levels);
         // The policy and the rules decide the entries' lists, so they can change only now.
         if let Some(config) = self.precopy_config {

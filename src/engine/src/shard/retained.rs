@@ -51,7 +51,8 @@ impl Shard {
         let Some(entry) = self.store.find_in(database, self.hash_in(database, key), key) else {
             return;
         };
-        let (view, retained) = (self.store.view(entry), &mut self.readers.retained);
+        let view = self.store.view(entry);
+        let retained = &mut self.readers.retained;
         let version = view.version;
         let value = || match view.value {
             Text::Paged(pages) => Some(Value::String(pages.clone())),

@@ -3,12 +3,14 @@
 
 use super::Shard;
 use super::rules::numbers;
-use crate::databases::SHARD_REMEDY;
+use crate::databases::{RECORDS_REMEDY, SHARD_REMEDY};
 
 impl Shard {
     /// Returns the total cost of the entries that cannot be evicted.
     pub fn all_unevictable_bytes(&self) -> u64 {
-        if self.evicts() {
+        // The databases' own policies can leave a shard that evicts nothing to evict.
+        let keeps_all = self.is_governed() && !numbers(u16::MAX).any(|database| self.is_evictable(database));
+        if self.evicts() && !keeps_all {
             self.fixed().0
         } else {
             self.used_bytes()
@@ -34,16 +36,16 @@ impl Shard {
         let room = |database: u8| self.quota(database).saturating_sub(self.unevictable_bytes(database));
         let tightest = limited.map(|database| (room(database), database)).min();
         match tightest {
-            _ if is_out_of_records && !self.evicts() => format!(
-                "shard {number} holds as many entries as it may: delete keys, or raise the limit with `generation cluster config set \
-                 max_records COUNT`"
-            ),
+            _ if is_out_of_records && !self.evicts() => {
+                format!("shard {number} holds as many entries as it may: {RECORDS_REMEDY}")
+            }
             Some((room, database)) if room <= shard_room => {
                 let settings = &self.rules()[usize::from(database)].database;
-                let (quota, remedy) = (settings.quota_text(number), settings.quota_remedy(database));
+                let quota = settings.quota_text(number);
+                let remedy = settings.quota_remedy(database);
                 format!("the write does not fit database {database} within {quota}: {remedy}")
             }
-            _ => format!("shard {number} is out of memory, and can evict nothing more: {SHARD_REMEDY}"),
+            _ => format!("shard {number} is out of memory: {SHARD_REMEDY}"),
         }
     }
 }

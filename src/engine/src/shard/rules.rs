@@ -23,13 +23,14 @@
 #[cfg(test)]
 mod tests;
 
+use generation_mutants::mutants::{Mutant, active};
+use generation_proto::txn::Outcome as StepOutcome;
+
 use super::Shard;
-use crate::atomic::StepOutcome;
 use crate::config::{DATABASES, PINNED_SHARE, Policy, SLACK};
 use crate::databases::{Retention, Rule, Vote};
 use crate::digest;
 use crate::entries::Pin;
-use crate::mutants::{Mutant, active};
 
 /// The rules of all databases, and masks that are derived from them.
 #[derive(Debug, Default)]
@@ -214,10 +215,8 @@ impl Shard {
     /// Returns the total cost and the number of a database's protected entries.
     fn protected_in(&self, database: u8) -> (u64, u64) {
         let census = self.store.census();
-        let (usage, count) = (
-            census.usage[usize::from(database)],
-            census.databases[usize::from(database)],
-        );
+        let usage = census.usage[usize::from(database)];
+        let count = census.databases[usize::from(database)];
         match (
             self.rules.evictable >> database & 1,
             self.rules.volatile >> database & 1,
@@ -250,7 +249,8 @@ impl Shard {
     /// Returns the total cost and the number of the entries that would be evictable without their pins. `databases` is a mask of databases
     /// that evict.
     fn kept_by_pins(&self, databases: u16) -> (u64, u64) {
-        let (expiring, lasting) = (self.pinned_in(databases), self.lasting_in(databases));
+        let expiring = self.pinned_in(databases);
+        let lasting = self.lasting_in(databases);
         (expiring.0 + lasting.0, expiring.1 + lasting.1)
     }
 
@@ -287,7 +287,8 @@ impl Shard {
     /// Recomputes the masks, the digest and the store's lists. Call it after the rules or the shard's policy have
     /// changed.
     pub(super) fn follow_rules(&mut self) {
-        let (each, policy) = (self.rules.each, self.config.policy);
+        let each = self.rules.each;
+        let policy = self.config.policy;
         let mask = |holds: &dyn Fn(&Rule) -> bool| {
             each.iter()
                 .rev()
@@ -333,11 +334,14 @@ impl Shard {
         // Whether an amount grows, and ends above a limit.
         let exceeds =
             |held: u64, added: i64, limit: u64| added > 0 && before(held, added).saturating_add_signed(added) > limit;
-        let (budget, max_records) = (self.config.budget_bytes, self.config.max_records.unwrap_or(u64::MAX));
-        let (mut fixed, mut shared_pins) = ((0, 0), (0, 0));
+        let budget = self.config.budget_bytes;
+        let max_records = self.config.max_records.unwrap_or(u64::MAX);
+        let mut fixed = (0, 0);
+        let mut shared_pins = (0, 0);
         let mut shared_lasting = 0;
         for (number, delta) in deltas {
-            let (usage, quota) = (self.store.census().usage[usize::from(number)], self.quota(number));
+            let usage = self.store.census().usage[usize::from(number)];
+            let quota = self.quota(number);
             let has = |mask: u16| mask >> number & 1 == 1;
             let pins = (delta.pinned_bytes, i64::from(delta.pinned_records));
             let evicts_any = has(self.rules.evictable & !self.rules.volatile);

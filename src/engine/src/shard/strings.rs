@@ -15,17 +15,11 @@ use crate::collection::pages::{FLAT_BYTES, Pages, Text};
 use crate::entry::Form;
 
 impl Shard {
-    /// Sets whether the next log entry edits long strings page by page. That requires
-    /// [`crate::format::Feature::LongValues`], and the log entry must be
+    /// Sets whether the next log entry edits long strings page by page. The log entry must be
     /// [marked](crate::batch::BatchWriter::mark_page_edits) to match.
     #[inline]
     pub const fn set_page_edits(&mut self, has_page_edits: bool) {
         self.has_page_edits = has_page_edits;
-    }
-
-    /// Returns whether the current log entry edits long strings page by page.
-    pub const fn has_page_edits(&self) -> bool {
-        self.has_page_edits
     }
 
     /// Stores a string under a key of the selected database, without checking limits. A long string that is passed as

@@ -44,11 +44,9 @@ impl Shard {
 
     /// Describes an entry, unless it has expired or a split has given it away.
     fn describe(&self, entry: Ref) -> Option<Surveyed<'_>> {
-        let (database, key, view) = (
-            self.store.database_of(entry),
-            self.store.key(entry),
-            self.store.view(entry),
-        );
+        let database = self.store.database_of(entry);
+        let key = self.store.key(entry);
+        let view = self.store.view(entry);
         (!self.expired(&view) && !self.is_leftover(database, key)).then(|| Surveyed {
             database,
             key,
@@ -66,7 +64,9 @@ mod tests {
     fn the_steps_of_a_survey_visit_every_entry_once() {
         let mut cache = Cache::new(EVICTING[0], 10_000);
         cache.fill(0, 0..5_000);
-        let (shard, mut keys, mut steps) = (&cache.shard, Vec::new(), 0);
+        let shard = &cache.shard;
+        let mut keys = Vec::new();
+        let mut steps = 0;
         let mut cursor = Some(0);
         while let Some(from) = cursor {
             cursor = shard.survey(from, |hash, entry| {

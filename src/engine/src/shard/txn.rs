@@ -15,21 +15,21 @@ pub(super) mod draft;
 
 use std::collections::BTreeMap;
 
-use generation_proto::txn::Abort;
+use generation_mutants::mutants::{Mutant, active};
+use generation_proto::txn::{Abort, Outcome as StepOutcome};
 
 use self::draft::{Draft, Row, Value};
 use super::rules::{Delta, Shares, numbers};
 use super::undo::Stamp;
 use super::uses::Executors;
-use super::{Change, ChangeKind, Notifier, Prior, Shard};
+use super::{Change, ChangeKind, Prior, Shard};
 use crate::atomic::effects::Origin;
-use crate::atomic::{Answer, Bounds, Effects, StepOutcome, Txn};
+use crate::atomic::{Answer, Txn};
 use crate::collection::Collection;
 use crate::collection::pages::Text;
 use crate::command::Victim;
 use crate::config::DATABASES;
 use crate::entries::Pin;
-use crate::mutants::{Mutant, active};
 use crate::store::Lifetime;
 use crate::version::Version;
 
@@ -50,7 +50,8 @@ impl Shard {
         let mut draft = Draft::new(self, txn.into(), now_ms.max(self.time_ms), usize::MAX);
         draft.reads_committed = true;
         let (writer, fault) = draft.run(txn.program);
-        let (rows, due) = (draft.rows, draft.due);
+        let rows = draft.rows;
+        let due = draft.due;
         self.note_reads(&rows, Executors::One);
         let answer = match fault {
             None => Answer::of_txn(Version::ABSENT, writer),
@@ -70,7 +71,9 @@ impl Shard {
             let step = draft.last_writer;
             self.refuses(&draft.rows).map(|reason| Abort { step, reason })
         });
-        let (rows, position, copied) = (draft.rows, draft.position, draft.copied);
+        let rows = draft.rows;
+        let position = draft.position;
+        let copied = draft.copied;
         self.copied_bytes += copied;
         self.note_reads(&rows, Executors::All);
         match fault {
@@ -83,7 +86,7 @@ impl Shard {
                 ..
             }) if is_throttled => None,
             Some(abort @ Abort { reason, .. }) => {
-                self.counters.refused += u64::from(matches!(reason, StepOutcome::OutOfMemory | StepOutcome::PinLimit));
+                self.count_abort(reason);
                 if active(Mutant::AbortCommitted) {
                     self.commit(rows, position, notify);
                 }
@@ -92,26 +95,10 @@ impl Shard {
         }
     }
 
-    /// Applies the effects of a procedure of format 6, for which every replica checks the limits. It stops at the first
-    /// unit that does not fit. Returns the answer, and whether all units were applied.
-    pub(super) fn apply_checked(&mut self, effects: &Effects<'_>, mut notify: Notifier<'_>) -> (Answer, bool) {
-        let (mut version, mut applied) = (Version::ABSENT, 0);
-        for mut unit in effects.units() {
-            let mut draft = Draft::new(self, Bounds::NONE, self.time_ms, usize::MAX);
-            let fault = unit.try_for_each(|effect| draft.restore(&effect)).err();
-            let (rows, position) = (draft.rows, draft.position);
-            if let Some(reason) = fault.or_else(|| self.refuses(&rows)) {
-                self.counters.refused += u64::from(matches!(reason, StepOutcome::OutOfMemory | StepOutcome::PinLimit));
-                return (
-                    Answer::of_procedure(version, applied, Some(reason), effects.reply),
-                    false,
-                );
-            }
-            let notify = |change: Change<'_>| notify.iter_mut().for_each(|notify| notify(change));
-            version = version.max(self.commit(rows, position, notify));
-            applied += 1;
-        }
-        (Answer::of_procedure(version, applied, None, effects.reply), true)
+    /// Counts a refusal, if a lack of room is the reason for an abort.
+    #[inline]
+    pub(crate) fn count_abort(&mut self, reason: StepOutcome) {
+        self.counters.refused += u64::from(matches!(reason, StepOutcome::OutOfMemory | StepOutcome::PinLimit));
     }
 
     /// Counts uses, hits and misses for the rows that were not written.
@@ -130,9 +117,11 @@ impl Shard {
 
     /// Returns the reason why a draft's net effect exceeds a limit, if it does. An amount that does not grow never
     /// causes a refusal.
-    fn refuses(&self, rows: &[Row<'_>]) -> Option<StepOutcome> {
-        let (mut bytes, mut records) = (self.store.used_bytes(), self.store.len());
-        let (mut deltas, mut changed) = ([Delta::default(); DATABASES as usize], 0);
+    pub(crate) fn refuses(&self, rows: &[Row<'_>]) -> Option<StepOutcome> {
+        let mut bytes = self.store.used_bytes();
+        let mut records = self.store.len();
+        let mut deltas = [Delta::default(); DATABASES as usize];
+        let mut changed = 0;
         for row in rows.iter().filter(|row| row.is_modified()) {
             let old = row.stored.map(|entry| (self.store.cost(entry), self.store.pin(entry)));
             let new = row
@@ -166,13 +155,19 @@ impl Shard {
 
     /// Writes a draft's changed rows to the store, and reports each change. `position` is the log entry's next free
     /// position after the draft. Returns the highest version assigned.
-    fn commit(&mut self, mut rows: Vec<Row<'_>>, position: u32, mut notify: impl FnMut(Change<'_>)) -> Version {
+    pub(crate) fn commit(
+        &mut self,
+        mut rows: Vec<Row<'_>>,
+        position: u32,
+        mut notify: impl FnMut(Change<'_>),
+    ) -> Version {
         let last = rows.iter().map(|row| row.changed).max().unwrap_or_default();
         self.position = position;
         let mut copies = self.copies(&rows);
         rows.retain(Row::is_modified);
         rows.sort_unstable_by_key(|row| row.changed);
-        let (count, outer) = (rows.len(), self.store.database);
+        let count = rows.len();
+        let outer = self.store.database;
         for (place, row) in rows.iter().enumerate() {
             self.store.database = row.database;
             let kind = self.commit_row(row, row.changed, copies.remove(&row.changed));
@@ -217,7 +212,8 @@ impl Shard {
     /// Writes a row's final state to its key in the selected database. `copy` is the collection that the row takes from
     /// another key, if any.
     pub(super) fn commit_row(&mut self, row: &Row<'_>, version: Version, copy: Option<Collection>) -> ChangeKind {
-        let (hash, key) = (row.hash, row.key);
+        let hash = row.hash;
+        let key = row.key;
         // Any write can move entries, so the key is looked up again.
         self.store.maintain();
         let found = self.find_for_write(hash, key);

@@ -6,6 +6,8 @@
 //! *splice* that reverses it, which replaces a range of elements by others. A large collection that is replaced, or
 //! loses many elements, is recorded by sharing its old tree.
 
+use generation_mutants::mutants::{Mutant, active};
+
 use super::Shard;
 use crate::arena::Ref;
 use crate::collection::pages::{Pages, Text};
@@ -13,7 +15,6 @@ use crate::collection::{Collection, Scrap, Tree};
 use crate::digest;
 use crate::entries::View;
 use crate::entry::Form;
-use crate::mutants::{Mutant, active};
 use crate::store::{Lifetime, Store};
 use crate::version::Version;
 
@@ -151,7 +152,8 @@ impl Undo {
     /// Adds a record of an entry's whole contents.
     #[inline]
     pub(super) fn push_entry(&mut self, store: &Store, entry: Ref) {
-        let (view, name) = (store.view(entry), (store.database_of(entry), store.key(entry)));
+        let view = store.view(entry);
+        let name = (store.database_of(entry), store.key(entry));
         let value = match view.value {
             Text::Flat(value) => value,
             Text::Paged(pages) => return self.push_pages(name, pages.clone(), Stamp::of(&view)),
@@ -168,7 +170,8 @@ impl Undo {
 
     /// Adds a record of a long string.
     pub(super) fn push_pages(&mut self, name: (u8, &[u8]), pages: Pages, stamp: Stamp) {
-        let (own_bytes, pages) = (pages.len() as u32, Box::new(pages));
+        let own_bytes = pages.len() as u32;
+        let pages = Box::new(pages);
         self.push(name, Old::Paged { pages, own_bytes }, stamp);
     }
 
@@ -184,7 +187,8 @@ impl Undo {
 
     /// Adds a record of a whole collection that has been taken out of the store.
     pub(super) fn push_collection(&mut self, name: (u8, &[u8]), collection: &Collection, stamp: Stamp) {
-        let (tree, mut description) = (collection.tree().cloned().map(Box::new), [0; _]);
+        let tree = collection.tree().cloned().map(Box::new);
+        let mut description = [0; _];
         let old = Old::Whole(Form::of_collection(tree.is_some()), tree);
         self.push(name, old, stamp)
             .extend_from_slice(collection.stored(&mut description));
@@ -328,7 +332,8 @@ impl Shard {
         collection: Collection,
         stamp: Stamp,
     ) -> Ref {
-        let (cost, mut description) = (collection.elements().size().cost(place.1.len()), [0; _]);
+        let cost = collection.elements().size().cost(place.1.len());
+        let mut description = [0; _];
         let form = Form::of_collection(collection.tree().is_some());
         let entry = self.put_stored(place, (form, collection.stored(&mut description).into()), cost, stamp);
         self.store.attach_collection(entry, collection);

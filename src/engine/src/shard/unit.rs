@@ -60,9 +60,6 @@ pub enum UnitLimit {
     /// An element of a collection is too long.
     #[error("an element may have {} MiB", crate::collection::element::MAX_WHOLE_BYTES >> 20)]
     Element,
-    /// A string is too long for the cluster's format.
-    #[error("a string of 16 MiB or more cannot be copied until every node has been upgraded")]
-    String,
 }
 
 /// A point in the open log entry to which the shard can be rolled back.
@@ -224,7 +221,8 @@ impl Unit {
         let mut lengths = Vec::new();
         put_varint(&mut lengths, name.len() as u64);
         put_varint(&mut lengths, value.len() as u64);
-        let (wanted, mut len) = (self.staged_bytes..self.staged_bytes.max(lengths.len()) + piece_bytes, 0);
+        let wanted = self.staged_bytes..self.staged_bytes.max(lengths.len()) + piece_bytes;
+        let mut len = 0;
         for bytes in [&lengths, name, value] {
             let within = |at: usize| at.saturating_sub(len).min(bytes.len());
             self.staging
@@ -376,7 +374,8 @@ impl Unit {
         if !self.has_removed {
             return None;
         }
-        let (touched, names) = (&self.touched, &self.names);
+        let touched = &self.touched;
+        let names = &self.names;
         let is_it = |place: &usize| {
             let Touched { name, hash: own, .. } = &touched[*place];
             *own == hash && name.0 == database && names[name.1.clone()] == *key

@@ -134,13 +134,6 @@ impl Shard {
         }
     }
 
-    /// Returns at most `most` key hashes of the entries that would be evicted last, with the hottest at the end.
-    /// Passing them to [`Shard::apply_access_samples`] gives another replica about the same order. Releases up to 0.6.0 request
-    /// this instead of [`Shard::export_order`].
-    pub fn recent_uses(&self, most: usize) -> Vec<u64> {
-        self.store.recent_uses(most)
-    }
-
     /// Returns the next page of the eviction order, with at most `most` entries. `next` is 0 for the first page, and
     /// after that [`OrderPage::next`].
     ///

@@ -55,7 +55,8 @@ impl Weights {
     pub fn add_encoded(&mut self, bytes: &[u8]) -> Option<()> {
         let mut reader = Reader::new(bytes);
         while reader.remaining() > 0 {
-            let (database, first) = (reader.u8()?, reader.u16()?);
+            let database = reader.u8()?;
+            let first = reader.u16()?;
             let weight = Weight {
                 bytes: reader.u64()?,
                 pinned_bytes: reader.u64()?,

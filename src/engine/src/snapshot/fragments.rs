@@ -21,8 +21,10 @@ impl Part {
     /// Appends the part of a collection at a cursor, about `bytes` of it. Returns what its entry says of it, and the next cursor. The first
     /// is 0.
     pub(crate) fn of_collection(elements: Elements<'_>, cursor: u64, bytes: usize, out: &mut Vec<u8>) -> (Self, u64) {
-        let (first, offset) = (cursor % (1 << RANK_BITS), (cursor >> RANK_BITS) as usize * SLICE_BYTES);
-        let (start, mut rank) = (out.len(), first);
+        let first = cursor % (1 << RANK_BITS);
+        let offset = (cursor >> RANK_BITS) as usize * SLICE_BYTES;
+        let start = out.len();
+        let mut rank = first;
         elements.visit_runs(first, &mut |run, count| {
             if run.len() <= MAX_RUN_BYTES {
                 out.extend_from_slice(run);
@@ -35,7 +37,9 @@ impl Part {
             }
             false
         });
-        let (kind, is_first, is_last) = (elements.kind(), first == 0, rank == elements.size().count);
+        let kind = elements.kind();
+        let is_first = first == 0;
+        let is_last = rank == elements.size().count;
         if rank == first && !is_last {
             return (FRAGMENT, cursor + (1 << RANK_BITS));
         }
@@ -98,13 +102,16 @@ mod tests {
 
     #[test]
     fn long_elements_are_loaded_into_their_leaves_wherever_they_are() {
-        let (long, scrap, mut run) = (vec![7; MAX_RUN_BYTES + 1], &mut Scrap::default(), Vec::new());
+        let long = vec![7; MAX_RUN_BYTES + 1];
+        let scrap = &mut Scrap::default();
+        let mut run = Vec::new();
         for value in [&long[..], b"short", &long] {
             element::put(&mut run, (&[], value));
         }
         let [mut list, mut loaded] = [LIST; 2].map(Collection::new);
         list.append(&run, scrap);
-        let (mut fragments, mut cursor) = (Fragments::default(), 0);
+        let mut fragments = Fragments::default();
+        let mut cursor = 0;
         while cursor != 3 {
             run.clear();
             let part;

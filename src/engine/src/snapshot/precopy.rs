@@ -3,10 +3,11 @@
 //! Removals travel among the entries, as an entry without a key and with version 0. Its value is a sequence of names, each a u64 hash of
 //! the key and the u64 version, little-endian.
 
+use generation_mutants::mutants::{Mutant, active};
+
 use super::{Snapshot, SnapshotEntry};
 use crate::arena::Ref;
 use crate::codec::u64_at;
-use crate::mutants::{Mutant, active};
 use crate::version::Version;
 
 /// The length of one name.

@@ -1,9 +1,10 @@
 //! The bytes of one entry of an image. [`crate::snapshot_file::payload`] has their layout.
 
+use generation_mutants::mutants::{Mutant, active};
+
 use super::{Part, SnapshotEntry};
 use crate::codec::{u32_at, u64_at};
 use crate::config::MAX_VALUE_BYTES;
-use crate::mutants::{Mutant, active};
 use crate::version::Version;
 
 /// What an entry takes beside key and value.

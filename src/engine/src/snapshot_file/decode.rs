@@ -89,7 +89,8 @@ pub fn chunk_len(head: &[u8]) -> Result<usize, ChunkFault> {
     if head[4] != VERSION {
         return Err(ChunkFault::UnsupportedVersion(head[4]));
     }
-    let (payload, len) = (u32_at(head, 12) as usize, u32_at(head, 16) as usize);
+    let payload = u32_at(head, 12) as usize;
+    let len = u32_at(head, 16) as usize;
     let exact = CHUNK_HEADER_BYTES
         .checked_add(payload)
         .map(|end| end.next_multiple_of(BLOCK_BYTES));
@@ -217,7 +218,9 @@ impl Decoder {
 
     /// What the snapshot came to, once its last chunk is there.
     pub fn summary(&self) -> Option<Summary> {
-        let (id, header, state_hash) = (self.id?, self.header.clone()?, self.state_hash?);
+        let id = self.id?;
+        let header = self.header.clone()?;
+        let state_hash = self.state_hash?;
         let Self {
             ordinal: chunks,
             offset: bytes,
@@ -236,7 +239,8 @@ impl Decoder {
 fn read_header(payload: &[u8]) -> Option<SnapshotHeader> {
     let mut reader = Reader::new(payload);
     let cluster = reader.u128()?;
-    let (shard, epoch) = (reader.u32()?, reader.u32()?);
+    let shard = reader.u32()?;
+    let epoch = reader.u32()?;
     let applied = reader.u8()?;
     let last = LogId {
         term: reader.u64()?,

@@ -28,10 +28,11 @@
 //!   23  key, value
 //! ```
 
+use generation_mutants::mutants::{Mutant, active};
+
 use crate::codec::Reader;
 use crate::codec::u64_at;
 use crate::machine::{Head, HeadError};
-use crate::mutants::{Mutant, active};
 pub use crate::snapshot::record::{ENTRY_BYTES, decode_entry, encode_entry};
 use crate::split::Ownership;
 use crate::{Catalog, DATABASES, Moves, Rule, SnapshotHead, Tolerated};
@@ -87,7 +88,8 @@ pub fn encode_state(entries: &SnapshotHead, head: &Head, out: &mut Vec<u8>) {
 pub fn decode_state(payload: &[u8]) -> Result<(SnapshotHead, Head), HeadError> {
     let (entries, head) = payload.split_at_checked(STATE_BYTES).ok_or(HeadError::Malformed)?;
     let marked = head.strip_prefix(&[HAS_DATABASES]);
-    let (mut head, mut rules) = (marked.unwrap_or(head), [Rule::default(); DATABASES as usize]);
+    let mut head = marked.unwrap_or(head);
+    let mut rules = [Rule::default(); DATABASES as usize];
     if let Some(rest) = head.strip_prefix(&[HAS_RULES]) {
         head = rest;
         for rule in &mut rules {

@@ -10,10 +10,11 @@
 
 use std::collections::BTreeSet;
 
+use generation_mutants::mutants::{Mutant, active};
+
 use super::payload::{decode_entry, decode_state};
 use super::{ChunkFault, ChunkKind, Decoder};
 use crate::machine::{Head, HeadError};
-use crate::mutants::{Mutant, active};
 use crate::{DATABASES, LongImage, LongImageError, SnapshotEntry, SnapshotHead};
 
 /// Why a snapshot cannot be read on.

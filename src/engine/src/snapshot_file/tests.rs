@@ -19,7 +19,8 @@ fn header() -> SnapshotHeader {
 
 /// A snapshot and where its chunks begin.
 fn snapshot(id: u128, payloads: &[Vec<u8>]) -> (Vec<u8>, Vec<usize>) {
-    let (mut out, mut starts) = (Vec::new(), vec![0]);
+    let mut out = Vec::new();
+    let mut starts = vec![0];
     let mut encoder = Encoder::begin(id, &header(), &mut out).expect("a short header");
     let kinds = [ChunkKind::State, ChunkKind::Sessions, ChunkKind::Entries];
     for (at, payload) in payloads.iter().enumerate() {

@@ -59,7 +59,8 @@ impl Store {
     /// Returns whether an entry's key is in a slot that was given away.
     #[cold]
     fn has_lost_slot(&self, entry: Ref) -> bool {
-        let (database, key) = (self.entries.database(entry), self.entries.key(entry));
+        let database = self.entries.database(entry);
+        let key = self.entries.key(entry);
         let departed = self.flushed.departed.as_ref();
         departed.is_some_and(|departed| departed.selection.has(database, key))
     }

@@ -18,12 +18,13 @@
 //! - Freeing keeps up with new writes. While entries of a final flush remain, each log entry begins by freeing them
 //!   until the store, with its new entries, is no larger than before the flush.
 
+use generation_mutants::mutants::{Mutant, active};
+
 use super::departed::Departed;
 use super::{LISTS, OWN, PINS, Store};
 use crate::arena::{NIL, Ref};
 use crate::census::{KeyCount, Usage};
 use crate::index::{Detached, Entries as _};
-use crate::mutants::{Mutant, active};
 use crate::version::Version;
 
 /// Maximum number of index segments that one step moves into the gaps left by freed tables.
@@ -109,7 +110,8 @@ impl Store {
         self.removals.note_any(self.database, version);
         self.curve.flush(self.database);
         self.mirror = None;
-        let (database, flushed) = (self.database, &mut self.flushed);
+        let database = self.database;
+        let flushed = &mut self.flushed;
         let counts = self.census.take(database);
         flushed.count(self.bytes.iter().sum(), (counts.1.bytes, counts.0.keys));
         flushed.flushes.push(Flush {
@@ -202,7 +204,8 @@ impl Store {
             if work >= max_work {
                 return work;
             }
-            let (table, held_bytes) = (&mut self.flushed.flushes[place].table, self.entries.resident_bytes());
+            let table = &mut self.flushed.flushes[place].table;
+            let held_bytes = self.entries.resident_bytes();
             self.index.replace_detached(table, hash, entry, None);
             self.release_flushed(entry);
             // Freeing the last entry in a chunk of the arena returns the whole chunk to the system, which counts as
@@ -252,7 +255,8 @@ impl Store {
         let Some(place) = self.flush_of(entry).filter(|&place| self.flushed.is_final(place)) else {
             return false;
         };
-        let (table, hash) = (&mut self.flushed.flushes[place].table, self.entries.hash(entry));
+        let table = &mut self.flushed.flushes[place].table;
+        let hash = self.entries.hash(entry);
         self.index.replace_detached(table, hash, entry, None);
         self.release_flushed(entry);
         true

@@ -15,13 +15,14 @@
 
 use std::collections::BTreeMap;
 
+use generation_mutants::mutants::{Mutant, active};
+
 use super::ages::Ages;
 use super::{LISTS, Store};
 use crate::arena::{NIL, Ref};
 use crate::census::Census;
 use crate::config::DATABASES;
 use crate::entry::{Form, OFFERED, PARITY};
-use crate::mutants::{Mutant, active};
 use crate::slots::{Slots, slot_of};
 
 /// Maximum number of changed keys that are recorded before the mirror is abandoned.
@@ -105,7 +106,8 @@ impl Store {
             if entry != NIL {
                 let mirror = self.mirror.as_mut()?;
                 mirror.passed[*list] = entry;
-                let (database, key) = (self.entries.database(entry), self.entries.key(entry));
+                let database = self.entries.database(entry);
+                let key = self.entries.key(entry);
                 return Some((entry, mirror.selection.has(database, key)));
             }
             *list += 1;
@@ -133,7 +135,8 @@ impl Store {
     pub(crate) fn take_copied(&mut self, hash: u64, entry: Ref) {
         self.leave_place(self.list_of(entry), entry);
         let mut mirror = self.mirror.take().expect("invariant: the walk has met the entry");
-        let (database, flags) = (self.entries.database(entry), self.entries.header(entry).flags());
+        let database = self.entries.database(entry);
+        let flags = self.entries.header(entry).flags();
         mirror.taken.add(database, flags, self.entries.cost(entry));
         if !mirror.changed.is_empty() {
             // The copy is up to date. If the key stayed recorded, its absence here would be copied as a deletion.
@@ -149,17 +152,16 @@ impl Store {
     /// Adds a copy of an entry of the store `from`, at the new end of its list. A tree or a paged string shares its
     /// memory with the original.
     pub(crate) fn adopt(&mut self, hash: u64, from: &Self, entry: Ref) {
-        let (view, database) = (from.view(entry), from.database_of(entry));
+        let view = from.view(entry);
+        let database = from.database_of(entry);
         let tree = view.is_collection.then(|| from.tree(entry)).flatten();
         let form = if view.is_collection {
             Form::of_collection(tree.is_some())
         } else {
             Form::String
         };
-        let (name, flags) = (
-            (database, from.key(entry)),
-            view.flags & !(PARITY | OFFERED) | self.parity,
-        );
+        let name = (database, from.key(entry));
+        let flags = view.flags & !(PARITY | OFFERED) | self.parity;
         let copy = (self.entries).create(name, (form, view.value), view.version, view.expires_at_ms, flags);
         if let Some(tree) = tree {
             self.entries.attach(copy, tree.clone());
@@ -202,7 +204,8 @@ impl Store {
 
     #[cold]
     fn note_mirrored(&mut self, entry: Ref, change: Changed) {
-        let (database, key) = (self.entries.database(entry), self.entries.key(entry));
+        let database = self.entries.database(entry);
+        let key = self.entries.key(entry);
         let Some(mirror) = self
             .mirror
             .as_mut()

@@ -106,7 +106,8 @@ impl Store {
             next = self.walks.last_number;
             self.walks.begin(next);
         }
-        let (at, mut entries) = (self.walks.resume(next)?, Vec::new());
+        let at = self.walks.resume(next)?;
+        let mut entries = Vec::new();
         let firsts = self.evicting_queues();
         while let list @ ..LISTS = self.walks.open[at].list
             && entries.len() < most

@@ -11,12 +11,13 @@
 //! *migration* goes through the arena page by page, so that no step takes long. The number of an entry's page shows
 //! whether it has migrated.
 
+use generation_mutants::mutants::{Mutant, active};
+
 use super::ages::Ages;
 use super::{Changed, FIRST, GIVEN_UP, LEVELS, LISTS, OWN, PINS, Store, own_queues};
 use crate::arena::{Cells, NIL, Ref};
 use crate::config::{DATABASES, Policy};
 use crate::entry::{self, EXPIRES, MAIN, OFFERED, PINNED};
-use crate::mutants::{Mutant, active};
 use crate::s3_fifo::MAX_PASSED_OVER;
 
 /// Position of the mask of volatile databases within a layout.
@@ -257,7 +258,9 @@ impl Store {
 
     /// Advances the clock of the lists' ages by one use. Call it when an entry arrives at the new end of a list.
     pub(super) fn advance_ages(&mut self) {
-        let (records, lists, kept) = (self.len(), &self.lists, &self.kept);
+        let records = self.len();
+        let lists = &self.lists;
+        let kept = &self.kept;
         let newest = |list: usize| {
             if list == PINS || kept[list] == NIL {
                 NIL

@@ -15,11 +15,12 @@
 //! - A flushed or departed entry is removed at the receiver when it is freed here, so the cut waits for that.
 //! - A pre-copy whose removals exceed [`MAX_REMOVAL_BYTES`] is abandoned.
 
+use generation_mutants::mutants::{Mutant, active};
+
 use super::{Levels, PINS, Store};
 use crate::arena::{Cells, Ref};
 use crate::entry::{self, Form, PARITY, PINNED};
 use crate::index::Entries as _;
-use crate::mutants::{Mutant, active};
 use crate::progress::Progress;
 use crate::snapshot::precopy::{MAX_REMOVAL_BYTES, Precopy, PrecopyStatus, REMOVAL_BYTES};
 use crate::snapshot::{SLICE_BYTES, Snapshot, SnapshotBusy, SnapshotEntry};
@@ -107,7 +108,8 @@ impl Store {
             let Some(precopy) = snapshot.precopy.as_deref() else {
                 break;
             };
-            let (has_unsent, next_cell) = (self.has_unsent(precopy, page), precopy.next_cell);
+            let has_unsent = self.has_unsent(precopy, page);
+            let next_cell = precopy.next_cell;
             for entry in used.take_while(|_| has_unsent).skip_while(|cell| *cell < next_cell) {
                 work += 1;
                 if !self.is_unsent(entry) || self.is_flushed(entry) || self.is_being_edited(entry) {
@@ -147,7 +149,8 @@ impl Store {
         if self.is_unsent(entry) {
             return;
         }
-        let (page, cost) = (self.entries.arena.page_of(entry), self.entries.cost(entry));
+        let page = self.entries.arena.page_of(entry);
+        let cost = self.entries.cost(entry);
         let name = (self.entries.hash(entry), self.version(entry));
         let Some(snapshot) = self.snapshot.as_mut().filter(|_| !active(Mutant::ChangeNotResent)) else {
             return;
@@ -182,7 +185,8 @@ impl Store {
         let Some(precopy) = self.precopy().filter(|_| is_ready) else {
             return false;
         };
-        let (mut pages, mut next) = (Vec::new(), 0);
+        let mut pages = Vec::new();
+        let mut next = 0;
         while let Some(Cells { page, .. }) = self.entries.arena.page_from(next) {
             pages.extend(self.has_unsent(precopy, page).then_some(page));
             next = page + 1;
@@ -216,7 +220,8 @@ impl Store {
         let Some((precopy, mut next)) = self.precopy().and_then(|it| Some(it).zip(it.shed_from)) else {
             return;
         };
-        let (mut work, mut wants_more) = (0, true);
+        let mut work = 0;
+        let mut wants_more = true;
         while work < max_work && wants_more {
             let Some(Cells { page, used, .. }) = self.entries.arena.page_from(next) else {
                 next = 0;
@@ -261,7 +266,8 @@ impl Store {
     /// Panics if the pre-copy in progress has miscounted its sent entries.
     pub(crate) fn check_precopy(&self) {
         let Some(precopy) = self.precopy() else { return };
-        let (mut bytes, mut next) = (0, 0);
+        let mut bytes = 0;
+        let mut next = 0;
         while let Some(Cells { page, used, .. }) = self.entries.arena.page_from(next) {
             let sent = used.filter(|cell| self.entries.arena.is_live(*cell) && !self.is_unsent(*cell));
             let count = sent.inspect(|entry| bytes += self.entries.cost(*entry)).count();

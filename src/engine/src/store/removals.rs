@@ -14,8 +14,9 @@
 //! - This state is not replicated. A replica that starts from a snapshot assumes that any key may have existed at the
 //!   snapshot's index.
 
+use generation_mutants::mutants::{Mutant, active};
+
 use crate::config::DATABASES;
-use crate::mutants::{Mutant, active};
 use crate::version::Version;
 
 const BUCKETS: usize = 4_096;
@@ -95,13 +96,14 @@ impl Removals {
 mod tests {
     use super::*;
 
-    crate::planted! {
+    generation_mutants::planted! {
         keys_that_share_a_bucket_hide_no_removal: RemovalForgotten,
     }
 
     #[test]
     fn keys_that_share_a_bucket_hide_no_removal() {
-        let (mut removals, hashes) = (Removals::default(), [1, 2, 3].map(|key| key * BUCKETS as u64));
+        let mut removals = Removals::default();
+        let hashes = [1, 2, 3].map(|key| key * BUCKETS as u64);
         for (key, version, expected) in [
             (0, 5, [5, 0, 0]),
             (0, 6, [6, 0, 0]),

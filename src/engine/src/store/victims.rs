@@ -79,7 +79,8 @@ impl Store {
     /// it is above its share and no aging is due, and otherwise the main queue. Entries with enough uses are requeued on the way.
     fn choose_s3_fifo(&mut self, shortage: Shortage) -> usize {
         for passed_over in 0.. {
-            let (has_main, records) = (self.kept[SECOND] != NIL, self.kept_records());
+            let has_main = self.kept[SECOND] != NIL;
+            let records = self.kept_records();
             let from_small = self.has_small_share(FIRST) && !self.aging[SHARD].is_due(records, has_main) || !has_main;
             let list = if from_small {
                 FIRST
@@ -138,7 +139,8 @@ impl Store {
     fn choose_among(&mut self, firsts: u64, scope: usize, shortage: Shortage) -> Option<usize> {
         for passed_over in 0.. {
             let bytes = |mask| lists_in(mask).map(|list| self.queue_bytes(list)).sum::<u64>();
-            let (small_bytes, main_bytes) = (bytes(firsts), bytes(firsts << 1));
+            let small_bytes = bytes(firsts);
+            let main_bytes = bytes(firsts << 1);
             // The entries of these lists are not counted, so their number is estimated from their bytes.
             let records = (small_bytes + main_bytes) / (self.listed_bytes() / self.kept_records().max(1)).max(1);
             let is_small = s3_fifo::has_small_share(small_bytes, small_bytes + main_bytes)

@@ -247,7 +247,9 @@ fn counting_goes_on_where_it_stopped() {
         leader.put(name.as_bytes(), b"", 0);
     }
     for (prefix, expected) in [("", 900), ("cart:", 300), ("none", 0)] {
-        let (mut total, mut calls, mut at) = (0, 0, Some(Cursor::START));
+        let mut total = 0;
+        let mut calls = 0;
+        let mut at = Some(Cursor::START);
         while let Some(cursor) = at {
             let (count, next) = leader.shard.count(cursor, prefix.as_bytes(), 1);
             (total, calls, at) = (total + count, calls + 1, next);
@@ -349,15 +351,14 @@ fn a_step_of_the_sweep_offers_fewer_entries_the_longer_they_are() {
         for key in 0..120_u64 {
             leader.put(&key.to_le_bytes(), &vec![7; len], 5_000);
         }
-        let (mut expired, mut progress) = (Vec::new(), Progress::More);
+        let mut expired = Vec::new();
+        let mut progress = Progress::More;
         while progress == Progress::More {
-            let (before, mut budget) = (
-                expired.len(),
-                SweepBudget {
-                    entries: 4_096,
-                    removals: 50,
-                },
-            );
+            let before = expired.len();
+            let mut budget = SweepBudget {
+                entries: 4_096,
+                removals: 50,
+            };
             progress = leader.shard.sweep(5_000, &mut budget, &mut expired);
             assert!(expired.len() - before <= most);
             // Even so, the next step goes on behind them.
@@ -629,7 +630,7 @@ fn extreme_sizes() {
     leader.shard.check();
 }
 
-crate::planted! {
+generation_mutants::planted! {
     a_snapshot_is_a_point_in_time: ImageTorn,
 }
 
@@ -647,7 +648,8 @@ fn filled(len: usize) -> Shard {
 
 #[test]
 fn a_lowered_limit_evicts_large_values_a_few_at_a_time() {
-    let (mut shard, mut victims) = (filled(512 << 10), Vec::new());
+    let mut shard = filled(512 << 10);
+    let mut victims = Vec::new();
     shard.set_budget(1 << 20, None);
     shard.propose_victims(0, 0, &mut victims);
     assert_eq!(std::mem::take(&mut victims).len(), 16);
@@ -688,6 +690,7 @@ fn tight_packing_returns_the_holes_that_usual_packing_leaves() {
         leader.shard.check();
         leader.shard.stats().resident_bytes
     };
-    let (usual, tight) = (packed_bytes(false), packed_bytes(true));
+    let usual = packed_bytes(false);
+    let tight = packed_bytes(true);
     assert!(tight + (1 << 20) < usual, "{usual} bytes, and then {tight}");
 }

@@ -38,7 +38,8 @@ impl Cache {
 
     /// Applies commands in one log entry, behind the removals that they need. Returns the last outcome.
     pub(crate) fn write(&mut self, database: u8, commands: &[Command<'_>]) -> Outcome {
-        let (shard, mut victims) = (&mut self.shard, Vec::new());
+        let shard = &mut self.shard;
+        let mut victims = Vec::new();
         shard.begin(shard.current_index() + 1, self.now_ms);
         let scoped = commands.iter().map(|command| (database, command));
         if shard.may_need_room((commands.iter().map(Command::max_cost).sum(), commands.len() as u64)) {

@@ -203,7 +203,8 @@ impl Pair {
 
     /// What the reference says that the last command, the first of its log entry, has changed since `before`.
     fn changes(&self, before: &BTreeMap<Vec<u8>, Record>, command: &Command<'_>) -> Vec<Told> {
-        let (now, version) = (&self.model.records, Version::new(self.index, 0));
+        let now = &self.model.records;
+        let version = Version::new(self.index, 0);
         let written = now.iter().filter(|(_, record)| record.version == version);
         let written = written.map(|(key, record)| {
             let now = (record.value.clone(), record.version, record.expires_at_ms);
@@ -476,7 +477,8 @@ impl Pair {
         let (key, record) = found.expect("only what is there is offered");
         assert_eq!(self.shard.hash(key), victim.hash);
         assert!(!record.offered, "an entry is offered twice");
-        let (key, expires_at_ms) = (key.clone(), record.expires_at_ms);
+        let key = key.clone();
+        let expires_at_ms = record.expires_at_ms;
         self.model.offer(&key);
         expires_at_ms
     }
@@ -511,7 +513,8 @@ impl Pair {
                 .collect();
             self.seen.clear();
         }
-        let (model, seen) = (&self.model, &mut self.seen);
+        let model = &self.model;
+        let seen = &mut self.seen;
         let mut previous = self.cursor.get();
         let shard = &self.shard;
         let next = shard.scan(self.cursor, b"k", entries, bytes, usize::MAX, |key, entry| {

@@ -106,7 +106,8 @@ mod tests {
     #[test]
     fn it_behaves_as_an_ordered_map() {
         let shards = [7, 0, u16::MAX, 300, 3];
-        let (mut table, mut model) = (ByShard::default(), BTreeMap::new());
+        let mut table = ByShard::default();
+        let mut model = BTreeMap::new();
         for step in 0..200_usize {
             let shard = shards[step * step / 7 % shards.len()];
             if step % 3 == 0 {

@@ -2,14 +2,11 @@
 //!
 //! A node of a cache serves only while it holds a *lease*: for a fixed time after it has asked the controller's leader, provided that it
 //! knows of every shard that had been suspended or recreated by the time of the answer. Every lease that is ignorant of such a record was
-//! requested before it was committed, so all have ended a [`fence`] after any node has seen it. A recreated shard starts no sooner.
+//! requested before it was committed, so all have ended a [`fence`](generation_placement::cluster::cache::fence) after any node has seen it. A recreated shard starts no sooner.
 //!
 //! Leases are measured in time since boot, which goes on while a process is paused or its machine is suspended.
 
 use std::time::Duration;
-
-pub use generation_placement::cluster::cache::{MUST_EVICT, fence};
-pub use generation_placement::cluster::declared;
 
 use crate::types::config::Timing;
 

@@ -14,7 +14,7 @@
 //!
 //! Pure: offsets in, verdict out. Not here: how a core follows the verdict (`types::time`).
 
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 
 use crate::types::time::{Reading, Verdict};
 
@@ -67,7 +67,8 @@ impl Clocks {
         };
         self.declining.clear();
         // The nodes that do not lead in the view of one without a majority or a confirmed time.
-        let (is_most, latest) = (agreeing * 2 > all.len(), all[all.len() - 1].1);
+        let is_most = agreeing * 2 > all.len();
+        let latest = all[all.len() - 1].1;
         let declines = |offset: i64| {
             let right = if is_most {
                 offset.clamp(middle.0, middle.1)

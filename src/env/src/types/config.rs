@@ -75,6 +75,8 @@ pub struct NodeLimits {
     pub leaders_follow_clients: bool,
     /// The newest format to which this node lets its cluster switch; `None`: the newest of its release.
     pub max_format: Option<u8>,
+    /// The format that the data directory has, or is raised to, at the start. A core's own files may have an older one.
+    pub least_format: u8,
     /// Requests of this core in flight to one other core.
     pub forwarded: usize,
     /// Reply bytes produced for one other core in one turn, above which its reads are answered `Busy`.
@@ -159,6 +161,7 @@ impl Default for NodeLimits {
             balance_cores: false,
             leaders_follow_clients: false,
             max_format: None,
+            least_format: generation_proto::format::FIRST,
             forwarded: 16_384,
             forwarded_reply_bytes: 16 << 20,
             page_bytes: 256 << 10,
@@ -312,6 +315,8 @@ pub struct CoreConfig {
     pub replication: Option<Replication>,
     /// Configuration of each shard.
     pub shard: ShardConfig,
+    /// Set if the configuration names no eviction policy. The policy in [`CoreConfig::shard`] then applies only to a new cluster.
+    pub stored_policies: Option<super::policy::StoredPolicies>,
     /// The databases' settings.
     pub databases: DatabasesConfig,
     /// What the cores tell each other about splits.

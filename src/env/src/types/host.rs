@@ -1,4 +1,4 @@
-//! What a node asks of the process that runs it: where other nodes may be, and a restart with another layout.
+//! What a node asks of the process that runs it: where other nodes may be, a restart with another layout, and a stop.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -28,7 +28,7 @@ pub struct Layout {
     pub epoch: u32,
 }
 
-/// Restarts a node that belongs to no cluster yet, or to one that is lost. No method blocks.
+/// Restarts or stops a node that belongs to no cluster yet, or to one that is lost. No method blocks.
 pub trait Restarter: Debug + Send + Sync {
     /// The shard count for `sizing`, or why the node's configuration rules it out.
     fn shards_for(&self, sizing: &Sizing) -> Result<u16, String>;
@@ -41,4 +41,7 @@ pub trait Restarter: Debug + Send + Sync {
 
     /// Stops a node of a cache gracefully, discards its records and its layout, and starts it again.
     fn restart_empty(&self);
+
+    /// Stops the node gracefully and has its process fail, because `node` belongs to a cluster whose format is too old for it.
+    fn stop_for_old_peer(&self, node: u64);
 }

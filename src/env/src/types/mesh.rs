@@ -12,10 +12,10 @@ use std::time::Instant;
 use bytes::Bytes;
 use generation_engine::DATABASES;
 use generation_engine::databases::{Database, Vote};
-use generation_engine::format::{self, Feature};
 use generation_engine::settings::Settings;
 use generation_placement::cluster::Cluster;
 use generation_proto::Frame;
+use generation_proto::format::{self, Feature};
 use generation_proto::map::Shard;
 
 use crate::types::databases::Standing;
@@ -53,6 +53,8 @@ pub enum MeshMessage {
     Cluster(Arc<Cluster>),
     /// From core 0: records whose access policy is to be enforced, whether or not they are persisted.
     Policy(Arc<Cluster>),
+    /// From core 0: whether a peer has announced a newer access policy than this node has.
+    PolicyBehind(bool),
     /// Leader hints from other nodes.
     Hints(Vec<(LeaderHint, PeerId)>),
     /// A client of the sender watches shards of the receiver.
@@ -243,8 +245,8 @@ pub struct ForwardedReply {
 pub struct Agreed {
     /// The newest format that may be used.
     pub format: u8,
-    /// Whether the cluster was created with leases.
-    pub provenance: format::Provenance,
+    /// Whether the cluster is known to have `format`. A node that has stored none assumes the oldest that it runs with.
+    pub is_confirmed: bool,
     /// The values that the cluster has decided. For the other keys each shard keeps what it has.
     pub decided: Settings,
     /// A value for every key: for this node's limits, and for shards that have had no write yet.

@@ -2,7 +2,7 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use generation_engine::split::Attempt;
@@ -19,7 +19,6 @@ type Seeds = BTreeMap<(u16, Attempt), Box<dyn Any + Send>>;
 #[derive(Debug, Default)]
 struct Signals {
     committed: AtomicU16,
-    old_clients: AtomicU64,
     seeds: Mutex<Seeds>,
 }
 
@@ -53,27 +52,6 @@ impl SplitSignals {
 
     fn lock_seeds(&self) -> MutexGuard<'_, Seeds> {
         self.0.seeds.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Counts a connection of a client that does not follow splits, for as long as the result lives.
-    pub fn count_old_client(&self) -> OldClient {
-        self.0.old_clients.fetch_add(1, Ordering::Relaxed);
-        OldClient(self.clone())
-    }
-
-    /// The number of connected clients that are too old for splits.
-    pub fn old_clients(&self) -> u64 {
-        self.0.old_clients.load(Ordering::Relaxed)
-    }
-}
-
-/// See [`SplitSignals::count_old_client`].
-#[derive(Debug)]
-pub struct OldClient(SplitSignals);
-
-impl Drop for OldClient {
-    fn drop(&mut self) {
-        self.0.0.old_clients.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

@@ -223,8 +223,6 @@ NodeStats {
     redis_redirects,
     /// Runs of Lua scripts, repeated ones included.
     redis_scripts,
-    /// Rounds of scripts that were repeated because another client had written their keys.
-    redis_conflicts,
     /// Bytes of Redis commands.
     redis_received_bytes,
     /// Bytes of replies to Redis commands.

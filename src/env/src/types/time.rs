@@ -14,7 +14,7 @@
 //!
 //! Pure: clock readings come in as arguments. Not here: comparing the nodes' clocks (`types::clocks`).
 
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 
 /// The latest time that another node's clock can suggest, in Unix milliseconds. It keeps sums of times from overflowing.
 const MAX_TIME_MS: i64 = 1 << 60;
@@ -92,8 +92,6 @@ pub struct Reading {
     trust: Trust,
     /// A step of the wall clock is being held back.
     is_holding: bool,
-    /// See [`NodeClock::allow_lag`].
-    may_lag: bool,
 }
 
 impl Reading {
@@ -167,8 +165,6 @@ pub struct NodeClock {
     held: Option<Step>,
     /// The base of a time that a majority has instead of this one, and the uptime since when.
     outvoted: Option<(i64, i64)>,
-    /// See [`NodeClock::allow_lag`].
-    forbids_lag: bool,
     /// Whether it writes to the log. One core of a node does.
     logs: bool,
 }
@@ -180,12 +176,6 @@ impl NodeClock {
             logs,
             ..Self::default()
         }
-    }
-
-    /// Sets whether a shard's time may stay behind the wall clock, as it may at first. Where the cluster's format cannot record that, an
-    /// accepted forward step advances the shards.
-    pub const fn allow_lag(&mut self, is_allowed: bool) {
-        self.forbids_lag = !is_allowed;
     }
 
     /// Filters a reading of the wall clock, given the time since boot including suspensions.
@@ -224,7 +214,6 @@ impl NodeClock {
             accepted_ms: self.accepted_ms,
             trust: self.trust,
             is_holding: self.held.is_some(),
-            may_lag: !self.forbids_lag,
         }
     }
 
@@ -370,8 +359,7 @@ impl ShardClock {
             _ => self.choose_offset(reading, applied_base_ms, logged_ms),
         };
         let mut offset_ms = offset.steady_ms - reading.accepted_ms;
-        // A starting node may read a negative offset before it knows the cluster's format.
-        if (!reading.may_lag && logged_ms >= 0) || active(Mutant::ClockStepCounted) {
+        if active(Mutant::ClockStepCounted) {
             offset_ms = offset_ms.max(0);
         }
         self.floor_ms = self.floor_ms.max(applied_base_ms);
@@ -451,7 +439,7 @@ impl ShardClock {
         let is_due = lead_ms.abs_diff(logged_ms) > LOGGED_OFFSET_MS
             && reading.trust == Trust::Confirmed
             && reading.pending_ms() >= -STEP_MS.cast_signed();
-        let may_lag = reading.may_lag && !active(Mutant::ClockLagUnlogged);
+        let may_lag = !active(Mutant::ClockLagUnlogged);
         (is_due && (may_lag || (offset_ms >= 0 && !reading.is_holding))).then_some(offset_ms)
     }
 }
@@ -604,7 +592,9 @@ mod tests {
             leader.applied_ms = START + leader.uptime_ms + 100;
             leader.wrong_by_ms = by_ms;
             let mut outdated = leader.restarted(0);
-            let (mut unstepped, mut holding, mut moved) = (confirmed(), confirmed(), confirmed());
+            let mut unstepped = confirmed();
+            let mut holding = confirmed();
+            let mut moved = confirmed();
             leader.pass(logged_after_ms, Others::Same);
             assert_eq!(leader.offset_ms, -by_ms);
             outdated.pass(logged_after_ms.max(300), Others::Same);
@@ -633,18 +623,6 @@ mod tests {
         }
         let time = ShardClock::default().read(&clock.read(START, 0), 0, 0);
         assert_eq!((time.now_ms, time.lead_ms()), (START, -DAY));
-    }
-
-    #[test]
-    fn in_an_older_format_a_forward_step_counts_after_a_majority_has_agreed_for_the_whole_period() {
-        let mut node = confirmed();
-        node.clock.allow_lag(false);
-        node.wrong_by_ms = DAY;
-        assert_eq!(node.pass(50_000, Others::Same), 0);
-        assert_eq!(node.pass(600_000, Others::Right), 0);
-        assert_eq!(node.pass(59_000, Others::Same), 0);
-        assert_eq!(node.offset_ms, 0);
-        assert_eq!(node.pass(2_000, Others::Same), DAY);
     }
 
     #[test]

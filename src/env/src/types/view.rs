@@ -12,7 +12,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use generation_engine::format::{self, Feature};
 use generation_engine::slots::Slots;
 use generation_engine::split::Attempt;
 use generation_placement::cluster::records::{Cause, Config, NodeState, RecordKey, Recovery};
@@ -363,18 +362,11 @@ impl View {
 
     /// For each shard, the preferred leader among the `fit` nodes.
     pub fn leaders(&self, fit: &BTreeSet<u64>) -> Vec<Option<u64>> {
-        self.leaders_in(format::NEWEST, fit)
-    }
-
-    /// [`View::leaders`] by the rule of a cluster's format, which all its nodes follow.
-    pub fn leaders_in(&self, format: u8, fit: &BTreeSet<u64>) -> Vec<Option<u64>> {
         if let Some(cluster) = &self.cluster {
             return leaders(cluster, fit);
         }
         let mut led: BTreeMap<u64, usize> = fit.iter().map(|node| (*node, 0)).collect();
-        let round = self
-            .round_over_cores()
-            .filter(|_| format::supports(format, Feature::SpreadLeaders));
+        let round = self.round_over_cores();
         let mut leaders: Vec<Option<u64>> = (self.targets.iter().enumerate())
             .map(|(shard, targets)| {
                 let shift = round.map_or(0, |(shards, shifts)| shard / shards % shifts);
@@ -401,10 +393,11 @@ impl View {
     /// have a common divisor, that leaves cores out, so the leaders of each such round are shifted by one more node. Returns the length of a
     /// round, and the number of shifts that reach every core.
     fn round_over_cores(&self) -> Option<(usize, usize)> {
-        let (nodes, cores) = (self.members.len(), self.members.values().next()?.cores);
+        let nodes = self.members.len();
+        let cores = self.members.values().next()?.cores;
         let is_uniform = self.members.values().all(|member| member.cores == cores);
         let cores = usize::from(cores.max(1));
-        let divisor = (1..=nodes).rfind(|divisor| nodes % divisor == 0 && cores % divisor == 0)?;
+        let divisor = (1..=nodes).rfind(|divisor| nodes.is_multiple_of(*divisor) && cores.is_multiple_of(*divisor))?;
         is_uniform.then_some((nodes * cores / divisor, divisor))
     }
 }
@@ -558,7 +551,8 @@ mod tests {
                         let founder = view.founder(shard).unwrap();
                         assert!(leader == founder || !fit.contains(&founder), "the others keep theirs");
                     }
-                    let (least, most) = (led.values().min().unwrap(), led.values().max().unwrap());
+                    let least = led.values().min().unwrap();
+                    let most = led.values().max().unwrap();
                     assert!(most - least <= 1, "{shards} shards on {fit:?} of {nodes}: {led:?}");
                 }
             }
@@ -567,7 +561,7 @@ mod tests {
     }
 
     #[test]
-    fn every_core_of_a_fixed_list_leads_one_shard_from_format_6_on() {
+    fn every_core_of_a_fixed_list_leads_one_shard() {
         for (nodes, cores) in [(3_u64, 3_u16), (3, 4), (3, 12), (4, 6), (5, 1)] {
             let mut view = view(nodes, nodes as u16 * cores);
             let member = Member {
@@ -578,7 +572,8 @@ mod tests {
                 may_lead: true,
             };
             view.members = (1..=nodes).map(|id| (id, member.clone())).collect();
-            let (fit, shards) = ((1..=nodes).collect(), 0..view.targets.len() as u16);
+            let fit = (1..=nodes).collect();
+            let shards = 0..view.targets.len() as u16;
             let places = view
                 .leaders(&fit)
                 .into_iter()
@@ -588,8 +583,6 @@ mod tests {
                 shards.len(),
                 "{nodes} of {cores}"
             );
-            let founders: Vec<_> = shards.map(|shard| view.founder(shard)).collect();
-            assert_eq!(view.leaders_in(format::ATOMIC, &fit), founders);
         }
     }
 

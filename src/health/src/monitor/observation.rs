@@ -40,14 +40,17 @@ impl Observation {
         let map = within(TIMEOUT, client.map())
             .await
             .unwrap_or_else(|_| client.known_map());
-        let (at, at_ms) = (Instant::now(), crate::now_ms());
+        let at = Instant::now();
+        let at_ms = crate::now_ms();
         let asked = map.nodes.iter().map(async |node| {
             let was_silent = previous.is_some_and(|previous| !previous.survey.responds(node.id));
             let limit = if was_silent { TIMEOUT } else { STATS_TIMEOUT };
             let answer = within(limit, client.stats_of(node.id)).await?;
             Ok((answer, Instant::now()))
         });
-        let (mut counters, mut answered, mut failure) = (BTreeMap::new(), BTreeMap::new(), None);
+        let mut counters = BTreeMap::new();
+        let mut answered = BTreeMap::new();
+        let mut failure = None;
         for answer in join_all(asked).await {
             match answer {
                 Ok((answer, at)) => {

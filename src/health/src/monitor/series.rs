@@ -147,7 +147,8 @@ impl Histogram {
     #[expect(clippy::cast_sign_loss, reason = "the rank is positive until its bucket is found")]
     pub(super) fn quantile(&self, fraction: f64) -> Option<u64> {
         let total: u64 = self.0.iter().sum();
-        let (mut rank, mut lower) = (fraction * total as f64, 0);
+        let mut rank = fraction * total as f64;
+        let mut lower = 0;
         for (count, upper) in self.0.into_iter().zip(BUCKETS_US) {
             if count > 0 && rank <= count as f64 {
                 return Some(lower + ((upper - lower) as f64 * rank / count as f64).round() as u64);

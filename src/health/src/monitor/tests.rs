@@ -205,7 +205,8 @@ fn a_move_to_a_new_node_is_shown_and_healthy() {
     scene.set(4, "shard.0.votes", 0);
     let mut shard = records::Shard::new(0, 1, [1, 2, 4]);
     shard.cause = Cause::Balance;
-    let (record, mut cluster) = (Record::Shard(shard), Cluster::new());
+    let record = Record::Shard(shard);
+    let mut cluster = Cluster::new();
     cluster
         .apply(&records::key_of(record.key()), &record.encode().unwrap(), 1)
         .unwrap();

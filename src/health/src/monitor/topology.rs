@@ -177,7 +177,8 @@ impl Node {
         shards: &[Shard],
         interval: &Interval,
     ) -> Self {
-        let (survey, id) = (&now.survey, NodeId(node.id));
+        let survey = &now.survey;
+        let id = NodeId(node.id);
         let held = shards
             .iter()
             .filter_map(|shard| Some((shard, shard.replicas.iter().find(|replica| replica.node == id)?)));
@@ -241,7 +242,8 @@ impl NodeState {
 
 impl Shard {
     fn of(now: &Observation, id: usize, shard: &map::Shard, onsets: &mut Onsets) -> Self {
-        let (survey, group) = (&now.survey, Group::Shard(id));
+        let survey = &now.survey;
+        let group = Group::Shard(id);
         let listed: BTreeSet<u64> = shard.replicas.iter().map(|replica| replica.node).collect();
         let record = now.records.as_ref().and_then(|records| records.shard(id as u16));
         let planned = record.map_or_else(|| listed.clone(), |record| record.targets.iter().copied().collect());

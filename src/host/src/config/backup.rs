@@ -42,6 +42,8 @@ pub struct Backup {
     pub rate: Option<ByteSize>,
     /// The file of public keys to which backups are encrypted; `None` = they are not.
     pub recipients_file: Option<PathBuf>,
+    /// Whether this node takes unencrypted backups although others are encrypted.
+    pub allow_unencrypted: bool,
 }
 
 impl Default for Backup {
@@ -56,6 +58,7 @@ impl Default for Backup {
             keep_before_flush: Duration::from_hours(7 * 24),
             rate: None,
             recipients_file: None,
+            allow_unencrypted: false,
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use generation_env::types::cache::MUST_EVICT;
+use generation_placement::cluster::cache::MUST_EVICT;
 
 use super::{Config, ConfigError, Durability, Policy, wrong};
 
@@ -10,6 +10,12 @@ impl Config {
     /// Whether the node is part of a cache.
     pub fn is_cache(&self) -> bool {
         self.durability == Durability::Cache
+    }
+
+    /// The eviction policy of a cluster that begins with this node.
+    pub fn policy(&self) -> Policy {
+        let default = if self.is_cache() { Policy::Lru } else { Policy::NoEvict };
+        self.memory.policy.unwrap_or(default)
     }
 
     /// Whether the node advertises the address of whatever machine it starts on: it is part of a cache, and names no address.
@@ -31,7 +37,7 @@ impl Config {
                 "a cache needs a controller: set `cluster.id` without `cluster.nodes`, or for a standalone node use \"memory\"",
             );
         }
-        if self.memory.policy == Policy::NoEvict {
+        if self.policy() == Policy::NoEvict {
             return wrong("memory.policy", MUST_EVICT);
         }
         if self.backup.destination.is_some() {

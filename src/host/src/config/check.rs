@@ -142,6 +142,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "keep_before_flush",
             "rate",
             "recipients_file",
+            "allow_unencrypted",
         ],
     ),
     ("monitoring", &["slow_request", "otlp_endpoint", "trace_ratio"]),
@@ -198,7 +199,8 @@ pub(super) fn unknown_dotted_key(key: &str) -> Option<String> {
 /// The line of a file that sets one of [`dotted_keys`].
 pub(super) fn line_of_key(text: &str, key: &str) -> Option<usize> {
     let document = DeTable::parse(text).ok()?;
-    let (mut table, mut offset) = (Some(document.get_ref()), 0);
+    let mut table = Some(document.get_ref());
+    let mut offset = 0;
     for part in key.split('.') {
         let (name, value) = table?.iter().find(|(name, _)| name.get_ref().as_ref() == part)?;
         (table, offset) = (value.get_ref().as_table(), name.span().start);
@@ -305,7 +307,8 @@ fn key_at(text: &str, line: usize) -> Option<String> {
                 .bytes()
                 .all(|byte| byte.is_ascii_lowercase() || b"_.0123456789".contains(&byte))
     };
-    let (mut section, mut key) = (None, None);
+    let mut section = None;
+    let mut key = None;
     for line in text.lines().take(line).map(str::trim) {
         if let Some(header) = line.strip_prefix('[') {
             (section, key) = (header.trim_start_matches('[').split(']').next().filter(is_name), None);
@@ -329,9 +332,8 @@ pub(super) fn message(error: &toml::de::Error) -> String {
     // A message quotes the value, and a backup destination under the wrong key may hold a password.
     if error.message().contains("://") || error.message().contains("password=") {
         "a URL does not belong here; an address is \"HOST:PORT\", and a backup destination is `destination = \"…\"` under [backup]".to_owned()
-    } else if generation_backup::encryption::holds_secret_key(error.message()) {
-        "a node must not have the secret key of backups; `backup.recipients_file` names a file with the public key"
-            .to_owned()
+    } else if generation_client::secret::holds_key(error.message()) {
+        "the configuration must not have the secret key or token itself; its keys name files, or give a hash".to_owned()
     } else {
         let message = error.message().split_whitespace().collect::<Vec<_>>().join(" ");
         // That is all that the library for sizes says.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use generation_env::disk::BLOCK_BYTES;
 use generation_env::types::config::{Replication, Timing};
+use generation_proto::format;
 use generation_proto::limits::MAX_NAME_LEN;
 use serde::Deserialize;
 
@@ -185,10 +186,11 @@ impl Cluster {
             settings: _,
         } = self;
         // A format of a later release is valid, so that a file still serves after a rollback.
-        if *max_format == Some(0) {
+        if max_format.is_some_and(|cap| cap < format::OLDEST_RUNNING) {
             return wrong(
                 "cluster.max_format",
-                "must be at least 1; `generation status` shows the format in use",
+                "must be at least 11; remove it, or set it to 11 if the cluster uses that format and you may roll back to 0.8.0. A cluster \
+                 of an older format is upgraded by stopping all nodes, and starting them without this key",
             );
         }
         if !(Duration::from_millis(50)..=Duration::from_secs(5)).contains(heartbeat) {
@@ -230,7 +232,8 @@ impl Cluster {
         if *epoch == 0 {
             return wrong("cluster.epoch", "must be at least 1");
         }
-        let (mut ids, mut addresses) = (BTreeMap::new(), BTreeMap::new());
+        let mut ids = BTreeMap::new();
+        let mut addresses = BTreeMap::new();
         for (place, Member { id, addr, cores }) in (1..).zip(nodes) {
             let entry = |message: String| wrong("cluster.nodes", format!("entry {place}: {message}"));
             if *id == 0 {
@@ -509,6 +512,21 @@ mod tests {
                 "{text}: {error}"
             );
             assert!(error.to_string().contains(wanted), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn max_format_is_at_least_11() {
+        let validate = |cap: u8| parse(&format!("cluster.max_format = {cap}")).cluster.validate();
+        for cap in [0, 10] {
+            let error = validate(cap).unwrap_err().to_string();
+            assert!(
+                error.starts_with("cluster.max_format: must be at least 11; remove it"),
+                "{error}"
+            );
+        }
+        for cap in [11, format::NEWEST, u8::MAX] {
+            assert_eq!(validate(cap), Ok(()));
         }
     }
 

@@ -58,7 +58,8 @@ impl Config {
                 match KeyPatterns::parse(role, text) {
                     Ok(patterns) => keys.set(role, patterns),
                     Err(expected) => {
-                        let (number, name) = (entry.number, role.name());
+                        let number = entry.number;
+                        let name = role.name();
                         return wrong(
                             "databases",
                             format!("database {number}: `{name}` must be {expected}, not {text:?}"),

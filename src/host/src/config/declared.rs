@@ -1,8 +1,7 @@
 //! `cluster.bootstrap_nodes` and `cluster.settings`: what the files of a declared cache say.
 
-use generation_engine::format::{self, Feature};
 use generation_engine::settings::Key;
-use generation_env::types::cache::declared::{Files, MAX_NODES};
+use generation_placement::cluster::declared::{Files, MAX_NODES};
 
 use super::{Config, ConfigError, Policy, wrong};
 
@@ -44,10 +43,6 @@ impl Config {
                 "needs gossip to find them: set `gossip.key_file` and `gossip.seeds`",
             );
         }
-        let max_format = self.cluster.max_format.unwrap_or(format::NEWEST);
-        if !format::supports(max_format, Feature::DeclaredCaches) {
-            return wrong(NODES, "needs format 11: raise or remove `cluster.max_format`");
-        }
         for setting in &self.cluster.settings {
             let Some((name, value)) = setting.split_once('=').map(|(name, value)| (name.trim(), value.trim())) else {
                 return wrong(
@@ -80,7 +75,7 @@ impl Config {
 
     /// The cluster's settings that have keys of their own, as `generation cluster config set` takes them.
     fn shared_settings(&self) -> [(Key, String); 5] {
-        let policy = match self.memory.policy {
+        let policy = match self.policy() {
             Policy::Lru => "lru",
             Policy::S3Fifo => "s3-fifo",
             Policy::NoEvict => "no-evict",
@@ -133,7 +128,6 @@ mod tests {
                 "settings = [\"replication=3\"]".into(),
                 "needs `cluster.bootstrap_nodes`",
             ),
-            ("cache", one("") + "\nmax_format = 10", "format 11"),
             ("cache", one("\"replication\""), "NAME=VALUE"),
             ("cache", one("\"policy=lru\""), "`memory.policy`"),
             ("cache", one("\"replication=3\", \"replication=1\""), "twice"),

@@ -55,7 +55,8 @@ impl Config {
 
     /// The size to ask for each buffer of a core's UDP socket. The default is lowered to fit a small `memory.limit`.
     pub fn socket_buffer_bytes(&self, cores: u16) -> usize {
-        let (configured, limit) = (self.network.socket_buffer, self.memory.limit);
+        let configured = self.network.socket_buffer;
+        let limit = self.memory.limit;
         let limit = limit.filter(|_| configured == Network::default().socket_buffer);
         // The kernel doubles both buffers, so all take at most a 32nd of the limit.
         let fitting = limit.map_or(u64::MAX, |limit| limit.as_u64() / 128 / u64::from(cores.max(1)));
@@ -137,17 +138,17 @@ impl Config {
 
     /// A warning, if the budget leaves too little of the limit, or the limit exceeds the memory of the machine or the control group.
     pub fn memory_warning(&self, cores: u16, machine_bytes: u64) -> Option<String> {
-        let (footprint, budget) = (self.footprint(cores), self.budget_bytes(cores));
-        let (limit, needed) = (
-            self.memory.limit.map(|limit| limit.as_u64()),
-            footprint.needed_bytes(budget),
-        );
+        let footprint = self.footprint(cores);
+        let budget = self.budget_bytes(cores);
+        let limit = self.memory.limit.map(|limit| limit.as_u64());
+        let needed = footprint.needed_bytes(budget);
         let (available, source, more) = match limit {
             Some(limit) if limit <= machine_bytes => (limit, "`memory.limit` is", "raise `memory.limit`"),
             _ => (machine_bytes, "this machine or container has", "give it more memory"),
         };
         if needed <= available {
-            let (limit, machine) = (iec(limit.filter(|limit| *limit > machine_bytes)?), iec(machine_bytes));
+            let limit = iec(limit.filter(|limit| *limit > machine_bytes)?);
+            let machine = iec(machine_bytes);
             return Some(format!(
                 "`memory.limit` is {limit}, and {source} {machine}, which applies instead"
             ));
@@ -395,7 +396,8 @@ mod tests {
         let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/memory.md")).unwrap();
         for (limit, cores) in [("512MiB", 1), ("2GiB", 2), ("16GiB", 4), ("16GiB", 16)] {
             let config = parse(&format!("memory.limit = '{limit}'"));
-            let (budget, total) = (config.budget_bytes(cores), config.memory_bound(cores).total_bytes());
+            let budget = config.budget_bytes(cores);
+            let total = config.memory_bound(cores).total_bytes();
             let row = format!(
                 "| `\"{limit}\"` | {cores} | {} | {} % |",
                 iec(budget),

@@ -137,7 +137,7 @@ pub struct Tls {
 }
 
 /// `[memory]`: how much is kept, and what makes room.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Memory {
     /// Bytes of the whole process; `None` = by the budget.
@@ -146,8 +146,8 @@ pub struct Memory {
     pub budget: Option<ByteSize>,
     /// Entries, over all shards.
     pub max_records: Option<u64>,
-    /// What makes room.
-    pub policy: Policy,
+    /// What makes room; `None` = the stored policy, or else [that of a new cluster](Config::policy).
+    pub policy: Option<Policy>,
 }
 
 /// What makes room when the budget is used up.
@@ -285,17 +285,6 @@ impl Default for Tls {
             ca: "certs/ca.pem".into(),
             certificate: "certs/node-1.pem".into(),
             key: "certs/node-1.key".into(),
-        }
-    }
-}
-
-impl Default for Memory {
-    fn default() -> Self {
-        Self {
-            limit: None,
-            budget: None,
-            max_records: None,
-            policy: Policy::Lru,
         }
     }
 }
@@ -488,7 +477,8 @@ impl Config {
             return Self { shards, ..self.clone() }.validate();
         }
         if usize::from(self.shards) > generation_proto::limits::MAX_SHARDS {
-            let (shards, limit) = (self.shards, generation_proto::limits::MAX_SHARDS);
+            let shards = self.shards;
+            let limit = generation_proto::limits::MAX_SHARDS;
             return wrong("shards", format!("{shards} is not a number from 1 to {limit}"));
         }
         let advertise = self.advertise.clone().unwrap_or(self.listen.into());
@@ -564,7 +554,8 @@ impl Config {
         if self.limits.stop_delay > Duration::from_secs(30) {
             return wrong("limits.stop_delay", "must be at most \"30s\"");
         }
-        let (idle, day) = (self.sessions.idle_timeout, Duration::from_hours(24));
+        let idle = self.sessions.idle_timeout;
+        let day = Duration::from_hours(24);
         if !(Duration::from_secs(1)..=day * 7).contains(&idle) {
             return wrong("sessions.idle_timeout", "must be \"1s\" to \"7days\"");
         }
@@ -677,7 +668,7 @@ mod tests {
             ("no-evict", Policy::NoEvict),
         ] {
             let config = parse(&format!("[memory]\npolicy = \"{name}\"\n")).unwrap();
-            assert_eq!(config.memory.policy, policy);
+            assert_eq!(config.memory.policy, Some(policy));
         }
     }
 

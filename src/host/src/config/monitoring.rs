@@ -8,7 +8,7 @@ use serde::Deserialize;
 use super::{ConfigError, duration, wrong};
 
 /// `[monitoring]`.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[derive(Clone, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Monitoring {
     /// Requests that take at least this long are logged.
@@ -27,6 +27,16 @@ impl Default for Monitoring {
             otlp_endpoint: None,
             trace_ratio: 1.0,
         }
+    }
+}
+
+/// Leaves out the collector's URL, whose query may hold a secret.
+impl std::fmt::Debug for Monitoring {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Monitoring")
+            .field("slow_request", &self.slow_request)
+            .field("trace_ratio", &self.trace_ratio)
+            .finish_non_exhaustive()
     }
 }
 

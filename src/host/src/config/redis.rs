@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use generation_redis::{Config as RedisConfig, KeyspaceEvents as RedisKeyspaceEvents};
+use generation_commands::notifications::KeyspaceEvents as RedisKeyspaceEvents;
+use generation_redis::Config as RedisConfig;
 use serde::Deserialize;
 
 use super::{Address, ConfigError, duration, listener, wrong};
@@ -16,7 +17,6 @@ const CONNECTION_BYTES: usize = 16 << 10;
 /// `[redis]`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-#[expect(clippy::struct_excessive_bools, reason = "they are the file's keys")]
 pub struct Redis {
     /// The listener.
     pub listen: Option<SocketAddr>,
@@ -46,8 +46,8 @@ pub struct Redis {
     pub certificate: Option<PathBuf>,
     /// Its private key.
     pub key: Option<PathBuf>,
-    /// Whether multi-key commands and blocks may span slots, without atomicity.
-    pub cross_slot: bool,
+    /// Whether multi-key commands and blocks may span slots, without atomicity; `None` = by the database's policy.
+    pub cross_slot: Option<bool>,
     /// The keyspace notifications that subscribers get, in Redis's flags.
     pub notify_keyspace_events: String,
     /// Open connections.

@@ -8,6 +8,7 @@ use std::fmt::Write as _;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
+use generation_client::secret::{HIDDEN, holds_key};
 use toml::{Table, Value};
 
 use super::{Config, ConfigError, DEFAULT, check};
@@ -123,6 +124,7 @@ impl Sources {
 
     /// The configuration. Relative paths start at the file's directory.
     pub fn config(&self) -> Result<Config, ConfigError> {
+        self.refuse_keys_as_paths()?;
         let parsed = self.table.clone().try_into::<Config>();
         let mut config = parsed.map_err(|error| check::syntax_error(self.name(), "", &error))?;
         config.limits.is_max_value_set = self
@@ -131,6 +133,26 @@ impl Sources {
             .is_some_and(|limits| limits.get("max_value").is_some());
         config.resolve(self.path.as_deref().and_then(Path::parent).unwrap_or(Path::new("")));
         Ok(config)
+    }
+
+    /// Errors and the log name the files of the configuration, so a key in place of a path must get no further.
+    fn refuse_keys_as_paths(&self) -> Result<(), ConfigError> {
+        let directory = self.path.as_deref().and_then(Path::parent).unwrap_or(Path::new(""));
+        let names_file = |key: &String| {
+            [".ca", ".certificate", ".key", "_file"]
+                .iter()
+                .any(|end| key.ends_with(end))
+        };
+        let is_key = |text: &str| holds_key(text) && !directory.join(text).exists();
+        let mut files = check::dotted_keys().filter(names_file);
+        match files.find(|key| get(&self.table, key).and_then(Value::as_str).is_some_and(is_key)) {
+            Some(key) => {
+                let message =
+                    "a key or certificate was given in place of the path; write it to a file, and name the file";
+                Err(overridden(&self.origin(&key).unwrap_or_default(), &key, message))
+            }
+            None => Ok(()),
+        }
     }
 
     /// The file, or a word for its absence.
@@ -257,7 +279,8 @@ fn insert(table: &mut Table, key: &str, value: Value) {
 
 /// Puts the lines of keys under the headers of their sections.
 fn in_sections(lines: impl Iterator<Item = (String, String)>) -> String {
-    let (mut text, mut current) = (String::new(), String::new());
+    let mut text = String::new();
+    let mut current = String::new();
     for (key, line) in lines {
         let section = split(&key).0;
         if section != current {
@@ -276,11 +299,11 @@ fn without_secret(key: &str, value: &Value) -> Value {
     };
     let is_secret_key = ["password", "secret", "token"].iter().any(|word| key.contains(word));
     match text.split_once("://") {
-        _ if is_secret_key || generation_backup::encryption::holds_secret_key(text) => "(hidden)".into(),
+        _ if is_secret_key || holds_key(text) => HIDDEN.into(),
         Some((scheme, rest)) if rest.contains(['@', '=']) && !scheme.contains('=') => {
-            format!("{scheme}://(hidden)").into()
+            format!("{scheme}://{HIDDEN}").into()
         }
-        _ if text.contains("password") && text.contains('=') => "(hidden)".into(),
+        _ if text.contains("password") && text.contains('=') => HIDDEN.into(),
         _ => value.clone(),
     }
 }

@@ -5,38 +5,42 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use procfs_core::process::{MountInfo, MountInfos};
+use procfs_core::{FromRead as _, ProcessCGroups};
+
 /// The lowest limit of the process's group and of those above it, in bytes.
 pub(super) fn memory_limit() -> Option<u64> {
-    let read = |path| fs::read_to_string(path).unwrap_or_default();
-    lowest_limit(&read("/proc/self/cgroup"), &read("/proc/self/mountinfo"))
+    let groups = ProcessCGroups::from_file("/proc/self/cgroup").ok()?;
+    lowest_limit(&groups, &MountInfos::from_file("/proc/self/mountinfo").ok()?)
 }
 
-fn lowest_limit(groups: &str, mounts: &str) -> Option<u64> {
-    let files = mounts.lines().filter_map(|mount| limit_files(groups, mount)).flatten();
+fn lowest_limit(groups: &ProcessCGroups, mounts: &MountInfos) -> Option<u64> {
+    let files = mounts.iter().filter_map(|mount| limit_files(groups, mount)).flatten();
     // No limit is written as `max`, or as a huge number.
     files
         .filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok())
         .min()
 }
 
-/// The files with memory limits in the file system that a line of `mountinfo` describes (proc(5)).
-fn limit_files(groups: &str, mount: &str) -> Option<Vec<PathBuf>> {
-    let (own, system) = mount.split_once(" - ")?;
-    let mut fields = own.split(' ').skip(3);
-    let (root, point) = (fields.next()?, Path::new(fields.next()?));
-    let has = |list: &str, name: &str| list.split(',').any(|item| item == name);
-    let (controller, names): (_, &[&str]) = match system.split(' ').collect::<Vec<_>>()[..] {
-        ["cgroup2", ..] => ("", &["memory.max", "memory.high"]),
-        ["cgroup", _, options] if has(options, "memory") => ("memory", &["memory.limit_in_bytes"]),
+/// The files with memory limits in a mounted file system, if it is one of control groups.
+fn limit_files(groups: &ProcessCGroups, mount: &MountInfo) -> Option<Vec<PathBuf>> {
+    let mut groups = groups.into_iter();
+    let (group, names): (_, &[&str]) = match mount.fs_type.as_str() {
+        "cgroup2" => (
+            groups.find(|group| group.controllers.is_empty())?,
+            &["memory.max", "memory.high"],
+        ),
+        "cgroup" if mount.super_options.contains_key("memory") => (
+            groups.find(|group| group.controllers.iter().any(|name| name == "memory"))?,
+            &["memory.limit_in_bytes"],
+        ),
         _ => return None,
     };
-    let group = groups.lines().find_map(|line| {
-        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
-        has(controllers, controller).then_some(Path::new(path))
-    })?;
     // A container may see only its own part of the hierarchy.
-    let below = group.strip_prefix(root).unwrap_or(Path::new(""));
-    let files = |group| names.iter().map(move |name| point.join(group).join(name));
+    let below = Path::new(&group.pathname)
+        .strip_prefix(&mount.root)
+        .unwrap_or(Path::new(""));
+    let files = |group| names.iter().map(move |name| mount.mount_point.join(group).join(name));
     Some(below.ancestors().flat_map(files).collect())
 }
 
@@ -60,6 +64,10 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, format!("{limit}\n")).unwrap();
         }
+        let lowest_limit = |groups: &str, mounts: &str| {
+            let groups = ProcessCGroups::from_read(groups.as_bytes()).unwrap();
+            lowest_limit(&groups, &MountInfos::from_read(mounts.as_bytes()).unwrap())
+        };
         let point = directory.path().display();
         let unified =
             format!("1 0 8:1 / / rw - ext4 /dev/a rw\n30 1 0:26 / {point} rw shared:4 - cgroup2 cgroup2 rw\n");

@@ -203,7 +203,7 @@ mod tests {
         let mut roots = RootCertStore::empty();
         roots.add(der(trusted.certificate_pem())).unwrap();
         // Like most clients, it prefers AES-256.
-        let config = ClientConfig::builder_with_provider(generation_http::crypto_provider().into())
+        let config = ClientConfig::builder_with_provider(generation_client::crypto_provider().into())
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_root_certificates(roots)

@@ -380,10 +380,8 @@ mod tests {
     #[test]
     fn a_key_of_another_authority_is_refused() {
         let now = SystemTime::now();
-        let (a, b) = (
-            Authority::new("prod", DAY, now).unwrap(),
-            Authority::new("prod", DAY, now).unwrap(),
-        );
+        let a = Authority::new("prod", DAY, now).unwrap();
+        let b = Authority::new("prod", DAY, now).unwrap();
         let mixed = Authority::from_pem(a.certificate_pem(), b.key_pem());
         assert!(matches!(mixed, Err(IssueError::KeyMismatch)));
         let leaf = a.issue(Role::Node(1), &[], DAY, now).unwrap();

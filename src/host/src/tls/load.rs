@@ -322,7 +322,7 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
 
 /// The provider with all its groups, AES-128 first: it is the fastest where the processor has AES, and as strong as the P-256 keys beside it.
 pub(super) fn provider_with_p384() -> CryptoProvider {
-    let mut provider = generation_http::crypto_provider();
+    let mut provider = generation_client::crypto_provider();
     let preferred = [
         rustls::CipherSuite::TLS13_AES_128_GCM_SHA256,
         rustls::CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,

@@ -11,7 +11,7 @@ use bytes::BytesMut;
 use futures_util::{StreamExt as _, stream};
 use generation_client::{Condition as Test, Op, OpResult};
 use generation_proto::txn::{Txn, TxnReply};
-use generation_proto::{Condition, Operation, Reply, RequestOptions, ShardSession};
+use generation_proto::{Condition, Operation, Reply, RequestOptions};
 use http::{StatusCode, header};
 use serde::de::{DeserializeOwned, Deserializer, Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Serialize};
@@ -141,8 +141,6 @@ struct Run<'a> {
     state: &'a AppState,
     caller: &'a Caller,
     deadline: Instant,
-    /// The sessions that could not be opened, by shard and id.
-    unopened: BTreeMap<(u16, u128), ApiError>,
     /// The bytes of the values read so far, and their share of the budget.
     values: Mutex<(usize, Vec<Charge>)>,
 }
@@ -160,7 +158,8 @@ pub(super) async fn batch(
 ) -> Result<Response, ApiError> {
     let (parts, body) = request.into_parts();
     let query = Query::parse(&parts.uri, PARAMS)?;
-    let (consistency, caller) = (query.reads(&caller)?, query.timed(caller)?);
+    let consistency = query.reads(&caller)?;
+    let caller = query.timed(caller)?;
     let options = query.options()?;
     if Preconditions::are_given(&parts.headers) {
         return Err(ApiError::invalid(
@@ -187,11 +186,10 @@ pub(super) async fn batch(
     };
     let steps: Result<Vec<Step>, _> = batch.operations.into_iter().enumerate().map(validate).collect();
     let mut steps = steps?;
-    let mut run = Run {
+    let run = Run {
         state: &state,
         caller: &caller,
         deadline: caller.deadline(),
-        unopened: BTreeMap::new(),
         values: Mutex::default(),
     };
     let is_keyed = keyed.is_some();
@@ -348,10 +346,8 @@ impl Step {
             Verb::Incr => Op::incr(&self.key, self.delta),
             Verb::Touch => Op::touch(&self.key),
         };
-        let (op, mut body) = (
-            condition.into_iter().fold(wanted.apply(op)?, Op::only_if),
-            BytesMut::new(),
-        );
+        let op = condition.into_iter().fold(wanted.apply(op)?, Op::only_if);
+        let mut body = BytesMut::new();
         op.encode(&mut body)?;
         self.extended = Some((op, body));
         Ok(())
@@ -386,7 +382,9 @@ impl Step {
                 .expect("invariant: it was encoded under these limits")
                 .operation();
         }
-        let (key, value, delta) = (&self.key[..], &self.value[..], self.delta);
+        let key = &self.key[..];
+        let value = &self.value[..];
+        let delta = self.delta;
         match self.verb {
             Verb::Get => Operation::Get { key },
             Verb::Put => Operation::Put { key, value },
@@ -401,7 +399,7 @@ type Answered = Result<crate::pipe::Answer, ApiError>;
 
 impl Run<'_> {
     /// Claims the idempotency key and numbers the steps, unless they only read.
-    async fn claim(&mut self, mut keyed: Keyed, steps: &mut [Step], routes: &Routes) -> Result<(), ApiError> {
+    async fn claim(&self, mut keyed: Keyed, steps: &mut [Step], routes: &Routes) -> Result<(), ApiError> {
         if steps.iter().all(|step| step.verb == Verb::Get) {
             return Ok(());
         }
@@ -411,27 +409,18 @@ impl Run<'_> {
                 _ => keyed.add(step.operation(), step.options),
             }
         }
-        let (caller, deadline, mut ids) = (self.caller, self.deadline, Vec::new());
-        keyed.claim(caller, deadline, routes, steps[0].options.database).await?;
+        let caller = self.caller;
+        keyed
+            .claim(caller, self.deadline, routes, steps[0].options.database)
+            .await?;
         for (place, step) in steps.iter_mut().enumerate() {
-            match step.verb {
-                Verb::Get => keyed.number_read(place, &mut step.options),
-                _ => ids.extend(keyed.number(
-                    routes.founding_shard_of(caller, step.options.database, &step.key),
-                    &mut step.options,
-                )),
+            if step.verb == Verb::Get {
+                keyed.number_read(place, &mut step.options);
+            } else {
+                let shard = routes.founding_shard_of(caller, step.options.database, &step.key);
+                keyed.number(shard, &mut step.options);
             }
         }
-        let open = |session: ShardSession| async move {
-            let opened = idempotency::open(caller, deadline, session).await;
-            opened.err().map(|error| ((session.shard, session.id), error))
-        };
-        let failures: Vec<_> = stream::iter(ids)
-            .map(open)
-            .buffer_unordered(CONCURRENCY)
-            .collect()
-            .await;
-        self.unopened = failures.into_iter().flatten().collect();
         Ok(())
     }
 
@@ -449,7 +438,8 @@ impl Run<'_> {
 
     /// Executes the steps of one key. It stops after a write that may yet be executed or retried, so that they stay in order.
     async fn chain(&self, steps: &[Step], places: Vec<usize>) -> Vec<(usize, Answered)> {
-        let (mut answers, mut is_broken) = (Vec::new(), false);
+        let mut answers = Vec::new();
+        let mut is_broken = false;
         for place in places {
             let step = &steps[place];
             let answer = if is_broken {
@@ -469,17 +459,11 @@ impl Run<'_> {
     }
 
     async fn step(&self, step: &Step) -> Answered {
-        if let Some(error) = step
-            .options
-            .session
-            .and_then(|session| self.unopened.get(&(step.shard, session.id)))
-        {
-            return Err(error.clone());
-        }
         if step.returns_value() {
             self.hold(0)?;
         }
-        let (caller, options) = (self.caller, step.options);
+        let caller = self.caller;
+        let options = step.options;
         let answer = if step.verb == Verb::Get && options.session.is_some() {
             idempotency::read(caller, self.deadline, &step.key, options).await?
         } else {
@@ -500,7 +484,8 @@ impl Run<'_> {
 
     /// Counts a value that the response will hold.
     fn hold(&self, len: usize) -> Result<(), ApiError> {
-        let (limit, mut values) = (self.state.config().max_body_bytes, lock(&self.values));
+        let limit = self.state.config().max_body_bytes;
+        let mut values = lock(&self.values);
         values.0 += len;
         if values.0 > limit {
             let message = format!("the batch reads more than {limit} bytes (`http.max_body`); get this key separately");

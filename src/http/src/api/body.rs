@@ -43,16 +43,19 @@ pub(super) async fn read(
         let message = "Content-Encoding and Content-Range are not supported; a body is stored whole and as it is";
         return Err(ApiError::invalid(message));
     }
-    let (limit, io_timeout) = (state.config().max_body_bytes, state.config().io_timeout);
+    let limit = state.config().max_body_bytes;
+    let io_timeout = state.config().io_timeout;
     let mut received = Received::default();
     let announced = body
         .size_hint()
         .exact()
         .map(|len| usize::try_from(len).unwrap_or(usize::MAX));
-    let (budget, longest) = (state.budget(caller), announced.unwrap_or(limit));
+    let budget = state.budget(caller);
+    let longest = announced.unwrap_or(limit);
     check_length(longest, limit)?;
     admit(state, announced.unwrap_or(0), 0, Instant::now() + MEMORY_WAIT).await?;
-    let (mut deadline, mut goal) = (Instant::now() + io_timeout, MIN_PROGRESS_BYTES);
+    let mut deadline = Instant::now() + io_timeout;
+    let mut goal = MIN_PROGRESS_BYTES;
     while let Some(frame) = timeout_at(deadline, body.frame())
         .await
         .map_err(|_| too_slow(io_timeout))?

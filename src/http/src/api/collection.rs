@@ -69,10 +69,13 @@ struct CollectionPage<'a> {
 ))]
 pub(super) async fn items(State(state): State<AppState>, caller: Caller, uri: Uri) -> Result<Response, ApiError> {
     let query = Query::parse(&uri, PARAMS)?;
-    let (key, consistency, caller) = (query.key(&uri)?, query.reads(&caller)?, query.timed(caller)?);
+    let key = query.key(&uri)?;
+    let consistency = query.reads(&caller)?;
+    let caller = query.timed(caller)?;
     let limit = query.get::<NonZeroU64>(LIMIT, "a number from 1")?;
     let program = collection::Query::items(limit.map_or(DEFAULT_ENTRIES, NonZeroU64::get).min(MAX_ENTRIES) as u32);
-    let (mut buffer, with_expiries) = (Vec::new(), collection::Query::with_expiries(program, true));
+    let mut buffer = Vec::new();
+    let with_expiries = collection::Query::with_expiries(program, true);
     let mut read = collection::Query::new([&key[..]], &with_expiries, &mut buffer);
     read.resume.skip = query.get(OFFSET, "a number from 0")?.unwrap_or(0);
     let options = query.options()?;
@@ -82,18 +85,14 @@ pub(super) async fn items(State(state): State<AppState>, caller: Caller, uri: Ur
         consistency: consistency.on_wire(shard, Some(&routes)),
         ..options
     };
-    let mut answer = caller.call(Operation::Query(read), options).await?;
-    if answer.status() == Some(Status::Malformed) {
-        // A node before protocol 1.12 knows no expiries of fields.
-        read.program = &program;
-        answer = caller.call(Operation::Query(read), options).await?;
-    }
+    let answer = caller.call(Operation::Query(read), options).await?;
     if answer.status() == Some(Status::WrongType) {
         let message = "the key holds a string; read it with /v1/kv";
         return Err(ApiError::new(StatusCode::CONFLICT, "wrong_type", message));
     }
     let answer = answer.ok()?;
-    let (reply, body) = (answer.reply(), answer.body());
+    let reply = answer.reply();
+    let body = answer.body();
     // The connection counts the response from here on.
     state.budget(&caller).try_charge(body.len())?;
     let routes = state.routes(&caller, reply.meta.map_epoch).await?;

@@ -50,7 +50,8 @@ pub(super) async fn command(
 ) -> Result<Json<CommandResult>, ApiError> {
     let (parts, body) = request.into_parts();
     let query = Query::parse(&parts.uri, PARAMS)?;
-    let (database, caller) = (query.options()?.database, query.timed(caller)?);
+    let database = query.options()?.database;
+    let caller = query.timed(caller)?;
     let mut received = body::read(&state, &caller, &parts.headers, body).await?;
     let (commands, key) = parse(&state, &caller, &mut received).await?;
     let mut keyed = Keyed::of(&parts.headers, caller.identity())?;
@@ -82,7 +83,9 @@ pub(super) async fn command(
     match call.run().await {
         Ok(Value::Error(error)) => Err(failure(&error)),
         Ok(result) => Ok(Json(CommandResult { result })),
-        Err(error) if call.exchange.is_in_doubt() => Err(ApiError::in_doubt("in_doubt", error.message)),
+        Err(error) if call.exchange.is_in_doubt() && !error.is_final() => {
+            Err(ApiError::in_doubt("in_doubt", error.message))
+        }
         Err(error) => Err(error),
     }
 }
@@ -118,7 +121,8 @@ impl Call<'_> {
     async fn run(&mut self) -> Result<Value, ApiError> {
         self.renumber();
         loop {
-            let (was_waiting, slot) = (self.exchange.is_waiting(), self.exchange.slot());
+            let was_waiting = self.exchange.is_waiting();
+            let slot = self.exchange.slot();
             let Some(answer) = self.send().await? else { continue };
             let step = self.exchange.replied(answer.reply().body)?;
             if was_waiting || matches!(step, Step::Advanced | Step::Waiting) {

@@ -142,7 +142,9 @@ impl Preconditions {
 impl Tags {
     /// Reads all lines of a header as one list. A version may also come without quotes.
     fn of(headers: &HeaderMap, name: &str) -> Result<Option<Self>, ApiError> {
-        let (mut versions, mut count, mut is_any) = (Vec::new(), 0, false);
+        let mut versions = Vec::new();
+        let mut count = 0;
+        let mut is_any = false;
         let mut lines = headers.get_all(name).iter().peekable();
         if lines.peek().is_none() {
             return Ok(None);
@@ -152,7 +154,8 @@ impl Tags {
             ApiError::invalid(format!("{name} has {found}; expected {expected}"))
         };
         for line in lines {
-            let (line, mut is_quoted) = (String::from_utf8_lossy(line.as_bytes()), false);
+            let line = String::from_utf8_lossy(line.as_bytes());
+            let mut is_quoted = false;
             let items = line.split(|character| {
                 is_quoted ^= character == '"';
                 character == ',' && !is_quoted

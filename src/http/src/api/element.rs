@@ -1,10 +1,10 @@
 //! Changes or deletes one element of a collection, for the console. It is not part of the stable API.
 
 use axum::extract::{Request, State};
+use generation_commands::procedure::ElementChange;
 use generation_proto::Operation;
 use generation_proto::collection::Kind;
 use generation_proto::procedure::{Procedure, ProcedureReply};
-use generation_redis::procedure::ElementChange;
 use http::StatusCode;
 use serde::Deserialize;
 
@@ -40,10 +40,8 @@ pub(super) async fn change(
         serde_json::from_slice(&received.bytes).map_err(|error| ApiError::invalid(error.to_string()))?;
     let kind =
         Kind::from_name(&document.r#type).ok_or_else(|| ApiError::invalid("`type` is not that of a collection"))?;
-    let (name, old) = (
-        from_base64("name", document.name.as_bytes())?,
-        from_base64("old", document.old.as_bytes())?,
-    );
+    let name = from_base64("name", document.name.as_bytes())?;
+    let old = from_base64("old", document.old.as_bytes())?;
     let new = document.new.map(|new| from_base64("new", new.as_bytes())).transpose()?;
     let change = ElementChange {
         database,

@@ -2,9 +2,7 @@
 //!
 //! A request first claims its key in the key's home shard, which refuses a different request. Its writes then carry an id, which is a hash of
 //! the identity, the key and the writes, and a sequence number. A retry computes the same ones, and gets the receipts of the first attempt.
-//!
-//! A cluster of an older format has neither claims nor receipts. The same id and numbers then name a session, which every attempt opens, and a
-//! different request under a used key is executed as a new one.
+//! The writes also carry the date of the claim, by which a shard tells whether a receipt that it lacks may have expired.
 
 use std::collections::BTreeMap;
 
@@ -95,7 +93,7 @@ impl Keyed {
             .update(&encoded(place as u64, operation, linearizable(options)));
     }
 
-    /// Binds the key to this request, if the cluster's format allows that.
+    /// Binds the key to this request.
     pub(super) async fn claim(
         &mut self,
         caller: &Caller,
@@ -106,6 +104,7 @@ impl Keyed {
         let key = Idempotency {
             owner: self.owner,
             request: u64::from_le_bytes(head(self.whole().finish().as_ref())),
+            claimed_at_s: 0,
         };
         let binding = Binding::new(key, &caller.settled_placement(database, deadline).await?, database);
         let home = ShardSession {
@@ -121,7 +120,6 @@ impl Keyed {
         };
         let answer = claim(binding).await?;
         match answer.status() {
-            Some(Status::UnsupportedOption) => Ok(()),
             Some(Status::ConditionFailed) if claim(binding.other()).await?.status() == Some(Status::Ok) => {
                 Err(Binding::broken())
             }
@@ -130,32 +128,38 @@ impl Keyed {
                 "idempotency_key_reused",
                 "this Idempotency-Key was sent with a different request: repeat that one exactly, or use a new key",
             )),
-            _ => answer.ok().map(|_| self.option = Some(binding.0)),
+            _ => {
+                let claimed_at_s = answer.ok()?.reply().body.try_into().map_or(0, u32::from_le_bytes);
+                self.option = Some(Idempotency {
+                    claimed_at_s,
+                    ..binding.0
+                });
+                Ok(())
+            }
         }
     }
 
-    /// Numbers the next write to a shard. Returns the session that must be [opened](open) first, if any.
-    pub(super) fn number(&mut self, shard: u16, options: &mut RequestOptions) -> Option<ShardSession> {
+    /// Numbers the next write to a shard, once the key is claimed.
+    pub(super) fn number(&mut self, shard: u16, options: &mut RequestOptions) {
         let count = self.counts.entry(shard).or_default();
         let mut hash = self.writes.clone();
         hash.update(&(*count / WRITES_PER_SESSION).to_le_bytes());
-        let (id, seq) = (session_id(hash), *count % WRITES_PER_SESSION + 1);
+        let id = session_id(hash);
+        let seq = *count % WRITES_PER_SESSION + 1;
         *count += 1;
-        (options.session, options.idempotency) = (Some(numbered(id, seq)), self.option);
-        (self.option.is_none() && seq == 1).then_some(ShardSession { id, shard })
+        options.session = Some(numbered(id, seq));
+        options.idempotency = self.option;
     }
 
-    /// Marks the read at this place of a batch for [`read`], if the key is claimed.
+    /// Marks the read at this place of a batch for [`read`], once the key is claimed.
     pub(super) fn number_read(&self, place: usize, options: &mut RequestOptions) {
-        if self.option.is_some() {
-            let mut hash = self.whole();
-            hash.update(&(place as u64).to_le_bytes());
-            *options = RequestOptions {
-                session: Some(numbered(session_id(hash), 1)),
-                idempotency: self.option,
-                ..linearizable(*options)
-            };
-        }
+        let mut hash = self.whole();
+        hash.update(&(place as u64).to_le_bytes());
+        *options = RequestOptions {
+            session: Some(numbered(session_id(hash), 1)),
+            idempotency: self.option,
+            ..linearizable(*options)
+        };
     }
 
     fn whole(&self) -> Context {
@@ -165,12 +169,6 @@ impl Keyed {
     }
 }
 
-/// Opens a session, or renews it if it is open.
-pub(super) async fn open(caller: &Caller, deadline: Instant, session: ShardSession) -> Result<(), ApiError> {
-    let opened = caller.call_until(deadline, Operation::OpenSession(session), RequestOptions::default());
-    opened.await?.ok().map(drop)
-}
-
 /// Reads a key through the log, so that the read leaves a receipt. The answer is that of a `Get`.
 pub(super) async fn read(
     caller: &Caller,
@@ -178,7 +176,8 @@ pub(super) async fn read(
     key: &[u8],
     options: RequestOptions,
 ) -> Result<Answer, ApiError> {
-    let (then, mut buffer) = (&[Step::get(key)], BytesMut::new());
+    let then = &[Step::get(key)];
+    let mut buffer = BytesMut::new();
     let program = Program {
         then,
         ..Program::default()
@@ -237,7 +236,7 @@ const fn numbered(id: u128, seq: u64) -> Session {
 
 fn session_id(hash: Context) -> u128 {
     let mut id = [0; 16];
-    id[..4].copy_from_slice(&ShardSession::LOW_PRIORITY.to_be_bytes());
+    id[..4].copy_from_slice(&ShardSession::KEY_PREFIX.to_be_bytes());
     id[4..].copy_from_slice(&hash.finish().as_ref()[..12]);
     u128::from_be_bytes(id)
 }
@@ -264,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn identity_key_and_request_all_choose_the_id_as_in_the_second_release() {
+    fn identity_key_and_request_all_choose_the_id_as_in_every_release() {
         let id = next(&mut keyed("ab", "c", 1)).id;
         assert_eq!(id, 0x4944_454d_f5e1_8c0d_7710_8309_1208_adab);
         for mut other in [keyed("a", "bc", 1), keyed("ab", "d", 1), keyed("ab", "c", 2)] {

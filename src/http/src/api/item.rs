@@ -231,7 +231,8 @@ impl JsonItem {
             })
             .into(),
             RecordKind::Group => {
-                let (last_id, entries_read) = (take_id("last_id", &mut self.last_id)?, self.entries_read.take());
+                let last_id = take_id("last_id", &mut self.last_id)?;
+                let entries_read = self.entries_read.take();
                 Record::Group(&group()?, Group { last_id, entries_read }).into()
             }
             RecordKind::Consumer => {

@@ -14,7 +14,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 
 use super::body;
 use super::conditions::{IF_MATCH, IF_NONE_MATCH, Preconditions};
-use super::idempotency::{self, IDEMPOTENCY_KEY, Keyed};
+use super::idempotency::{IDEMPOTENCY_KEY, Keyed};
 use super::options::Options;
 use super::params::{
     self, BASE64, CONSISTENCY, DATABASE, KEY, KEY_B64, Kind, Param, Query, SESSION_TOKEN, TIMEOUT, TTL,
@@ -151,8 +151,11 @@ struct Octets(#[expect(dead_code, reason = "the type only describes a body")] Ve
 pub(super) async fn get(State(state): State<AppState>, caller: Caller, request: Request) -> Result<Response, ApiError> {
     let (parts, _) = request.into_parts();
     let query = Query::parse(&parts.uri, GET)?;
-    let (key, consistency, caller) = (query.key(&parts.uri)?, query.reads(&caller)?, query.timed(caller)?);
-    let (preconditions, options) = (Preconditions::of_read(&parts.headers)?, query.options()?);
+    let key = query.key(&parts.uri)?;
+    let consistency = query.reads(&caller)?;
+    let caller = query.timed(caller)?;
+    let preconditions = Preconditions::of_read(&parts.headers)?;
+    let options = query.options()?;
     let routes = if consistency.is_per_shard() {
         Some(state.routes(&caller, 0).await?)
     } else {
@@ -166,7 +169,8 @@ pub(super) async fn get(State(state): State<AppState>, caller: Caller, request: 
         ..options
     };
     let mut answer = caller.call(Operation::Get { key: &key }, options).await?;
-    let (len, mut reserved) = (answer.reply().body.len(), None);
+    let len = answer.reply().body.len();
+    let mut reserved = None;
     if len >= SMALL_BYTES && parts.method != Method::HEAD && state.budget(&caller).try_charge(len).is_err() {
         // The value is not held while it waits for room.
         drop(answer);
@@ -224,7 +228,8 @@ pub(super) async fn get(State(state): State<AppState>, caller: Caller, request: 
 pub(super) async fn put(State(state): State<AppState>, caller: Caller, request: Request) -> Result<Response, ApiError> {
     let (parts, body) = request.into_parts();
     let query = Query::parse(&parts.uri, PUT)?;
-    let (key, caller) = (query.key(&parts.uri)?, query.timed(caller)?);
+    let key = query.key(&parts.uri)?;
+    let caller = query.timed(caller)?;
     let options = plain_options(Opcode::Put, &query, &parts.headers)?;
     let value = body::read(&state, &caller, &parts.headers, body).await?;
     let Some(options) = options else {
@@ -252,7 +257,8 @@ pub(super) async fn delete(
 ) -> Result<Response, ApiError> {
     let (parts, _) = request.into_parts();
     let query = Query::parse(&parts.uri, DELETE)?;
-    let (key, caller) = (query.key(&parts.uri)?, query.timed(caller)?);
+    let key = query.key(&parts.uri)?;
+    let caller = query.timed(caller)?;
     let Some(options) = plain_options(Opcode::Delete, &query, &parts.headers)? else {
         return write_extended(&state, &caller, &parts.headers, &query, Op::delete(&key)).await;
     };
@@ -281,7 +287,8 @@ pub(super) async fn incr(
 ) -> Result<Response, ApiError> {
     let (parts, body) = request.into_parts();
     let query = Query::parse(&parts.uri, INCR)?;
-    let (key, caller) = (query.key(&parts.uri)?, query.timed(caller)?);
+    let key = query.key(&parts.uri)?;
+    let caller = query.timed(caller)?;
     let delta = query.get(BY, "a 64-bit integer")?.unwrap_or(1);
     body::expect_none(&state, &caller, &parts.headers, body).await?;
     let Some(options) = plain_options(Opcode::Incr, &query, &parts.headers)? else {
@@ -305,7 +312,8 @@ pub(super) async fn touch(
 ) -> Result<Response, ApiError> {
     let (parts, body) = request.into_parts();
     let query = Query::parse(&parts.uri, TOUCH)?;
-    let (key, caller) = (query.key(&parts.uri)?, query.timed(caller)?);
+    let key = query.key(&parts.uri)?;
+    let caller = query.timed(caller)?;
     body::expect_none(&state, &caller, &parts.headers, body).await?;
     let Some(options) = plain_options(Opcode::Touch, &query, &parts.headers)? else {
         return write_extended(&state, &caller, &parts.headers, &query, Op::touch(&key)).await;
@@ -315,7 +323,8 @@ pub(super) async fn touch(
 
 /// The options of a write, unless it needs a transaction.
 fn plain_options(opcode: Opcode, query: &Query<'_>, headers: &HeaderMap) -> Result<Option<RequestOptions>, ApiError> {
-    let (ttl_ms, options) = (query.ttl_ms()?, query.options()?);
+    let ttl_ms = query.ttl_ms()?;
+    let options = query.options()?;
     let is_extended = query.has_any(EXTENDED) || (opcode == Opcode::Incr && ttl_ms.is_some());
     let condition = Preconditions::of_write(headers)?
         .as_option(opcode)
@@ -335,7 +344,8 @@ pub(super) async fn execute(
     operation: Operation<'_>,
     mut options: RequestOptions,
 ) -> Result<(Answer, Arc<Routes>), ApiError> {
-    let (key, deadline) = (operation.key().unwrap_or_default(), caller.deadline());
+    let key = operation.key().unwrap_or_default();
+    let deadline = caller.deadline();
     // Fetched first, since an error after the write would hide its result.
     let routes = state.routes(caller, 0).await?;
     if let Some(mut keyed) = Keyed::of(headers, caller.identity())?
@@ -343,9 +353,7 @@ pub(super) async fn execute(
     {
         keyed.add(operation, options);
         keyed.claim(caller, deadline, &routes, options.database).await?;
-        if let Some(session) = keyed.number(routes.founding_shard_of(caller, options.database, key), &mut options) {
-            idempotency::open(caller, deadline, session).await?;
-        }
+        keyed.number(routes.founding_shard_of(caller, options.database, key), &mut options);
     }
     let answer = caller.call_until(deadline, operation, options).await?;
     let routes = state
@@ -363,7 +371,8 @@ async fn write(
     options: RequestOptions,
 ) -> Result<Response, ApiError> {
     let (answer, routes) = execute(state, caller, headers, operation, options).await?;
-    let (key, reply) = (operation.key().unwrap_or_default(), answer.reply());
+    let key = operation.key().unwrap_or_default();
+    let reply = answer.reply();
     let mut response = match answer.status() {
         Some(Status::Ok) => Json(Row::of_reply(key, &reply, options.ttl_ms, &routes)?).into_response(),
         _ => ApiError::of_reply(&reply).into_response(),
@@ -383,7 +392,8 @@ fn write_extended<'a>(
     Box::pin(async move {
         let preconditions = Preconditions::of_write(headers)?;
         let op = with_options(op, query, &preconditions)?;
-        let (mut alone, mut guarded) = (BytesMut::new(), BytesMut::new());
+        let mut alone = BytesMut::new();
+        let mut guarded = BytesMut::new();
         let operation = preconditions.guard(op.encode(&mut alone)?, &mut guarded)?.operation();
         let (answer, routes) = execute(state, caller, headers, operation, query.options()?).await?;
         let answer = answer.ok()?;

@@ -31,6 +31,10 @@ const ERRORS: &[(&str, &str)] = &[
 
 const WRITE_ERRORS: &[(&str, &str)] = &[
     ("408", "The body arrived too slowly."),
+    (
+        "410",
+        "An earlier attempt with the `Idempotency-Key` may have been executed, and its reply is gone. A retry gets the same answer.",
+    ),
     ("422", "The `Idempotency-Key` was sent with a different request."),
     (
         "504",

@@ -123,7 +123,8 @@ impl<'a> Query<'a> {
         {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             if !names().any(|known| known == name) {
-                let (name, known) = (quoted(name), names().collect::<Vec<_>>().join(", "));
+                let name = quoted(name);
+                let known = names().collect::<Vec<_>>().join(", ");
                 return Err(ApiError::invalid(format!(
                     "unknown parameter {name}; this route takes: {known}"
                 )));

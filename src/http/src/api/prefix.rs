@@ -16,7 +16,7 @@ use utoipa::ToSchema;
 
 use super::body;
 use super::conditions::Preconditions;
-use super::idempotency::{self, IDEMPOTENCY_KEY, Keyed};
+use super::idempotency::{IDEMPOTENCY_KEY, Keyed};
 use super::params::{DATABASE, Kind, PREFIX, PREFIX_B64, Param, Query, TIMEOUT};
 use crate::caller::Caller;
 use crate::error::{ApiError, Outcome};
@@ -71,10 +71,8 @@ pub(super) async fn delete_prefix(
 ) -> Result<Json<Deletion>, ApiError> {
     let (parts, body) = request.into_parts();
     let query = Query::parse(&parts.uri, PARAMS)?;
-    let (prefix, dry_run) = (
-        query.binary(PREFIX, PREFIX_B64)?.unwrap_or_default(),
-        query.flag(DRY_RUN)?,
-    );
+    let prefix = query.binary(PREFIX, PREFIX_B64)?.unwrap_or_default();
+    let dry_run = query.flag(DRY_RUN)?;
     if prefix.is_empty() != query.flag(ALL)? {
         return Err(ApiError::invalid(
             "give either a `prefix` that is not empty, or `all=true` to delete every key",
@@ -84,7 +82,8 @@ pub(super) async fn delete_prefix(
         return Err(ApiError::invalid("this route does not take If-Match or If-None-Match"));
     }
     body::expect_none(&state, &caller, &parts.headers, body).await?;
-    let (options, caller) = (query.options()?, query.timed(caller)?);
+    let options = query.options()?;
+    let caller = query.timed(caller)?;
     let routes = state.routes(&caller, 0).await?;
 
     let first = DeletePrefix {
@@ -114,7 +113,7 @@ pub(super) async fn delete_prefix(
     let count = run.count.into_inner();
     match result {
         Ok(()) => Ok(Json(Deletion { count, dry_run })),
-        Err(error) if dry_run || (count == 0 && error.state == Outcome::Rejected) => Err(error),
+        Err(error) if dry_run || error.is_final() || (count == 0 && error.state == Outcome::Rejected) => Err(error),
         // Other shards may have deleted keys, so this is not "nothing was executed".
         Err(error) => Err(ApiError::in_doubt(
             error.code,
@@ -147,11 +146,13 @@ impl Run<'_> {
     }
 
     async fn shard(&self, shard: u16, is_split_off: bool) -> Result<(), ApiError> {
-        let (mut next, mut stride) = (Some(0), Stride::default());
+        let mut next = Some(0);
+        let mut stride = Stride::default();
         while let Some(cursor) = next {
-            let (mut options, keyed) = (self.options, self.keyed.as_ref());
-            if let Some(session) = keyed.and_then(|keyed| lock(keyed).number(shard, &mut options)) {
-                idempotency::open(self.caller, self.caller.deadline(), session).await?;
+            let mut options = self.options;
+            let keyed = self.keyed.as_ref();
+            if let Some(keyed) = keyed {
+                lock(keyed).number(shard, &mut options);
             }
             let step = Operation::DeletePrefix(DeletePrefix {
                 shard,
@@ -181,7 +182,9 @@ impl Run<'_> {
         loop {
             match self.caller.call(step, options).await.and_then(crate::pipe::Answer::ok) {
                 Ok(answer) => return Ok((Deleted::decode(answer.reply().body)?, answer.reply().meta)),
-                Err(error) if error.state == Outcome::InDoubt && repetitions < REPETITIONS => repetitions += 1,
+                Err(error) if error.state == Outcome::InDoubt && !error.is_final() && repetitions < REPETITIONS => {
+                    repetitions += 1;
+                }
                 Err(error) => return Err(error),
             }
         }

@@ -192,7 +192,9 @@ impl Scanner {
         } else {
             self.limit.min(page::MAX_ENTRIES)
         };
-        let (mut lines, mut is_first, start) = (Vec::new(), true, Instant::now());
+        let mut lines = Vec::new();
+        let mut is_first = true;
+        let start = Instant::now();
         let mut charges = Vec::new();
         while let Some(cursor) = self.cursor.filter(|_| self.count < self.limit) {
             match self.page(cursor).await {
@@ -299,12 +301,15 @@ impl Scanner {
             routes = self.state.routes(&self.caller, epoch).await?;
         }
         let mut value_lens = Page::value_lens(reply.body).filter(|_| !self.with_values);
-        let (mut out, mut count, mut steps) = (Vec::new(), 0, MATCH_STEPS);
+        let mut out = Vec::new();
+        let mut count = 0;
+        let mut steps = MATCH_STEPS;
         // In place of a value that is not sent, a collection has its kind.
         let passed = self.with_values.then(|| Page::collections(reply.body));
         let passed = passed.into_iter().flatten().map(|entry| (Ok(entry), false));
         for (entry, has_value) in entries.map(|entry| (entry, self.with_values)).chain(passed) {
-            let (entry, value_bytes) = (entry?, value_lens.as_mut().and_then(Iterator::next));
+            let entry = entry?;
+            let value_bytes = value_lens.as_mut().and_then(Iterator::next);
             if let Some(pattern) = &self.pattern
                 && !pattern.matches(entry.key, &mut steps)?
             {

@@ -28,7 +28,8 @@ pub(super) const PARAMS: &[Param] = &[DATABASE, TIMEOUT, IDEMPOTENCY_KEY];
 pub(super) async fn txn(State(state): State<AppState>, caller: Caller, request: Request) -> Result<Response, ApiError> {
     let (parts, body) = request.into_parts();
     let query = Query::parse(&parts.uri, PARAMS)?;
-    let (options, caller) = (query.options()?, query.timed(caller)?);
+    let options = query.options()?;
+    let caller = query.timed(caller)?;
     if Preconditions::are_given(&parts.headers) {
         return Err(ApiError::invalid(
             "a transaction takes conditions in `compare`, not in headers",

@@ -150,10 +150,8 @@ impl Target {
     }
 
     async fn authorize(&self, caller: &Caller) -> Result<(), ApiError> {
-        let (verb, body) = (
-            Verb::AuthorizeWatch,
-            &[&[u8::from(self.is_key)], &self.prefix[..]].concat(),
-        );
+        let verb = Verb::AuthorizeWatch;
+        let body = &[&[u8::from(self.is_key)], &self.prefix[..]].concat();
         caller
             .call(Operation::Access { verb, body }, self.options())
             .await?

@@ -111,7 +111,8 @@ impl Body for Metered {
             return Poll::Ready(frame);
         }
         self.waiting = Some((Charge::default(), Unread::new(&self.active.0)));
-        let (connection, kind) = (&self.active.0, &self.kind);
+        let connection = &self.active.0;
+        let kind = &self.kind;
         let hold = |bytes: Bytes| {
             if bytes.len() < SMALL_BYTES {
                 return bytes;

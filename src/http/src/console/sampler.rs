@@ -74,7 +74,9 @@ impl Sampler {
     }
 
     async fn run(self: Arc<Self>, state: AppState) {
-        let (mut monitor, mut nodes, mut began) = (Monitor::default(), 0, Instant::now());
+        let mut monitor = Monitor::default();
+        let mut nodes = 0;
+        let mut began = Instant::now();
         let mut idle_until = began;
         loop {
             tokio::select! {

@@ -100,7 +100,8 @@ impl Families {
     }
 
     pub(super) fn encode(self) -> String {
-        let (mut registry, mut text) = (Registry::with_prefix("generation"), String::new());
+        let mut registry = Registry::with_prefix("generation");
+        let mut text = String::new();
         registry.register_collector(Box::new(self));
         prometheus_text::encode(&mut text, &registry).expect("invariant: writing to a string does not fail");
         text

@@ -37,7 +37,6 @@ const PLAIN: &[(&str, u64, MetricType, &str, &str)] = &[
     ("redis_delivered", 1, Counter, "redis_delivered_messages", "Messages given to Redis subscribers."),
     ("redis_retries", 1, Counter, "redis_retries", "Requests for Redis commands that the node sent again."),
     ("redis_scripts", 1, Counter, "redis_script_runs", "Runs of Lua scripts, repeated ones included."),
-    ("redis_conflicts", 1, Counter, "redis_script_conflicts", "Rounds of scripts repeated because their keys had changed."),
     ("watchers", 1, Gauge, "watchers", "Active watches, counted on each core that serves one."),
     ("log_lines_dropped", 1, Counter, "log_lines_dropped", "Lines of the log that were dropped because its reader did not keep up."),
     ("snapshots", 1, Counter, "snapshots", "Snapshots written."),

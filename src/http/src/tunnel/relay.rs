@@ -155,7 +155,8 @@ impl Relay {
 
     /// Returns when the client has left, or with the reason to close the tunnel.
     async fn relay_to_members(&self, mut reader: impl AsyncRead + Unpin) -> Option<Closed> {
-        let (mut buffer, mut len) = (vec![0; MAX_FRAME_LEN], 0);
+        let mut buffer = vec![0; MAX_FRAME_LEN];
+        let mut len = 0;
         loop {
             match timeout(IDLE_TIMEOUT, reader.read(&mut buffer[len..])).await {
                 Ok(Ok(read @ 1..)) => len += read,
@@ -200,10 +201,8 @@ impl Relay {
         writer: &mut (impl AsyncWrite + Unpin),
         mut ending: watch::Receiver<bool>,
     ) -> io::Result<()> {
-        let (mut datagram, mut out) = (
-            vec![0; MAX_PAYLOAD_LEN],
-            Vec::with_capacity(BATCH_BYTES + MAX_FRAME_LEN),
-        );
+        let mut datagram = vec![0; MAX_PAYLOAD_LEN];
+        let mut out = Vec::with_capacity(BATCH_BYTES + MAX_FRAME_LEN);
         let node = self.state.node().id;
         TunnelFrame::Ready { node }.encode(&mut out);
         loop {

@@ -49,7 +49,8 @@ impl Stack<'_> {
     }
 
     fn raise_type(&self, argument: Index, expected: Type) -> ! {
-        let (expected, given) = (expected.name(), self.kind(argument).name());
+        let expected = expected.name();
+        let given = self.kind(argument).name();
         self.raise_argument(argument, &format!("{expected} expected, got {given}"))
     }
 }

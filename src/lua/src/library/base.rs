@@ -53,7 +53,8 @@ fn load(stack: &Stack<'_>) -> Index {
         stack.check_string(2)
     };
     stack.check_type(1, Type::Function);
-    let (top, mut source) = (stack.top(), Buffer::new(stack));
+    let top = stack.top();
+    let mut source = Buffer::new(stack);
     loop {
         stack.push_copy(1);
         if !stack.protected_call(None) {

@@ -60,7 +60,8 @@ fn pack_value(stack: &Stack<'_>, out: &mut Buffer<'_>, depth: usize) {
 }
 
 fn pack_table(stack: &Stack<'_>, out: &mut Buffer<'_>, depth: usize) {
-    let (mut len, mut highest) = (0, Some(0));
+    let mut len = 0;
+    let mut highest = Some(0);
     stack.push_nil();
     while stack.next(-2) {
         stack.pop(1);
@@ -137,7 +138,8 @@ fn unpack(stack: &Stack<'_>, limit: i64, offset: i64) -> Index {
         stack.raise(format!("Start offset {offset} greater than input length {len}."));
     };
     let is_whole = limit == 0 && offset == 0;
-    let (top, mut unpacker) = (stack.top(), Unpacker { stack, rest });
+    let top = stack.top();
+    let mut unpacker = Unpacker { stack, rest };
     while !unpacker.rest.is_empty() && (is_whole || i64::from(stack.top() - top) < limit) {
         unpacker.value(0);
     }

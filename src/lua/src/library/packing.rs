@@ -131,7 +131,8 @@ fn pack(stack: &Stack<'_>) -> Index {
     let format = Format::new(stack);
     // A missing value is reported as nil.
     stack.push_nil();
-    let (mut out, mut argument) = (Buffer::new(stack), 1);
+    let mut out = Buffer::new(stack);
+    let mut argument = 1;
     for field in format {
         out.extend(&[0; MAX_INTEGER_BYTES][..field.padding(out.len())]);
         argument += Index::from(field.kind != Kind::Padding);
@@ -167,7 +168,8 @@ fn pack(stack: &Stack<'_>) -> Index {
 }
 
 fn unpack(stack: &Stack<'_>) -> Index {
-    let (format, data) = (Format::new(stack), stack.check_string(2));
+    let format = Format::new(stack);
+    let data = stack.check_string(2);
     let mut at = match stack.optional_integer(3).unwrap_or(1) {
         0 => stack.raise_argument(3, "offset must be 1 or greater"),
         position => (position.cast_unsigned() - 1) as usize,

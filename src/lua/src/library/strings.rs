@@ -24,7 +24,8 @@ pub(super) fn open(stack: &Stack<'_>) {
 fn rep(stack: &Stack<'_>) -> Index {
     let text = stack.check_string(1);
     let count = usize::try_from(stack.check_integer(2)).unwrap_or(0);
-    let (len, mut result) = (text.len().saturating_mul(count), Buffer::new(stack));
+    let len = text.len().saturating_mul(count);
+    let mut result = Buffer::new(stack);
     result.reserve(len);
     if len > 0 {
         let many = (text.len() < PIECE_BYTES).then(|| text.repeat(count.min(PIECE_BYTES / text.len())));
@@ -84,7 +85,8 @@ fn next_match(stack: &Stack<'_>) -> Index {
     for upvalue in 1..=3 {
         stack.push_upvalue(upvalue);
     }
-    let (subject, pattern) = (stack.check_string(-3), stack.check_string(-2));
+    let subject = stack.check_string(-3);
+    let pattern = stack.check_string(-2);
     let start = usize::try_from(stack.check_integer(-1)).unwrap_or(0);
     let mut matcher = Matcher::new(stack, subject, pattern);
     let Some(found) = (start..=subject.len()).find_map(|at| Some(at..matcher.match_at(at)?)) else {
@@ -96,7 +98,8 @@ fn next_match(stack: &Stack<'_>) -> Index {
 }
 
 fn gsub(stack: &Stack<'_>) -> Index {
-    let (subject, pattern) = (stack.check_string(1), stack.check_string(2));
+    let subject = stack.check_string(1);
+    let pattern = stack.check_string(2);
     let most = stack.optional_integer(4).unwrap_or(i64::MAX);
     let template = stack.string(REPLACEMENT);
     if template.is_none() && !matches!(stack.kind(REPLACEMENT), Type::Function | Type::Table) {
@@ -105,7 +108,9 @@ fn gsub(stack: &Stack<'_>) -> Index {
     let anchored = pattern.strip_prefix(b"^");
     let mut matcher = Matcher::new(stack, subject, anchored.unwrap_or(pattern));
     let mut result = Buffer::new(stack);
-    let (mut at, mut copied, mut count) = (0, 0, 0);
+    let mut at = 0;
+    let mut copied = 0;
+    let mut count = 0;
     while count < most && at <= subject.len() {
         let end = matcher.match_at(at);
         if let Some(end) = end {
@@ -171,7 +176,8 @@ fn look_up(stack: &Stack<'_>, subject: &[u8], matcher: &Matcher<'_>, found: &Ran
 
 /// The subject, the pattern and the offset to start at.
 fn search_arguments<'a>(stack: &'a Stack<'_>) -> (&'a [u8], &'a [u8], usize) {
-    let (subject, pattern) = (stack.check_string(1), stack.check_string(2));
+    let subject = stack.check_string(1);
+    let pattern = stack.check_string(2);
     let position = stack.optional_integer(3).unwrap_or(1);
     let distance = usize::try_from(position.unsigned_abs()).unwrap_or(usize::MAX);
     let start = if position < 0 {

@@ -14,7 +14,7 @@
 //!   A leader *retains* it with three fifths, averaged over [`HISTORY`] samples. A shard that has just been attracted is therefore retained.
 //! - A node whose clients only read attracts no shard that the leader's own clients write. They have chosen a replica,
 //!   and would leave it.
-//! - Only a node that reports attracts a shard. One of an older release, or with the setting off, would hand it straight back.
+//! - Only a node that reports attracts a shard. One with the setting off would hand it straight back.
 //! - Requests of clients that follow the leader count towards the total and for no node, so they attract and retain nothing.
 //! - A shard without sticky or forwarded requests has no state here, and costs no message.
 //!
@@ -22,7 +22,7 @@
 //! (`service::sticky`).
 //!
 //! # Peer message
-//! [`Kind::Affinity`](generation_peers::Kind::Affinity), one-way, from a follower to the shard's leader. Older releases ignore it.
+//! [`Kind::Affinity`](generation_peers::Kind::Affinity), one-way, from a follower to the shard's leader.
 //! Further bytes are ignored.
 //! ```text
 //! u64 sticky requests a second, little-endian
@@ -167,7 +167,8 @@ struct Leading {
 impl Leading {
     fn retains(&self) -> bool {
         let mean = |of: fn(&Share) -> u64| self.history.iter().map(of).sum::<u64>() / self.history.len() as u64;
-        let (sticky, total) = (mean(|share| share.sticky), mean(|share| share.total));
+        let sticky = mean(|share| share.sticky);
+        let total = mean(|share| share.total);
         Share { sticky, total }.retains()
     }
 }

@@ -4,6 +4,10 @@
 //! exchanges an announcement with the others once per process start and format, and a setting changes only when all files have the same value.
 //! The controller's members collect announcements too, to learn when the records' format can be raised.
 //!
+//! No node runs below [`OLDEST_RUNNING`]. One that has stored no format assumes that one, until records or announcements *confirm* that its
+//! cluster has it or a newer one. Until then it announces format 1 as in use and does not mark its journal, and it stops if it meets a
+//! cluster of an older format. `reactor::raise` deals with a node that has stored an older format.
+//!
 //! # Announcement
 //! A request of [`Kind::Agreement`] to core 0, under the controller's shard number; the reply has the same form.
 //! Later releases may append fields.
@@ -11,37 +15,47 @@
 //!  0  u8   newest format that the node supports and `cluster.max_format` allows
 //!  1  u8   format that it knows to be in use
 //!  2  u64  longest value that its journal can hold
-//! 10  the settings of its configuration file (`generation_engine::settings`)
+//! 10  the settings of its configuration file (`generation_engine::settings`), with the stored policy for an omitted one
 //! 58  those of its databases (`generation_engine::databases`), unless none is set and nothing follows
-//! 378 u8   from format 9 on, the cluster's provenance as far as the node knows
+//! 378 u8   ignored; only releases of formats 9 to 11 send it
 //! ```
-//! A node of the first release refuses the request, or answers it with one zero byte.
+//! A node that only asks sends an empty request.
 //!
 //! Not here: applying settings to a shard (`group`).
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use generation_engine::batch::Configuration;
-use generation_engine::databases::{self, Database, Databases, LeaseUse};
-use generation_engine::format::{self, Feature, Provenance};
-use generation_engine::mutants::{Mutant, active};
+use generation_engine::databases::{self, Database, Databases};
 use generation_engine::settings::{Key, Settings};
+use generation_env::CoreId;
 use generation_env::types::config::CoreConfig;
+use generation_env::types::host::Restarter;
+use generation_env::types::ids::PeerId;
 use generation_env::types::mesh::Agreed;
 use generation_env::types::view::{CONTROLLER, View};
-use generation_peers::{Kind, PeerError, PeerId, Peers};
-use generation_placement::cluster::memory;
+use generation_mutants::mutants::{Mutant, active};
+use generation_peers::{Kind, PeerError, Peers};
+use generation_placement::cluster::{Cluster, memory, survivor};
+use generation_proto::format::{self, OLDEST_RUNNING};
 use generation_proto::peer::Refusal;
 use generation_raft::runtime::Runtime;
+use generation_raft::shards::Shards;
 use openraft_rt::AsyncRuntime as _;
 
 use crate::cluster::budgets::CoordinatorCell;
 use crate::cluster::databases::KnownDatabases;
+use crate::cluster::inheritance::Inheritance;
 use crate::cluster::leases::LeasePolicy;
+
+/// How an operator upgrades a cluster of an older format.
+pub(crate) const UPGRADE_STEPS: &str =
+    "stop all nodes, install this release on each, remove `cluster.max_format` if it is set, and start them again";
 
 /// How long an exchange of announcements may take.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,51 +63,59 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// What a log entry with one write takes beside its value, at most: the longest key, and headers.
 const ENTRY_OVERHEAD_BYTES: u64 = (64 << 10) + 128;
 
-/// The offset of the provenance from the settings.
-const PROVENANCE_AT: usize = Settings::BYTES + generation_engine::DATABASES as usize * Database::BYTES;
+/// Whether the records are of a format that no node runs with.
+pub(crate) fn has_old_format(records: &Cluster) -> bool {
+    records.config().is_some_and(|config| config.format < OLDEST_RUNNING)
+}
+
+/// The formats in a node's announcement.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Formats {
+    /// The newest that it agrees to.
+    pub(crate) supported: u8,
+    /// The one that it knows to be in use; format 1 if it knows none.
+    pub(crate) in_use: u8,
+}
+
+impl Formats {
+    /// Those of release 0.1.0, which refuses the request for an announcement, or answers it with one zero byte.
+    pub(crate) const UNANNOUNCED: Self = Self {
+        supported: format::FIRST,
+        in_use: format::FIRST,
+    };
+
+    /// Those in the reply to the request for an announcement.
+    pub(crate) fn of_reply(reply: &[u8]) -> Self {
+        Announcement::decode(reply).map_or(Self::UNANNOUNCED, |announcement| announcement.formats)
+    }
+
+    /// Whether they prove that the node's cluster has an old format. An empty node of any release announces format 1 as in use.
+    const fn prove_old_cluster(self) -> bool {
+        self.supported < OLDEST_RUNNING || (self.in_use > format::FIRST && self.in_use < OLDEST_RUNNING)
+    }
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Announcement {
-    supported: u8,
-    in_use: u8,
+    formats: Formats,
     value_capacity: u64,
     file: Settings,
     databases: Databases,
-    /// `None` below [`Feature::Leases`].
-    provenance: Option<Provenance>,
 }
 
 impl Announcement {
-    /// What is assumed of a node that does not know announcements.
-    fn of_first_release() -> Self {
-        Self {
-            supported: format::FIRST,
-            in_use: format::FIRST,
-            value_capacity: u64::MAX,
-            file: Settings::default(),
-            databases: Databases::default(),
-            provenance: None,
-        }
-    }
-
     fn encode(&self) -> Bytes {
-        let mut out = vec![self.supported, self.in_use];
+        let mut out = vec![self.formats.supported, self.formats.in_use];
         out.extend(self.value_capacity.to_le_bytes());
         self.file.encode(&mut out);
-        if self.databases != Databases::default() || self.provenance.is_some() {
+        if self.databases != Databases::default() {
             // A file names no slot, which the encoding of an unsharded database has.
             let slotted = self.databases.map(|database| Database {
                 slot: Some(0),
-                // A node that cannot read a policy would take all settings for their defaults.
-                retention: Some(database.retention)
-                    .filter(|retention| retention.format() <= self.in_use.max(Feature::DatabaseSettings.format()))
-                    .unwrap_or(databases::Retention::NoEvict),
-                lease: self.provenance.map_or(LeaseUse::Default, |_| database.lease),
                 ..database
             });
             databases::encode_all(&slotted, &mut out);
         }
-        out.extend(self.provenance.map(|provenance| provenance as u8));
         out.into()
     }
 
@@ -101,21 +123,13 @@ impl Announcement {
         let (&[supported, in_use], rest) = bytes.split_first_chunk()?;
         let (capacity, rest) = rest.split_first_chunk()?;
         Some(Self {
-            supported,
-            in_use,
+            formats: Formats { supported, in_use },
             value_capacity: u64::from_le_bytes(*capacity),
             file: Settings::decode(rest.first_chunk()?),
             databases: databases::decode_all(rest.get(Settings::BYTES..)?)
                 .unwrap_or_default()
                 .map(|database| Database { slot: None, ..database }),
-            provenance: rest.get(PROVENANCE_AT).copied().map(Provenance::from_code),
         })
-    }
-
-    /// The provenance that it states or implies. A node that has just started on an empty disk says neither.
-    fn evidence(&self) -> Option<Provenance> {
-        let is_older = self.in_use > format::FIRST || !format::supports(self.supported, Feature::Leases);
-        self.provenance.or(is_older.then_some(Provenance::Upgraded))
     }
 }
 
@@ -128,11 +142,14 @@ pub(crate) struct Agreement {
     supported: u8,
     /// The value of `cluster.max_format`.
     pub(crate) max_format: Option<u8>,
+    restarter: Option<Arc<dyn Restarter>>,
     pub(crate) coordinator: Rc<CoordinatorCell>,
     /// This node's budget in bytes, as the coordinator last announced it.
     pub(crate) announced_budget: Cell<Option<u64>>,
     pub(crate) databases: Rc<KnownDatabases>,
     pub(crate) leases: LeasePolicy,
+    /// Set if the file names no eviction policy.
+    inheritance: Option<Inheritance>,
     file: Settings,
     value_capacity: u64,
     agreed: Cell<Agreed>,
@@ -150,13 +167,8 @@ pub(crate) struct Agreement {
 }
 
 impl Agreement {
-    /// `entry_bytes` is the longest log entry that the journal takes. The format and the provenance are those of the disk.
-    pub(crate) fn new(
-        config: &CoreConfig,
-        entry_bytes: usize,
-        (format, provenance): (u8, Provenance),
-        supported: u8,
-    ) -> Rc<Self> {
+    /// `entry_bytes` is the longest log entry that the journal takes. `format` is that of the disk, and format 1 if it has none.
+    pub(crate) fn new(config: &CoreConfig, entry_bytes: usize, format: u8, supported: u8) -> Rc<Self> {
         let shard = Configuration {
             policy: config.shard.policy,
             budget_bytes: config.shard.budget_bytes,
@@ -164,14 +176,21 @@ impl Agreement {
             sessions: config.node_limits.sessions(),
         };
         let max_value = config.limits.max_value_len as u64;
-        let file = Settings::of_shard(&shard)
+        let effective = Settings::of_shard(&shard)
             .with(Key::MaxValue, max_value)
             .with(Key::SessionWindow, config.node_limits.session_window);
+        let inheritance = (config.stored_policies.clone()).map(|stored| Inheritance::new(stored, shard.policy));
+        let file = if inheritance.is_some() {
+            effective.with(Key::Policy, 0)
+        } else {
+            effective
+        };
         Rc::new(Self {
             node: config.node,
             shards: config.shards.into(),
             supported,
             max_format: config.node_limits.max_format,
+            restarter: config.restarter.clone(),
             coordinator: Rc::default(),
             announced_budget: Cell::new(None),
             databases: Rc::new(KnownDatabases::new(
@@ -184,14 +203,16 @@ impl Agreement {
                     .replication
                     .as_ref()
                     .and_then(|replication| replication.timing.lease_reads),
+                config.is_cache(),
             ),
+            inheritance,
             file,
             value_capacity: (entry_bytes as u64).saturating_sub(ENTRY_OVERHEAD_BYTES).max(max_value),
             agreed: Cell::new(Agreed {
-                format,
-                provenance,
+                format: format.max(OLDEST_RUNNING),
+                is_confirmed: format >= OLDEST_RUNNING,
                 decided: Settings::default(),
-                effective: file,
+                effective,
                 is_informed: false,
                 databases: Default::default(),
             }),
@@ -215,29 +236,58 @@ impl Agreement {
         self.supported.min(allowed)
     }
 
-    /// Whether a cluster that this node bootstraps has leases by default.
-    pub(crate) fn would_create_with_leases(&self) -> bool {
-        self.get().provenance != Provenance::Upgraded && format::supports(self.announced_format(), Feature::Leases)
-    }
-
     /// Takes in what core 0 has worked out.
     pub(crate) fn set(&self, agreed: &Agreed) {
         self.agreed.set(*agreed);
     }
 
-    /// The settings of this node's configuration file.
-    pub(crate) fn file(&self) -> Settings {
+    /// The settings of a cluster that this node bootstraps without data.
+    pub(crate) fn settings_of_new_cluster(&self) -> Settings {
+        self.file.or_policy(self.inheritance.as_ref().map(Inheritance::default))
+    }
+
+    /// The settings of a cluster that this node bootstraps with its replicas. They lack a policy while the stored one is not known, so
+    /// that each shard keeps its own.
+    pub(crate) fn settings_of_replicas(&self) -> Settings {
+        if self.is_policy_unread() {
+            self.file
+        } else {
+            self.inherited().or(self.settings_of_new_cluster())
+        }
+    }
+
+    /// The settings of this node's file, with the stored policy for an omitted one.
+    fn inherited(&self) -> Settings {
         self.file
+            .or_policy(self.inheritance.as_ref().and_then(Inheritance::stored))
+    }
+
+    /// Whether the file names no eviction policy.
+    pub(crate) const fn inherits(&self) -> bool {
+        self.inheritance.is_some()
+    }
+
+    fn is_policy_unread(&self) -> bool {
+        self.inheritance.as_ref().is_some_and(Inheritance::is_unread)
+    }
+
+    /// Looks up the policy of this core's replicas, if neither the file nor the cluster's records name one.
+    pub(crate) fn inherit(&self, core: CoreId, shards: &Shards, view: &View) {
+        let recorded = || view.cluster.as_ref()?.config()?.settings.policy();
+        let Some(inheritance) = self.inheritance.as_ref().filter(|_| recorded().is_none()) else {
+            return;
+        };
+        inheritance.inspect(core, shards);
+        if inheritance.follow() {
+            // The announcement has changed with it.
+            self.current.borrow_mut().clear();
+            self.settled_at.set(None);
+        }
     }
 
     /// The keys for which this node's file differs from the cluster, as [`Key::bit`]s.
     pub(crate) fn differing(&self) -> u64 {
         self.differing.get()
-    }
-
-    /// Whether shards borrow budget from each other.
-    pub(crate) fn shares_budgets(&self) -> bool {
-        self.get().supports(Feature::SharedBudgets)
     }
 
     /// The memory budget in this node's file, in bytes.
@@ -264,7 +314,7 @@ impl Agreement {
             .unwrap_or(bytes)
     }
 
-    /// This node's memory budget in bytes, once shards borrow and it is known.
+    /// This node's memory budget in bytes, once it is known.
     pub(crate) fn node_budget(&self, view: &View) -> Option<u64> {
         match &view.cluster {
             Some(cluster) => memory::budget_of(cluster, self.node),
@@ -312,43 +362,49 @@ impl Agreement {
             return;
         }
         for node in self.others(view) {
-            if self.current.borrow().contains(&node) || !peers.is_alive(node) || !self.asking.borrow_mut().insert(node)
-            {
-                continue;
+            if !self.current.borrow().contains(&node) && peers.is_alive(node) {
+                self.ask(node, peers, now, !view.managed);
             }
-            let (sent, is_static) = (self.own().encode(), !view.managed);
-            let call = peers.call(
-                PeerId { node, core: 0 },
-                CONTROLLER,
-                Kind::Agreement.code(),
-                sent.clone(),
-                now + TIMEOUT,
-            );
-            let this = Rc::clone(self);
-            drop(Runtime::spawn(async move {
-                match call.await {
-                    Ok(reply) => this.handle_announcement(
-                        node,
-                        &Announcement::decode(&reply).unwrap_or_else(Announcement::of_first_release),
-                    ),
-                    Err(PeerError::Refused(Refusal::Unanswered)) => {
-                        this.handle_announcement(node, &Announcement::of_first_release());
-                    }
-                    Err(_) => {}
-                }
-                if is_static && this.own().encode() != sent {
-                    this.forget(node);
-                }
-                this.asking.borrow_mut().remove(&node);
-            }));
         }
+    }
+
+    /// Exchanges announcements with a node in the background, unless that is under way.
+    pub(crate) fn ask(self: &Rc<Self>, node: u64, peers: &Peers, now: Instant, is_static: bool) {
+        if !self.asking.borrow_mut().insert(node) {
+            return;
+        }
+        let sent = self.own().encode();
+        let call = peers.call(
+            PeerId { node, core: 0 },
+            CONTROLLER,
+            Kind::Agreement.code(),
+            sent.clone(),
+            now + TIMEOUT,
+        );
+        let this = Rc::clone(self);
+        drop(Runtime::spawn(async move {
+            match call.await.map(|reply| Announcement::decode(&reply)) {
+                Ok(Some(announcement)) => this.handle_announcement(node, &announcement),
+                Ok(None) | Err(PeerError::Refused(Refusal::Unanswered)) => {
+                    this.check_formats(node, Formats::UNANNOUNCED);
+                    this.current.borrow_mut().insert(node);
+                    this.announcements.borrow_mut().remove(&node);
+                }
+                Err(_) => {}
+            }
+            if is_static && this.own().encode() != sent {
+                this.forget(node);
+            }
+            this.asking.borrow_mut().remove(&node);
+        }));
     }
 
     /// The newest format that every node of the cluster is known to support at this moment.
     pub(crate) fn supported_by_all(&self, view: &View, peers: &Peers) -> u8 {
-        let (announcements, current) = (self.announcements.borrow(), self.current.borrow());
+        let announcements = self.announcements.borrow();
+        let current = self.current.borrow();
         let supported = |node: u64| match announcements.get(&node) {
-            Some(announcement) if current.contains(&node) && peers.is_alive(node) => announcement.supported,
+            Some(announcement) if current.contains(&node) && peers.is_alive(node) => announcement.formats.supported,
             _ => format::FIRST,
         };
         self.others(view).map(supported).fold(self.announced_format(), u8::min)
@@ -374,6 +430,9 @@ impl Agreement {
             return false;
         }
         let (format, decided, usual, is_informed) = if view.managed {
+            if let Some(records) = &view.cluster {
+                self.refuses_records(records);
+            }
             let config = view.cluster.as_ref().and_then(|cluster| cluster.config());
             let (format, settings) = config.map_or((format::FIRST, Settings::default()), |config| {
                 (config.format, config.settings)
@@ -382,16 +441,20 @@ impl Agreement {
         } else {
             let announcements = self.announcements.borrow();
             let announced = || self.others(view).filter_map(|node| announcements.get(&node));
-            let in_use = announced().map(|announcement| announcement.in_use);
+            let in_use = announced().map(|announcement| announcement.formats.in_use);
             let format = in_use.fold(self.supported_by_all(view, peers), u8::max);
             let files: Vec<Settings> = announced()
                 .map(|announcement| announcement.file)
-                .chain([self.file])
+                .chain([self.inherited()])
                 .collect();
             let nodes = view.members.len();
             (
                 format,
-                Settings::common(&files, nodes),
+                // An inherited policy is no decision, so this node's leaders change no shard's.
+                match Settings::common(&files, nodes) {
+                    common if self.inherits() => common.with(Key::Policy, 0),
+                    common => common,
+                },
                 Settings::common(&files, nodes / 2 + 1).or(if active(Mutant::OwnFileImposed) {
                     self.file
                 } else {
@@ -403,50 +466,25 @@ impl Agreement {
         if decided.get(Key::Budget) == self.file.get(Key::Budget) {
             self.had_cluster_budget.set(true);
         }
-        let effective = usual.or(self.file);
+        let is_informed = is_informed && (usual.policy().is_some() || !self.is_policy_unread());
+        let effective = usual.or(self.inherited()).or(self.settings_of_new_cluster());
         let max_value = effective.get(Key::MaxValue).unwrap_or(0).min(self.value_capacity);
         let agreed = Agreed {
             format: format.min(format::NEWEST).max(self.get().format),
-            provenance: self.provenance(view),
+            is_confirmed: self.get().is_confirmed || format >= OLDEST_RUNNING,
             decided,
             effective: effective.with(Key::MaxValue, max_value),
             is_informed,
             databases: self.common_databases(view),
         };
         let before = self.agreed.replace(agreed);
-        if !view.managed && (before.format, before.provenance) != (agreed.format, agreed.provenance) {
-            // The announcement has changed with them.
+        if !view.managed && (before.format, before.is_confirmed) != (agreed.format, agreed.is_confirmed) {
+            // The announcement has changed with it.
             self.current.borrow_mut().clear();
         }
         self.settled_at
             .set((before == agreed).then(|| peers.liveness_version()));
         before != agreed
-    }
-
-    /// With a fixed node list, a cluster is new once all its nodes say that they have started empty.
-    fn provenance(&self, view: &View) -> Provenance {
-        let known = self.get().provenance;
-        if view.managed {
-            return match view.cluster.as_ref().and_then(|cluster| cluster.config()) {
-                Some(config) if config.has_default_leases => Provenance::Created,
-                Some(_) => Provenance::Upgraded,
-                None => known,
-            };
-        }
-        let announcements = self.announcements.borrow();
-        let others = self
-            .others(view)
-            .map(|node| announcements.get(&node).and_then(Announcement::evidence));
-        let (mut greatest, mut is_complete) = (known, true);
-        for evidence in others.chain([self.own().evidence()]) {
-            greatest = greatest.max(evidence.unwrap_or_default());
-            is_complete &= evidence.is_some();
-        }
-        if is_complete {
-            greatest.max(Provenance::Created)
-        } else {
-            greatest
-        }
     }
 
     /// With a fixed node list: the settings of each database that a majority of the files has.
@@ -471,9 +509,7 @@ impl Agreement {
         let agreed = self.get();
         let in_shard = in_shard.as_ref().map_or_else(Settings::default, Settings::of_shard);
         let mut cluster = agreed.decided.or(in_shard).or(agreed.effective);
-        if self.shares_budgets() {
-            cluster = cluster.with(Key::Budget, self.node_budget(view).unwrap_or(0) / self.shards);
-        }
+        cluster = cluster.with(Key::Budget, self.node_budget(view).unwrap_or(0) / self.shards);
         let shards = self.founding_shards();
         let mut differing = 0;
         for key in Key::ALL {
@@ -510,30 +546,72 @@ impl Agreement {
     }
 
     fn own(&self) -> Announcement {
+        let agreed = self.get();
         Announcement {
-            supported: self.announced_format(),
-            in_use: self.get().format,
+            formats: Formats {
+                supported: self.announced_format(),
+                // Nodes adopt the newest format that any other announces as in use.
+                in_use: if agreed.is_confirmed {
+                    agreed.format
+                } else {
+                    format::FIRST
+                },
+            },
             value_capacity: self.value_capacity,
-            file: self.file,
+            file: self.inherited(),
             databases: self.databases.file,
-            provenance: self.get().supports(Feature::Leases).then(|| self.get().provenance),
         }
     }
 
     fn handle_announcement(&self, node: u64, announcement: &Announcement) {
-        if announcement.supported < self.get().format {
-            tracing::error!(
-                node,
-                "a node runs a release that is too old for this cluster's format; upgrade it, or remove its `cluster.max_format`"
-            );
-        }
+        self.check_formats(node, announcement.formats);
         self.settled_at.set(None);
         self.announcements.borrow_mut().insert(node, *announcement);
         self.current.borrow_mut().insert(node);
     }
 
+    /// Reports a node that cannot use this one's format. This node stops if it has no confirmed format and the other's cluster is old.
+    fn check_formats(&self, node: u64, formats: Formats) {
+        if !self.get().is_confirmed && formats.prove_old_cluster() {
+            self.stop_for_old_peer(node);
+        } else if formats.supported < self.get().format {
+            tracing::error!(
+                node,
+                "a node runs a release that is too old for this cluster's format; upgrade it, or remove its `cluster.max_format`"
+            );
+        }
+    }
+
+    /// Whether this node has no confirmed format, and `records` are those of an old cluster with other members. If so, it stops.
+    pub(crate) fn refuses_records(&self, records: &Cluster) -> bool {
+        if self.get().is_confirmed || !has_old_format(records) {
+            return false;
+        }
+        let member = survivor::others(records, self.node).next();
+        member.inspect(|node| self.stop_for_old_peer(*node)).is_some()
+    }
+
+    fn stop_for_old_peer(&self, node: u64) {
+        if let Some(restarter) = &self.restarter {
+            restarter.stop_for_old_peer(node);
+        }
+    }
+
     fn others<'v>(&self, view: &'v View) -> impl Iterator<Item = u64> + use<'v> {
         let own = self.node;
         view.members.keys().copied().filter(move |node| *node != own)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_empty_node_of_a_current_release_proves_no_old_cluster() {
+        let proves = |&(supported, in_use): &(u8, u8)| Formats { supported, in_use }.prove_old_cluster();
+        assert!([(1, 1), (10, 1), (10, 10), (11, 2), (11, 10)].iter().all(proves));
+        assert!(![(11, 1), (12, 1), (11, 11), (12, 11), (12, 12)].iter().any(proves));
+        assert_eq!(Formats::of_reply(&[0]), Formats::UNANNOUNCED);
     }
 }

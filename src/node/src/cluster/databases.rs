@@ -16,7 +16,6 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use generation_engine::databases::{self, Database, Databases, KeyPatterns, KeyRole, Setting, Vote, WorkerKeys};
-use generation_engine::format::Feature;
 use generation_engine::slots::Slots;
 use generation_engine::{DATABASES, Rule, Shard};
 use generation_env::types::databases::{
@@ -24,11 +23,11 @@ use generation_env::types::databases::{
 };
 use generation_env::types::mesh::Agreed;
 use generation_env::types::splits::Partition;
-use generation_placement::cluster::growth::pools::Pool;
+use generation_placement::cluster::growth::quota_groups::QuotaGroup;
 use generation_placement::cluster::splits;
 use generation_proto::placement::{Placement, Routing};
 
-use super::pools::LedPools;
+use super::quota_groups::LedQuotaGroups;
 
 /// How long a change of placement waits for the shards' votes. Those that have voted refuse the database's requests meanwhile.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -70,7 +69,7 @@ pub(crate) struct KnownDatabases {
     /// With a fixed node list: what shard 0 is to log next.
     next: Cell<Option<(u8, Database)>>,
     ballots: Ballots,
-    pub(crate) pools: LedPools,
+    pub(crate) quota_groups: LedQuotaGroups,
     pub(crate) answered: Answered,
     follow_requests: FollowRequests,
     standalone: SharedRecord,
@@ -78,6 +77,9 @@ pub(crate) struct KnownDatabases {
     /// The databases that have a revision, and those that have a slot.
     set: Cell<u16>,
     placed: Cell<u16>,
+    /// The databases that evict if the cluster's policy does not, and those that do not if it does.
+    always_evicting: Cell<u16>,
+    never_evicting: Cell<u16>,
     /// Whether the settings have been read from the record since the start.
     is_known: Cell<bool>,
 }
@@ -104,7 +106,7 @@ impl KnownDatabases {
             worker_keys: RefCell::new(config.worker_keys.clone()),
             next: Cell::new(None),
             ballots: Ballots::default(),
-            pools: LedPools::default(),
+            quota_groups: LedQuotaGroups::default(),
             answered: config.answered.clone(),
             follow_requests: config.follow_requests.clone(),
             standalone: config.standalone.clone(),
@@ -114,6 +116,8 @@ impl KnownDatabases {
             }),
             set: Cell::new(0),
             placed: Cell::new(0),
+            always_evicting: Cell::new(0),
+            never_evicting: Cell::new(0),
             is_known: Cell::new(false),
         };
         if is_standalone {
@@ -145,23 +149,23 @@ impl KnownDatabases {
         self.current.borrow().iter().any(is_divided)
     }
 
-    /// [`Shard::quota_permille`]. In a pool, a database that does not evict is as full as the whole pool is.
+    /// [`Shard::quota_permille`]. In a quota group, a database that does not evict is as full as the whole group is.
     pub(crate) fn quota_permille(&self, number: u16, shard: &Shard, database: u8) -> u64 {
         let rule = &shard.rules()[usize::from(database)];
-        let pool = (rule.has_fraction() && !shard.is_evictable(database)).then(|| {
+        let group = (rule.has_fraction() && !shard.is_evictable(database)).then(|| {
             let partition = self.partition();
-            Pool::of(
+            QuotaGroup::of(
                 number,
                 partition.founding,
                 &splits::ranges(partition.founding, &partition.cuts)?,
             )
         });
-        let Some(pool) = pool.flatten() else {
+        let Some(group) = group.flatten() else {
             return shard.quota_permille(database);
         };
-        let pool_bytes = pool.part_bytes(rule.database.quota_bytes);
-        let filled = pool_bytes.saturating_sub(rule.part_bytes()) + shard.unevictable_bytes(database);
-        filled.saturating_mul(1_000) / pool_bytes.max(1)
+        let group_bytes = group.part_bytes(rule.database.quota_bytes);
+        let filled = group_bytes.saturating_sub(rule.part_bytes()) + shard.unevictable_bytes(database);
+        filled.saturating_mul(1_000) / group_bytes.max(1)
     }
 
     /// The role of a key, if only workers write it.
@@ -206,12 +210,25 @@ impl KnownDatabases {
         self.placed.get()
     }
 
+    /// The databases that do not evict, a bit for each.
+    #[inline]
+    pub(crate) fn non_evicting(&self, cluster_evicts: bool) -> u16 {
+        if cluster_evicts {
+            self.never_evicting.get()
+        } else {
+            !self.always_evicting.get()
+        }
+    }
+
     /// Takes the record's settings. The placement of the `pending` databases is about to change, although the record does not say so yet.
     pub(crate) fn replace(&self, databases: &Databases, pending: u16) {
         self.current.replace(*databases);
         self.is_known.set(true);
         self.set.set(mask(databases, |database| database.revision > 0));
         self.placed.set(mask(databases, |database| database.slot.is_some()));
+        let evicting = |policy| mask(databases, |database| database.retention.evicts(policy));
+        self.always_evicting.set(evicting(generation_engine::Policy::NoEvict));
+        self.never_evicting.set(!evicting(generation_engine::Policy::Lru));
         self.routing.set(Routing {
             placement: self.after_splits(Placement::new(databases.map(|database| database.home()))),
             changing: pending | mask(databases, |database| database.is_changing),
@@ -243,33 +260,30 @@ impl KnownDatabases {
         });
         self.replace(&current, differing & !occupied);
         let ranges = Slots::at_bootstrap(self.shards);
-        self.next.set(
-            (0..DATABASES)
-                .filter(|_| agreed.supports(Feature::DatabaseSettings))
-                .find_map(|number| {
-                    let (database, file) = (&current[usize::from(number)], file_of(usize::from(number)));
-                    let votes = standings.iter().map(|standing| &standing.votes[..]);
-                    let is_possible = |setting: &Setting| match setting {
-                        Setting::Unsharded(_) => occupied >> number & 1 == 0,
-                        _ => setting.format() <= agreed.format,
-                    };
-                    let set = |setting| databases::set(&current, number, setting, &ranges, 0);
-                    let next = if database.is_changing {
-                        self.ballots.settle((number, database), votes, now?)
-                    } else if file.has_settings_of(database) {
-                        self.follow_requests.next(number, database)
-                    } else {
-                        let requested = || self.follow_requests.next(number, database);
-                        file.settings()
-                            .into_iter()
-                            .rev()
-                            .filter(is_possible)
-                            .find_map(set)
-                            .or_else(requested)
-                    };
-                    Some((number, next?))
-                }),
-        );
+        self.next.set((0..DATABASES).find_map(|number| {
+            let database = &current[usize::from(number)];
+            let file = file_of(usize::from(number));
+            let votes = standings.iter().map(|standing| &standing.votes[..]);
+            let is_possible = |setting: &Setting| match setting {
+                Setting::Unsharded(_) => occupied >> number & 1 == 0,
+                _ => true,
+            };
+            let set = |setting| databases::set(&current, number, setting, &ranges, 0);
+            let next = if database.is_changing {
+                self.ballots.settle((number, database), votes, now?)
+            } else if file.has_settings_of(database) {
+                self.follow_requests.next(number, database)
+            } else {
+                let requested = || self.follow_requests.next(number, database);
+                file.settings()
+                    .into_iter()
+                    .rev()
+                    .filter(is_possible)
+                    .find_map(set)
+                    .or_else(requested)
+            };
+            Some((number, next?))
+        }));
     }
 
     /// With a fixed node list: asks that a database be followed, or no longer. Only the leader of shard 0 acts on it.
@@ -377,10 +391,11 @@ impl KnownDatabases {
 
     /// [`Rule::shards`] for a shard in which the database at `place` is to have these settings.
     ///
-    /// A split shard has what its pool leaves it. Without word from that, it keeps what it had of it, or has the part that goes with its slots
-    /// once it holds only their entries.
+    /// A split shard that holds only its own slots' entries has what its quota group leaves it. Until the group has reported, it keeps its
+    /// last such part, or else has the part that goes with its slots.
     fn parts(&self, number: u16, shard: &Shard, place: u8, database: &Database) -> u16 {
-        let (ownership, current) = (shard.ownership(), &shard.rules()[usize::from(place)]);
+        let ownership = shard.ownership();
+        let current = &shard.rules()[usize::from(place)];
         let Some(slots) = ownership.slots.filter(|_| ownership.is_settled()) else {
             return current.shards.max(self.shards);
         };
@@ -388,7 +403,7 @@ impl KnownDatabases {
             return slots.parts();
         }
         let evicts = database.retention_in_force().evicts(shard.config().policy);
-        match self.pools.fraction(number, place, database.quota_bytes, evicts) {
+        match self.quota_groups.fraction(number, place, database.quota_bytes, evicts) {
             Some(fraction) => fraction,
             None if current.has_fraction() => current.shards,
             None => slots.parts(),
@@ -415,10 +430,10 @@ impl KnownDatabases {
 #[cfg(test)]
 mod tests {
     use generation_engine::databases::Retention;
-    use generation_engine::format;
     use generation_engine::settings::Settings;
     use generation_engine::{Command, Condition, ShardConfig};
     use generation_env::types::time::test_origin;
+    use generation_proto::format;
 
     use super::*;
 
@@ -426,8 +441,8 @@ mod tests {
     fn settle(known: &KnownDatabases, shards: &mut [Shard], files: &Databases, mut between: impl FnMut(&mut [Shard])) {
         for _ in 0..12 {
             let agreed = Agreed {
-                format: format::JOBS,
-                provenance: format::Provenance::Upgraded,
+                format: format::NEWEST,
+                is_confirmed: true,
                 decided: Settings::default(),
                 effective: Settings::default(),
                 is_informed: true,
@@ -451,7 +466,8 @@ mod tests {
     #[test]
     fn without_a_controller_a_request_makes_a_database_followed_and_cannot_undo_a_later_one() {
         let config = DatabasesConfig::default();
-        let (known, files) = (KnownDatabases::new(&config, (1, 2), false), Databases::default());
+        let known = KnownDatabases::new(&config, (1, 2), false);
+        let files = Databases::default();
         let other_node = KnownDatabases::new(&DatabasesConfig::default(), (2, 2), false);
         let mut shards = [(); 2].map(|()| Shard::new(ShardConfig::default()));
         known.request_following(3, true);
@@ -517,7 +533,9 @@ mod tests {
             settle(&known, &mut shards, &files, |shards| {
                 if races && shards[0].is_closed(0) && shards[1].applied_index() == 0 {
                     shards[1].begin(1, 1);
-                    let (key, value, condition) = (&b"foo"[..], &b"v"[..], Condition::None);
+                    let key = &b"foo"[..];
+                    let value = &b"v"[..];
+                    let condition = Condition::None;
                     let expires_at_ms = 0;
                     shards[1].apply(&Command::Put {
                         key,

@@ -31,14 +31,14 @@ pub(crate) mod starvation;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use generation_engine::format::{self, Feature};
-use generation_engine::mutants::{Mutant, active};
 use generation_env::CoreId;
 use generation_env::types::config::{CoreConfig, Timing};
 use generation_env::types::fitness::{CpuWait, DiskFault, DiskState, Fitness};
+use generation_env::types::ids::PeerId;
 use generation_env::types::time::Reading;
 use generation_env::types::view::CONTROLLER;
-use generation_peers::{Contact, Kind, Liveness, PeerId, Peers};
+use generation_mutants::mutants::{Mutant, active};
+use generation_peers::{Contact, Kind, Liveness, Peers};
 
 use self::comparison::ClockComparison;
 use self::cores::CoreWatch;
@@ -74,8 +74,6 @@ pub(crate) struct Assessor {
     starvation: Starvation,
     comparison: ClockComparison,
     silences: Silences,
-    /// Leaders of an earlier release may read on leases, which are always waited for.
-    awaits_leases: bool,
     flaps: Flaps,
     /// The other nodes' reports, and when each arrived.
     reports: BTreeMap<u64, (Report, Instant)>,
@@ -104,16 +102,11 @@ impl Assessor {
             starvation: Starvation::default(),
             comparison: ClockComparison::default(),
             silences,
-            awaits_leases: true,
             flaps: Flaps::default(),
             reports: BTreeMap::new(),
             pacer: Pacer::new(now),
             is_stale: false,
         }
-    }
-
-    pub(crate) const fn await_leases(&mut self, awaits_leases: bool) {
-        self.awaits_leases = awaits_leases;
     }
 
     /// Sets the time until the next periodic assessment. One that comes later shows a stall of this core.
@@ -180,36 +173,26 @@ impl Assessor {
         self.is_stale || self.next_deadline().is_some_and(|deadline| deadline <= now)
     }
 
-    /// Assesses the nodes, and sends this one's report as far as the cluster's `format` allows. Call it periodically, and when it
-    /// [is due](Self::is_due), after what has arrived was read.
-    pub(crate) fn assess(&mut self, now: Instant, is_stopping: bool, format: u8) -> Fitness {
-        let may_report = format::supports(format, Feature::FitnessReports);
+    /// Assesses the nodes, and sends this one's report. Call it periodically, and when it [is due](Self::is_due), after what has arrived was
+    /// read.
+    pub(crate) fn assess(&mut self, now: Instant, is_stopping: bool) -> Fitness {
         self.is_stale = false;
         self.reports.retain(|_, (_, at)| now < *at + VALID);
         let contacts = self.peers.contacts();
         let nodes = || contacts.iter().map(|contact| contact.node);
-        let (disk, write_ms) = self.judge_disk(now, format, nodes());
+        let (disk, write_ms) = self.judge_disk(now, nodes());
         let report_of = |node| self.reports.get(&node).map(|(report, _)| report);
 
-        let compares = format::supports(format, Feature::FaultComparisons);
-        let cpu_wait = self
-            .cpu_waits
-            .values()
-            .copied()
-            .max()
-            .filter(|_| compares)
-            .unwrap_or_default();
+        let cpu_wait = self.cpu_waits.values().copied().max().unwrap_or_default();
         let waits_for_cpu = |node| report_of(node).is_some_and(|report| report.waits_for_cpu);
         let is_starved = self.starvation.judge(now, cpu_wait, nodes().map(waits_for_cpu));
 
-        if format::supports(format, Feature::LinkReports) {
-            let packets = contacts.iter().map(|contact| (contact.node, contact.packets));
-            self.links
-                .observe(now, self.node, packets, |node| Some(&report_of(node)?.links));
-        }
+        let packets = contacts.iter().map(|contact| (contact.node, contact.packets));
+        self.links
+            .observe(now, self.node, packets, |node| Some(&report_of(node)?.links));
 
         let mut silent = self.silences.find(now, &contacts);
-        if self.awaits_leases || active(Mutant::SilenceAwaited) {
+        if active(Mutant::SilenceAwaited) {
             silent.clear();
         }
         for &node in &silent {
@@ -250,29 +233,22 @@ impl Assessor {
         let report = Report {
             disk: fitness.storage_fault(),
             is_stopping,
-            is_recovering: is_recovering && compares,
+            is_recovering,
             waits_for_cpu: cpu_wait > CpuWait::Low,
             is_starved,
             write_ms,
             links: self.links.report().clone(),
             silent,
         };
-        if may_report {
-            self.send(now, report, nodes());
-        } else {
-            // A change that was held back is no longer due.
-            self.pacer = Pacer::new(now);
-        }
+        self.send(now, report, nodes());
         fitness
     }
 
     /// The fault of this node's disk, given the live `nodes`, and the write time to report to them.
-    fn judge_disk(&mut self, now: Instant, format: u8, nodes: impl Iterator<Item = u64>) -> (Option<DiskFault>, u32) {
+    fn judge_disk(&mut self, now: Instant, nodes: impl Iterator<Item = u64>) -> (Option<DiskFault>, u32) {
         let own_ms = self.disks.values().map(|disk| disk.write_ms).max().unwrap_or(0);
-        let compares = format::supports(format, Feature::FaultComparisons) && !active(Mutant::IdleDiskFast);
-        // Nodes that cannot report would all seem fast.
-        let others = nodes.filter(|_| format::supports(format, Feature::FitnessReports));
-        let others = others.map(|node| self.reports.get(&node).map_or(0, |(report, _)| report.write_ms));
+        let compares = !active(Mutant::IdleDiskFast);
+        let others = nodes.map(|node| self.reports.get(&node).map_or(0, |(report, _)| report.write_ms));
         let is_slow = self
             .slowness
             .judge(now, own_ms, others.filter(|write_ms| *write_ms > 0 || !compares));

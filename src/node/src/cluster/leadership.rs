@@ -36,9 +36,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use generation_engine::mutants::{Mutant, active};
 use generation_env::types::fitness::Fitness;
 use generation_env::types::view::{View, Views};
+use generation_mutants::mutants::{Mutant, active};
 use generation_raft::replica::Replica;
 use generation_raft::runtime::Runtime;
 use generation_raft::types::ReplicaId;
@@ -107,8 +107,6 @@ pub(crate) struct Leadership {
     fit: RefCell<Fit>,
     /// The liveness change count and view version of the last evaluation.
     looked: Cell<Option<(u64, u64)>>,
-    /// The cluster's format, on which the preferred leaders depend.
-    format: Cell<u8>,
     tried: RefCell<BTreeMap<u16, Tried>>,
     probes: RefCell<BTreeMap<u16, Probe>>,
     /// For each shard led here, the term and when it began.
@@ -161,7 +159,6 @@ impl Leadership {
                 leaders: RefCell::default(),
             }),
             looked: Cell::new(None),
-            format: Cell::new(0),
             tried: RefCell::default(),
             probes: RefCell::default(),
             led: RefCell::default(),
@@ -215,9 +212,10 @@ impl Leadership {
 
     /// The preferred leader of a shard, whatever its clients.
     fn placed_leader(&self, fit: &Fit, shard: u16) -> Placed {
-        let (mut leaders, view) = (fit.leaders.borrow_mut(), self.views.get());
+        let mut leaders = fit.leaders.borrow_mut();
+        let view = self.views.get();
         if !leaders.is_begun() {
-            leaders.update(&view, self.format.get(), &fit.nodes);
+            leaders.update(&view, &fit.nodes);
         }
         leaders.of(&view, shard)
     }
@@ -256,13 +254,6 @@ impl Leadership {
         }
     }
 
-    /// Follows the cluster's format.
-    pub(crate) fn set_format(&self, format: u8) {
-        if self.format.replace(format) != format {
-            self.fit.borrow_mut().leaders.take();
-        }
-    }
-
     /// Whether this node may campaign, as a flag shared with the quiescer.
     pub(crate) fn may_lead(&self) -> Rc<Cell<bool>> {
         Rc::clone(&self.may_lead)
@@ -279,7 +270,7 @@ impl Leadership {
         let fit = &mut *self.fit.borrow_mut();
         let leaders = fit.leaders.get_mut();
         // Most new views change only the load or placement of shards.
-        if leaders.is_begun() && leaders.update(&view, self.format.get(), &fit.nodes) {
+        if leaders.is_begun() && leaders.update(&view, &fit.nodes) {
             fit.since = now;
             self.tried.borrow_mut().clear();
         }
@@ -328,7 +319,8 @@ impl Leadership {
             }
             return None;
         }
-        let (mut led, term) = (self.led.borrow_mut(), replica.term());
+        let mut led = self.led.borrow_mut();
+        let term = replica.term();
         let since = led.entry(shard).or_insert((term, now));
         if since.0 != term {
             *since = (term, now);
@@ -371,7 +363,8 @@ impl Leadership {
         if tried.get(&shard).is_some_and(|tried| now < tried.not_before) || replica.members().changing {
             return None;
         }
-        let (fitness, must_go) = (self.fitness.borrow(), !stays || !fit.nodes.contains(&self.node));
+        let fitness = self.fitness.borrow();
+        let must_go = !stays || !fit.nodes.contains(&self.node);
         if !must_go && replica.is_resyncing_follower(now) {
             return None;
         }
@@ -438,14 +431,16 @@ impl Leadership {
 
     /// The index after which a transfer target must have appended an entry. Starts a probe unless a recent one is under way.
     fn probe(&self, shard: u16, replica: &Replica, now: Instant) -> u64 {
-        let (mut probes, term) = (self.probes.borrow_mut(), replica.term());
+        let mut probes = self.probes.borrow_mut();
+        let term = replica.term();
         if let Some(probe) = probes
             .get(&shard)
             .filter(|probe| probe.term == term && now < probe.until)
         {
             return probe.after;
         }
-        let (after, until) = (replica.last_index(), now + PROBE);
+        let after = replica.last_index();
+        let until = now + PROBE;
         probes.insert(shard, Probe { term, after, until });
         let replica = replica.clone();
         drop(Runtime::spawn(async move { replica.probe().await }));

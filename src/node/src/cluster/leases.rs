@@ -5,21 +5,22 @@
 use std::cell::Cell;
 
 use generation_engine::databases::{Database, Databases};
-use generation_engine::format::{Feature, Provenance};
-use generation_env::types::mesh::Agreed;
 
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct LeasePolicy {
     /// The value of `cluster.lease_reads`, which overrides the databases' settings.
     for_all: Option<bool>,
+    /// Whether a database without the setting uses leases. A store's does not, because a paused machine can outlast a lease unnoticed.
+    is_cache: bool,
     databases: Cell<u16>,
 }
 
 impl LeasePolicy {
-    pub(crate) const fn new(for_all: Option<bool>) -> Self {
+    pub(crate) const fn new(for_all: Option<bool>, is_cache: bool) -> Self {
         Self {
             for_all,
+            is_cache,
             databases: Cell::new(0),
         }
     }
@@ -37,20 +38,13 @@ impl LeasePolicy {
     }
 
     /// Takes the `current` settings. For a database that has none yet, those of this node's `file` are about to apply.
-    pub(crate) fn follow(&self, agreed: &Agreed, current: &Databases, file: &Databases) {
-        let policy = agreed
-            .effective
-            .policy()
-            .filter(|_| agreed.provenance == Provenance::Created);
+    pub(crate) fn follow(&self, current: &Databases, file: &Databases) {
         let is_leased = |(current, file): (&Database, &Database)| {
             let database = if current.revision == 0 { file } else { current };
-            database
-                .lease
-                .is_on(policy.is_some_and(|policy| database.retention.evicts(policy)))
+            database.lease.is_on(self.is_cache)
         };
         let each = current.iter().zip(file).rev().map(is_leased);
         self.databases.set(match self.for_all {
-            _ if !agreed.supports(Feature::Leases) => 0,
             Some(is_on) => u16::MAX * u16::from(is_on),
             None => each.fold(0, |mask, is_on| mask << 1 | u16::from(is_on)),
         });
@@ -60,14 +54,13 @@ impl LeasePolicy {
 #[cfg(test)]
 mod tests {
     use generation_engine::databases::{LeaseUse, Retention};
-    use generation_engine::format;
-    use generation_engine::settings::{Key, Settings};
 
     use super::*;
 
     #[test]
-    fn the_default_is_on_where_a_new_cluster_evicts_and_the_nodes_setting_overrides_all() {
-        let (mut current, mut file) = (Databases::default(), Databases::default());
+    fn the_default_is_on_only_in_a_cache_and_the_nodes_setting_overrides_all() {
+        let mut current = Databases::default();
+        let mut file = Databases::default();
         for (number, retention, lease) in [
             (1, Retention::NoEvict, LeaseUse::Default),
             (2, Retention::NoEvict, LeaseUse::On),
@@ -82,31 +75,15 @@ mod tests {
             };
         }
         file[5].lease = LeaseUse::Off;
-        for (for_all, format, provenance, policy, expected) in [
-            (None, format::LEASES, Provenance::Created, "lru", 0b01_0101),
-            (None, format::LEASES, Provenance::Created, "no-evict", 0b01_0100),
-            (None, format::LEASES, Provenance::Upgraded, "lru", 0b00_0100),
-            (None, format::LEASES, Provenance::Unknown, "lru", 0b00_0100),
-            (Some(true), format::LEASES, Provenance::Upgraded, "lru", 0b11_1111),
-            (Some(false), format::LEASES, Provenance::Created, "lru", 0),
-            (Some(true), format::PAGES, Provenance::Upgraded, "lru", 0),
+        for (for_all, is_cache, expected) in [
+            (None, false, 0b00_0100),
+            (None, true, 0b01_0111),
+            (Some(true), false, 0b11_1111),
+            (Some(false), true, 0),
         ] {
-            let effective = Settings::default().with(Key::Policy, Key::Policy.parse(policy, 1).unwrap());
-            let agreed = Agreed {
-                format,
-                provenance,
-                decided: effective,
-                effective,
-                is_informed: true,
-                databases: Default::default(),
-            };
-            let leases = LeasePolicy::new(for_all);
-            leases.follow(&agreed, &current, &file);
-            assert_eq!(
-                leases.databases() & 0b11_1111,
-                expected,
-                "{for_all:?} {format} {provenance:?} {policy}"
-            );
+            let leases = LeasePolicy::new(for_all, is_cache);
+            leases.follow(&current, &file);
+            assert_eq!(leases.databases() & 0b11_1111, expected, "{for_all:?} {is_cache}");
         }
     }
 }

@@ -24,10 +24,11 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use generation_engine::mutants::{Mutant, active};
 use generation_env::types::by_shard::ByShard;
+use generation_env::types::ids::PeerId;
+use generation_mutants::mutants::{Mutant, active};
 use generation_peers::quiesce::{Action, Follower, Local, Quiescence, first_candidate};
-use generation_peers::{Kind, Liveness, PeerId, Peers};
+use generation_peers::{Kind, Liveness, Peers};
 use generation_proto::peer::{Quiesce, QuiesceVerb};
 use generation_raft::replica::Replica;
 use generation_raft::runtime::{CoreInstant, Runtime};
@@ -167,10 +168,8 @@ impl Quiescer {
                 self.wake_elsewhere(shard, std::iter::once(node), replica.term());
             }
             if leader == Some(node) && change == Liveness::Down && self.peers.has_exited(node) {
-                if !self.shards.legacy_leases().may_exist() {
-                    let ending = replica.clone();
-                    self.shards.spawn(async move { ending.end_lease().await });
-                }
+                let ending = replica.clone();
+                self.shards.spawn(async move { ending.end_lease().await });
                 if first_candidate(shard, node, &order) != Some(self.node) {
                     self.campaign(&replica, false);
                 }
@@ -388,7 +387,8 @@ impl Quiescer {
             still.awaits_leader_until = Some(CoreInstant::now().get() + self.election_max);
         } else {
             replica.allow_elections(false);
-            let (replica, wait) = (replica.clone(), self.election_max);
+            let replica = replica.clone();
+            let wait = self.election_max;
             let may_lead = Rc::clone(&self.may_lead);
             self.shards.spawn(async move {
                 Runtime::sleep(wait).await;

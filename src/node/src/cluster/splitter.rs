@@ -15,10 +15,10 @@
 //! Not here: what the operations do (`generation_engine::split`), and which split is next (`controller::splits`).
 
 mod child;
-mod legacy;
+mod copying_split;
 pub(crate) mod message;
 mod parent;
-mod pooling;
+mod usage;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -91,7 +91,7 @@ enum Task {
     HandOn,
     Start,
     Save,
-    Pool,
+    ShareUsage,
 }
 
 /// See the module.
@@ -139,9 +139,9 @@ impl Splitter {
         for (shard, replica) in self.parts.shards.replicas() {
             self.tick_shard(shard, &replica);
             if replica.leads() {
-                if self.has_pool(&view, shard, &replica) {
+                if self.has_quota_group(&view, shard, &replica) {
                     let own = replica.clone();
-                    self.work((shard, Task::Pool), async move |this| {
+                    self.work((shard, Task::ShareUsage), async move |this| {
                         Box::pin(this.share_usage(shard, &own)).await;
                     });
                 }
@@ -170,7 +170,8 @@ impl Splitter {
 
     /// Starts what any replica has to do.
     fn tick_shard(self: &Rc<Self>, shard: u16, replica: &Replica) {
-        let (machine, own) = (replica.machine(), replica.clone());
+        let machine = replica.machine();
+        let own = replica.clone();
         let is_prepared = machine.with(|machine| machine.shard().prepared_bytes().is_some());
         if machine.has_offspring() {
             self.work((shard, Task::HandOn), async move |this| this.hand_on(&own).await);
@@ -189,15 +190,13 @@ impl Splitter {
 
     /// Starts what a leader has to log.
     fn lead(self: &Rc<Self>, view: &View, shard: u16, replica: Replica) {
-        let (ownership, task) = (replica.ownership(), (shard, Task::Lead));
+        let ownership = replica.ownership();
+        let task = (shard, Task::Lead);
         let is_own = |pending: &Pending| pending.parent == shard && pending.founder.is_none();
         if ownership.following.is_some() {
             self.work(task, async move |this| this.finish_copy(shard, &replica).await);
         } else if let Some(seal) = ownership.seal {
-            // An earlier release has sealed it, and writes wait.
-            self.work(task, async move |this| {
-                this.log(shard, &replica, Split::Cancel(seal.attempt)).await;
-            });
+            self.work(task, async move |this| this.unseal(shard, &replica, seal.attempt).await);
         } else if ownership.pruning != Pruning::Done {
             if view.splits.ranges.get(usize::from(shard)) == ownership.slots.as_ref() {
                 self.work(task, async move |this| this.prune(shard, &replica).await);
@@ -237,7 +236,6 @@ impl Splitter {
     pub(crate) async fn answer(self: &Rc<Self>, shard: u16, payload: Bytes) -> Bytes {
         let reply = match (Ask::decode(payload), self.parts.shards.replica(shard)) {
             (None, _) => return Bytes::new(),
-            (Some((_, Ask::OldClients)), _) => Reply::Number(self.parts.signals.old_clients()),
             (Some((attempt, Ask::Seed)), _) => Reply::Number(self.seed_status(shard, attempt) as u64),
             (Some(_), None) => Reply::Elsewhere(0),
             (Some((attempt, ask)), Some(replica)) => self.answer_as_replica(shard, &replica, attempt, ask).await,
@@ -282,7 +280,8 @@ impl Splitter {
 
     /// Asks one node, which may be this one.
     pub(crate) async fn ask(self: &Rc<Self>, node: u64, shard: u16, attempt: Attempt, ask: &Ask) -> Option<Reply> {
-        let (parts, payload) = (&self.parts, ask.encode(attempt));
+        let parts = &self.parts;
+        let payload = ask.encode(attempt);
         let core = (parts.core_of)(shard);
         let reply = if node != parts.placement.node {
             let deadline = (CoreInstant::now() + CALL_TIMEOUT).get();

@@ -1,7 +1,7 @@
 //! The front end for requests from threads outside the cores, such as those of the HTTP API.
 //!
 //! Such a thread cannot call the request service, which belongs to one core. It sends native request frames over the
-//! [bridge](crate::bridge) instead, through a *pipe*, which is a logical connection with its own credentials. This module is the core's
+//! [bridge](generation_env::types::bridge) instead, through a *pipe*, which is a logical connection with its own credentials. This module is the core's
 //! end. It registers each pipe with the service as one client with one channel, submits the pipe's requests, and sends the encoded replies
 //! back.
 //!

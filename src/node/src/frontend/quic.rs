@@ -289,7 +289,8 @@ impl Connections {
         let limit = &mut self.frame_limits.max_value_len;
         *limit = max_value_len.max(*limit);
         // The cluster's limit may be above the one that the buffers were sized for.
-        let (limits, frame_bytes) = (&mut self.limits, self.frame_limits.max_frame_len());
+        let limits = &mut self.limits;
+        let frame_bytes = self.frame_limits.max_frame_len();
         limits.upload_bytes = limits.upload_bytes.max(frame_bytes);
         limits.unfinished_bytes = limits.unfinished_bytes.max(frame_bytes);
         // Watchers that are served in rotation may hold up to half of the configured limit, plus one more notice.
@@ -303,7 +304,8 @@ impl Connections {
 
     /// Adjusts the limits on buffers and connections to a new measurement of free memory. `caps` has their configured maxima.
     pub(crate) fn follow_pool(&mut self, cx: &mut Context<'_>, room: &Room, caps: &NodeLimits) {
-        let (limits, frame_bytes) = (&mut self.limits, self.frame_limits.max_frame_len());
+        let limits = &mut self.limits;
+        let frame_bytes = self.frame_limits.max_frame_len();
         limits.upload_bytes = room.admits(self.unfinished, 0, caps.upload_bytes);
         limits.unfinished_bytes = room.tolerates(self.unfinished, 2 * frame_bytes, caps.unfinished_bytes);
         limits.unread_bytes = room.admits(cx.service.channels().unread(), 0, caps.unread_bytes);
@@ -379,7 +381,8 @@ impl Connections {
             Err(reason) => return cx.driver.close(cx.now, key, close_code::UNAUTHORIZED, &reason),
         };
         let host = host_of(remote.ip());
-        let (account, has_reserve) = (cx.service.account(client), cx.service.has_reserve(client));
+        let account = cx.service.account(client);
+        let has_reserve = cx.service.has_reserve(client);
         if let Some(reason) = self.refusal_reason(cx.driver.connections(), host, &account, has_reserve) {
             cx.service.stats().connections_crowded += 1;
             cx.service.disconnect(client);
@@ -421,10 +424,8 @@ impl Connections {
                 "{held} connections of {name}, its share of this core (`{key}`)"
             ));
         }
-        let (count, most) = (
-            self.per_host.get(&host).copied().unwrap_or(0),
-            self.limits.connections_per_address,
-        );
+        let count = self.per_host.get(&host).copied().unwrap_or(0);
+        let most = self.limits.connections_per_address;
         let extra = if has_reserve { shares::reserve(most as usize) } else { 0 };
         (count as usize >= most as usize + extra).then(|| {
             format!("{count} connections from {host}, the limit for this core (`limits.connections_per_address`)")
@@ -465,7 +466,8 @@ impl Connections {
             Intake::Open(_) | Intake::Paused => return,
         };
         let arrival = stream.backlog_since.unwrap_or(cx.now);
-        let (decoder, received) = (&mut stream.decoder, &mut stream.received);
+        let decoder = &mut stream.decoder;
+        let received = &mut stream.received;
         let mut failure = None;
         let limit = self.limits.stream_read_bytes;
         let outcome = cx.driver.read(stream.connection, stream.id, limit, |chunk| {
@@ -580,7 +582,8 @@ impl Connections {
         let Some(stream) = stream(&mut self.streams, channel) else {
             return;
         };
-        let (key, reason) = (stream.connection, error.to_string());
+        let key = stream.connection;
+        let reason = error.to_string();
         stream.is_input_done = true;
         if let Some(id) = error.request_id() {
             cx.service.reject(channel, id, error.status(), &reason);
@@ -593,7 +596,9 @@ impl Connections {
         let Some(stream) = stream(&mut self.streams, channel) else {
             return;
         };
-        let (key, id, is_input_done) = (stream.connection, stream.id, stream.is_input_done);
+        let key = stream.connection;
+        let id = stream.id;
+        let is_input_done = stream.is_input_done;
         let channels = cx.service.channels();
         self.unacknowledged.admit(cx.driver, key, id);
         if let Some(output) = channels.hand_over(channel) {

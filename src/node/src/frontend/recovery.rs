@@ -1,4 +1,4 @@
-//! Ends the [moves of keys](generation_redis::procedure::moves) whose gateways have not done so in time.
+//! Ends the [moves of keys](generation_commands::procedure::moves) whose gateways have not done so in time.
 //!
 //! The leader of the source cancels the move at the target, learns whether it had arrived, and unlocks the key
 //! accordingly. Both steps may be repeated, and may race with the gateway or with another leader. So the timeout decides
@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use generation_commands::procedure::moves::{Action, MoveStep};
 use generation_engine::Departure;
 use generation_env::types::origin::ChannelRef;
 use generation_proto::procedure::{Procedure, ProcedureReply};
 use generation_proto::submission::Chunks;
 use generation_proto::{Frame, Operation, Reply, Request, RequestOptions, Status};
-use generation_redis::procedure::moves::{Action, MoveStep};
 
 use crate::service::{ClientId, Frontend, Intake, Service};
 
@@ -76,7 +76,8 @@ impl Watched {
             if self.has_arrived.is_none()
                 && let Some(result) = result_of(&reply)
             {
-                let (shard, has_arrived) = (departure.shard, result == 1);
+                let shard = departure.shard;
+                let has_arrived = result == 1;
                 tracing::info!(shard, has_arrived, "ending an interrupted MOVE");
                 self.has_arrived = Some(has_arrived);
             }
@@ -95,7 +96,9 @@ impl Watched {
     }
 
     fn request(&self, departure: &Departure) -> Frame {
-        let (id, key, source_shard) = (departure.id, &departure.key[..], departure.shard);
+        let id = departure.id;
+        let key = &departure.key[..];
+        let source_shard = departure.shard;
         // In the target's slot and database, a cancellation waits for an arrival that spans log entries.
         let (action, slot, database) = match self.has_arrived {
             None => (

@@ -25,8 +25,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use generation_engine::format;
-use generation_engine::mutants::{Mutant, active};
+use generation_commands::script::Sharing;
 use generation_env::tcp::{Event, SocketId, Tcp};
 use generation_env::types::config::{CoreConfig, Durability};
 use generation_env::types::identity::Credentials;
@@ -35,10 +34,12 @@ use generation_env::types::mesh::{BroadcastMail, ConnectionMail};
 use generation_env::types::origin::ChannelRef;
 use generation_env::types::view::View;
 use generation_env::{CoreId, Env};
+use generation_mutants::mutants::{Mutant, active};
+use generation_proto::format;
 use generation_proto::shares::Holder;
 use generation_redis::{
     Authority, Carrier, Config, ConnectionId, Feed, FeedOrigin, Gateway, Host, MAX_CLIENTS_REACHED, Memory, Node, Port,
-    Sender, Sharing, State,
+    Sender, State,
 };
 
 use self::broadcast::{Arrivals, Broadcasts};
@@ -178,12 +179,13 @@ impl RedisFrontend {
             unix_ms: env.unix_ms(),
             limits: config.limits,
             session_window: config.node_limits.session_window,
-            format: format::FIRST,
+            format: format::OLDEST_RUNNING,
             routing: generation_proto::placement::Routing::default(),
         };
         let connections = listener.config.max_connections.div_ceil(env.cores().into());
         let ports = listener.config.endpoints.ports();
-        let (shared_state, cores) = (listener.config.shared_state.clone(), (env.core(), env.cores()));
+        let shared_state = listener.config.shared_state.clone();
+        let cores = (env.core(), env.cores());
         let mover = Mover::new(env.clone(), shared_state.clone());
         let broadcasts = Broadcasts::new(nodes.clone(), arrivals, shared_state, cores, node.seed as u64);
         let env = env.clone();
@@ -220,10 +222,12 @@ impl RedisFrontend {
         let gateway = Rc::clone(&self.gateway);
         let gateway = &mut *gateway.borrow_mut();
         let (limits, session_window) = service.write_limits();
-        let (now, unix_ms) = (moment.now, moment.clock.wall_ms);
+        let now = moment.now;
+        let unix_ms = moment.clock.wall_ms;
         let format = service.groups().map(|groups| groups.agreement.get().format);
         gateway.allow_long_values(service.max_long_len());
         gateway.set_leased(service.groups().map_or(0, |groups| groups.agreement.leases.databases()));
+        gateway.set_non_evicting(service.non_evicting());
         gateway.begin(generation_redis::Moment {
             now,
             unix_ms,
@@ -282,7 +286,8 @@ impl RedisFrontend {
 
     /// Follows a reading of the pool, and tells the pool if a command has lacked memory.
     pub(crate) fn follow_pool(&mut self, room: &Room, pool: &mut Pool) {
-        let (mut gateway, permits) = (self.gateway.borrow_mut(), &mut self.peers.permits);
+        let mut gateway = self.gateway.borrow_mut();
+        let permits = &mut self.peers.permits;
         let held = gateway.buffered_bytes();
         gateway.follow_pool(Memory {
             admitted_bytes: room.admits(held, 0, usize::MAX),
@@ -508,7 +513,8 @@ impl RedisFrontend {
         };
         gateway.set_port(connection, port);
         self.peers.sentinel_permits -= usize::from(port == Port::Sentinel);
-        let (socket, core) = (Socket::new(socket, remote, self.tls.clone()), self.peers.core);
+        let socket = Socket::new(socket, remote, self.tls.clone());
+        let core = self.peers.core;
         self.peers
             .insert(connection, socket, ConnectionPermit { core, holder }, port);
         Some(())
@@ -585,7 +591,8 @@ impl RedisFrontend {
     /// Submits the gateway's requests, which come in runs of one carrier.
     fn submit(&mut self, gateway: &mut Gateway, service: &mut Service, now: Instant) {
         let mut requests = gateway.poll_requests();
-        let (mut paused, mut retrying) = (Vec::new(), Vec::new());
+        let mut paused = Vec::new();
+        let mut retrying = Vec::new();
         let mut rest = requests.drain(..);
         while let [(carrier, _), others @ ..] = rest.as_slice() {
             let len = 1 + others.iter().take_while(|(next, _)| next == carrier).count();
@@ -750,6 +757,10 @@ impl Host for NodeHost<'_> {
         self.service.watchable(self.peers.client(connection))
     }
 
+    fn awaits_policy(&self, connection: ConnectionId) -> bool {
+        self.service.awaits_policy(self.peers.client(connection))
+    }
+
     fn may_read(&self, connection: ConnectionId, database: u8, key: &[u8]) -> bool {
         self.service.may_read(self.peers.client(connection), database, key)
     }
@@ -760,7 +771,8 @@ impl Host for NodeHost<'_> {
 
     fn has_outage(&self, shard: u16) -> bool {
         self.service.groups().is_some_and(|groups| {
-            let (now, view) = (self.cluster.now, groups.views.get());
+            let now = self.cluster.now;
+            let view = groups.views.get();
             groups
                 .outage(now, shard)
                 .or(groups.outages.without_lease(now, &view))

@@ -56,7 +56,8 @@ mod tests {
 
     #[test]
     fn only_a_client_without_any_progress_stalls() {
-        let (mut stalls, start) = (Stalls::new(), test_origin());
+        let mut stalls = Stalls::new();
+        let start = test_origin();
         for check in 0..20_u32 {
             let holders = [("frozen", 7), ("slow", u64::from(check / 4))];
             let stalled = stalls.check(start + INTERVAL * check, holders.into_iter());
@@ -66,7 +67,8 @@ mod tests {
 
     #[test]
     fn a_pause_of_the_core_stalls_no_client() {
-        let (mut stalls, start) = (Stalls::new(), test_origin());
+        let mut stalls = Stalls::new();
+        let start = test_origin();
         for now in [start, start + Duration::from_mins(1)] {
             assert!(stalls.check(now, [("waiting", 7)].into_iter()).is_empty());
         }

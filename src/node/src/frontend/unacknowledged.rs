@@ -87,7 +87,8 @@ impl Unacknowledged {
     pub(super) fn wrote(&mut self, key: ConnectionKey, stream: StreamId, bytes: usize) {
         let wide = self.window_bytes;
         let held = self.held(key, stream);
-        let (before, window) = (held.counted(), if held.is_narrow { NARROW_BYTES } else { wide });
+        let before = held.counted();
+        let window = if held.is_narrow { NARROW_BYTES } else { wide };
         held.bytes = (held.bytes + bytes).min(held.bytes.max(window as usize));
         held.stream = stream;
         self.bytes += held.counted() - before;

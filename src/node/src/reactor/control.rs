@@ -7,14 +7,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use generation_engine::mutants::{Mutant, active};
 use generation_env::types::config::CoreConfig;
 use generation_env::types::gossip::LeaderHint;
+use generation_env::types::ids::PeerId;
 use generation_env::types::mesh::{Agreed, MeshMessage, PeerLiveness};
 use generation_env::types::time::{Reading, Verdict};
 use generation_env::types::view::View;
 use generation_env::{CoreId, Env};
-use generation_peers::{PeerId, Peers};
+use generation_mutants::mutants::{Mutant, active};
+use generation_peers::Peers;
 use generation_placement::cluster::splits::Splits;
 use generation_placement::cluster::{Cluster, cache};
 
@@ -114,15 +115,34 @@ impl Control {
     /// Applies the controller's newer records and the node's lease, and sends them to the other cores.
     pub(super) fn poll_controller(&mut self, service: &mut Service) {
         self.poll_records(service);
-        let leasing = self
-            .context
-            .controller
-            .as_ref()
-            .and_then(|controller| controller.leasing.as_ref());
+        let Some(controller) = &self.context.controller else {
+            return;
+        };
+        if controller.survey.policy_notices.is_due() {
+            self.follow_policy(service, self.env.now());
+        }
         // The other cores get the lease behind the records that it requires.
-        if let Some(until) = leasing.and_then(|leasing| leasing.take()) {
+        if let Some(until) = controller.leasing.as_ref().and_then(|leasing| leasing.take()) {
             service.broadcast(|| MeshMessage::Leased(until));
             self.context.views.extend_lease(until);
+        }
+    }
+
+    /// Gives all cores a newer access policy, and then tells them whether a peer has announced a still newer one.
+    fn follow_policy(&self, service: &mut Service, now: Instant) {
+        let Some(controller) = &self.context.controller else {
+            return;
+        };
+        if let Some(cluster) = controller.poll_policy(now) {
+            service.broadcast(|| MeshMessage::Policy(Arc::clone(&cluster)));
+            service.set_policy(&cluster);
+        }
+        if let Some(is_behind) = controller.survey.policy_notices.poll() {
+            if is_behind {
+                tracing::info!("a peer has a newer access policy; serving administrators only until this node has it");
+            }
+            service.broadcast(|| MeshMessage::PolicyBehind(is_behind));
+            service.set_policy_behind(is_behind);
         }
     }
 
@@ -164,6 +184,7 @@ impl Control {
             }
             MeshMessage::Leased(until) => context.views.extend_lease(until),
             MeshMessage::Policy(cluster) => service.set_policy(&cluster),
+            MeshMessage::PolicyBehind(is_behind) => service.set_policy_behind(is_behind),
             MeshMessage::Disk(state) => self.yielding.set_disk(from, state),
             MeshMessage::CpuWait(wait) => self.yielding.set_cpu_wait(from, wait),
             MeshMessage::Fitness(fitness) => context.leadership.set_fitness(*fitness),
@@ -206,11 +227,8 @@ impl Control {
         self.context.track_outages(now, self.peers.liveness_version());
         if let Some(controller) = &self.context.controller {
             service.set_policy_age(controller.survey.policy_age(now));
-            if let Some(cluster) = controller.poll_policy(now) {
-                service.broadcast(|| MeshMessage::Policy(Arc::clone(&cluster)));
-                service.set_policy(&cluster);
-            }
         }
+        self.follow_policy(service, now);
         if self.env.core() == 0 {
             self.announce_removal(service);
         }
@@ -306,7 +324,6 @@ impl Control {
 
     fn tick_leaderships(&self, service: &mut Service, now: Instant) {
         let leadership = &self.context.leadership;
-        leadership.set_format(self.context.agreement.get().format);
         leadership.look(now, self.peers.liveness_version(), |node| self.peers.is_alive(node));
         service.tick_leaderships(now);
         self.yielding.hand_over_controller(now);
@@ -362,7 +379,8 @@ impl Control {
         if self.persisting.borrow_mut().replace(cluster).is_some() {
             return;
         }
-        let (persisting, disk) = (Rc::clone(&self.persisting), self.env.disk());
+        let persisting = Rc::clone(&self.persisting);
+        let disk = self.env.disk();
         self.context.shards.spawn(async move {
             loop {
                 let newest = persisting.borrow().clone();

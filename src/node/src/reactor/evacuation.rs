@@ -6,10 +6,10 @@
 
 use std::time::{Duration, Instant};
 
-use generation_engine::mutants::{Mutant, active};
 use generation_env::CoreId;
 use generation_env::types::config::CoreConfig;
 use generation_env::types::mesh::MeshMessage;
+use generation_mutants::mutants::{Mutant, active};
 use generation_placement::cluster::{cache, departures};
 
 use crate::service::Service;
@@ -93,11 +93,11 @@ impl Evacuation {
     }
 }
 
-/// The nodes that could take the shards if they are up. A cache of format 10 moves only single copies.
+/// The nodes that could take the shards if they are up.
 fn successors(context: &GroupContext) -> Vec<u64> {
-    let (view, fitness) = (context.views.get(), context.leadership.fitness());
-    let moves_shards = |cluster| cache::has_one_copy(cluster) || departures::are_followed(cluster);
-    if !view.cluster.as_deref().is_some_and(moves_shards) {
+    let view = context.views.get();
+    let fitness = context.leadership.fitness();
+    if !view.cluster.as_deref().is_some_and(departures::are_followed) {
         return Vec::new();
     }
     let others = view

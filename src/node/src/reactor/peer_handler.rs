@@ -8,9 +8,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use generation_env::Env;
 use generation_env::types::failpoints;
+use generation_env::types::ids::PeerId;
 use generation_env::types::mesh::MeshMessage;
 use generation_env::types::view::{CONTROLLER, Views};
-use generation_peers::{Answer, Handler, Kind, Liveness, PeerId, Peers, Request};
+use generation_peers::{Answer, Handler, Kind, Liveness, Peers, Request};
 use generation_raft::history::{Histories, backfill};
 use generation_raft::replica::Replica;
 use generation_raft::runtime::pass;
@@ -113,6 +114,10 @@ impl PeerHandler {
             // A request without a version is part of the comparison that `may_inform` waits for.
             Some(Kind::Records | Kind::Admin) if !payload.is_empty() && !controller.rollback.may_inform(from) => {}
             Some(Kind::Records) => answer.reply(controller.group.records_above(&payload)),
+            Some(Kind::PolicyNotice) => {
+                controller.survey.policy_notices.receive(&payload);
+                answer.reply(Bytes::new());
+            }
             Some(Kind::Admin) if Leasing::is_request(&payload) => {
                 let Some(leasing) = controller.leasing.clone() else {
                     return;
@@ -179,6 +184,7 @@ impl PeerHandler {
                 | Kind::Records
                 | Kind::Admin
                 | Kind::Report
+                | Kind::PolicyNotice
                 | Kind::Agreement
                 | Kind::Fitness
                 | Kind::Affinity
@@ -272,6 +278,7 @@ impl PeerHandler {
                 | Kind::Records
                 | Kind::Admin
                 | Kind::Report
+                | Kind::PolicyNotice
                 | Kind::Agreement
                 | Kind::Fitness
                 | Kind::Forward
@@ -293,7 +300,9 @@ impl PeerHandler {
 
 impl Handler for PeerHandler {
     fn request(&self, request: Request) {
-        let (from, shard, code) = (request.from, request.shard, request.kind);
+        let from = request.from;
+        let shard = request.shard;
+        let code = request.kind;
         match (Kind::from_code(code), shard) {
             (Some(Kind::Forward), _) => self.mailbox.deliver(request),
             (Some(Kind::Changes), _) => {
@@ -377,6 +386,9 @@ impl Handler for PeerHandler {
         self.quiescer.liveness(node, change, self.env.now());
         if let Some(controller) = &self.controller {
             controller.group.quiescer.liveness(node, change, self.env.now());
+            if change != Liveness::Down {
+                controller.survey.policy_notices.send(node);
+            }
         }
     }
 }

@@ -4,7 +4,7 @@
 //! At its end, it sends what the driver has produced, in batches for generic segmentation offload (GSO).
 //!
 //! There are two exceptions. A datagram that belongs to a connection of another core is passed to that core over the mesh. A datagram for a
-//! *tunnel address*, which stands for a node that cannot be reached directly, is relayed through a third node over a peer connection
+//! *relayed address*, which stands for a node that cannot be reached directly, goes through a third node over a peer connection
 //! instead of being sent through the socket.
 
 use std::time::Instant;
@@ -13,8 +13,8 @@ use generation_env::types::config::CoreConfig;
 use generation_env::types::mesh::MeshMessage;
 use generation_env::types::stats::NodeStats;
 use generation_env::{Datagram, Env, Transmit};
-use generation_peers::{Peers, tunnel};
-use generation_quic::{Driver, DriverConfig};
+use generation_peers::{Peers, relayed};
+use generation_quic::{Driver, DriverConfig, ServerCrypto};
 
 /// GSO batches sent in one turn before new input is read.
 const BATCHES_PER_TURN: usize = 256;
@@ -31,6 +31,15 @@ pub(super) struct Socket {
 
 impl Socket {
     pub(super) fn new(env: &Env, config: &CoreConfig) -> Self {
+        Self::with_server(env, config, Some(config.crypto.clone()))
+    }
+
+    /// One that accepts no connection.
+    pub(super) fn for_dialling(env: &Env, config: &CoreConfig) -> Self {
+        Self::with_server(env, config, None)
+    }
+
+    fn with_server(env: &Env, config: &CoreConfig, server: Option<ServerCrypto>) -> Self {
         let mut seed = [0; 32];
         env.fill_random(&mut seed);
         Self {
@@ -39,7 +48,7 @@ impl Socket {
                 cores: env.cores(),
                 seed,
                 secret: config.secret,
-                server: Some(config.crypto.clone()),
+                server,
                 mtu_discovery: config.mtu_discovery,
                 limits: config.quic_limits.clone(),
             }),
@@ -64,8 +73,10 @@ impl Socket {
             return;
         }
         for datagram in self.datagrams.drain(..) {
-            let (remote, local_ip, ecn) = (datagram.remote, datagram.local_ip, datagram.ecn);
-            if tunnel::peer_at(remote).is_some() {
+            let remote = datagram.remote;
+            let local_ip = datagram.local_ip;
+            let ecn = datagram.ecn;
+            if relayed::peer_at(remote).is_some() {
                 // Only a peer's connection may carry a relayed datagram.
                 stats.datagrams_dropped += 1;
                 continue;
@@ -112,7 +123,7 @@ impl Socket {
                     None => return has_relayed,
                 },
             };
-            if let Some(peer) = tunnel::peer_at(transmit.remote) {
+            if let Some(peer) = relayed::peer_at(transmit.remote) {
                 for datagram in self.buffer.chunks(transmit.segment_size.unwrap_or(usize::MAX)) {
                     peers.send_relayed(now, peer, datagram);
                 }

@@ -6,16 +6,17 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use generation_engine::ShardConfig;
+use generation_engine::journal::identity::Identity;
 use generation_env::types::config::{CoreConfig, Membership, Replication};
-use generation_env::types::mesh::MeshMessage;
+use generation_env::types::mesh::{Held, MeshMessage};
 use generation_env::types::view::{View, Views};
 use generation_env::{CoreId, Env};
 use generation_peers::Peers;
 use generation_placement::cluster::Cluster;
-use generation_raft::handover::Held;
+use generation_proto::format::OLDEST_RUNNING;
 use generation_raft::history::Histories;
 use generation_raft::joining::Placement;
-use generation_raft::journal::{Identity, JournalConfig};
+use generation_raft::journal::JournalConfig;
 use generation_raft::machine::MachineConfig;
 use generation_raft::runtime::Tasks;
 use generation_raft::shards::{Shards, ShardsConfig, ShardsError};
@@ -24,6 +25,7 @@ use generation_raft::transport::Transport;
 use super::budgets::{BudgetDriver, Inbox, Post};
 use super::control::neighbours;
 use super::peer_handler::PeerHandler;
+use super::raise;
 use super::yielding::SharedAssessor;
 use crate::cluster::agreement::Agreement;
 use crate::cluster::controller::{Controller, Opening, persisted};
@@ -135,7 +137,9 @@ pub(super) async fn open_groups(
     tasks: &Tasks,
     early: &mut Vec<(CoreId, MeshMessage)>,
 ) -> Result<Groups, StartError> {
-    let (core, cores, ambient) = (env.core(), env.cores(), tasks.ambient());
+    let core = env.core();
+    let cores = env.cores();
+    let ambient = tasks.ambient();
     let mut id = [0; 16];
     env.fill_random(&mut id);
     let (cluster, view) = known(env, config, replication, peers).await?;
@@ -164,20 +168,27 @@ pub(super) async fn open_groups(
     });
     let count = config.shards.max(views.with(|view| view.targets.len() as u16));
     let (assignment, has_replicas) = assign(env, &shards, count, early).await?;
-    let marked = shards.journal().mark().await?;
-    let on_disk = (marked.format(), marked.provenance(has_replicas));
-    let agreement = Agreement::new(config, shards.journal().entry_bytes(), on_disk, env.newest_format());
+    let mut marked = shards.journal().mark().await?;
+    let pending_mark = raise::pending_mark(config, &cluster);
+    if let Some(mark) = pending_mark.filter(|_| marked < OLDEST_RUNNING) {
+        shards.journal().set_mark_at_start(mark).await?;
+        marked = mark;
+    }
+    let format = marked.max(config.node_limits.least_format);
+    let agreement = Agreement::new(config, shards.journal().entry_bytes(), format, env.newest_format());
     agreement.update(&views.get(), peers);
-    shards
-        .legacy_leases()
-        .configure(&replication.timing, agreement.get().format);
     if config.node_limits.memory_probe.is_some() {
-        let (claims, budget_bytes) = (&config.node_limits.claims, agreement.node_budget(&views.get()));
+        let claims = &config.node_limits.claims;
+        let budget_bytes = agreement.node_budget(&views.get());
         claims.set_budget(budget_bytes.unwrap_or_else(|| agreement.file_budget()));
         shards.share_budget(claims);
     }
     read_back(&shards, &placement, config, replication, (env, &assignment)).await?;
     shards.end_start();
+    if agreement.inherits() {
+        agreement.inherit(core, &shards, &views.get());
+        agreement.update(&views.get(), peers);
+    }
     let mesh = env.clone();
     let made_with = (config.clone(), replication.clone());
     let relocator = Relocator::new(relocator::Parts {
@@ -206,7 +217,9 @@ pub(super) async fn open_groups(
     let histories = Histories::new(config.node_limits.watch_history_bytes, tasks.turn_waker());
     shards.keep_histories_in(Rc::clone(&histories));
     let ready = ReadySet::new(tasks.turn_waker());
-    let (mesh, owners, marked_ready) = (env.clone(), assignment.clone(), Rc::clone(&ready));
+    let mesh = env.clone();
+    let owners = assignment.clone();
+    let marked_ready = Rc::clone(&ready);
     let made_with = (config.clone(), replication.clone());
     let parts = splitter::Parts {
         cores: (core, cores),
@@ -241,6 +254,7 @@ pub(super) async fn open_groups(
                 splitter: Rc::clone(&splitter),
                 cluster,
                 has_replicas,
+                pending_mark,
                 may_lead: leadership.may_lead(),
                 now: env.now(),
                 wake: Box::new(tasks.turn_waker()),
@@ -251,7 +265,8 @@ pub(super) async fn open_groups(
         _ => None,
     };
 
-    let (mailbox, listener) = (Rc::new(Mailbox::default()), SharedListener::default());
+    let mailbox = Rc::new(Mailbox::default());
+    let listener = SharedListener::default();
     let assessor = (core == 0).then(|| Assessor::new(config, replication.timing, peers.clone(), env.now()));
     let assessor = assessor.map(|assessor| Rc::new(RefCell::new(assessor)));
     let budgets = Rc::new(Inbox::default());
@@ -351,9 +366,6 @@ async fn read_back(
     replication: &Replication,
     (env, assignment): (&Env, &Assignment),
 ) -> Result<(), StartError> {
-    if !shards.resident().is_empty() {
-        shards.legacy_leases().expired().await;
-    }
     let own = (0..assignment.count()).filter(|&shard| assignment.core(shard) == env.core());
     let machines: Vec<_> = own.map(|shard| machine_config(config, replication, shard)).collect();
     shards.defer_snapshots(true);

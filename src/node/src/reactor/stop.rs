@@ -9,10 +9,10 @@
 
 use std::time::{Duration, Instant};
 
-use generation_engine::mutants::{Mutant, active};
 use generation_env::CoreId;
 use generation_env::types::config::CoreConfig;
 use generation_env::types::mesh::MeshMessage;
+use generation_mutants::mutants::{Mutant, active};
 use generation_proto::close_code;
 use generation_quic::Driver;
 

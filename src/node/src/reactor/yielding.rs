@@ -5,12 +5,12 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use generation_engine::mutants::{Mutant, active};
 use generation_env::CoreId;
 use generation_env::types::fitness::{CpuWait, DiskFault, DiskState, Fitness};
 use generation_env::types::mesh::MeshMessage;
 use generation_env::types::time::Reading;
 use generation_env::types::view::CONTROLLER;
+use generation_mutants::mutants::{Mutant, active};
 use generation_raft::replica::Replica;
 use generation_raft::transport::Transport;
 
@@ -116,7 +116,8 @@ impl Yielding {
         if active(Mutant::StuckCoreKeepsShards) {
             return;
         }
-        let (context, view) = (&self.context, self.context.views.get());
+        let context = &self.context;
+        let view = self.context.views.get();
         let shards = (0..view.targets.len() as u16).filter(|shard| context.assignment.core(*shard) == core);
         for shard in shards.chain((core == 0).then_some(CONTROLLER)) {
             context
@@ -160,11 +161,7 @@ impl Yielding {
     /// Assesses the nodes, on core 0, and passes a change on to all cores.
     pub(super) fn assess(&self, service: &mut Service, now: Instant, is_stopping: bool) {
         let Some(assessor) = &self.assessor else { return };
-        let format = self.context.agreement.get().format;
-        assessor
-            .borrow_mut()
-            .await_leases(self.context.shards.legacy_leases().may_exist());
-        let fitness = assessor.borrow_mut().assess(now, is_stopping, format);
+        let fitness = assessor.borrow_mut().assess(now, is_stopping);
         let leadership = &self.context.leadership;
         if fitness == *leadership.fitness() {
             return;
@@ -179,7 +176,8 @@ impl Yielding {
 
     /// Starts a transfer of the controller's leadership, if this node has it and yields. The controller's own task may be waiting for the disk.
     pub(super) fn hand_over_controller(&self, now: Instant) {
-        let (leadership, transport) = (&self.context.leadership, &self.context.transport);
+        let leadership = &self.context.leadership;
+        let transport = &self.context.transport;
         let Some(controller) = self.context.controller.as_ref().filter(|_| leadership.yields()) else {
             return;
         };
@@ -202,7 +200,8 @@ impl Yielding {
 
     /// Whether every leadership of this core that another node could take is known to have been taken.
     pub(super) fn has_handed_over(&self) -> bool {
-        let (leadership, transport) = (&self.context.leadership, &self.context.transport);
+        let leadership = &self.context.leadership;
+        let transport = &self.context.transport;
         let controller = self.context.controller.as_ref();
         let mut replicas = self.context.shards.replicas().into_iter();
         !replicas.any(|(_, replica)| awaits_successor(&replica, leadership, transport))

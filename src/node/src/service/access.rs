@@ -4,7 +4,7 @@
 //! # Invariants
 //! - A client's grants are those of the policy in force. They are replaced between turns, in the step that replaces the policy.
 //! - A client whose credentials have ended has no grants from then on, and is ordered closed.
-//! - Where the policy is unreadable, lost or possibly outdated, only administrators are served.
+//! - Where the policy is unreadable, lost, possibly outdated or older than a peer's, only administrators are served.
 //! - A token that the cluster's policy may have is refused with [`NO_POLICY_YET`] until that policy is known. Only the
 //!   reason differs from that for an unknown token, so that front ends can tell the client to try again.
 
@@ -64,6 +64,8 @@ pub(super) struct Access {
     /// The version of the controller's record that was read last; 0: there is none.
     record: u64,
     doubt: Option<Doubt>,
+    /// A peer has announced a newer policy.
+    is_behind: bool,
     has_controller: bool,
     members: BTreeSet<u64>,
     compiled: BTreeMap<Entitlement, Rc<Grants>>,
@@ -95,6 +97,7 @@ impl Access {
             source: Source::Default,
             record: 0,
             has_controller,
+            is_behind: false,
             doubt: (has_controller && has_replicas).then_some(Doubt::LostRecords),
             members: listed.filter(|_| !has_controller).collect(),
             compiled: BTreeMap::new(),
@@ -191,6 +194,12 @@ impl Access {
         self.doubt = self.doubt.or(Some(Doubt::Outdated));
     }
 
+    /// Notes whether a peer has a newer policy. The clients must be [reviewed](Self::review) next.
+    pub(super) fn set_behind(&mut self, is_behind: bool) {
+        self.is_behind = is_behind;
+        self.is_review_due = true;
+    }
+
     /// Takes the policy from records that are known to be recent. The clients must be [reviewed](Self::review) next.
     pub(super) fn confirm(&mut self, cluster: &Cluster) {
         self.is_review_due |= self.doubt.take_if(|doubt| *doubt == Doubt::Outdated).is_some();
@@ -216,6 +225,11 @@ impl Access {
 
     pub(super) fn policy(&self) -> &Arc<Policy> {
         &self.policy
+    }
+
+    /// The version of the policy in force.
+    pub(super) const fn version(&self) -> u64 {
+        self.version
     }
 
     /// The policy in force, as the body of a reply.
@@ -247,8 +261,13 @@ impl Access {
     }
 
     pub(super) fn is_policy_unknown(&self) -> bool {
-        self.doubt
-            .is_some_and(|doubt| doubt != Doubt::LostRecords || self.source == Source::Default)
+        let matters = |doubt| doubt != Doubt::LostRecords || self.source == Source::Default;
+        self.is_behind || self.doubt.is_some_and(matters)
+    }
+
+    /// Whether a client has no grants only because the policy is unknown, so that it is to try again.
+    pub(super) fn is_withheld(&self, principal: &Principal) -> bool {
+        self.is_policy_unknown() && principal.ended.is_none() && !principal.grants.has(Permission::Admin)
     }
 
     /// Whether the cluster's first policy is still to be stored.
@@ -257,9 +276,10 @@ impl Access {
     }
 
     /// Whether a controller may have tokens that this core does not know: the node has not joined, cannot read its
-    /// records, or awaits the first policy.
+    /// records, is behind a peer, or awaits the first policy.
     fn may_lack_tokens(&self) -> bool {
-        self.has_controller && (self.members.is_empty() || self.doubt.is_some() || self.awaits_policy())
+        let is_outdated = self.doubt.is_some() || self.is_behind;
+        self.has_controller && (self.members.is_empty() || is_outdated || self.awaits_policy())
     }
 
     fn follow_file(&mut self) {

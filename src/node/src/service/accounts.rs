@@ -140,7 +140,9 @@ mod tests {
             bytes: 8_000,
         };
         for (len, most) in [(1, 56), (1_000, 7)] {
-            let (greedy, other, mut claims) = (Queued::default(), Queued::default(), Vec::new());
+            let greedy = Queued::default();
+            let other = Queued::default();
+            let mut claims = Vec::new();
             let used = |requests| Load {
                 requests,
                 bytes: requests * len,

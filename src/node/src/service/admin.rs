@@ -9,9 +9,8 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use generation_engine::format::Feature;
 use generation_engine::settings::Key;
-use generation_placement::cluster::databases::{ASK_ALL, NO_FOLLOWING, followed_in, parse_name};
+use generation_placement::cluster::databases::{ASK_ALL, followed_in, parse_name};
 use generation_placement::cluster::preflight::Setting;
 use generation_proto::Status;
 use generation_proto::cluster::{Verb, decode_setting};
@@ -94,12 +93,6 @@ impl Admin {
             if matches!(question, Question::Cluster(Verb::Configure))
                 && let Some((number, is_followed)) = decode_setting(&body).and_then(followed_in)
             {
-                if shards
-                    .context()
-                    .is_some_and(|context| !context.agreement.get().supports(Feature::FollowedDatabases))
-                {
-                    return replies.refuse(origin, Status::InvalidArgument, NO_FOLLOWING);
-                }
                 self.databases.request_following(number, is_followed);
                 return replies.ok(origin, ASK_ALL);
             }
@@ -111,7 +104,8 @@ impl Admin {
             return replies.busy(origin);
         }
         self.pending += 1;
-        let (completed, asked) = (Rc::clone(&self.completed), Rc::clone(&controller));
+        let completed = Rc::clone(&self.completed);
+        let asked = Rc::clone(&controller);
         controller.group.shards.spawn(async move {
             let answer = asked.admin.ask(question, body).await;
             let answer = answer.map(|body| if body.is_empty() { fallback } else { body });
@@ -136,7 +130,8 @@ impl Admin {
         };
         self.pending += 1;
         let completed = Rc::clone(&self.completed);
-        let (relocator, ready) = (Rc::clone(&context.relocator), Rc::clone(&context.ready));
+        let relocator = Rc::clone(&context.relocator);
+        let ready = Rc::clone(&context.ready);
         context.shards.spawn(async move {
             let moved = relocator.relocate(shard, core).await;
             let answer = moved.map(|()| Bytes::new()).map_err(|error| {

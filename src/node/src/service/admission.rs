@@ -6,7 +6,8 @@
 //! 1. Flow control. The request is deferred while its channel has too many unread replies. A *heavy* request is also deferred while its
 //!    channel has too many others in progress. Heavy requests are those whose replies can be long even if every value is short, such as
 //!    `MultiGet`, scans and statistics.
-//! 2. The handshake. `Hello` is answered here, and must be a client's first request.
+//! 2. The handshake. `Hello` is answered here, and must be a native client's first request. A client below protocol 1.11 is refused. The
+//!    other front ends and the forwarder are parts of a node, and send no `Hello`.
 //! 3. Shutdown. A node that is stopping refuses new requests.
 //! 4. Authorization. Some operations and options are reserved for certain front ends, and the client's grants must allow the request.
 //!
@@ -19,6 +20,8 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use generation_access::{Grants, Permission};
+use generation_commands::libraries;
+use generation_commands::procedure::is_followers;
 use generation_env::types::config::CoreConfig;
 use generation_env::types::ids::CoreId;
 use generation_env::types::origin::{ChannelRef, Origin};
@@ -28,10 +31,8 @@ use generation_proto::reply::HelloReply;
 use generation_proto::request::Hello;
 use generation_proto::shares::Holder;
 use generation_proto::{
-    Limits, MAJOR, MINOR, OpcodeKind, Operation, ReplyOptions, Request, Status, close_code, command,
+    Limits, MAJOR, MINOR, OpcodeKind, Operation, ReplyOptions, Request, SPLITS_MINOR, Status, close_code, command,
 };
-use generation_redis::libraries;
-use generation_redis::procedure::is_followers;
 
 use super::access::{Access, Decision};
 use super::channels::is_heavy;
@@ -256,23 +257,57 @@ impl Admission {
         } else {
             reply.encode(&mut body);
         }
-        if hello.major == MAJOR {
+        let Some(reason) = version_refusal(hello.major, hello.minor) else {
             tracing::debug!(client = hello.name, minor = hello.minor, "hello");
-            cx.clients.greet(client, hello.minor);
-            return cx.replies.ok(origin, &body);
-        }
+            cx.clients.greet(client);
+            let meta = cx.replies.meta_with_policy(cx.access.version());
+            return cx.replies.reply(origin, &meta, &ReplyOptions::default(), &body);
+        };
         cx.stats.requests_rejected += 1;
-        let reason = format!(
-            "this node supports protocol version {MAJOR}.{MINOR}, not {}.{}",
-            hello.major, hello.minor
-        );
         let meta = cx.replies.meta(Status::UnsupportedVersion);
         cx.replies.reply(origin, &meta, &ReplyOptions::message(&reason), &body);
         cx.clients.close(client, close_code::VERSION, &reason);
     }
 }
 
+/// The reason for refusing a client of this version of the protocol, if there is one.
+///
+/// The watches, scans and deletions by prefix of a client that does not follow splits would silently miss the keys of a new shard.
+fn version_refusal(major: u16, minor: u16) -> Option<String> {
+    if major != MAJOR {
+        return Some(format!(
+            "this node supports protocol version {MAJOR}.{MINOR}, not {major}.{minor}"
+        ));
+    }
+    (minor < SPLITS_MINOR).then(|| {
+        format!(
+            "the client's protocol version {major}.{minor} is too old: upgrade the client to release 0.3.0 (protocol \
+             {MAJOR}.{SPLITS_MINOR}) or later"
+        )
+    })
+}
+
 /// Whether a native client may send a procedure.
 fn is_for_tools(procedure: &Procedure<'_>) -> bool {
     (is_followers(procedure.program) || libraries::is_request(procedure.program)) && procedure.caller.is_empty()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_below_protocol_1_11_is_told_to_upgrade() {
+        for minor in [0, 10] {
+            let reason = version_refusal(1, minor).unwrap();
+            assert!(
+                reason.contains(&format!("1.{minor} is too old: upgrade the client")),
+                "{reason}"
+            );
+        }
+        for minor in [11, MINOR, MINOR + 1] {
+            assert_eq!(version_refusal(1, minor), None);
+        }
+        assert!(version_refusal(2, 11).unwrap().ends_with("not 2.11"));
+    }
 }

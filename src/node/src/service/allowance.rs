@@ -148,7 +148,9 @@ mod tests {
         };
         // Ten seconds, and the second that a bucket holds.
         for (busy_cores, bytes, wanted) in [(1, 1, 11_000), (4, 1, 11_000), (4, 100, 5_500)] {
-            let (cores, start, mut done) = ([(); 4].map(|()| Allowance::default()), Instant::now(), 0_u32);
+            let cores = [(); 4].map(|()| Allowance::default());
+            let start = Instant::now();
+            let mut done = 0_u32;
             for core in &cores {
                 core.set_limits(limits);
             }

@@ -1,11 +1,11 @@
-//! Pushes leader changes to subscribed clients.
+//! Pushes leader changes, and the version of each new access policy, to subscribed clients.
 //!
 //! Every core knows the leaders of all shards, its own at once and the others' over the mesh. So after an election a client that is connected
 //! to any live node learns where to go.
 //!
 //! # Invariants
 //! - A subscriber gets more only when its earlier output has been taken, and then every change since. One that does not read costs a flag.
-//! - A change is encoded once for all subscribers. Nothing is done while no leader changes.
+//! - A change is encoded once for all subscribers. Nothing is done while neither changes.
 //! - A shard's leader is replaced only by one of a later (epoch, term).
 
 use bytes::BytesMut;
@@ -26,6 +26,8 @@ struct Known {
 pub(super) struct Announcer {
     /// By shard.
     known: Vec<Known>,
+    /// The version of the access policy that was noted last.
+    policy_version: u64,
     /// Changes so far.
     changes: u64,
     /// Changes that every subscriber was sent, or is marked as lacking.
@@ -38,6 +40,7 @@ impl Announcer {
     pub(super) fn new(shards: &[Shard]) -> Self {
         let mut announcer = Self {
             known: (0..shards.len()).map(nobody).collect(),
+            policy_version: 0,
             changes: 0,
             announced: 0,
             cached: (0, 0, BytesMut::new()),
@@ -66,6 +69,11 @@ impl Announcer {
         self.changes += 1;
         known.leader.leader = leader;
         known.since = self.changes;
+    }
+
+    /// Records the version of the access policy. A new one counts as a change, because every reply carries it.
+    pub(super) fn note_policy(&mut self, version: u64) {
+        self.changes += u64::from(std::mem::replace(&mut self.policy_version, version) != version);
     }
 
     /// Everything that is known now, and the number of changes it includes.

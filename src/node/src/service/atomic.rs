@@ -61,13 +61,12 @@ fn bounds(Lengths { limits, max_long_len }: Lengths, time: ShardTime) -> Bounds 
     }
 }
 
-/// `is_confined`: the cluster supports [flushes](generation_engine::format::Feature::Flushes).
-pub(super) const fn delete_prefix<'a>(step: &prefix::DeletePrefix<'a>, is_confined: bool) -> DeletePrefix<'a> {
+pub(super) const fn delete_prefix<'a>(step: &prefix::DeletePrefix<'a>) -> DeletePrefix<'a> {
     DeletePrefix {
         prefix: step.prefix,
         cursor: step.cursor,
         limit: step.limit as u16,
         dry_run: step.dry_run,
-        is_confined,
+        is_confined: true,
     }
 }

@@ -72,7 +72,8 @@ impl Batch<'_> {
             hashes: self.hashes,
             readers: self.readers,
             writes: recycle(self.writes, |(origin, _)| {
-                let (key, condition) = (&[][..], Condition::None);
+                let key = &[][..];
+                let condition = Condition::None;
                 (origin, Command::Delete { key, condition })
             }),
             write_hashes: self.write_hashes,

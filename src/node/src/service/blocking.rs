@@ -20,7 +20,7 @@
 //!   the keys, or fails.
 //!
 //! # Peer message
-//! [`Kind::Blocking`], from format 6 on, travels between the cores that are responsible for the shard on the two nodes. Numbers are
+//! [`Kind::Blocking`] travels between the cores that are responsible for the shard on the two nodes. Numbers are
 //! little-endian. A *queue* names a wait queue at the leader, and its *condition* says what the client needs from the key, such as an
 //! element of a list.
 //! ```text
@@ -37,9 +37,10 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use generation_env::types::ids::PeerId;
 use generation_env::types::mesh::MeshMessage;
 use generation_env::types::view::CONTROLLER;
-use generation_peers::{Kind, PeerId, Peers};
+use generation_peers::{Kind, Peers};
 use generation_proto::diagnostics::{Audience, Key, Waiting};
 use generation_redis::{Wait, Wake};
 
@@ -114,7 +115,8 @@ impl Outbox {
     }
 
     fn wake(&mut self, shard: u16, waiter: Waiter, wake: Wake) {
-        let (verb, home) = (WAKES, waiter.home);
+        let verb = WAKES;
+        let home = waiter.home;
         let message = self.open(Head { verb, shard, home });
         message.put_u64_le(waiter.number);
         message.put_u8((wake == Wake::OverLimit).into());
@@ -375,7 +377,8 @@ impl Blocking {
     }
 
     fn take_wake(&mut self, shard: u16, items: &mut Bytes) -> Option<()> {
-        let (number, is_over_limit) = (items.try_get_u64_le().ok()?, items.try_get_u8().ok()? == 1);
+        let number = items.try_get_u64_le().ok()?;
+        let is_over_limit = items.try_get_u8().ok()? == 1;
         if let Some(client) = self.clients.get_mut(&number) {
             client.is_attempting = true;
             self.woken.push((
@@ -403,10 +406,8 @@ impl Blocking {
             (len <= items.len()).then(|| items.split_to(len))
         });
         let room_bytes = limit_bytes.saturating_sub(self.tables.values().map(WaiterTable::bytes).sum());
-        let (queues, table) = (
-            queues.collect::<Option<Vec<_>>>()?,
-            self.tables.entry(head.shard).or_default(),
-        );
+        let queues = queues.collect::<Option<Vec<_>>>()?;
+        let table = self.tables.entry(head.shard).or_default();
         if !table.set(waiter, (since, now), &queues, room_bytes) {
             self.outbox.wake(head.shard, waiter, Wake::OverLimit);
         }

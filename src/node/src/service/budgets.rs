@@ -1,10 +1,11 @@
-//! Holds back the writes that do not fit their shard's memory budget, while the shard borrows more. What it borrows is a *loan*.
+//! Holds back the writes that do not fit their shard's memory budget, while the shard borrows more from other shards. What it
+//! gets is an *increase* of its budget.
 //!
 //! # Invariants
 //! - A write waits at most [`account::WAIT`], and behind the shard's earlier waiting writes. At most [`WAITING_BYTES`] wait on a core.
 //!
-//! Not here: the protocol that gets the loan ([`generation_placement::budget`]). Its driver, `reactor::budgets`, reports what waits here,
-//! passes on the coordinator's terms, and has the writes released.
+//! Not here: the protocol that gets the increase ([`generation_placement::budget`]). Its driver, `reactor::budgets`, reports what waits
+//! here, passes on the coordinator's terms, and has the writes released.
 
 mod account;
 mod write_gate;
@@ -23,7 +24,7 @@ use self::write_gate::WriteGate;
 use super::batcher::Batch;
 use super::inbox::Moment;
 use super::replies::Replies;
-use super::waiting::{self, Demand, Held, Loan};
+use super::waiting::{self, Demand, Held, Increase};
 use crate::shard::entry::of_procedure;
 use crate::shard::local::Member;
 use crate::shard::writer::Waiter;
@@ -32,14 +33,14 @@ use crate::shard::writer::Waiter;
 const WAITING_BYTES: u64 = 16 << 20;
 
 /// The share of its node's budget, as a divisor, by which a restore may exceed a shard's. The shard that is written last finds the budget
-/// lent, and takes the excess that all shards had, and the minimum shares of the empty ones.
+/// taken, and takes the excess that all shards had, and the minimum shares of the empty ones.
 const FILL_EXCESS_SHARE: u64 = 8;
 
 /// See the module.
 #[derive(Default)]
 pub(crate) struct Budgets {
     accounts: BTreeMap<u16, Account>,
-    /// The shards for whose loans anything waits.
+    /// The shards for whose increases anything waits.
     borrowing: BTreeSet<u16>,
     /// The writes that wait no longer, with their shards, in the order in which they are to be executed.
     pub(super) released: Vec<(u16, Held)>,
@@ -82,7 +83,7 @@ impl Budgets {
         self.accounts.retain(|shard, _| shards.contains(shard));
     }
 
-    /// Releases a shard's oldest waiting writes, if they fit or have no loan to wait for. The shard is known from then on.
+    /// Releases a shard's oldest waiting writes, if they fit or have no increase to wait for. The shard is known from then on.
     pub(crate) fn release(&mut self, shard: u16, member: &mut Member, moment: Moment) {
         if let Some(held) = self.accounts.entry(shard).or_default().release(member, moment) {
             self.released.push((shard, held));
@@ -92,7 +93,7 @@ impl Budgets {
         }
     }
 
-    /// Takes out of a batch the writes that wait for a loan, and refuses those that can never fit.
+    /// Takes out of a batch the writes that wait for an increase, and refuses those that can never fit.
     #[inline]
     pub(super) fn admit(
         &mut self,
@@ -105,7 +106,9 @@ impl Budgets {
         if batch.writes.is_empty() && batch.operations.is_empty() {
             return;
         }
-        let Some(room) = member.room() else { return };
+        let Some(utilization) = member.utilization() else {
+            return;
+        };
         let mut demand = waiting::demand(batch);
         if self.write_gate.checks(demand.largest_bytes) {
             self.write_gate.screen(shard, batch, replies, now);
@@ -114,11 +117,11 @@ impl Budgets {
             }
             demand = waiting::demand(batch);
         }
-        if room.used_bytes + demand.bytes <= room.budget_bytes && self.borrowing.is_empty() {
+        if utilization.used_bytes + demand.bytes <= utilization.budget_bytes && self.borrowing.is_empty() {
             return;
         }
         let account = self.accounts.entry(shard).or_default();
-        if account.must_wait(member, room, demand, now) || demand.largest_bytes > room.budget_bytes {
+        if account.must_wait(member, utilization, demand, now) || demand.largest_bytes > utilization.budget_bytes {
             let waiting: u64 = self.accounts.values().map(|account| account.waiting.len_bytes()).sum();
             let account = self.accounts.entry(shard).or_default();
             if account.hold(shard, member, batch, replies, (now, waiting < WAITING_BYTES)) {
@@ -128,8 +131,8 @@ impl Budgets {
         self.defer_excess(shard, member, batch, replies, now);
     }
 
-    /// Under `no-evict`, answers `Busy` to the writes that do not fit, if more budget is on its way: a loan is late, or replicas are being
-    /// moved. Executing them would refuse them for good.
+    /// Under `no-evict`, answers `Busy` to the writes that do not fit, if more budget is on its way: an increase is late, or replicas are
+    /// being moved. Executing them would refuse them for good.
     fn defer_excess(
         &self,
         shard: u16,
@@ -139,28 +142,30 @@ impl Budgets {
         now: Instant,
     ) {
         let is_rebalancing = self.rebalancing_until.is_some_and(|until| now < until);
-        if is_rebalancing || self.accounts.get(&shard).is_some_and(Account::is_loan_promised) {
+        if is_rebalancing || self.accounts.get(&shard).is_some_and(Account::is_increase_promised) {
             account::defer_excess(shard, member, batch, replies);
         }
     }
 
     /// The bytes above which a shard's procedures have to [ask](Self::defers_procedure) for a larger budget.
-    pub(super) fn loan_bytes(&mut self, shard: u16, member: &mut Member, now: Instant) -> u64 {
-        let Some(room) = member.room() else { return u64::MAX };
+    pub(super) fn borrow_above_bytes(&mut self, shard: u16, member: &mut Member, now: Instant) -> u64 {
+        let Some(utilization) = member.utilization() else {
+            return u64::MAX;
+        };
         let demand = Demand {
-            bytes: room.budget_bytes.saturating_sub(room.used_bytes) + 1,
+            bytes: utilization.budget_bytes.saturating_sub(utilization.used_bytes) + 1,
             largest_bytes: 0,
         };
         let may_wait = self
             .accounts
             .entry(shard)
             .or_default()
-            .must_wait(member, room, demand, now);
-        if may_wait { room.budget_bytes } else { u64::MAX }
+            .must_wait(member, utilization, demand, now);
+        if may_wait { utilization.budget_bytes } else { u64::MAX }
     }
 
-    /// Whether a procedure that needs so many more bytes has to wait for a loan or can never fit, in which case it is dealt with here. What
-    /// it has read would not outlast the wait, so void effects ask for the room, and are answered `Busy` when it is there.
+    /// Whether a procedure that needs so many more bytes has to wait for an increase or can never fit, in which case it is dealt with here.
+    /// What it has read would not outlast the wait, so void effects ask for the room, and are answered `Busy` when it is there.
     pub(super) fn defers_procedure(
         &mut self,
         (shard, member): (u16, &mut Member),
@@ -178,8 +183,8 @@ impl Budgets {
     }
 
     /// Asks for budget for a long unit.
-    pub(super) fn borrow(&mut self, shard: u16, member: &mut Member, loan: Loan, now: Instant) {
-        self.accounts.entry(shard).or_default().borrow(member, loan, now);
+    pub(super) fn borrow(&mut self, shard: u16, member: &mut Member, increase: Increase, now: Instant) {
+        self.accounts.entry(shard).or_default().borrow(member, increase, now);
         self.borrowing.insert(shard);
     }
 
@@ -194,7 +199,7 @@ impl Budgets {
         self.accounts.get(&shard)?.load_claim(now)
     }
 
-    /// Whether anything waits for a shard's loan.
+    /// Whether anything waits for a shard's increase.
     pub(super) fn is_borrowing(&self, shard: u16) -> bool {
         let account = self.accounts.get(&shard);
         account.is_some_and(|account| account.waiting.front().is_some())

@@ -1,7 +1,20 @@
-//! Channels: requests go in, and encoded replies come out in any order. A QUIC stream is one, and so is a pipe of the bridge.
+//! Holds the replies that the service has produced until a front end sends them.
 //!
-//! The replies of a turn collect in the channel's output, which its front end takes in one write. Output buffers come from a pool, so idle
-//! channels hold none. A *direct* channel has no output: each of its replies goes to the [`Listener`] at once, and is never encoded.
+//! A *channel* is one stream of a client's requests, such as a QUIC stream, a pipe of the HTTP bridge or a Redis connection. Its replies
+//! may come in any order. In each turn of the core:
+//!
+//! 1. The service encodes each reply into the channel's *output* buffer, and *touches* the channel, which lists it for its front end.
+//! 2. The front end takes the touched channels, and *writes* each: it gives the transport as much of the output as that accepts.
+//! 3. The front end calls [`Channels::written`]. What is left of the output counts as *unread*.
+//!
+//! A channel with too much output is *stalled*: its requests are deferred, and its front end stops reading more. So a client that does not
+//! read its replies cannot fill the node's memory. An idle channel has no buffer, and takes a spare one for its next reply.
+//!
+//! A *direct* channel, which the Redis front end uses, has no output. Each of its replies goes to the [`Listener`] at once, without being
+//! encoded.
+//!
+//! A channel can also get messages that answer no request: the notices of its *watcher*, and the changes of leaders to which it has
+//! subscribed.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -12,8 +25,8 @@ use generation_env::types::mesh::Spent;
 use generation_env::types::origin::ChannelRef;
 use generation_proto::frame::HEADER_LEN;
 use generation_proto::reply::META_LEN;
+use generation_proto::submission::Submission;
 use generation_proto::{Opcode, Reply};
-use generation_redis::Submission;
 use slab::Slab;
 
 use super::accounts::Account;
@@ -22,23 +35,29 @@ use super::delivery::Delivery;
 use super::listener::Listener;
 use super::tally::{Answered, Tally, Timers};
 
-/// How many buffers the pool keeps, and the largest.
-const POOL: usize = 256;
-const POOL_BUFFER: usize = 64 << 10;
+/// The most empty output buffers that are kept for reuse.
+const MAX_SPARE_BUFFERS: usize = 256;
 
-/// Output of these sizes is handed to the transport with its memory. Less is copied, so that its buffer stays in the pool; more may be
-/// taken in many pieces, and the rest would have to be copied back.
+/// The largest capacity of a buffer that is kept for reuse.
+const MAX_SPARE_BYTES: usize = 64 << 10;
+
+/// The sizes of output for which the transport is given the buffer itself, instead of a copy. Shorter output is cheap to copy, and its
+/// buffer can be reused. Of longer output the transport may accept only a part, and the rest would have to be copied back.
 const HANDED_OVER: std::ops::RangeInclusive<usize> = 2 << 10..=64 << 10;
 
-/// A reply of a direct channel counts towards the channel's output of the turn if its body has at least so many bytes.
+/// The shortest body of a reply that counts towards a direct channel's limit on output.
 const COUNTED_BYTES: usize = 4 << 10;
 
-/// Heavy requests that one channel executes at a time. The forwarder's channel serves many clients.
+/// The most [heavy](is_heavy) requests that one channel executes at a time.
 const HEAVY: u32 = 4;
+
+/// The limit on heavy requests for the forwarder's channel, which serves many clients.
 const HEAVY_FORWARDED: u32 = 256;
+
+/// The limit on heavy requests for a Redis connection, one of whose commands may ask every shard.
 const HEAVY_REDIS: u32 = 64;
 
-/// Whether an operation's reply may be long even if values are short.
+/// Whether an operation is *heavy*, which means that its reply may be long even if all values are short.
 #[inline]
 pub(crate) fn is_heavy(opcode: u8) -> bool {
     const MULTI_GET: u8 = Opcode::MultiGet.code();
@@ -51,21 +70,23 @@ pub(crate) fn is_heavy(opcode: u8) -> bool {
     matches!(opcode, MULTI_GET | KEYS | ENTRIES | SCAN | COUNT | STATS | DIAGNOSTICS)
 }
 
-/// A deferred request, with its arrival and its deadline.
+/// A request that waits to be executed, with the time of its arrival and its deadline.
 type Deferred = (Submission, Instant, Option<Instant>);
 
-/// Where a reply goes.
+/// The place to which a channel's next reply goes.
 #[must_use]
-pub(crate) enum Room<'a> {
+pub(crate) enum Destination<'a> {
+    /// The reply is encoded into this output buffer.
     Here(&'a mut BytesMut),
+    /// The reply is given to the Redis listener without being encoded.
     Direct(&'a dyn Listener),
-    /// Nowhere until earlier output is taken.
+    /// The channel has too much output. The request must be executed again once that has been sent.
     Full,
-    /// The channel is closed.
+    /// The channel is closed, so the reply is dropped.
     Gone,
 }
 
-impl Room<'_> {
+impl Destination<'_> {
     /// Delivers or encodes a reply.
     #[inline]
     pub(super) fn put(self, reply: &Reply<'_>) -> Delivery {
@@ -103,16 +124,16 @@ impl Room<'_> {
     }
 }
 
-/// The size of a reply.
+/// The size of a reply, for the limits on output.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Size {
     pub(super) body_bytes: usize,
-    /// The bytes that count as unread at once.
+    /// The bytes of long values, which count as unread at once instead of after the channel's next write.
     pub(super) long_bytes: usize,
 }
 
 impl Size {
-    /// That of a reply which counts as unread only once its channel has been written.
+    /// Returns the size of a reply without long values.
     pub(super) const fn of(body: &[u8]) -> Self {
         Self {
             body_bytes: body.len(),
@@ -124,17 +145,18 @@ impl Size {
 /// A subscription to leader changes.
 #[derive(Debug, Clone, Copy)]
 struct Subscription {
-    /// The request that made it.
+    /// The id of the request that subscribed. Each change is sent as another reply to it.
     id: u64,
-    /// Changes sent so far.
+    /// The number of changes that the subscriber has been sent.
     sent: u64,
-    /// More changes came while earlier output was waiting.
+    /// Newer changes are held back until the channel's output has been sent.
     is_behind: bool,
 }
 
-/// One channel.
+/// The output and the flow control of one channel.
 #[derive(Debug)]
 pub(crate) struct Channel {
+    /// Tells this channel from earlier ones that had the same index.
     serial: u32,
     client: ClientId,
     account: Rc<Account>,
@@ -143,22 +165,23 @@ pub(crate) struct Channel {
     is_direct: bool,
     /// Bytes of the [long replies](COUNTED_BYTES) that a direct channel has delivered since its last write.
     delivered: usize,
-    /// The size of the next output, if it is likely to be handed over; otherwise 0.
+    /// The capacity to allocate for the next output, in bytes: the size of the last one if that was in [`HANDED_OVER`], and otherwise 0.
     expected: usize,
-    /// Requests submitted and not answered, and how many of those being executed are [heavy](is_heavy).
+    /// The number of requests that have been submitted and not answered.
     in_flight: u32,
+    /// The number of [heavy](is_heavy) requests that are being executed.
     heavy: u32,
     /// Requests that wait for room in the output or for a heavy request to end.
     deferred: VecDeque<Deferred>,
-    /// Its share of [`Channels::unread`].
+    /// This channel's part of [`Channels::unread`], in bytes.
     unread: usize,
-    /// Output that its front end has taken and that is still in memory.
+    /// Bytes of output that the front end has taken and still holds in memory.
     in_transit: usize,
-    /// Output that was left by the last write, and so has counted against its identity's limits.
+    /// Bytes at the start of the output that have already been charged to the client's rate limit.
     left: usize,
-    /// It is in its front end's list of channels to write.
+    /// The channel is in its front end's list of channels to write.
     is_touched: bool,
-    /// Its front end was told to stop submitting.
+    /// The front end has been asked to stop submitting requests.
     is_paused: bool,
     subscription: Option<Subscription>,
     watcher: Option<u64>,
@@ -179,7 +202,7 @@ impl Channel {
         self.frontend
     }
 
-    /// The number of its watcher.
+    /// Returns the number of the watcher whose notices this channel carries.
     pub(super) fn watcher(&self) -> Option<u64> {
         self.watcher
     }
@@ -188,12 +211,12 @@ impl Channel {
         &mut self.timers
     }
 
-    /// Encoded replies that the front end has not taken.
+    /// Returns the encoded replies that the front end has not taken.
     pub(crate) fn output(&self) -> &[u8] {
         &self.output
     }
 
-    /// The bytes of replies since the front end last took all.
+    /// Returns the bytes of replies that count towards the limit on output.
     #[inline]
     fn backlog(&self) -> usize {
         self.output.len() + self.delivered
@@ -204,12 +227,12 @@ impl Channel {
         self.in_flight == 0 && self.output.is_empty()
     }
 
-    /// Whether the service, and not the client, keeps requests from being read.
+    /// Whether the service holds back this channel's requests, so that their delay is not the client's fault.
     pub(crate) fn is_stalled(&self) -> bool {
         self.is_paused || !self.deferred.is_empty()
     }
 
-    /// Counts submitted requests.
+    /// Counts new requests as in flight until they are answered.
     #[inline]
     pub(super) fn expect_replies(&mut self, count: u32) {
         self.in_flight += count;
@@ -230,7 +253,7 @@ impl Channel {
         self.heavy += 1;
     }
 
-    /// Stops counting a heavy request that is deferred.
+    /// Stops counting a heavy request that has been answered or deferred.
     pub(super) fn undo_heavy(&mut self) {
         self.heavy = self.heavy.saturating_sub(1);
     }
@@ -244,7 +267,7 @@ impl Channel {
         &mut self.deferred
     }
 
-    /// Sets its share of `total`, and of its account's.
+    /// Sets the channel's unread bytes, and updates `total` and the sum of its identity by the difference.
     #[cold]
     fn set_unread(&mut self, bytes: usize, total: &mut usize) {
         let before = std::mem::replace(&mut self.unread, bytes);
@@ -252,7 +275,7 @@ impl Channel {
         self.account.unread.update(|sum| sum + bytes - before);
     }
 
-    /// Counts new replies against its identity's limits. Notices are not replies to anything that could be slowed.
+    /// Charges the new output to the rate limit of the client's identity. A watcher's notices are free: there is no request to delay.
     #[cold]
     fn pay(&self) {
         if self.watcher.is_none() {
@@ -266,11 +289,12 @@ impl Channel {
         self.account.allowance.spend(Spent { operations: 0, bytes });
     }
 
+    /// Gives the channel an output buffer: a new one if it will probably be handed over, and otherwise a spare one.
     #[cold]
-    fn take_buffer(&mut self, pool: &mut Vec<BytesMut>) {
+    fn take_buffer(&mut self, spare_buffers: &mut Vec<BytesMut>) {
         if self.expected > 0 {
             self.output.reserve(self.expected);
-        } else if let Some(buffer) = pool.pop() {
+        } else if let Some(buffer) = spare_buffers.pop() {
             self.output = buffer;
         }
     }
@@ -281,18 +305,20 @@ impl Channel {
 pub(crate) struct Channels {
     slab: Slab<Channel>,
     serial: u32,
-    /// Output above which a channel's requests wait.
+    /// Bytes of output above which a channel's requests are deferred.
     output_limit: usize,
-    /// Bytes of output of all channels, as of each one's last write, with the long values added since.
+    /// Bytes of output that were left by each channel's last write, plus the long values that have been added since.
     unread: usize,
-    /// By front end: the channels to write.
+    /// The channels that each front end has to write in this turn.
     touched: [Vec<ChannelRef>; Frontend::COUNT],
-    /// Subscribers that were behind and have room again.
+    /// The indexes of the channels whose held-back changes of leaders can be sent.
     caught_up: Vec<u32>,
-    /// Watchers whose channels have room again, and those whose channels are gone.
+    /// The watchers whose channels have sent all output, so that they can send more notices.
     drained_watchers: Vec<u64>,
+    /// The watchers that were replaced, or whose channels are closed.
     ended_watchers: Vec<u64>,
-    pool: Vec<BytesMut>,
+    /// Empty output buffers.
+    spare_buffers: Vec<BytesMut>,
     listener: Option<Rc<dyn Listener>>,
     tally: Tally,
 }
@@ -387,7 +413,7 @@ impl Channels {
         find(&mut self.slab, channel)
     }
 
-    /// Whether a channel has so much output that its requests must wait.
+    /// Whether a channel has so much output that its requests must be deferred.
     #[inline]
     pub(super) fn is_full(&self, channel: ChannelRef) -> bool {
         self.get(channel)
@@ -399,37 +425,37 @@ impl Channels {
         self.slab.iter().all(|(_, channel)| channel.is_settled())
     }
 
-    /// Bytes of output that have not been taken, over all channels. Short replies of this turn are not included.
+    /// Returns the unread bytes of all channels. Short replies of this turn are not included.
     pub(crate) fn unread(&self) -> usize {
         self.unread
     }
 
-    /// The part of [`unread`](Self::unread) that belongs to a channel's identity.
+    /// Returns the unread bytes of all channels that have the same identity as this one.
     pub(super) fn unread_of(&self, channel: ChannelRef) -> usize {
         self.get(channel).map_or(0, |channel| channel.account.unread.get())
     }
 
-    /// Counts a long notice as unread at once.
+    /// Counts a watcher's long notice as unread, without waiting for the channel's next write.
     pub(super) fn add_unread(&mut self, channel: ChannelRef, bytes: usize) {
         if let Some(found) = find(&mut self.slab, channel) {
             found.set_unread(found.unread + bytes, &mut self.unread);
         }
     }
 
-    /// Counts output that the front end has taken, and still holds, as unread from the end of this write.
+    /// Records how much output the front end has taken and still holds. [`Channels::written`] counts that as unread.
     pub(crate) fn set_in_transit(&mut self, channel: ChannelRef, bytes: usize) {
         if let Some(found) = find(&mut self.slab, channel) {
             found.in_transit = bytes;
         }
     }
 
-    /// Where a reply goes, however much output waits. Counts the request as answered.
+    /// Counts a request as answered, and returns the destination of its reply. It ignores the limit on output.
     #[inline]
-    pub(super) fn reply(&mut self, channel: ChannelRef, answered: Answered, size: Size) -> Room<'_> {
+    pub(super) fn reply(&mut self, channel: ChannelRef, answered: Answered, size: Size) -> Destination<'_> {
         self.reply_within(channel, answered, usize::MAX, size)
     }
 
-    /// As [`reply`](Self::reply), unless more than `limit` bytes are waiting.
+    /// Does the same as [`reply`](Self::reply), but counts nothing and returns [`Destination::Full`] if the output exceeds `limit` bytes.
     #[expect(
         clippy::inline_always,
         reason = "it runs once per request, and the compiler does not inline it"
@@ -441,12 +467,12 @@ impl Channels {
         answered: Answered,
         limit: usize,
         size: Size,
-    ) -> Room<'_> {
+    ) -> Destination<'_> {
         let Some(found) = find(&mut self.slab, channel) else {
-            return Room::Gone;
+            return Destination::Gone;
         };
         if found.backlog() > limit {
-            return Room::Full;
+            return Destination::Full;
         }
         if size.long_bytes > 0 {
             found.set_unread(found.unread + size.long_bytes, &mut self.unread);
@@ -458,7 +484,7 @@ impl Channels {
         if is_heavy(answered.opcode) {
             found.undo_heavy();
         }
-        // Writing a direct channel only resets its counts and resumes its requests.
+        // A direct channel has no output. It needs a write only to reset its counts of bytes, or to resume its requests.
         let needs_write =
             !found.is_direct || size.body_bytes >= COUNTED_BYTES || size.long_bytes > 0 || found.is_stalled();
         if needs_write && !std::mem::replace(&mut found.is_touched, true) {
@@ -471,15 +497,15 @@ impl Channels {
             if found.account.allowance.is_limited() {
                 found.pay_for(HEADER_LEN + META_LEN + size.body_bytes);
             }
-            return Room::Direct(&**listener);
+            return Destination::Direct(&**listener);
         }
         if found.output.capacity() == 0 {
-            found.take_buffer(&mut self.pool);
+            found.take_buffer(&mut self.spare_buffers);
         }
-        Room::Here(&mut found.output)
+        Destination::Here(&mut found.output)
     }
 
-    /// Where a reply of so many bytes goes that has been counted and paid for on another channel.
+    /// Returns the output for a reply of `bytes` that another channel has already counted and charged to the rate limit.
     pub(super) fn reply_uncounted(&mut self, channel: ChannelRef, bytes: usize) -> Option<&mut BytesMut> {
         let found = find(&mut self.slab, channel)?;
         found.in_flight = found.in_flight.saturating_sub(1);
@@ -487,12 +513,12 @@ impl Channels {
         self.push(channel)
     }
 
-    /// Where an unsolicited reply is encoded. The caller checks that the channel has room.
+    /// Touches a channel, and returns its output for a message that answers no request. The caller checks the limit on output.
     pub(super) fn push(&mut self, channel: ChannelRef) -> Option<&mut BytesMut> {
         self.touch(channel);
         let found = find(&mut self.slab, channel)?;
         if found.output.capacity() == 0 {
-            found.take_buffer(&mut self.pool);
+            found.take_buffer(&mut self.spare_buffers);
         }
         Some(&mut found.output)
     }
@@ -502,7 +528,7 @@ impl Channels {
         self.get(channel).is_some_and(|channel| channel.output.is_empty())
     }
 
-    /// Has the front end write, or finish, a channel at the end of the turn.
+    /// Lists a channel for its front end, which writes or closes it at the end of the turn.
     pub(crate) fn touch(&mut self, channel: ChannelRef) {
         if let Some(found) = find(&mut self.slab, channel)
             && !std::mem::replace(&mut found.is_touched, true)
@@ -517,7 +543,7 @@ impl Channels {
         !self.touched[frontend as usize].is_empty()
     }
 
-    /// Takes the channels that a front end is to write.
+    /// Moves a front end's touched channels to `into`, and charges their new output to the rate limits.
     pub(crate) fn take_touched(&mut self, frontend: Frontend, into: &mut Vec<ChannelRef>) {
         into.clear();
         std::mem::swap(into, &mut self.touched[frontend as usize]);
@@ -537,7 +563,7 @@ impl Channels {
             let Some(found) = find(&mut self.slab, channel) else {
                 return Bytes::new();
             };
-            if found.output.len() > POOL_BUFFER {
+            if found.output.len() > MAX_SPARE_BYTES {
                 return std::mem::take(&mut found.output).freeze();
             }
             let output = Bytes::copy_from_slice(&found.output);
@@ -546,8 +572,8 @@ impl Channels {
         })
     }
 
-    /// Takes a channel's output with its memory, if its size is right and it fills at least half of that memory, all of which stays
-    /// allocated until the peer acknowledges it.
+    /// Takes a channel's output without copying it. Returns `None` if its size is outside [`HANDED_OVER`], or if it fills less than half
+    /// of its buffer: the whole buffer stays allocated until the peer has acknowledged the output.
     pub(crate) fn hand_over(&mut self, channel: ChannelRef) -> Option<Bytes> {
         let channel = find(&mut self.slab, channel)?;
         let len = channel.output.len();
@@ -556,7 +582,7 @@ impl Channels {
         (fits && len >= channel.output.capacity() / 2).then(|| std::mem::take(&mut channel.output).freeze())
     }
 
-    /// Returns what the transport did not accept of an output that was handed over.
+    /// Puts back the part of a [handed-over](Self::hand_over) output that the transport has not accepted.
     pub(crate) fn give_back(&mut self, channel: ChannelRef, rest: &[u8]) {
         if let Some(channel) = find(&mut self.slab, channel) {
             debug_assert!(channel.output.is_empty(), "an output is handed over whole");
@@ -577,7 +603,7 @@ impl Channels {
         }
     }
 
-    /// Ends a write of a channel. Returns whether it was stalled and has room again, so that the front end must ask for its intake.
+    /// Updates a channel's counts after a write. Returns `true` if it was stalled and has room again, so that its front end must resume it.
     pub(crate) fn written(&mut self, channel: ChannelRef) -> bool {
         let Some(found) = find(&mut self.slab, channel) else {
             return false;
@@ -600,7 +626,7 @@ impl Channels {
         resumes
     }
 
-    /// Subscribes a channel to leader changes, as replies to request `id`. It has been sent `sent` changes.
+    /// Subscribes a channel to the changes of leaders after the first `sent`. They are sent as further replies to the request `id`.
     pub(super) fn subscribe(&mut self, channel: ChannelRef, id: u64, sent: u64) {
         if let Some(channel) = self.get_mut(channel) {
             let is_behind = false;
@@ -608,14 +634,16 @@ impl Channels {
         }
     }
 
-    /// Whether a subscriber that was behind has room again.
+    /// Whether the changes of leaders that were held back for some subscriber can be sent.
     #[inline]
     pub(super) fn has_caught_up(&self) -> bool {
         !self.caught_up.is_empty()
     }
 
-    /// Brings subscribers up to `changes` leader changes: `everyone`, or only those that have just caught up. `encode` appends a reply to a
-    /// request id, for a subscriber that has been sent so many changes.
+    /// Sends subscribers the changes of leaders that they lack, of `changes` in all. It visits every subscriber if `everyone` is set, and
+    /// otherwise those whose changes were held back. A subscriber with unsent output is skipped until that has been sent.
+    ///
+    /// `encode` appends the message. It is given the id of the subscribing request, and the number of changes that were sent before.
     pub(super) fn publish(&mut self, changes: u64, everyone: bool, mut encode: impl FnMut(&mut BytesMut, u64, u64)) {
         let mut indexes = std::mem::take(&mut self.caught_up);
         if everyone {
@@ -634,7 +662,8 @@ impl Channels {
             if subscription.is_behind {
                 continue;
             }
-            let (id, sent) = (subscription.id, std::mem::replace(&mut subscription.sent, changes));
+            let id = subscription.id;
+            let sent = std::mem::replace(&mut subscription.sent, changes);
             let serial = channel.serial;
             if let Some(out) = self.push(ChannelRef { index, serial }) {
                 encode(out, id, sent);
@@ -643,7 +672,7 @@ impl Channels {
         self.caught_up = indexes;
     }
 
-    /// Makes `watcher` the channel's only watcher.
+    /// Gives a channel a watcher, and ends its previous one. If the channel is closed, the new watcher is ended.
     pub(super) fn watch(&mut self, channel: ChannelRef, watcher: u64) {
         let ended = match self.get_mut(channel) {
             Some(channel) => channel.watcher.replace(watcher),
@@ -652,7 +681,7 @@ impl Channels {
         self.ended_watchers.extend(ended);
     }
 
-    /// Whether some watcher's channel has drained or ended.
+    /// Whether some watcher can send more notices, or has ended.
     pub(super) fn has_watcher_events(&self) -> bool {
         !self.drained_watchers.is_empty() || !self.ended_watchers.is_empty()
     }
@@ -665,10 +694,12 @@ impl Channels {
         std::mem::take(&mut self.ended_watchers)
     }
 
+    /// Keeps a buffer for reuse, unless it is large or there are enough.
     fn recycle(&mut self, mut buffer: BytesMut) {
-        if buffer.capacity() > 0 && buffer.capacity() <= POOL_BUFFER && self.pool.len() < POOL {
+        if buffer.capacity() > 0 && buffer.capacity() <= MAX_SPARE_BYTES && self.spare_buffers.len() < MAX_SPARE_BUFFERS
+        {
             buffer.clear();
-            self.pool.push(buffer);
+            self.spare_buffers.push(buffer);
         }
     }
 }

@@ -6,7 +6,6 @@ use std::rc::Rc;
 use bytes::BytesMut;
 use generation_env::types::config::CoreConfig;
 use generation_env::types::ids::CoreId;
-use generation_env::types::splits::{OldClient, SplitSignals};
 use generation_env::types::stats;
 use generation_proto::close_code;
 use slab::Slab;
@@ -59,8 +58,6 @@ pub(crate) struct Client {
     pub(super) is_sticky: bool,
     /// It runs the [commands](super::commands) of another client, as a proxy or a delegate.
     pub(super) is_proxy: bool,
-    /// Set if it does not follow splits.
-    old: Option<OldClient>,
 }
 
 /// An order to a front end: close this client once its last reply is out.
@@ -90,7 +87,6 @@ pub(crate) struct Clients {
     is_replicated: bool,
     forward_native: bool,
     tracks_affinity: bool,
-    splits: SplitSignals,
     closing: [Vec<Closing>; Frontend::COUNT],
     pub(super) accounts: Accounts,
     pub(super) openings: Openings,
@@ -105,7 +101,6 @@ impl Clients {
             is_replicated: config.replication.is_some(),
             forward_native: config.forward_native,
             tracks_affinity: config.node_limits.leaders_follow_clients,
-            splits: config.splits.clone(),
             closing: Default::default(),
             accounts: Accounts::default(),
             openings: Openings::new(&config.node_limits.sessions()),
@@ -132,7 +127,6 @@ impl Clients {
             forwards: forwards && self.is_replicated,
             is_sticky: forwards && self.is_replicated && self.tracks_affinity,
             is_proxy: false,
-            old: None,
         }) as u32;
         ClientId { index, serial }
     }
@@ -206,11 +200,9 @@ impl Clients {
     }
 
     /// Notes that a client has sent `Hello`.
-    pub(crate) fn greet(&mut self, id: ClientId, minor: u16) {
-        if self.get(id).is_some() {
-            let client = &mut self.slab[id.index as usize];
+    pub(crate) fn greet(&mut self, id: ClientId) {
+        if let Some(client) = self.get_mut(id) {
             client.is_greeted = true;
-            client.old = (minor < generation_proto::SPLITS_MINOR).then(|| self.splits.count_old_client());
         }
     }
 

@@ -51,7 +51,8 @@ impl Service {
     /// Connects a client of the gateway that acts for this one, with its credentials. The error is the reason for refusing it.
     pub(crate) fn connect_proxy(&mut self, client: ClientId) -> Result<(ClientId, SocketAddr), String> {
         let found = self.clients.get(client).ok_or("the connection is closed")?;
-        let (remote, is_sticky) = (found.remote, found.is_sticky);
+        let remote = found.remote;
+        let is_sticky = found.is_sticky;
         let passport = found
             .principal
             .passport()

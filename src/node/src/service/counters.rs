@@ -1,11 +1,10 @@
-//! One core's part of the reply to `Stats`. [`crate::stats`] lists the names.
+//! One core's part of the reply to `Stats`. [`generation_env::types::stats`] lists the names.
 
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use generation_engine::format;
 use generation_engine::session::SessionTable;
 use generation_env::types::config::CoreConfig;
 use generation_env::types::databases;
@@ -17,6 +16,7 @@ use generation_env::types::stats::{self, NodeStats};
 use generation_peers::Peers;
 use generation_placement::cluster::growth::advice::Capacity;
 use generation_placement::cluster::zones;
+use generation_proto::format;
 
 use crate::cluster::databases::KnownDatabases;
 use crate::shard::local::{LocalShards, Member};
@@ -77,7 +77,10 @@ impl Counters {
     fn encode_memory(&self, shards: &mut LocalShards, out: &mut BytesMut) {
         let context = shards.context();
         let (logs, snapshots) = context.map_or((0, 0), |context| context.shards.memory_bytes());
-        let (mut entries, mut sessions, mut keys, mut old_versions) = (0, 0, 0, 0);
+        let mut entries = 0;
+        let mut sessions = 0;
+        let mut keys = 0;
+        let mut old_versions = 0;
         for member in shards.members_mut() {
             let held = member.with(|shard| shard.stats());
             entries += held.map_or(0, |held| held.resident_bytes - held.snapshot_bytes);
@@ -101,7 +104,8 @@ impl Counters {
         stats::encode_of_core(self.core, "memory.pool_empty_ms", empty_ms, out);
         if self.core == 0 {
             // The budget may have been changed online.
-            let (bound, budget) = (&self.memory_bound, shards.node_budget());
+            let bound = &self.memory_bound;
+            let budget = shards.node_budget();
             for (part, bytes) in bound.caps(shards.budget_with_spare()) {
                 stats::encode_of_node(&format!("memory.{part}.limit_bytes"), bytes, out);
             }

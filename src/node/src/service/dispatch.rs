@@ -27,13 +27,12 @@ use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use generation_engine::atomic::{Atomic, Request as AtomicRequest};
-use generation_engine::format::Feature;
-use generation_engine::mutants::{Mutant, active};
 use generation_engine::session::{self, SessionWrite};
 use generation_engine::{Command, Condition, DATABASES, Version, batch};
 use generation_env::types::ids::CoreId;
 use generation_env::types::mesh::{MeshMessage, WatchRequest};
 use generation_env::types::origin::Origin;
+use generation_mutants::mutants::{Mutant, active};
 use generation_proto::access::Verb as AccessVerb;
 use generation_proto::backup::{Backup, order};
 use generation_proto::cluster::Verb as ClusterVerb;
@@ -41,12 +40,12 @@ use generation_proto::diagnostics::{Reason, Topic, Unready};
 use generation_proto::limits::SESSION_WINDOW;
 use generation_proto::options::Idempotency;
 use generation_proto::request::{Scan, Scope, ShardSession};
+use generation_proto::submission::{Chunks, Submission};
 use generation_proto::trace::TraceContext;
 use generation_proto::{
-    Condition as WireCondition, Consistency, Frame, Limits, Opcode, Operation, Request, RequestOptions, Session, Side,
-    Status, Watch, credit,
+    Condition as WireCondition, Consistency, Frame, Limits, Operation, Request, RequestOptions, Session, Side, Status,
+    Watch, credit,
 };
-use generation_redis::{Chunks, Submission};
 
 use super::access::Access;
 use super::admin::{Admin, BackupContext, Backups};
@@ -57,7 +56,7 @@ use super::blocking::Blocking;
 use super::channels::is_heavy;
 use super::clients::{Clients, Frontend};
 use super::counters::Counters;
-use super::forward::{Forward, Forwarder, is_forwardable, needs_atomic_format, reframe};
+use super::forward::{Forward, Forwarder, is_forwardable, reframe};
 use super::inbox::{Incoming, Moment, Source};
 use super::map::ShardMap;
 use super::observe::{Observer, TRACED_PARTS};
@@ -196,19 +195,13 @@ impl<'t> Dispatcher<'_, 't> {
         {
             return self.procedure(&admitted, procedure, verdict == Verdict::ForwardUnlessLeading);
         }
-        if is_admitted
-            && matches!(request.operation, Operation::Query(_) | Operation::Load(_))
-            && !self.runs_procedures(origin)
-        {
-            return;
-        }
         let verdict = match verdict {
             Verdict::Execute if self.asks_to_forward(incoming) || self.is_for_child(&admitted) => {
                 Verdict::ForwardUnlessLeading
             }
             verdict => verdict,
         };
-        if !matches!(verdict, Verdict::Defer | Verdict::Done) && !self.is_routed(&admitted) {
+        if is_admitted && !self.is_routed(&admitted) {
             return;
         }
         match verdict {
@@ -239,13 +232,15 @@ impl<'t> Dispatcher<'_, 't> {
 
     /// Executes a request on this node.
     fn execute(&mut self, admitted: &Admitted<'t>) {
-        let (origin, options) = (admitted.origin, &admitted.request.options);
+        let origin = admitted.origin;
+        let options = &admitted.request.options;
         let condition = condition(options.condition);
         let shard = admitted.shard;
         if shard.is_some_and(|shard| !self.claim(admitted, shard)) {
             return;
         }
-        let (shard, waiter) = (shard.unwrap_or(0), admitted.waiter());
+        let shard = shard.unwrap_or(0);
+        let waiter = admitted.waiter();
         match admitted.request.operation {
             Operation::Get { key } => self.read(admitted, shard, origin, key),
             Operation::Put { key, value } => {
@@ -273,7 +268,7 @@ impl<'t> Dispatcher<'_, 't> {
             Operation::Query(_) => self.read_keys(admitted, shard, What::Query),
             Operation::Load(load) => self.load(admitted, shard, &load),
             Operation::DeletePrefix(step) => {
-                let step = atomic::delete_prefix(&step, self.supports(Feature::Flushes));
+                let step = atomic::delete_prefix(&step);
                 self.write_atomic(admitted, shard, AtomicRequest::DeletePrefix(step));
             }
             Operation::Keys(scan) => self.page(admitted, scan, PageKind::Keys),
@@ -397,8 +392,7 @@ impl<'t> Dispatcher<'_, 't> {
         let Some(shard) = admitted.shard.filter(|_| is_forwardable(operation.opcode())) else {
             return self.execute(admitted);
         };
-        let is_atomic = Opcode::from_code(admitted.incoming.request.opcode()).is_some_and(needs_atomic_format);
-        if self.exists(shard, admitted.origin) && (!is_atomic || self.has_atomics(admitted.origin)) {
+        if self.exists(shard, admitted.origin) {
             self.forward_to_leader(admitted, shard);
         }
     }
@@ -427,7 +421,8 @@ impl<'t> Dispatcher<'_, 't> {
 
     /// Encodes the request for one key of a multi-key request as a frame of its own.
     fn frame_of(&self, part: &Request<'_>, trace: Option<TraceContext>) -> Frame {
-        let (mut encoded, mut part) = (BytesMut::new(), *part);
+        let mut encoded = BytesMut::new();
+        let mut part = *part;
         part.options.database = self.router.routing().placement.option(part.options.database);
         match trace {
             Some(trace) => trace.encode(&part, &mut encoded),
@@ -454,7 +449,8 @@ impl<'t> Dispatcher<'_, 't> {
             Origin::Channel { channel, id, opcode } => Some(self.replies.gather(channel, id, opcode, parts.len())),
             _ => None,
         };
-        let (is_late, is_misplaced) = (self.moment.is_past(deadline), self.is_misplaced(admitted));
+        let is_late = self.moment.is_past(deadline);
+        let is_misplaced = self.is_misplaced(admitted);
         let trace = self.observer.trace_of(incoming.frame());
         let mut elsewhere: BTreeMap<CoreId, Vec<u32>> = BTreeMap::new();
         let mut latest: BTreeMap<&[u8], usize> = BTreeMap::new();
@@ -528,12 +524,8 @@ impl<'t> Dispatcher<'_, 't> {
 
     #[inline]
     fn write(&mut self, shard: u16, waiter: Waiter<Origin>, command: Command<'t>, options: &RequestOptions) {
-        let (origin, database) = (waiter.token, options.database);
-        if database != 0 && !self.has_atomic_format() {
-            // A node that has just joined is in this state too, until it has the cluster's records.
-            let message = "databases 1 to 15 start once every node runs this release";
-            return self.replies.refuse(origin, Status::Busy, message);
-        }
+        let origin = waiter.token;
+        let database = options.database;
         let operation = |session| batch::Operation::Command {
             command,
             session,
@@ -553,10 +545,8 @@ impl<'t> Dispatcher<'_, 't> {
     }
 
     fn write_atomic(&mut self, admitted: &Admitted<'t>, shard: u16, request: AtomicRequest<'t>) {
-        let (origin, options) = (admitted.origin, &admitted.request.options);
-        if !self.has_atomics(origin) {
-            return;
-        }
+        let origin = admitted.origin;
+        let options = &admitted.request.options;
         let session = options
             .session
             .map(|session| self.numbered(origin, session, options.idempotency));
@@ -580,17 +570,6 @@ impl<'t> Dispatcher<'_, 't> {
         }
     }
 
-    /// Whether every node understands transactions. If not, the request has been refused.
-    fn has_atomics(&mut self, origin: Origin) -> bool {
-        let is_upgraded = self.has_atomic_format();
-        if !is_upgraded {
-            // A new cluster is in this state too, until its nodes have heard from each other.
-            let message = "transactions and prefix deletions start once every node runs this release";
-            self.replies.refuse(origin, Status::Busy, message);
-        }
-        is_upgraded
-    }
-
     /// Converts a write's session and sequence number for the engine. Returns `None`, and refuses the write, if it is outside the window.
     #[inline]
     fn numbered(&mut self, origin: Origin, session: Session, key: Option<Idempotency>) -> Option<SessionWrite> {
@@ -608,22 +587,7 @@ impl<'t> Dispatcher<'_, 't> {
         None
     }
 
-    /// Whether every node understands log entries with numbered databases and transactions.
-    fn has_atomic_format(&self) -> bool {
-        self.supports(Feature::Transactions)
-    }
-
-    fn supports(&self, feature: Feature) -> bool {
-        let context = self.shards.context();
-        context.is_none_or(|context| context.agreement.get().supports(feature))
-    }
-
-    fn open_session(&mut self, origin: Origin, request: ShardSession) {
-        let ShardSession { id: session, shard } = request;
-        let lacks_room = |table: &session::SessionTable| table.is_nearly_full() && !table.contains(session);
-        if request.is_low_priority() && self.shards.member_mut(shard).with_sessions(lacks_room) == Some(true) {
-            return self.replies.sessions_over_limit(shard, origin);
-        }
+    fn open_session(&mut self, origin: Origin, ShardSession { id: session, shard }: ShardSession) {
         self.batcher
             .add_operation(shard, Waiter::new(origin), batch::Operation::OpenSession { session });
     }
@@ -665,7 +629,8 @@ impl<'t> Dispatcher<'_, 't> {
         origin: Origin,
         what: impl FnOnce(&Bytes) -> What,
     ) -> Option<Reader> {
-        let (consistency, deadline) = (admitted.request.options.consistency, admitted.deadline);
+        let consistency = admitted.request.options.consistency;
+        let deadline = admitted.deadline;
         let is_replicated = self.shards.member(shard).group().is_some();
         if is_replicated && consistency != Consistency::Linearizable {
             let read = Read {
@@ -750,7 +715,8 @@ impl<'t> Dispatcher<'_, 't> {
                 .or_default()
                 .push(place.shard);
         }
-        let (sink, helpers) = (Sink::Channel { channel, id }, elsewhere.keys().copied().collect());
+        let sink = Sink::Channel { channel, id };
+        let helpers = elsewhere.keys().copied().collect();
         let is_local = |shard| router.is_local(shard);
         let identity = Arc::clone(&account.name);
         let number = self
@@ -782,7 +748,13 @@ impl<'t> Dispatcher<'_, 't> {
     fn leaders(&mut self, admitted: &Admitted<'t>) {
         self.map.refresh(self.shards, self.router, None);
         let (body, changes) = self.map.announcer().all();
-        self.replies.ok(admitted.origin, &body);
+        let meta = self.replies.meta_with_policy(self.access.version());
+        self.replies.reply(
+            admitted.origin,
+            &meta,
+            &generation_proto::ReplyOptions::default(),
+            &body,
+        );
         if let Origin::Channel { channel, id, .. } = admitted.origin {
             self.replies.channels_mut().subscribe(channel, id, changes);
         }
@@ -813,7 +785,8 @@ impl<'t> Dispatcher<'_, 't> {
         self.observer
             .encode(topic, self.moment.now, self.shards, self.router, &mut own);
         if topic == Topic::Serving && (self.access.is_policy_unknown() || self.access.awaits_policy()) {
-            let (reason, shard) = (Reason::NoPolicy, None);
+            let reason = Reason::NoPolicy;
+            let shard = None;
             Unready { reason, shard }.encode(&mut own);
         }
         if topic == Topic::Requests {
@@ -827,7 +800,9 @@ impl<'t> Dispatcher<'_, 't> {
 
     /// Handles a request whose reply has one part from every core. `own` is this core's part.
     fn gather_from_cores(&mut self, admitted: &Admitted<'t>, own: &[u8]) {
-        let (this, cores, frame) = (self.router.core(), self.router.cores(), admitted.incoming.frame());
+        let this = self.router.core();
+        let cores = self.router.cores();
+        let frame = admitted.incoming.frame();
         let position = u32::from(this);
         let origin = match admitted.incoming.source {
             Source::Mesh { core, ticket, .. } => Origin::MeshGather { core, ticket, position },
@@ -850,9 +825,11 @@ impl<'t> Dispatcher<'_, 't> {
     }
 
     fn backup(&mut self, admitted: &Admitted<'_>, shard: u16, request: Backup) {
-        let (origin, frame) = (admitted.origin, admitted.incoming.request.as_frame());
+        let origin = admitted.origin;
+        let frame = admitted.incoming.request.as_frame();
         let cx = &mut BackupContext {
             budgets: self.budgets,
+            move_holds: self.procedures.move_holds(),
             shards: self.shards,
             replies: self.replies,
             moment: self.moment,

@@ -107,7 +107,8 @@ impl Share {
     /// Sweeps within the budget of the `turn`. Returns whether anything is left.
     fn advance(&mut self, member: &mut Member, now: Instant, reading: &Reading, turn: &mut SweepBudget) -> bool {
         let entries = self.entries_left.min(turn.entries);
-        let (mut budget, now_ms) = (SweepBudget { entries, ..*turn }, member.time(reading).now_ms);
+        let mut budget = SweepBudget { entries, ..*turn };
+        let now_ms = member.time(reading).now_ms;
         match member {
             Member::Elsewhere => return false,
             Member::Standalone(standalone) => standalone.sweep((now, now_ms), &mut budget),
@@ -116,7 +117,7 @@ impl Share {
                 let Some(replica) = group.replica().filter(|_| !group.proposer.is_full()) else {
                     return false;
                 };
-                group.proposer.sweep_within(&replica, now, now_ms, &mut budget, &wake);
+                group.proposer.sweep(&replica, now, now_ms, &mut budget, &wake);
                 if budget.removals < turn.removals && group.proposer.has_backlog() {
                     // That makes the core watch the proposer's deadline.
                     group.mark_ready();

@@ -20,7 +20,7 @@
 //!   requests, the leader refuses it, and it is sent again alone.
 //!
 //! # Peer message
-//! [`Kind::Forward`], which needs [`Feature::Forwarding`], carries one request as encoded in [`wire`], or several as a [`bundle`].
+//! [`Kind::Forward`] carries one request as encoded in [`wire`], or several as a [`bundle`].
 
 mod bundle;
 mod calls;
@@ -33,18 +33,18 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use generation_engine::format::Feature;
-use generation_engine::mutants::{Mutant, active};
+use generation_commands::procedure::timing::{self, TRANSFER_TIME_PER_BYTE, WAIT_FACTOR};
+use generation_env::types::ids::PeerId;
 use generation_env::types::memory::Room;
 use generation_env::types::origin::{ChannelRef, Origin};
 use generation_env::types::stats::NodeStats;
 use generation_env::types::view::View;
-use generation_peers::{Answer, Kind, PeerError, PeerId, Peers, Request};
+use generation_mutants::mutants::{Mutant, active};
+use generation_peers::{Answer, Kind, PeerError, Peers, Request};
 use generation_placement::cluster::cache;
 use generation_proto::outage::OWNER_SILENT;
 use generation_proto::overload::{self, REQUEST_BYTES, Sample, latest_start};
 use generation_proto::{Decoder, Frame, Limits, Opcode, OpcodeKind, Operation, Reply, Side, Status, reply};
-use generation_redis::procedure::parcel_bytes;
 use slab::Slab;
 
 use self::bundle::Bundle;
@@ -55,7 +55,6 @@ use super::clients::Frontend;
 use super::inbox::{Inbox, Intake};
 use super::map::ShardMap;
 use super::observe::Observer;
-use super::procedures::{WAIT_FACTOR, time_for};
 use super::refusals::OUTDATED;
 use super::replies::Replies;
 use crate::shard::bundled::Bundled;
@@ -85,47 +84,11 @@ const LEAST_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout of a call with a small payload. It is longer than a leader takes to declare a write in doubt.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The time added for each byte of a request, which allows for 2 Mbit/s.
-const CALL_TIME_PER_BYTE: Duration = Duration::from_micros(4);
-
 /// Whether an operation is executed by a shard's replicas, so that it can be forwarded.
 pub(super) const fn is_forwardable(opcode: Opcode) -> bool {
     match opcode.kind() {
         OpcodeKind::Read | OpcodeKind::Write | OpcodeKind::Session => true,
         OpcodeKind::Node | OpcodeKind::MultiRead | OpcodeKind::MultiWrite | OpcodeKind::Admin => false,
-    }
-}
-
-/// Whether an operation is forwarded only once the cluster supports [`Feature::Transactions`], because an older leader could not execute it.
-pub(super) const fn needs_atomic_format(opcode: Opcode) -> bool {
-    match opcode {
-        Opcode::Txn | Opcode::TxnRead | Opcode::DeletePrefix | Opcode::Job | Opcode::Query | Opcode::Load => true,
-        Opcode::Hello
-        | Opcode::Ping
-        | Opcode::Map
-        | Opcode::Stats
-        | Opcode::Leaders
-        | Opcode::Get
-        | Opcode::Put
-        | Opcode::Delete
-        | Opcode::Incr
-        | Opcode::Touch
-        | Opcode::MultiGet
-        | Opcode::MultiPut
-        | Opcode::MultiDelete
-        | Opcode::Keys
-        | Opcode::Entries
-        | Opcode::Watch
-        | Opcode::Scan
-        | Opcode::Count
-        | Opcode::OpenSession
-        | Opcode::CloseSession
-        | Opcode::TakeSnapshot
-        | Opcode::Cluster
-        | Opcode::MoveShard
-        | Opcode::Backup
-        | Opcode::Access
-        | Opcode::Diagnostics => false,
     }
 }
 
@@ -436,14 +399,15 @@ impl Forwarder {
 
     /// Executes another node's request here. Dropping a malformed one refuses it.
     fn accept(&mut self, cx: &mut Context<'_>, request: Request) {
-        let (from, shard) = (request.from, request.shard);
+        let from = request.from;
+        let shard = request.shard;
         let (payload, answer) = request.into_answer();
         if let Some(request) = wire::read_request(payload.clone()) {
             let affinity = self.context.leadership.affinity();
             affinity.count_forwarded(shard, from.node, super::sticky::requests_in(&request.1));
             return self.execute_for_peer(cx, Recipient::Peer(from, answer), shard, request);
         }
-        let decode = |part| wire::read_request(part).filter(|(_, frame, _)| bundle::Limits::NEWEST.accepts(frame));
+        let decode = |part| wire::read_request(part).filter(|(_, frame, _)| bundle::accepts(frame));
         let writes =
             bundle::split(&payload).and_then(|parts| parts.into_iter().map(decode).collect::<Option<Vec<_>>>());
         if let Some(writes) = writes.filter(|writes| !writes.is_empty()) {
@@ -472,7 +436,8 @@ impl Forwarder {
 
     /// Starts a ticket's next attempt. `hint` is the leader that the last one named, or 0.
     fn attempt(&mut self, cx: &mut Context<'_>, key: usize, hint: u64) {
-        let (own, ticket) = (self.context.node, &mut self.tickets[key]);
+        let own = self.context.node;
+        let ticket = &mut self.tickets[key];
         let shard = cx.map.shard(ticket.shard);
         let replicas = || shard.replicas.iter().map(|replica| replica.node);
         // Peers close a removed node's connections, which would leave a write that was sent on one in doubt.
@@ -502,12 +467,6 @@ impl Forwarder {
         ticket.queued = cx.now;
         if node == own {
             self.execute_here(cx, key);
-        } else if !self.context.agreement.get().supports(Feature::Forwarding) {
-            let message =
-                "another node leads the shard, and requests are forwarded only once every node runs this release";
-            self.end(cx, key, |replies, shard, origin| {
-                replies.fail(shard, origin, Status::Busy, message);
-            });
         } else {
             let database = ticket.database.into();
             self.links.entry(node).or_default().waiting(database).push_back(key);
@@ -540,8 +499,9 @@ impl Forwarder {
     }
 
     fn start_calls(&mut self, cx: &mut Context<'_>) {
-        let (mut outgoing, mut expired, mut shed) = (Vec::<OutgoingCall>::new(), Vec::new(), Vec::new());
-        let limits = bundle::Limits::of(self.context.agreement.get().format);
+        let mut outgoing = Vec::<OutgoingCall>::new();
+        let mut expired = Vec::new();
+        let mut shed = Vec::new();
         for (&node, link) in &mut self.links {
             for database in link.databases() {
                 // For each shard, the index in `outgoing` of the bundle that can take more writes.
@@ -566,17 +526,16 @@ impl Forwarder {
                     if !link.admits(database, cx.now, has_backlog) {
                         break;
                     }
-                    let limits =
-                        limits.filter(|limits| limits.accepts(&ticket.frame) && ticket.sharing != Sharing::Never);
-                    let joined = limits.and_then(|limits| {
-                        let place: usize = *open.get(&ticket.shard)?;
-                        limits.has_room(outgoing[place].bytes, &ticket.frame).then_some(place)
-                    });
+                    let may_share = bundle::accepts(&ticket.frame) && ticket.sharing != Sharing::Never;
+                    let joined = may_share
+                        .then(|| open.get(&ticket.shard).copied())
+                        .flatten()
+                        .filter(|place: &usize| bundle::has_room(outgoing[*place].bytes, &ticket.frame));
                     if !link.start(database, joined.is_none(), ticket.frame.payload.len()) {
                         break;
                     }
                     let place = joined.unwrap_or_else(|| {
-                        open.extend(limits.map(|_| (ticket.shard, outgoing.len())));
+                        open.extend(may_share.then_some((ticket.shard, outgoing.len())));
                         let keys = Vec::new();
                         outgoing.push(OutgoingCall { node, keys, bytes: 0 });
                         outgoing.len() - 1
@@ -606,7 +565,8 @@ impl Forwarder {
     /// Sends one ticket, or several of one shard as a bundle.
     fn call(&mut self, cx: &mut Context<'_>, OutgoingCall { node, keys, bytes }: OutgoingCall) {
         self.serial = self.serial.wrapping_add(1).max(1);
-        let (serial, shard) = (self.serial, self.tickets[keys[0]].shard);
+        let serial = self.serial;
+        let shard = self.tickets[keys[0]].shard;
         let mut deadline = None;
         for &key in &keys {
             let ticket = &mut self.tickets[key];
@@ -624,9 +584,8 @@ impl Forwarder {
         };
         let payload = if let [key] = &keys[..] {
             let (frame, left) = request(key);
-            let is_counted =
-                is_about_whole_shard(frame.opcode) && self.context.agreement.get().supports(Feature::Splits);
-            wire::request(frame, left, is_counted.then(|| cx.map.published() as u16))
+            let shards = is_about_whole_shard(frame.opcode).then(|| cx.map.published() as u16);
+            wire::request(frame, left, shards)
         } else {
             bundle::join(keys.iter().map(request), bytes).into()
         };
@@ -637,7 +596,7 @@ impl Forwarder {
             + CALL_TIMEOUT
             + time_for_parcel(&self.tickets[keys[0]].frame)
             + cx.procedure_time * has_procedure.into()
-            + CALL_TIME_PER_BYTE * payload.len() as u32;
+            + TRANSFER_TIME_PER_BYTE * payload.len() as u32;
         let timeout = deadline.map_or(timeout, |deadline| deadline.max(timeout));
         let core = self.context.views.core(node, shard).unwrap_or(0);
         let call = self
@@ -789,7 +748,7 @@ fn time_for_parcel(frame: &Frame) -> Duration {
     let is_procedure = frame.opcode == Opcode::Job.code();
     let request = is_procedure.then(|| generation_proto::Request::decode(frame, &Limits::default()).ok());
     match request.flatten().map(|request| request.operation) {
-        Some(Operation::Job(procedure)) => WAIT_FACTOR * time_for(parcel_bytes(procedure.program)),
+        Some(Operation::Job(procedure)) => WAIT_FACTOR * timing::time_for_parcel(procedure.program),
         _ => Duration::ZERO,
     }
 }

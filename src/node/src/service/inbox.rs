@@ -9,7 +9,7 @@ use generation_env::types::mesh::ForwardedRequest;
 use generation_env::types::origin::{ChannelRef, Origin};
 use generation_env::types::time::Reading;
 use generation_proto::Frame;
-use generation_redis::Submission;
+use generation_proto::submission::Submission;
 
 use super::channels::{Channel, Channels, is_heavy};
 
@@ -103,7 +103,8 @@ impl Incoming {
 
     #[inline]
     pub(super) fn origin(&self) -> Origin {
-        let (id, opcode) = (self.request.id(), self.request.opcode());
+        let id = self.request.id();
+        let opcode = self.request.opcode();
         match self.source {
             Source::Channel(channel) => Origin::Channel { channel, id, opcode },
             Source::Mesh { core, ticket, .. } => Origin::Mesh {

@@ -1,16 +1,16 @@
-//! Shows the keys of one command to its function (`generation_redis::procedure::Keyspace`), on a shard. The caller has admitted them.
+//! Shows the keys of one command to its function (`generation_commands::procedure::Keyspace`), on a shard. The caller has admitted them.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
+use generation_commands::procedure::{Clock, EMPTY_KEY, Element, Held, Keyspace, Setting, stopped};
 use generation_engine::collection::{self, Elements};
 use generation_engine::{Held as Stored, Opened, Shard, Unit};
 use generation_env::types::time::ShardTime;
 use generation_proto::collection::Kind;
 use generation_proto::txn::{Action, ExpireIf, Expiry, Step};
-use generation_redis::procedure::{Clock, EMPTY_KEY, Element, Held, Keyspace, Setting, stopped};
 
 use super::atomic::{self, Lengths};
 
@@ -103,7 +103,6 @@ impl<'a, 'k> Keys<'a, 'k> {
     pub(super) fn setting(&self, seed: u64) -> Setting {
         Setting {
             database: self.opened.first().map_or(0, |key| key.name().0),
-            format: generation_proto::format::FIRST,
             unix_ms: self.time.to_wall(self.time.now_ms),
             limits: self.lengths.limits,
             max_long_len: self.lengths.max_long_len,
@@ -192,10 +191,6 @@ impl Keyspace for Keys<'_, '_> {
         }
     }
 
-    fn has_page_edits(&self) -> bool {
-        self.shard.has_page_edits()
-    }
-
     fn footprint(&self, key: usize) -> (u64, bool) {
         let key_len = self.opened.get(key).map_or(0, |key| key.name().1.len());
         match self.stored(key) {
@@ -224,7 +219,8 @@ impl Keyspace for Keys<'_, '_> {
 
     fn splice(&mut self, key: usize, kind: Kind, ranks: Range<u64>, added: &[Element<'_>]) -> Result<(), String> {
         self.check_writable(key)?;
-        let (place, unit) = (self.place(key), self.unit.as_mut().ok_or(READ_ONLY)?);
+        let place = self.place(key);
+        let unit = self.unit.as_mut().ok_or(READ_ONLY)?;
         let spliced = unit.splice(self.shard, (&mut self.opened[place], kind as u8), &ranks, added);
         spliced.map_err(|limit| stopped(&limit))
     }
@@ -241,7 +237,8 @@ impl Keyspace for Keys<'_, '_> {
     }
 
     fn write(&mut self, key: usize, offset: Option<u32>, value: &[u8]) -> Result<(), String> {
-        let (expiry, pin) = (Expiry::Never, false);
+        let expiry = Expiry::Never;
+        let pin = false;
         let action = offset.map_or(Action::Put { value, expiry, pin }, |offset| Action::SetRange {
             offset,
             value,
@@ -250,18 +247,22 @@ impl Keyspace for Keys<'_, '_> {
     }
 
     fn pin_empty(&mut self, key: usize, until_ms: u64) -> Result<(), String> {
-        let (value, expiry, pin) = (&[][..], Expiry::At(until_ms), true);
+        let value = &[][..];
+        let expiry = Expiry::At(until_ms);
+        let pin = true;
         self.step(key, Action::Put { value, expiry, pin })
     }
 
     fn pin(&mut self, key: usize) -> Result<(), String> {
-        let (place, unit) = (self.place(key), self.unit.as_mut().ok_or(READ_ONLY)?);
+        let place = self.place(key);
+        let unit = self.unit.as_mut().ok_or(READ_ONLY)?;
         let pinned = unit.pin(self.shard, &mut self.opened[place]);
         pinned.map_err(|limit| stopped(&limit))
     }
 
     fn expire(&mut self, key: usize, at_ms: u64) -> Result<(), String> {
-        let (expiry, only) = (Expiry::At(at_ms), ExpireIf::Always);
+        let expiry = Expiry::At(at_ms);
+        let only = ExpireIf::Always;
         self.step(key, Action::Expire { expiry, only })
     }
 
@@ -270,14 +271,16 @@ impl Keyspace for Keys<'_, '_> {
     }
 
     fn remove(&mut self, key: usize) -> Result<(), String> {
-        let (place, unit) = (self.place(key), self.unit.as_mut().ok_or(READ_ONLY)?);
+        let place = self.place(key);
+        let unit = self.unit.as_mut().ok_or(READ_ONLY)?;
         let removed = unit.remove(self.shard, &mut self.opened[place]);
         removed.map_err(|limit| stopped(&limit))
     }
 
     fn copy(&mut self, from: usize, to: usize, is_move: bool) -> Result<(), String> {
         self.check_writable(to)?;
-        let (places, unit) = ([self.place(from), self.place(to)], self.unit.as_mut().ok_or(READ_ONLY)?);
+        let places = [self.place(from), self.place(to)];
+        let unit = self.unit.as_mut().ok_or(READ_ONLY)?;
         // A key is its own copy.
         let Ok(keys) = self.opened.get_disjoint_mut(places) else {
             return Ok(());

@@ -36,7 +36,8 @@ pub(super) fn lag(stream: Elements<'_>, group: &[u8]) -> Option<u64> {
 
 /// The names of a stream's first groups, up to `most`.
 pub(super) fn groups(stream: Elements<'_>, most: u64) -> Vec<&[u8]> {
-    let (first, mut names) = (stream.search(&[GROUP]).0, Vec::new());
+    let first = stream.search(&[GROUP]).0;
+    let mut names = Vec::new();
     stream.visit(first..first + most, false, &mut |name, _| {
         names.extend(name.strip_prefix(&[GROUP]));
         true

@@ -4,9 +4,9 @@
 //! would cost time and a copy of the value. The service therefore calls a [`Listener`] with the decoded reply.
 
 use bytes::BytesMut;
+use generation_commands::procedure::LongString;
 use generation_env::types::stats::NodeStats;
 use generation_proto::Reply;
-use generation_redis::procedure::LongString;
 
 use super::delivery::Delivery;
 

@@ -153,7 +153,8 @@ impl ShardMap {
             let led = if self.is_managed { group.led() } else { None };
             let replica = group.replica().filter(|_| !self.is_managed);
             let standing = replica.map(|replica| replica.machine().with(|machine| Standing::of(machine.shard())));
-            let (standing, place) = (standing.unwrap_or_default(), usize::from(number));
+            let standing = standing.unwrap_or_default();
+            let place = usize::from(number);
             if *self.shard(number) != shard || self.led[place] != led || self.standings[place] != standing {
                 let view = ShardView {
                     number,

@@ -8,7 +8,7 @@ use std::time::Instant;
 use generation_access::Permission;
 use generation_env::types::mesh::Spent;
 use generation_proto::keyspace::databases_in;
-use generation_redis::Sender;
+use generation_redis::{NO_POLICY_YET, Sender};
 
 use super::Service;
 use super::access::Caller;
@@ -90,6 +90,12 @@ impl Service {
         })
     }
 
+    /// Whether a client has no grants only until this node has the cluster's policy.
+    pub(crate) fn awaits_policy(&self, client: ClientId) -> bool {
+        let client = self.clients.get(client);
+        client.is_some_and(|client| self.access.is_withheld(&client.principal))
+    }
+
     /// Whether a client may read a key.
     pub(crate) fn may_read(&self, client: ClientId, database: u8, key: &[u8]) -> bool {
         let client = self.clients.get(client);
@@ -147,6 +153,9 @@ impl Service {
         let Some(client) = self.clients.get(client) else {
             return "the connection is closed".to_owned();
         };
+        if self.access.is_withheld(&client.principal) {
+            return NO_POLICY_YET.to_owned();
+        }
         let reason = format!("{} may not {action}", client.principal.name);
         let who = (client.principal.name(), client.remote);
         self.access
@@ -162,6 +171,9 @@ impl Service {
         database: Option<u8>,
     ) -> Result<(), String> {
         let client = self.clients.get(client).ok_or("the connection is closed")?;
+        if self.access.is_withheld(&client.principal) {
+            return Err(NO_POLICY_YET.to_owned());
+        }
         let who = (client.principal.name(), client.remote);
         let may_write = |number| {
             client
@@ -205,7 +217,7 @@ impl Service {
     /// because a shard that is split keeps its lower slots.
     pub(crate) fn count_libraries(&mut self) -> Option<[u64; 2]> {
         let first = self.shards.members_mut().first_mut()?;
-        first.with(|shard| generation_redis::libraries::count(shard.catalog().bytes()))
+        first.with(|shard| generation_commands::libraries::count(shard.catalog().bytes()))
     }
 
     /// Audits an administrator's command.

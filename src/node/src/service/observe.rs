@@ -149,7 +149,8 @@ impl Observer {
             self.hot.count((request.options.database, key), weight.into(), is_write);
         } else if let Some(parts) = Parts::of(&request) {
             // One key stands for all.
-            let (keys, chosen) = (parts.len() as u64, self.sampler.below(parts.len() as u32));
+            let keys = parts.len() as u64;
+            let chosen = self.sampler.below(parts.len() as u32);
             parts.for_each(|position, key, _| {
                 if position == chosen {
                     self.hot

@@ -24,7 +24,8 @@ pub(super) const fn has_parts(opcode: u8) -> bool {
     // Every reply asks, and decoding the opcode costs more than a look-up.
     const TABLE: [bool; 256] = {
         use Opcode::{Job, Load, MultiDelete, MultiGet, MultiPut, Txn, TxnRead};
-        let (mut table, mut code) = ([false; 256], 0);
+        let mut table = [false; 256];
+        let mut code = 0;
         while code < table.len() {
             let opcode = Opcode::from_code(code as u8);
             table[code] = matches!(
@@ -49,7 +50,7 @@ fn of_body(opcode: u8, body: &[u8]) -> u8 {
             if let Some(refusal) = reply.refusal {
                 return refusal.status().code();
             }
-            let statuses = generation_redis::procedure::statuses(reply.results.unwrap_or_default());
+            let statuses = generation_commands::procedure::statuses(reply.results.unwrap_or_default());
             worst(statuses.into_iter().map(Status::code))
         }
         _ => worst(MultiResult::decode_all(body).map_while(|result| Some(result.ok()?.status))),

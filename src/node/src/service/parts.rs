@@ -22,7 +22,8 @@ impl<'t> Parts<'t> {
     /// Visits the position, key and request of each part. In a session, each part has its own sequence number.
     #[inline]
     pub(super) fn for_each(&self, mut visit: impl FnMut(u32, &'t [u8], &Request<'t>)) {
-        let (mut part, mut position) = (self.0, 0);
+        let mut part = self.0;
+        let mut position = 0;
         let mut next = |key, operation, ttl_ms| {
             (part.operation, part.options.ttl_ms) = (operation, ttl_ms);
             visit(position, key, &part);
@@ -36,7 +37,8 @@ impl<'t> Parts<'t> {
             Multi::Get(keys) => keys.iter().for_each(|key| next(key, Operation::Get { key }, None)),
             Multi::Delete(keys) => keys.iter().for_each(|key| next(key, Operation::Delete { key }, None)),
             Multi::Put(items) => items.iter().for_each(|item| {
-                let (key, value) = (item.key, item.value);
+                let key = item.key;
+                let value = item.value;
                 next(key, Operation::Put { key, value }, item.ttl_ms);
             }),
         }

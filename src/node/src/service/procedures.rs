@@ -30,7 +30,7 @@
 //! | `catalog` | a request about the libraries of functions |
 //! | `long_running`, `memory_guard` | a procedure that spans entries, and the memory that it takes |
 //!
-//! The effects of a procedure's commands are defined in `generation_redis::procedure`.
+//! The effects of a procedure's commands are defined in `generation_commands::procedure`.
 
 mod catalog;
 mod draft;
@@ -46,21 +46,21 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
+use generation_commands::procedure::timing::WAIT_FACTOR;
+use generation_commands::procedure::{Finished, Runner};
 use generation_engine::atomic::Scope;
-use generation_engine::mutants::{Mutant, active};
 use generation_engine::session::SessionWrite;
 use generation_engine::{Claimant, Need};
 use generation_env::types::config::NodeLimits;
 use generation_env::types::memory::{Pool, Room};
 use generation_env::types::origin::Origin;
 use generation_env::types::time::ShardTime;
+use generation_mutants::mutants::{Mutant, active};
 use generation_proto::procedure::ProcedureReply;
-use generation_redis::procedure::{Finished, Runner};
 
 use self::draft::{Terms, Work};
 use self::fairness::{Pace, Permit};
 use self::long_running::{Basis, Long};
-pub(super) use self::long_running::{WAIT_FACTOR, time_for};
 use self::round::{Round, Turn};
 use self::running::{Running, Tools};
 use self::wait_queues::{Total, WaitQueues};
@@ -68,6 +68,7 @@ use super::access::{Access, Caller};
 use super::accounts::Account;
 use super::budgets::Budgets;
 use super::execute::Executor;
+use super::move_holds::MoveHolds;
 use super::replies::Replies;
 use crate::shard::group::{Group, Refused};
 use crate::shard::local::{LocalShards, Member};
@@ -161,6 +162,7 @@ pub(super) struct Procedures {
     queue_limit_bytes: usize,
     pace: Pace,
     permit: Permit,
+    move_holds: MoveHolds,
     spare: Option<Box<Work>>,
     /// A procedure was paused when the last turn began, so its lane may have become free just now.
     was_paused: bool,
@@ -180,6 +182,7 @@ impl Procedures {
             queue_limit_bytes: NodeLimits::QUEUED_PROCEDURE_BYTES,
             pace: Pace::default(),
             permit: Permit::default(),
+            move_holds: MoveHolds::default(),
             spare: None,
             was_paused: false,
             turn_work: (0, 0),
@@ -217,6 +220,11 @@ impl Procedures {
     /// The runner, for its settings.
     pub(super) const fn runner(&mut self) -> &mut Runner {
         &mut self.runner
+    }
+
+    /// The leases under which moves wait.
+    pub(super) const fn move_holds(&mut self) -> &mut MoveHolds {
+        &mut self.move_holds
     }
 
     /// Stops the long scripts of an identity, or of all if that is empty. Returns how many there are.
@@ -262,12 +270,10 @@ impl Procedures {
         let mut order: Vec<_> = self.queues.keys().copied().collect();
         let served = order.partition_point(|shard| *shard <= self.last);
         order.rotate_left(served);
-        let (now, before) = (cx.executor.moment.now, (self.runner.has_room(), self.permit.is_free()));
+        let now = cx.executor.moment.now;
+        let before = (self.runner.has_room(), self.permit.is_free());
         self.turn_work = (self.runner.work(), self.pace.begin(now, cx.executor.stats.operations()));
         self.permit.advance(now);
-        if let Some(groups) = cx.shards.context() {
-            self.runner.set_format(groups.agreement.get().format);
-        }
         let least_work = self.least_waiting_work();
         self.has_work = false;
         for shard in order {
@@ -325,10 +331,10 @@ impl Procedures {
             terms: Terms {
                 shard: 0,
                 term_id: 0,
-                has_long_units: false,
                 is_read_only: false,
+                holds_moves: false,
                 load_claim: None,
-                loan_bytes: 0,
+                borrow_above_bytes: 0,
                 max_bytes: 0,
             },
         };
@@ -378,7 +384,8 @@ impl Procedures {
         has_time: bool,
         cx: &mut Context<'_, '_>,
     ) -> (bool, bool) {
-        let (now, member) = (cx.executor.moment.now, cx.shards.member_mut(shard));
+        let now = cx.executor.moment.now;
+        let member = cx.shards.member_mut(shard);
         cx.executor.time = member.time(&cx.executor.moment.clock);
         let times = (now, cx.executor.time.now_ms);
         if queue.is_paused() {
@@ -452,16 +459,17 @@ impl Procedures {
 
     /// Runs procedures in a shard's open entry, and ends that unless one is suspended.
     fn run_round(&mut self, shard: u16, queue: &mut Queue, cx: &mut Context<'_, '_>) {
-        let (now, member) = (cx.executor.moment.now, cx.shards.member_mut(shard));
+        let now = cx.executor.moment.now;
+        let member = cx.shards.member_mut(shard);
         let mut round = queue.round.take().map_or_default(|round| *round);
         let waits = queue.long.is_some() && cx.budgets.is_borrowing(shard);
         let terms = Terms {
             shard,
             term_id: member.group().map_or(0, Group::term_id),
-            has_long_units: member.has_long_units(),
             is_read_only: queue.is_read_only,
+            holds_moves: self.move_holds.is_held(shard, now),
             load_claim: cx.budgets.load_claim(shard, now),
-            loan_bytes: cx.budgets.loan_bytes(shard, member, now),
+            borrow_above_bytes: cx.budgets.borrow_above_bytes(shard, member, now),
             max_bytes: 0,
         };
         let turn = &mut Turn {
@@ -492,11 +500,15 @@ impl Procedures {
             return;
         }
         member.close_entry((now, cx.executor.time.now_ms), round.landings, round.extra);
-        if let Some(loan) = round.loan {
-            cx.budgets.borrow(shard, member, loan, now);
+        if round.has_met_move {
+            self.move_holds.note_waiting(shard);
+        }
+        if let Some(increase) = round.increase {
+            cx.budgets.borrow(shard, member, increase, now);
         }
         for (mut procedure, need) in round.deferred.into_iter().rev() {
-            let (asker, replies) = ((procedure.origin, procedure.session), &mut *cx.executor.replies);
+            let asker = (procedure.origin, procedure.session);
+            let replies = &mut *cx.executor.replies;
             if !cx
                 .budgets
                 .defers_procedure((shard, member), asker, need.bytes, replies, now)

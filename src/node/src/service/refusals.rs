@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use generation_engine::mutants::{Mutant, active};
 use generation_env::types::origin::Origin;
+use generation_mutants::mutants::{Mutant, active};
 use generation_proto::diagnostics::NODE_REMOVED;
 use generation_proto::outage::Outage;
 use generation_proto::overload::OVERLOADED;
@@ -25,9 +25,9 @@ const MEMORY_RETRY: Duration = Duration::from_millis(50);
 const OVERLOAD_RETRY: Duration = Duration::from_millis(20);
 
 /// How long a client waits for its shard to borrow budget.
-const LOAN_RETRY: Duration = Duration::from_millis(20);
+const INCREASE_RETRY: Duration = Duration::from_millis(20);
 
-/// How long a client waits for sessions or idempotency keys to expire.
+/// How long a client waits for idempotency keys to expire.
 const OVER_LIMIT_RETRY: Duration = Duration::from_secs(10);
 
 const SPLITTING: &str = "the shard is being split";
@@ -178,15 +178,9 @@ impl Replies {
         self.retry_after(
             shard,
             origin,
-            LOAN_RETRY,
+            INCREASE_RETRY,
             "the shard is waiting for memory from other shards",
         );
-    }
-
-    /// Refuses a new low-priority session.
-    pub(super) fn sessions_over_limit(&mut self, shard: u16, origin: Origin) {
-        let message = "the shard remembers too many idempotency keys: retry later, or lower `sessions.idle_timeout`";
-        self.retry_after(shard, origin, OVER_LIMIT_RETRY, message);
     }
 
     /// Refuses a new idempotency key, or a write under one.

@@ -32,13 +32,13 @@ use generation_env::{CoreId, Env};
 use generation_proto::frame::HEADER_LEN;
 use generation_proto::limits::FRAME_OVERHEAD;
 use generation_proto::reply::{META_LEN, MultiResult, ReplyTemplate, ReplyWriter, status_of};
+use generation_proto::submission::Submission;
 use generation_proto::{Frame, Opcode, Reply, ReplyMeta, ReplyOptions, Status, shares};
-use generation_redis::Submission;
 use slab::Slab;
 
 use self::overdraft::Overdraft;
 use super::accounts::{Account, Claim, Load};
-use super::channels::{Channels, Room, Size};
+use super::channels::{Channels, Destination, Size};
 use super::delivery::Delivery;
 use super::outcome;
 use super::tally::Answered;
@@ -242,8 +242,8 @@ impl Replies {
                     body_bytes: reply.body.len(),
                     long_bytes: long.unwrap_or(0),
                 };
-                let room = self.channels.reply(channel, Answered { id, opcode, status }, size);
-                room.put(&Reply { id, opcode, ..*reply });
+                let destination = self.channels.reply(channel, Answered { id, opcode, status }, size);
+                destination.put(&Reply { id, opcode, ..*reply });
             }
             Origin::Mesh { .. } | Origin::MeshGather { .. } if !is_write => {
                 self.reply_read(origin, &reply.meta, &reply.options, reply.body);
@@ -262,15 +262,23 @@ impl Replies {
         }
     }
 
+    /// The fixed part of a reply to `Hello` or `Leaders`, which tells the client the version of the access policy.
+    pub(super) fn meta_with_policy(&self, version: u64) -> ReplyMeta {
+        ReplyMeta {
+            version,
+            ..self.meta(Status::Ok)
+        }
+    }
+
     /// Answers `origin`.
     pub(super) fn reply(&mut self, origin: Origin, meta: &ReplyMeta, options: &ReplyOptions<'_>, body: &[u8]) {
         match origin {
             Origin::Channel { channel, id, opcode } => {
                 let status = outcome::of_reply(opcode, meta.status, body);
-                let room = self
+                let destination = self
                     .channels
                     .reply(channel, Answered { id, opcode, status }, Size::of(body));
-                room.put(&Reply {
+                destination.put(&Reply {
                     id,
                     opcode,
                     meta: *meta,
@@ -345,7 +353,8 @@ impl Replies {
     #[cold]
     fn has_share(&self, channel: Option<ChannelRef>, gathered: usize, long: usize) -> bool {
         let held = channel.map_or(0, |channel| self.channels.unread_of(channel)) + gathered;
-        let (limit, used) = (self.waiting_bytes, self.channels.unread() + self.gathered);
+        let limit = self.waiting_bytes;
+        let used = self.channels.unread() + self.gathered;
         match long {
             0 => held == 0 || shares::admits(limit + limit / 8, used, held, 0),
             _ => {
@@ -408,10 +417,10 @@ impl Replies {
                     long_bytes: long,
                 };
                 let answered = Answered { id, opcode, status };
-                let room = self
+                let destination = self
                     .channels
                     .reply_within(channel, answered, self.stream_reply_bytes, size);
-                room.put(&Reply {
+                destination.put(&Reply {
                     id,
                     opcode,
                     meta: *meta,
@@ -459,8 +468,8 @@ impl Replies {
             .channels
             .reply_within(channel, Answered { id, opcode, status }, self.stream_reply_bytes, size)
         {
-            Room::Here(out) => template.append(out, id, opcode, status, version, value),
-            Room::Direct(listener) => {
+            Destination::Here(out) => template.append(out, id, opcode, status, version, value),
+            Destination::Direct(listener) => {
                 return listener.deliver(&Reply {
                     id,
                     opcode,
@@ -473,8 +482,8 @@ impl Replies {
                     body: value,
                 });
             }
-            Room::Full => return Delivery::Deferred,
-            Room::Gone => {}
+            Destination::Full => return Delivery::Deferred,
+            Destination::Gone => {}
         }
         Delivery::Sent
     }
@@ -595,7 +604,8 @@ impl Replies {
         let Hop { core, may_leave } = hop;
         // The parts of a multi-key request share its frame.
         let sharers = if positions.is_empty() { 1 } else { self.links.len() - 1 };
-        let (bytes, (limit, used)) = (request.payload().len() / sharers.max(1), self.load(core));
+        let bytes = request.payload().len() / sharers.max(1);
+        let (limit, used) = self.load(core);
         let claim = match ticket {
             _ if used.is_light(limit) => None,
             Ticket::Whole { channel, id, opcode } => self.claim(core, Origin::Channel { channel, id, opcode }, bytes),
@@ -636,8 +646,8 @@ impl Replies {
                     };
                     let status = status.unwrap_or(Status::Internal.code());
                     let size = Size::of(encoded.get(HEADER_LEN + META_LEN..).unwrap_or_default());
-                    let room = self.channels.reply(channel, Answered { id, opcode, status }, size);
-                    room.put_encoded(&encoded);
+                    let destination = self.channels.reply(channel, Answered { id, opcode, status }, size);
+                    destination.put_encoded(&encoded);
                 }
                 (Some(Ticket::Parts { gather, left, .. }), Some(position)) => {
                     let gather = *gather;

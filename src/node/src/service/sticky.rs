@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 
+use generation_commands::procedure::batch_len;
 use generation_env::types::ids::CoreId;
 use generation_proto::request::Scope;
 use generation_proto::{Frame, Limits, Opcode, Operation, Request};
-use generation_redis::procedure::batch_len;
 
 use super::parts::Parts;
 use super::router::Router;

@@ -104,7 +104,8 @@ impl Throttle {
 
     /// Returns the request if it may go at once.
     fn admit(&mut self, request: Incoming, account: &Account, cost: Spent, cx: &mut Context<'_>) -> Option<Incoming> {
-        let (allowance, now) = (&account.allowance, cx.moment.now);
+        let allowance = &account.allowance;
+        let now = cx.moment.now;
         let wait = allowance.wait(now);
         let due = allowance.last_due.get().map_or(now + wait, |last| last.max(now + wait));
         if due <= now || cx.moment.stopping {
@@ -164,7 +165,7 @@ fn cost(request: &Incoming, limits: &Limits) -> Option<Spent> {
 fn operations(operation: &Operation<'_>) -> usize {
     match (operation, operation.scope()) {
         (Operation::Txn(txn) | Operation::TxnRead(txn), _) => txn.then().count().max(txn.otherwise().count()),
-        (Operation::Job(procedure), _) => generation_redis::procedure::commands_in(procedure.program),
+        (Operation::Job(procedure), _) => generation_commands::procedure::commands_in(procedure.program),
         (_, Scope::Multi(multi)) => multi.count(),
         _ => 1,
     }

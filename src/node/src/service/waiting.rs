@@ -1,12 +1,12 @@
 //! A queue of the writes that wait until their shard gets a larger memory budget.
 //!
-//! A shard whose budget is too small for its writes asks to borrow budget from other shards. That is a *loan*, and its
+//! A shard whose budget is too small for its writes asks to borrow budget from other shards. That is an *increase*, and its
 //! answer comes in a later turn of the core's loop. A request's bytes are valid only during the turn in which it
 //! arrived, so the waiting writes are copied here, in the encoding of a log entry. They leave the queue in the order of
 //! their arrival.
 //!
 //! This module only stores the writes, and adds up the memory that they need. Its caller decides which writes wait,
-//! requests the loan, and executes or refuses them.
+//! requests the increase, and executes or refuses them.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -41,7 +41,7 @@ impl Demand {
 
 /// A request for more budget by a long unit, which is a script, block or command whose writes span several log entries.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Loan {
+pub(super) enum Increase {
     /// Asks for this many more bytes, but only from budget that no other shard uses.
     Unused(u64),
     /// Asks for a total of `budget_bytes`, without which the unit fails, even if other shards must evict. `spare_bytes`
@@ -118,7 +118,8 @@ impl Waiting {
         operations: &mut Vec<(Waiter<Origin>, Operation<'_>)>,
         replies: &mut Replies,
     ) {
-        let (mut writer, mut held) = (BatchWriter::new(), Held::default());
+        let mut writer = BatchWriter::new();
+        let mut held = Held::default();
         for (origin, operation) in operations.drain(..) {
             let mut pushed = writer.push(&operation);
             if pushed == Err(PushError::Full) {
@@ -136,7 +137,7 @@ impl Waiting {
         self.finish(now, writer, held);
     }
 
-    /// Queues an item with a demand but no writes. A long unit uses this to wait for its [`Loan`].
+    /// Queues an item with a demand but no writes. A long unit uses this to wait for its [`Increase`].
     pub(super) fn ask(&mut self, now: Instant, demand: Demand) {
         let held = Held {
             entry: BatchWriter::new().finish(0),

@@ -433,7 +433,8 @@ impl Watches {
         }
         for shard in self.histories.take_ready_shards() {
             self.polls.note_news(shard);
-            let (followers, mut woken) = (&mut self.shards[usize::from(shard)].followers, None);
+            let followers = &mut self.shards[usize::from(shard)].followers;
+            let mut woken = None;
             shards.with_history(shard, &mut |history, reached| {
                 if let Some(history) = history {
                     history.mark_notified();
@@ -516,7 +517,8 @@ impl Watches {
         }
         let to_core = matches!(watcher.sink, Sink::Core { .. });
         let may_be_long = has_turn || self.pacer.has_room(&watcher.account, to_core, replies.channels());
-        let (mut body, mut is_held) = (BytesMut::new(), false);
+        let mut body = BytesMut::new();
+        let mut is_held = false;
         while let Some((_, notices, _)) = watcher.relayed.last()
             && (body.is_empty() || body.len() + notices.len() <= REPLY_BYTES)
         {
@@ -642,7 +644,9 @@ impl Watches {
             }
         }
         let share = self.histories.share();
-        let (all, linger, histories) = (&mut self.shards, self.linger, &self.histories);
+        let all = &mut self.shards;
+        let linger = self.linger;
+        let histories = &self.histories;
         self.remembered.retain(|&shard| {
             let watched = &mut all[usize::from(shard)];
             if !watched.followers.is_empty() {

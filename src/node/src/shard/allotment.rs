@@ -20,9 +20,9 @@ pub(crate) struct Allotment {
     step: Option<u64>,
 }
 
-/// What a leader can store.
+/// A shard's budget and the part of it in use, as its leader sees them.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Room {
+pub(crate) struct Utilization {
     /// The budget that a write can count on.
     pub(crate) budget_bytes: u64,
     /// The entries, with the writes in flight.
@@ -75,8 +75,8 @@ impl Allotment {
     }
 
     #[inline]
-    pub(crate) fn room(&self, applied: u64, used_bytes: u64) -> Room {
-        Room {
+    pub(crate) fn utilization(&self, applied: u64, used_bytes: u64) -> Utilization {
+        Utilization {
             budget_bytes: [self.target, self.step].into_iter().flatten().fold(applied, u64::min),
             used_bytes,
             is_rising: self.target.is_some_and(|target| target > applied),

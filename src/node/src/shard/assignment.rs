@@ -15,9 +15,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use generation_env::types::ids::home;
-use generation_env::types::mesh::MeshMessage;
+use generation_env::types::mesh::{Held, MeshMessage};
 use generation_env::{CoreId, Env};
-use generation_raft::handover::Held;
 use generation_raft::runtime::Runtime;
 use generation_raft::shards::Ambiguous;
 use openraft_rt::AsyncRuntime as _;
@@ -135,7 +134,8 @@ impl Assignment {
 /// Sends this core's holdings to the others and waits for theirs. `None`: the node is stopping, because a core cannot start. Other
 /// messages, from cores that have already finished the exchange, are put into `early`.
 pub(crate) async fn exchange(env: &Env, own: Held, early: &mut Vec<(CoreId, MeshMessage)>) -> Option<Vec<Held>> {
-    let (core, cores) = (env.core(), env.cores());
+    let core = env.core();
+    let cores = env.cores();
     for other in (0..cores).filter(|&other| other != core) {
         let mut message = MeshMessage::Held(own.clone());
         while let Err(back) = env.mesh_send(other, message) {
@@ -195,7 +195,8 @@ mod tests {
 
     #[test]
     fn an_original_counts_before_a_copy_and_a_copy_alone_counts() {
-        let (original, copy) = (held(&[2], &[]), held(&[], &[2]));
+        let original = held(&[2], &[]);
+        let copy = held(&[], &[2]);
         assert_eq!(cores(&[original.clone(), copy.clone()])[2], 0);
         assert_eq!(cores(&[copy.clone(), original.clone()])[2], 1);
         assert_eq!(cores(&[held(&[], &[]), copy.clone()])[2], 1);

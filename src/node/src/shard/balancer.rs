@@ -115,7 +115,8 @@ mod tests {
     }
 
     fn moves_in(loads: &[Load], has_grown: bool) -> Vec<(u64, u16, CoreId)> {
-        let (start, mut balancer) = (Bench::new().ambient().now(), Balancer::default());
+        let start = Bench::new().ambient().now();
+        let mut balancer = Balancer::default();
         let next = |second| {
             let (shard, to) = balancer.next(start + Duration::from_secs(second), (0, 3), 0, (loads, || has_grown))?;
             Some((second, shard, to))

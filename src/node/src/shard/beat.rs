@@ -45,7 +45,7 @@ use self::linger::Lingering;
 use self::load::Load;
 
 /// The most entries that a shard has in flight, unless an entry has left work unfinished. The same limit applies to read rounds.
-pub const PIPELINE: usize = 6;
+pub(crate) const PIPELINE: usize = 6;
 
 /// The number of periods in one completion time. [`SPARSE_BEATS`] replaces it while writes are sparse.
 const BEATS: u32 = 3;
@@ -101,13 +101,7 @@ struct Shared {
 
 /// The beat that the shards of a core share. Clones share state.
 #[derive(Debug, Clone, Default)]
-pub struct Beat(Rc<Shared>);
-
-/// A released name of [`Beat`].
-pub type Company = Beat;
-
-/// A released name of [`Beat`].
-pub type Linger = Beat;
+pub(crate) struct Beat(Rc<Shared>);
 
 impl Beat {
     /// Returns when a shard may start work that has been waiting since `since`.
@@ -163,7 +157,8 @@ impl Beat {
     /// Records the completion of an entry or round that started at `began`. Returns whether it belonged to the last beat.
     #[inline]
     pub(crate) fn answered(&self, traffic: Traffic, began: Instant, now: Instant) -> bool {
-        let (rhythm, took) = (self.rhythm(traffic), now.saturating_duration_since(began));
+        let rhythm = self.rhythm(traffic);
+        let took = now.saturating_duration_since(began);
         rhythm
             .answer_time
             .update(|time| took.min(2 * time.max(BEATS * MIN_PERIOD)));
@@ -179,7 +174,8 @@ impl Beat {
         if self.0.linger.join(now, writes) || !is_last {
             return;
         }
-        let (period, waiting) = (self.usual_period(Traffic::Writes), self.0.arrived.get());
+        let period = self.usual_period(Traffic::Writes);
+        let waiting = self.0.arrived.get();
         let until = now
             + (now.saturating_duration_since(proposed) / 2)
                 .min(period)

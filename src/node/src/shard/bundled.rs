@@ -4,8 +4,8 @@
 use std::cell::OnceCell;
 use std::rc::Rc;
 
-use generation_engine::mutants::{Mutant, active};
 use generation_env::types::origin::{ChannelRef, Origin};
+use generation_mutants::mutants::{Mutant, active};
 
 /// See the module. A handle: clones share the channel.
 #[derive(Debug, Clone, Default)]

@@ -1,19 +1,27 @@
-//! Confirms the reads of all shards of a core together: one request per turn and peer core, without tasks.
+//! Confirms linearizable reads for all shards of a core together, with one request per turn to each peer core.
 //!
-//! This is the fast path of `ReadIndex`. A leader asks only as many followers as a majority needs. A follower that is a majority with its
-//! leader asks that for the read index. If the answer is no or is late, the round falls back to [`Replica::linearize`], which asks all. That
-//! path also serves other followers, new leaders and joint configurations.
+//! Before a replica serves a linearizable read, it must know that no newer leader has committed a write that it lacks. Raft's `ReadIndex`
+//! protocol does that: the leader notes its commit index, the *read index*, and a majority confirms that it still leads. The read is served
+//! once the replica has applied that index. One such exchange, for all reads that wait at one shard, is a *round*.
 //!
-//! A leader's round may also ask for the promises that make a lease. The leases that reads have needed lately are
-//! [renewed](renewals) together, by rounds for which no read waits.
+//! This module is the fast path, which batches the rounds of many shards and spawns no task:
+//! - A leader asks only as many followers as a majority needs, and prefers the nearest.
+//! - A follower asks its leader for the read index, if the two of them are a majority. The leader then need not ask anybody else.
+//!
+//! If an answer is negative or late, the round falls back to [`Replica::linearize`], which runs in a task and asks all voters. So do the
+//! rounds of other followers, of a leader that has not applied an entry of its term, and of a group that is changing its voters.
+//!
+//! A leader's round can also earn a *lease*: each follower that confirms promises to vote for nobody else for a short time, during which
+//! reads need no round. Leases that reads have used recently are [renewed](renewals) by rounds without reads.
 //!
 //! # Invariants
-//! - A round's request is sent after its reads have arrived, and names the shard, the follower and the leader's vote. The receiver confirms only
-//!   that vote: that its node is alive proves nothing.
-//! - Majorities are counted per shard.
+//! - A round's request is sent after its reads have arrived.
+//! - The request names the shard, the follower and the leader's vote, and the receiver confirms exactly that vote. A reply from a live node
+//!   alone proves nothing, because its replica may follow a newer leader.
+//! - Each round counts its own majority, although it shares requests with the rounds of other shards.
 //!
 //! # Peer messages
-//! [`Kind::ConfirmBatch`] from format 4 on, [`Kind::ReadIndexBatch`] from format 6 on, and [`Kind::LeaseBatch`] from format 9 on.
+//! A leader sends [`Kind::ConfirmBatch`], or [`Kind::LeaseBatch`] to ask for promises too. A follower sends [`Kind::ReadIndexBatch`].
 //! Numbers are little-endian.
 //! ```text
 //! request:              for each round: u16 shard, u64 follower's replica, u64 term, u64 leader's replica
@@ -32,9 +40,9 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use generation_engine::format::{self, Feature};
-use generation_engine::mutants::{Mutant, active};
-use generation_peers::{Call, Kind, PeerId, Peers};
+use generation_env::types::ids::PeerId;
+use generation_mutants::mutants::{Mutant, active};
+use generation_peers::{Call, Kind, Peers};
 use generation_raft::replica::Replica;
 use generation_raft::replica::{HeldLease, LeaseClaim, ReadError, ReadQuorum};
 use generation_raft::runtime::current;
@@ -46,21 +54,22 @@ use smallvec::SmallVec;
 use self::renewals::Renewals;
 use crate::shard::timing::Timeline;
 
+/// Length of one round in a request.
 const ROUND_BYTES: usize = 26;
 
-/// Rounds in one request, which must stay short enough for the peer link's priority lane.
+/// Maximum number of rounds in one request, which must stay short enough for the peer link's priority lane.
 const ROUNDS_PER_REQUEST: usize = 128;
 
-/// How long a reply may take beyond two round trips.
+/// Time that a reply may take beyond two round trips, before its rounds fall back to asking all voters.
 const HEDGE_DELAY: Duration = Duration::from_millis(10);
 
-/// For how long other followers are preferred to a node that was late.
+/// Time after a late or failed reply during which other followers are preferred to that node.
 const AVOIDED: Duration = Duration::from_secs(1);
 
-/// How often the followers of a leader are compared for the nearest.
+/// Time for which the nearest follower stays chosen, before round-trip times are compared again.
 const CHOSEN: Duration = Duration::from_millis(100);
 
-/// Where a round leaves its result.
+/// The cell in which a round stores its result for the shard's read queue: the applied read index or an error, and the round's timing.
 pub(super) type Confirmed = Rc<RefCell<Option<(Result<LogId, ReadError>, Timeline)>>>;
 
 /// The encoded rounds of a request.
@@ -69,18 +78,20 @@ type Request = SmallVec<[u8; ROUND_BYTES], 4>;
 /// The reads of one shard that wait for a confirmation.
 pub(super) struct Reads {
     pub(super) shard: u16,
-    /// When the first of them arrived, and when their round began.
+    /// The arrival time of the first read.
     pub(super) since: Instant,
+    /// The start of the round.
     pub(super) started: Instant,
     pub(super) replica: Replica,
-    /// One of them could have relied on a lease.
+    /// Whether a lease would have served one of the reads, so that the round should earn one.
     pub(super) wants_lease: bool,
     pub(super) confirmed: Confirmed,
-    /// Called when a task has left the result.
+    /// Wakes the shard after a task has stored the result. On the fast path, [`Confirmer::poll`] reports the shard instead.
     pub(super) wake: Rc<dyn Fn()>,
 }
 
 impl Reads {
+    /// Stores the result. `decided` is when the read index became known, and `applied` when the replica had applied it.
     fn end(&self, result: Result<LogId, ReadError>, decided: Instant, applied: Instant) {
         let timeline = Timeline {
             since: self.since,
@@ -93,27 +104,31 @@ impl Reads {
     }
 }
 
+/// One shard's round. The batches of all peers that it asks share it.
 struct Round {
-    /// `None` once the round has ended, and in a renewal.
+    /// The reads that wait. It is `None` once the round has ended, and in a round that only renews a lease.
     reads: Cell<Option<Reads>>,
+    /// The replica that earns a lease if the round succeeds, and the claim that dates the lease.
     lease: Option<(Replica, LeaseClaim)>,
+    /// The leader that is to be confirmed, with its term.
     leader: LeaderId,
     /// The leader's read index. A follower's round learns it from the reply.
     read_index: u64,
-    /// Confirmations that a majority still needs.
+    /// Number of confirmations that are still needed for a majority.
     missing: Cell<usize>,
 }
 
-/// The rounds that one peer core is asked about.
+/// The rounds of one request to a peer core, in the order in which they are encoded.
 struct Batch {
     to: PeerId,
     kind: Kind,
     rounds: SmallVec<Rc<Round>, 4>,
+    /// The time at which the reply counts as late.
     hedge_at: Instant,
 }
 
 impl Batch {
-    /// The read index of a round, if the reply confirms it.
+    /// Returns the read index of the round at `position`, or `None` if the reply does not confirm that round.
     fn read_index(&self, position: usize, reply: &[u8]) -> Option<u64> {
         if self.kind == Kind::ReadIndexBatch {
             let index = reply.get(8 * position..)?.try_get_u64_le().ok();
@@ -124,17 +139,20 @@ impl Batch {
     }
 }
 
-/// See the module.
+/// The rounds that a core has under way, and its choice of followers to ask.
 pub(crate) struct Confirmer {
     peers: Peers,
     transport: Transport,
     shards: Shards,
+    /// The batches of this turn, which [`Confirmer::flush`] sends.
     unsent: Vec<(Batch, Request)>,
-    /// Where requests are encoded.
+    /// A buffer for requests, reused to save allocations.
     buffer: BytesMut,
+    /// The batches that wait for their replies.
     sent: Vec<(Batch, Call)>,
+    /// By node: the time until which other followers are preferred to it.
     avoided_until: BTreeMap<u64, Instant>,
-    /// The node that was last chosen where one follower is enough, and until when it is chosen without a comparison.
+    /// The node that was last found nearest, and the time until which rounds that need one follower ask it without comparing again.
     nearest: Option<(u64, Instant)>,
     renewals: Renewals,
 }
@@ -154,26 +172,20 @@ impl Confirmer {
         }
     }
 
-    /// Starts a round, with the messages of the cluster's `format`.
-    pub(super) fn start(&mut self, reads: Reads, format: u8) {
-        let supports = |feature| format::supports(format, feature);
-        if let Some(quorum) = reads
-            .replica
-            .read_quorum()
-            .filter(|_| supports(Feature::ConfirmBatches))
-        {
+    /// Starts a round for a shard's reads: as its leader, as a follower that asks the leader, or else on the slow path.
+    pub(super) fn start(&mut self, reads: Reads) {
+        if let Some(quorum) = reads.replica.read_quorum() {
             let lessee = reads.wants_lease.then(|| reads.replica.clone());
             if reads.wants_lease {
                 self.renewals.note_read(reads.shard, reads.started);
             }
             self.ask_followers((reads.shard, reads.started), Some(reads), lessee, &quorum);
-        } else if let Some((leader, node)) = reads
-            .replica
-            .leader_to_pair_with()
-            .filter(|_| supports(Feature::ReadIndexBatches))
+        } else if let Some((leader, node)) = reads.replica.leader_to_pair_with()
             && let Some((to, rtt)) = self.reach(node, reads.shard)
         {
-            let (shard, follower, hedge_at) = (reads.shard, reads.replica.config().id, hedge_at(reads.started, rtt));
+            let shard = reads.shard;
+            let follower = reads.replica.config().id;
+            let hedge_at = hedge_at(reads.started, rtt);
             let round = Rc::new(Round {
                 reads: Cell::new(Some(reads)),
                 lease: None,
@@ -187,7 +199,7 @@ impl Confirmer {
         }
     }
 
-    /// Notes that reads have relied on a shard's lease.
+    /// Records that reads were served on a shard's lease, so that it is renewed.
     pub(super) fn note_lease(&mut self, shard: u16, lease: HeldLease, now: Instant) {
         self.renewals.note_read(shard, now);
         if lease.is_renewal_due {
@@ -195,6 +207,7 @@ impl Confirmer {
         }
     }
 
+    /// Starts a round without reads for each shard that this core leads and whose lease was used recently.
     #[cold]
     fn renew_leases(&mut self, now: Instant) {
         for shard in self.renewals.begin(now) {
@@ -205,7 +218,8 @@ impl Confirmer {
         }
     }
 
-    /// Starts a leader's round, for `reads` or for the lease of `lessee` or for both.
+    /// Starts a leader's round that confirms `reads`, earns a lease for `lessee`, or both. If too few followers are reachable, the reads
+    /// take the slow path.
     fn ask_followers(
         &mut self,
         (shard, now): (u16, Instant),
@@ -220,7 +234,7 @@ impl Confirmer {
         let reachable = candidates.iter().filter_map(|&(replica, node)| {
             let (to, rtt) = self.reach(node, shard)?;
             let avoided = self.avoided_until.get(&node).copied().filter(|until| *until > now);
-            // Followers that are about equally near tie, so that all shards choose the same.
+            // Whole milliseconds make similar followers tie, so that all shards choose the same node and share a request.
             Some(((avoided, rtt.as_millis(), to), replica, rtt))
         });
         let mut reachable: SmallVec<_, 4> = reachable.collect();
@@ -249,13 +263,14 @@ impl Confirmer {
         }
     }
 
-    /// The core of a live node that has a shard, and the round trip to it, if it is connected.
+    /// Returns the core of `node` that has the shard, and the lowest round-trip time to it. Returns `None` if the node is down, or that
+    /// core is unknown or not connected.
     fn reach(&self, node: u64, shard: u16) -> Option<(PeerId, Duration)> {
         let to = self.transport.at(node, shard).filter(|_| self.peers.is_alive(node))?;
         Some((to, self.peers.link_state(to, shard)?.min_rtt))
     }
 
-    /// Adds a round to this turn's request to a core.
+    /// Adds a round to this turn's request of that kind to a peer core, and begins a new request if there is none or it is full.
     fn add(
         &mut self,
         (to, kind): (PeerId, Kind),
@@ -286,7 +301,7 @@ impl Confirmer {
         batch.rounds.push(round);
     }
 
-    /// Sends the rounds of this turn. A request that is lost is late.
+    /// Sends the requests of this turn. A lost request is not sent again: its rounds become late, and take the slow path.
     #[inline]
     pub(crate) fn flush(&mut self, now: Instant) {
         if self.renewals.is_due(now) {
@@ -302,15 +317,16 @@ impl Confirmer {
         }
     }
 
-    /// Renews the leases if that is due, and ends the rounds that are answered or late. `confirmed` gets each shard that has its result.
+    /// Processes the replies that have arrived or are late, and renews the leases if that is due. Calls `confirmed` with each shard whose
+    /// reads may now be served.
     pub(crate) fn poll(&mut self, now: Instant, mut confirmed: impl FnMut(u16)) {
         if self.renewals.is_due(now) {
-            // A turn without requests does not flush.
+            // A turn without work does not call `flush`, but must renew the leases too.
             self.flush(now);
         }
         let mut place = 0;
         while let Some((batch, call)) = self.sent.get_mut(place) {
-            // Replies arrive in the reactor's turn, before this.
+            // No waker is needed, because the reactor receives replies earlier in the turn that calls this.
             let reply = match Pin::new(call).poll(&mut Context::from_waker(Waker::noop())) {
                 Poll::Ready(Ok(reply)) => reply,
                 Poll::Pending if now < batch.hedge_at => {
@@ -333,13 +349,14 @@ impl Confirmer {
         }
     }
 
-    /// When [`poll`](Self::poll) is due, at the latest.
+    /// Returns the latest time for the next call of [`poll`](Self::poll): when a reply becomes late, or a renewal is due.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         let hedges = self.sent.iter().map(|(batch, _)| batch.hedge_at);
         hedges.chain(self.renewals.next()).min()
     }
 
-    /// Counts one answer, which is the read index unless it is a refusal. Returns the shard if its reads may be served.
+    /// Counts one peer's answer to a round. `read_index` is `None` if the peer refused or was late, which sends the reads to the slow path.
+    /// Returns the shard if the round has its majority and the read index is applied.
     fn count(&self, round: &Round, read_index: Option<u64>, now: Instant) -> Option<u16> {
         if read_index.is_some() && round.missing.replace(round.missing.get() - 1) > 1 {
             return None;
@@ -361,7 +378,8 @@ impl Confirmer {
         }
     }
 
-    /// Ends a round in a task. `confirmed` is its read index, if that is known and has only to be applied, with the time of the answer.
+    /// Finishes a round on the slow path, in a task. If `confirmed` has the read index and the time of its confirmation, the task only
+    /// waits until that index is applied. Otherwise it runs a full `ReadIndex` round first.
     fn linearize(&self, reads: Reads, confirmed: Option<(LogId, Instant)>) {
         self.shards.spawn(async move {
             let replica = &reads.replica;
@@ -379,15 +397,17 @@ impl Confirmer {
     }
 }
 
+/// Returns the time at which the reply to a request that is sent `now` counts as late.
 fn hedge_at(now: Instant, rtt: Duration) -> Instant {
     now + HEDGE_DELAY + 2 * rtt
 }
 
-/// The shard, the follower and the leader's vote of each round of a request.
+/// Decodes a request into the shard, the follower and the leader's vote of each round.
 fn rounds(request: &[u8]) -> impl ExactSizeIterator<Item = (u16, ReplicaId, Vote)> {
     request.as_chunks::<ROUND_BYTES>().0.iter().map(|round| {
         let mut round = round.as_slice();
-        let (shard, follower) = (round.get_u16_le(), round.get_u64_le());
+        let shard = round.get_u16_le();
+        let follower = round.get_u64_le();
         (
             shard,
             follower,
@@ -396,7 +416,7 @@ fn rounds(request: &[u8]) -> impl ExactSizeIterator<Item = (u16, ReplicaId, Vote
     })
 }
 
-/// Answers a leader's request.
+/// Answers a leader's [`Kind::ConfirmBatch`] or [`Kind::LeaseBatch`] for the replicas of this core.
 pub(crate) fn answer(shards: &Shards, kind: Kind, request: &[u8]) -> Bytes {
     let confirms = if kind == Kind::LeaseBatch {
         Replica::promise
@@ -416,7 +436,7 @@ pub(crate) fn answer(shards: &Shards, kind: Kind, request: &[u8]) -> Bytes {
     }
 }
 
-/// Answers a follower's request. `answered` gets each shard that has a read index for it.
+/// Answers a follower's [`Kind::ReadIndexBatch`]. Calls `answered` with each shard for which the reply has a read index.
 pub(crate) fn answer_follower(shards: &Shards, request: &[u8], mut answered: impl FnMut(u16)) -> Bytes {
     let rounds = rounds(request);
     let mut indexes = Vec::with_capacity(8 * rounds.len());

@@ -8,9 +8,9 @@
 use generation_engine::atomic::{Atomic, Effects, Request, Stage};
 use generation_engine::batch::{BatchWriter, MAX_OPERATIONS, Operation, PushError};
 use generation_engine::machine::{Machine, Reply};
-use generation_engine::mutants::{Mutant, active};
 use generation_engine::session::SessionWrite;
 use generation_engine::{Change, Command, Need, Notifier, Shard, SweepBudget, Version, Victim};
+use generation_mutants::mutants::{Mutant, active};
 use generation_raft::history::History;
 
 use super::evictions::{Evictions, may_defer};
@@ -182,13 +182,11 @@ impl Entry<'_> {
 
     /// Evicts what a procedure has added above the limits, but no key with one of these hashes. Later entries may go on with that.
     pub(crate) fn evict_excess(&mut self, spared: Vec<u64>) {
-        let (shard, mut need) = (
-            self.machine.shard(),
-            Need {
-                spared,
-                ..Need::default()
-            },
-        );
+        let shard = self.machine.shard();
+        let mut need = Need {
+            spared,
+            ..Need::default()
+        };
         if !may_defer(shard) {
             self.evict_within(&mut need, usize::MAX);
         } else if !self.evict_within(&mut need, self.evictions.left(shard, 0)) {
@@ -207,12 +205,8 @@ impl Entry<'_> {
     }
 
     fn evict_within(&mut self, need: &mut Need, limit: usize) -> bool {
-        for Victim { hash, version } in std::mem::take(&mut need.expired) {
-            if self.append(&expiry(hash, version)).is_err() {
-                return false;
-            }
-        }
-        let (shard, victims) = (self.machine.shard_mut(), &mut self.evictions.victims);
+        let shard = self.machine.shard_mut();
+        let victims = &mut self.evictions.victims;
         let is_enough = !self.may_evict || shard.offer_room_within(need, limit, victims);
         self.remove_victims() && is_enough
     }
@@ -225,6 +219,17 @@ impl Entry<'_> {
             ..Need::default()
         };
         !self.needs_room((cut_bytes, 0)) || self.evict_within(&mut need(), usize::MAX)
+    }
+
+    /// Evicts for a change of the configuration that leaves the shard this budget.
+    ///
+    /// A long unit makes its own room, and exceeds the budget while it waits for an increase. So unless the budget falls, nothing is evicted
+    /// beside one: the change may be that very increase.
+    pub(crate) fn trim_to(&mut self, budget_bytes: u64) {
+        let cut_bytes = self.shard().config().budget_bytes.saturating_sub(budget_bytes);
+        if cut_bytes > 0 || !self.shard().is_held() {
+            self.trim(cut_bytes);
+        }
     }
 
     /// Takes back some parts of a long unit whose procedure is gone.
@@ -295,7 +300,8 @@ const SESSIONS_PER_SWEEP: usize = 256;
 /// Examines entries within `budget`. Returns the expiries of those, and of the sessions and idempotency keys, that are due. While
 /// the shard [sheds](Shard::shed_unsent) the entries that its move has no time for, it returns their evictions instead.
 pub(crate) fn sweep(machine: &mut Machine, now_ms: u64, budget: &mut SweepBudget) -> Vec<Operation<'static>> {
-    let (mut victims, mut sessions) = (Vec::new(), Vec::new());
+    let mut victims = Vec::new();
+    let mut sessions = Vec::new();
     let shard = machine.shard_mut();
     if shard.is_shedding() {
         shard.propose_unsent(budget, &mut victims);
@@ -312,6 +318,6 @@ pub(crate) fn sweep(machine: &mut Machine, now_ms: u64, budget: &mut SweepBudget
     table.propose_expired(now_ms, SESSIONS_PER_SWEEP, &mut sessions);
     let entries = victims.into_iter().map(|victim| expiry(victim.hash, victim.version));
     let sessions = sessions.into_iter().map(|session| Operation::ExpireSession { session });
-    let keys = table.has_expired_keys(now_ms).then_some(Operation::ExpireKeys);
+    let keys = table.are_keys_due(now_ms).then_some(Operation::ExpireKeys);
     entries.chain(sessions).chain(keys).collect()
 }

@@ -50,7 +50,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 use openraft::async_runtime::watch::WatchReceiver as _;
 
 use self::budget::TermAllotment;
@@ -151,14 +151,14 @@ impl std::fmt::Debug for Group {
 
 impl Group {
     pub(crate) fn new(shard: u16, context: &Rc<GroupContext>) -> Self {
-        let (ready, bundled) = (Rc::clone(&context.ready), context.bundled.clone());
+        let ready = Rc::clone(&context.ready);
+        let bundled = context.bundled.clone();
         Self {
             shard,
             context: Rc::clone(context),
             wake: Rc::new(move || ready.mark(shard)),
             proposer: Proposer::new(WRITE_TIMEOUT, context.beat.clone())
                 .charging(context.shards.charge_batches())
-                .following(Rc::clone(&context.agreement))
                 .bundling(move |token: &Token| token.origin().is_some_and(|origin| bundled.has(origin))),
             gate: Gate::default(),
             redirector: Redirector::new(shard, Rc::clone(context)),
@@ -197,7 +197,8 @@ impl Group {
         if self.watched.replace(id) == Some(id) {
             return;
         }
-        let (mut changes, ready) = (replica.changes(), Rc::clone(&self.context.ready));
+        let mut changes = replica.changes();
+        let ready = Rc::clone(&self.context.ready);
         self.context.shards.spawn(async move {
             let mut won = None;
             loop {
@@ -334,7 +335,8 @@ impl Group {
         (now, now_ms): (Instant, u64),
         work: impl FnOnce(&mut Proposer<Token>, &proposer::Context<'_>) -> R,
     ) -> Option<R> {
-        let (replica, wake) = (&self.replica()?, &self.wake);
+        let replica = &self.replica()?;
+        let wake = &self.wake;
         Some(work(
             &mut self.proposer,
             &proposer::Context {
@@ -344,11 +346,6 @@ impl Group {
                 wake,
             },
         ))
-    }
-
-    /// The format that all nodes know.
-    pub(crate) fn format(&self) -> u8 {
-        self.context.agreement.get().format
     }
 
     /// The refusal when this replica does not lead.

@@ -168,13 +168,7 @@ impl LocalShards {
         let Some(context) = &self.context else {
             return self.standalone_share.get();
         };
-        let agreed = context.agreement.get();
-        let settings = if context.agreement.shares_budgets() {
-            agreed.effective
-        } else {
-            agreed.decided
-        };
-        settings.get(Key::Budget).unwrap_or(own_bytes)
+        context.agreement.get().effective.get(Key::Budget).unwrap_or(own_bytes)
     }
 
     /// Changes a standalone node's budget until it stops. The error is for the administrator.
@@ -213,7 +207,8 @@ impl LocalShards {
         match &mut self.members[usize::from(shard)] {
             Member::Elsewhere => return false,
             Member::Standalone(standalone) => {
-                let (epoch, time) = (self.epoch, standalone.last_time());
+                let epoch = self.epoch;
+                let time = standalone.last_time();
                 standalone.with_history(|history, index| {
                     work(
                         history,
@@ -230,9 +225,11 @@ impl LocalShards {
             Member::Group(group) => match group.replica().filter(|replica| !replica.has_ended()) {
                 Some(replica) => {
                     let epoch = replica.config().machine.epoch;
-                    let (machine, time) = (replica.machine(), group.clock.last());
+                    let machine = replica.machine();
+                    let time = group.clock.last();
                     let ownership = replica.ownership();
-                    let (born, end_slot) = (ownership.born, ownership.slots.map_or(0, |slots| slots.end));
+                    let born = ownership.born;
+                    let end_slot = ownership.slots.map_or(0, |slots| slots.end);
                     machine.with_history(|history, index| {
                         work(
                             history,

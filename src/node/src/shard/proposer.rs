@@ -36,7 +36,6 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use generation_engine::batch::{Operation, PushError};
-use generation_engine::format::{self, Feature};
 use generation_engine::machine::Reply;
 use generation_engine::{SweepBudget, Version};
 use generation_env::types::memory::Charge;
@@ -50,12 +49,10 @@ pub(crate) use self::admission::BULK_BYTES;
 use self::flights::{Answers, Flights};
 pub(crate) use self::only_copy::TurnWrites;
 use self::pace::IndexPace;
-pub use super::beat::PIPELINE;
 use super::beat::{Beat, Traffic};
 use super::entry::{self, expiry};
 use super::timing::Landed;
 use super::writer::{Control, IsBundled, Landing, Page, Waiter, Writer};
-use crate::cluster::agreement::Agreement;
 
 /// The most entries in flight, and the bytes that those of procedures may have in the log and in undo logs, or more on a long path.
 const WINDOW_ENTRIES: usize = 64;
@@ -69,7 +66,7 @@ const EVICTION_PAUSE: Duration = Duration::from_micros(1);
 
 /// A write and its token.
 #[derive(Debug, Clone, Copy)]
-pub struct Write<'a, K> {
+pub(crate) struct Write<'a, K> {
     /// Comes back with the answer.
     pub token: K,
     /// The operation.
@@ -78,7 +75,7 @@ pub struct Write<'a, K> {
 
 /// The outcome of a write.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
+pub(crate) enum Answer {
     /// It was applied, by the entry at this index.
     Applied {
         /// The shard's index of that entry: its log index plus the index offset.
@@ -136,7 +133,7 @@ pub(crate) struct Context<'a> {
 
 /// The proposing end of one shard's replica.
 #[derive(Debug)]
-pub struct Proposer<K> {
+pub(crate) struct Proposer<K> {
     writer: Writer<K>,
     flights: Flights<K>,
     answers: Answers<K>,
@@ -144,8 +141,6 @@ pub struct Proposer<K> {
     pace: IndexPace,
     /// The leader of the open entry.
     leader: Option<LeaderId>,
-    /// Has the format that its entries may use. Without it they use none but what their operations need.
-    agreement: Option<Rc<Agreement>>,
     procedures: Procedures,
     confirmation: Rc<Cell<Confirmation>>,
     beat: Beat,
@@ -166,7 +161,7 @@ pub struct Proposer<K> {
 
 impl<K> Proposer<K> {
     /// A proposal is in doubt after `timeout`. `beat` is shared with the other proposers of the core.
-    pub fn new(timeout: Duration, beat: Beat) -> Self {
+    pub(crate) fn new(timeout: Duration, beat: Beat) -> Self {
         Self {
             writer: Writer::new(timeout),
             flights: Flights::new(timeout),
@@ -174,7 +169,6 @@ impl<K> Proposer<K> {
             admission: Admission::default(),
             pace: IndexPace::default(),
             leader: None,
-            agreement: None,
             procedures: Procedures::None,
             confirmation: Rc::default(),
             beat,
@@ -200,14 +194,8 @@ impl<K> Proposer<K> {
         self
     }
 
-    /// Writes its entries in the format that the cluster has agreed on.
-    pub(crate) fn following(mut self, agreement: Rc<Agreement>) -> Self {
-        self.agreement = Some(agreement);
-        self
-    }
-
     /// Unanswered entries, whether proposed or being batched.
-    pub fn in_flight(&self) -> usize {
+    pub(crate) fn in_flight(&self) -> usize {
         self.flights.len() + self.writer.len()
     }
 
@@ -224,7 +212,7 @@ impl<K> Proposer<K> {
     }
 
     /// Unanswered entries that were proposed.
-    pub fn on_their_way(&self) -> usize {
+    pub(crate) fn on_their_way(&self) -> usize {
         self.flights.len()
     }
 
@@ -239,7 +227,7 @@ impl<K> Proposer<K> {
     }
 
     /// Pauses or resumes proposing, while batching continues. A pause before a leadership transfer leaves no write in doubt.
-    pub fn hold(&mut self, held: bool) {
+    pub(crate) fn hold(&mut self, held: bool) {
         self.held = held;
     }
 
@@ -264,7 +252,7 @@ impl<K> Proposer<K> {
     }
 
     /// Whether the backlog is too large to accept more writes.
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.writer.is_full()
     }
 
@@ -292,7 +280,7 @@ impl<K> Proposer<K> {
     }
 
     /// Proposes `writes` (drained). `wake` is called when there is something to [drain](Proposer::drain) later.
-    pub fn propose(
+    pub(crate) fn propose(
         &mut self,
         replica: &Replica,
         now: Instant,
@@ -316,7 +304,7 @@ impl<K> Proposer<K> {
     }
 
     /// Proposes the expiry of these entries, given by hash and version. The tokens come back when it has been applied.
-    pub fn propose_expiry(
+    pub(crate) fn propose_expiry(
         &mut self,
         replica: &Replica,
         now: Instant,
@@ -338,12 +326,8 @@ impl<K> Proposer<K> {
     }
 
     /// One bounded step of the sweep for expired entries and sessions, if this replica leads. It also finds a predecessor's long unit.
-    pub fn sweep(&mut self, replica: &Replica, now: Instant, now_ms: u64, max_work: usize, wake: &Rc<dyn Fn()>) {
-        self.sweep_within(replica, now, now_ms, &mut SweepBudget::of_entries(max_work), wake);
-    }
-
-    /// [`Proposer::sweep`] that subtracts its work from `budget`.
-    pub(crate) fn sweep_within(
+    /// Its work is subtracted from `budget`.
+    pub(crate) fn sweep(
         &mut self,
         replica: &Replica,
         now: Instant,
@@ -367,7 +351,7 @@ impl<K> Proposer<K> {
     }
 
     /// Returns every token whose answer is known, and proposes the pending batches.
-    pub fn drain(
+    pub(crate) fn drain(
         &mut self,
         replica: &Replica,
         now: Instant,
@@ -416,7 +400,7 @@ impl<K> Proposer<K> {
     }
 
     /// Returns every token after the replica has gone. Proposals without an outcome are in doubt.
-    pub fn abandon(&mut self, now: Instant, each: impl FnMut(K, Answer)) {
+    pub(crate) fn abandon(&mut self, now: Instant, each: impl FnMut(K, Answer)) {
         self.flights.land(now, &mut self.admission, &mut self.answers);
         self.flights.give_up(None, &mut self.answers);
         self.refuse(None, || Answer::NotProposed(None));
@@ -427,7 +411,7 @@ impl<K> Proposer<K> {
 
     /// The earliest time at which an entry in flight becomes in doubt, or a pending batch is proposed or times out.
     #[inline]
-    pub fn next_deadline(&self) -> Option<Instant> {
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
         let beat = |since| self.beat.due(Traffic::Writes, since, self.flights.in_flight());
         let deadlines = [
             self.flights.next_deadline(),
@@ -567,7 +551,8 @@ impl<K> Proposer<K> {
 
     /// This leader, if it may open an entry now.
     fn may_open(&mut self, cx: &Context<'_>) -> Option<LeaderId> {
-        let (replica, now) = (cx.replica, cx.now);
+        let replica = cx.replica;
+        let now = cx.now;
         self.retry_at = None;
         let since = self.waiting_since.take().unwrap_or(now);
         let yields = self.yields && !self.flights.is_empty();
@@ -608,7 +593,8 @@ impl<K> Proposer<K> {
         let leader = replica.leader_of_next().inspect_err(|&index| {
             self.retry_at = Some(now + RETRY);
             if index > std::mem::replace(&mut self.awaited, index) {
-                let (reached, wake) = (replica.machine().reached(index), Rc::clone(cx.wake));
+                let reached = replica.machine().reached(index);
+                let wake = Rc::clone(cx.wake);
                 drop(Runtime::spawn(async move {
                     // An error means that the replica has stopped, which the next drain finds.
                     let _ = reached.await;
@@ -644,7 +630,9 @@ impl<K> Proposer<K> {
 
     fn confirm(&self, cx: &Context<'_>) {
         self.confirmation.set(Confirmation::UnderWay);
-        let (confirmation, wake, replica) = (Rc::clone(&self.confirmation), Rc::clone(cx.wake), cx.replica.clone());
+        let confirmation = Rc::clone(&self.confirmation);
+        let wake = Rc::clone(cx.wake);
+        let replica = cx.replica.clone();
         drop(Runtime::spawn(async move {
             let confirmed = replica.renew().await;
             confirmation.set(if confirmed {
@@ -659,16 +647,7 @@ impl<K> Proposer<K> {
     fn begin(&mut self, cx: &Context<'_>, leader: LeaderId) {
         self.leader = Some(leader);
         let machine = cx.replica.machine();
-        let format = self
-            .agreement
-            .as_ref()
-            .map_or(format::FIRST, |agreement| agreement.get().format);
-        machine.with(|machine| {
-            machine
-                .shard_mut()
-                .set_page_edits(format::supports(format, Feature::LongValues));
-            self.writer.open(machine, cx.now, cx.now_ms);
-        });
+        machine.with(|machine| self.writer.open(machine, cx.now, cx.now_ms));
     }
 
     /// Proposes an entry without procedures.
@@ -686,10 +665,7 @@ impl<K> Proposer<K> {
         }
         self.begin(cx, leader);
         if let Some(Control { budget_bytes, .. }) = control {
-            self.with_page(cx.replica, |page| {
-                let applied = page.entry.shard().config().budget_bytes;
-                page.entry.trim(applied.saturating_sub(budget_bytes.unwrap_or(applied)));
-            });
+            self.with_page(cx.replica, |page| page.entry.trim_to(budget_bytes.unwrap_or(u64::MAX)));
         }
         self.close(cx, Vec::new(), 0);
         if let Some(control) = self.writer.pop_if(|front| control.and(front.control).is_some()) {

@@ -30,17 +30,18 @@ use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::rc::Rc;
 
-use generation_engine::journal::identity::Mark;
+use generation_engine::journal::identity::Identity;
 use generation_env::CoreId;
 use generation_env::disk::{BLOCK_BYTES, Disk, Open};
+use generation_env::types::config::Durability;
 use generation_env::types::ids::home;
 use generation_env::types::paths::REMOVED_CORE_PREFIX;
-use generation_raft::journal::{IDENTITY, Identity};
+use generation_raft::journal::IDENTITY;
 use generation_raft::placement::MARKS;
 use generation_raft::quarantine;
 use generation_raft::replica::ReplicaError;
 use generation_raft::runtime::Ambient;
-use generation_raft::shards::{Durability, Shards, ShardsConfig, ShardsError};
+use generation_raft::shards::{Shards, ShardsConfig, ShardsError};
 use generation_raft::transport::Transport;
 
 use super::assignment::Assignment;
@@ -145,7 +146,8 @@ async fn open(
 /// Resolves interrupted moves, moves every replica and quarantined file to its home core, and records the new number of
 /// cores in the journals. `opened` has the shards of every core, in order.
 async fn move_home(root: &Disk, opened: &[Shards], identity: Identity) -> Result<(), ShardsError> {
-    let (mut held, mut mark) = (Vec::new(), Mark::FIRST);
+    let mut held = Vec::new();
+    let mut mark = generation_proto::format::FIRST;
     for shards in opened {
         held.push(shards.held().await?);
         mark = mark.max(shards.journal().mark().await?);
@@ -191,7 +193,8 @@ async fn move_quarantine(root: &Disk, count: CoreId, cores: CoreId) -> io::Resul
         for name in root.list(&place(from)).await? {
             let to = home_of(&name, cores).unwrap_or(from % cores);
             if to != from {
-                let (from, to) = (place(from), place(to));
+                let from = place(from);
+                let to = place(to);
                 root.create_directory(&to).await?;
                 root.rename(&format!("{from}/{name}"), &format!("{to}/{name}")).await?;
                 root.sync_directory(&to).await?;

@@ -526,7 +526,8 @@ impl Relocator {
         pass(failpoints::COPY_KEPT);
         let mut state = Some(state);
         loop {
-            let (placement, machine) = (Rc::clone(&self.parts.placement), (self.parts.machine)(shard));
+            let placement = Rc::clone(&self.parts.placement);
+            let machine = (self.parts.machine)(shard);
             match shards.settle_with(placement, machine, state.take()).await {
                 Ok(()) => break,
                 // The retry reads the state from disk.

@@ -166,7 +166,7 @@ impl Standalone {
         }
         let mut entry = self.unlogged(now, now_ms);
         entry.begin();
-        entry.trim(applied.saturating_sub(budget_bytes));
+        entry.trim_to(budget_bytes);
         entry.apply([(None, Operation::Configure(configuration))].into_iter());
     }
 
@@ -453,7 +453,8 @@ mod tests {
     #[test]
     fn a_large_write_waits_for_its_evictions_and_later_writes_wait_for_it() {
         let mut replica = full_cache(300_000);
-        let (evictions, value) = (replica.shard().stats().evictions, vec![7; 150_000]);
+        let evictions = replica.shard().stats().evictions;
+        let value = vec![7; 150_000];
         assert_eq!(propose(&mut replica, &[put(b"large", &value), put(b"k", b"1")]), []);
         assert_eq!(propose(&mut replica, &[put(b"k", b"2")]), []);
         replica.propose_expiry((test_origin(), 1_000), std::iter::empty());
@@ -466,7 +467,8 @@ mod tests {
     #[test]
     fn the_excess_of_a_procedure_is_evicted_in_steps() {
         let mut replica = full_cache(3_000_000);
-        let (evictions, value) = (replica.shard().stats().evictions, vec![7; 55_000]);
+        let evictions = replica.shard().stats().evictions;
+        let value = vec![7; 55_000];
         assert!(replica.open(test_origin(), 1_000));
         replica.with_page(|page| {
             page.entry.append(&put(b"large", &value).into()).unwrap();

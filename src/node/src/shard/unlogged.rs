@@ -13,9 +13,9 @@ use std::time::Instant;
 
 use generation_engine::batch::{MAX_OPERATIONS, Operation};
 use generation_engine::machine::{Machine, Reply};
-use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Command, Outcome};
 use generation_env::types::origin::Origin;
+use generation_mutants::mutants::{Mutant, active};
 use generation_raft::history::History;
 
 use super::entry::Written;
@@ -44,10 +44,10 @@ impl<K: From<Origin>> Unlogged<'_, K> {
         self.writer.begin_unlogged();
     }
 
-    /// Evicts entries as if the budget were `cut_bytes` smaller. The evictions become part of the entry that has been begun.
-    pub(super) fn trim(&mut self, cut_bytes: u64) {
+    /// Evicts for a new budget. The evictions become part of the entry that has been begun.
+    pub(super) fn trim_to(&mut self, budget_bytes: u64) {
         let mut entry = self.writer.unlogged(self.machine, self.history.as_deref_mut());
-        entry.trim(cut_bytes);
+        entry.trim_to(budget_bytes);
     }
 
     /// Executes and drains plain commands for database 0, in the entry that has been begun. `hashes` has the

@@ -34,10 +34,10 @@ use std::time::{Duration, Instant};
 use generation_engine::Outcome;
 use generation_engine::batch::{Batch, BatchWriter, MAX_OPERATIONS, Operation, PushError, Spare};
 use generation_engine::machine::{Machine, Reply};
-use generation_engine::mutants::{Mutant, active};
 use generation_env::types::memory::Charge;
 use generation_env::types::queue::TakeFront as _;
 use generation_env::types::time::earlier;
+use generation_mutants::mutants::{Mutant, active};
 use generation_raft::history::History;
 
 use self::deadlines::Expiry;
@@ -379,12 +379,11 @@ impl<K> Writer<K> {
 
     /// Opens the next entry, stamped with `now_ms` unless shard time is ahead of that.
     pub(super) fn open(&mut self, machine: &mut Machine, now: Instant, now_ms: u64) {
+        machine.shard_mut().set_page_edits(true);
         machine.open_entry(now_ms);
         self.evictions.begin();
         let mut batch = BatchWriter::within(self.entry_bytes);
-        if machine.shard().has_page_edits() {
-            batch.mark_page_edits();
-        }
+        batch.mark_page_edits();
         self.open = Some(Open {
             batch,
             time_ms: machine.shard().shard_time_ms(),
@@ -528,7 +527,8 @@ impl<K> Writer<K> {
             return Some(gathered);
         }
         open.arrival.first = open.arrival.first.take().or(gathered.arrival.first.take());
-        let (landings, mut tokens) = (&mut open.landings, gathered.tokens.into_iter().peekable());
+        let landings = &mut open.landings;
+        let mut tokens = gathered.tokens.into_iter().peekable();
         landings.reserve(tokens.len());
         let mut token_of = |place: usize| {
             tokens
@@ -545,14 +545,16 @@ impl<K> Writer<K> {
             open.batch.append(gathered.batch);
             return None;
         }
-        let (mut rest, sizes) = (VecDeque::new(), (self.entry_bytes, 0));
+        let mut rest = VecDeque::new();
+        let sizes = (self.entry_bytes, 0);
         for (place, operation) in parsed.as_slice().iter().enumerate() {
             let written = if rest.is_empty() {
                 head.take().unwrap_or_else(|| entry.write(operation))
             } else {
                 Written::Full
             };
-            let (token, since) = (token_of(place), gathered.arrival.since);
+            let token = token_of(place);
+            let since = gathered.arrival.since;
             // Each operation was already encoded in a batch, so adding it to another cannot fail.
             let (ordinal, reply) = match written {
                 Written::Done(ordinal, reply) => (Some(ordinal), reply),

@@ -53,7 +53,9 @@ impl Replica {
             writer.push(operation).unwrap();
         }
         let entry = writer.finish(self.now_ms);
-        let (index, mut replies, mut last) = (self.machine.log_index() + 1, Vec::new(), 0);
+        let index = self.machine.log_index() + 1;
+        let mut replies = Vec::new();
+        let mut last = 0;
         self.changes.clear();
         let batch = Batch::parse(&entry).unwrap();
         self.machine.apply_notifying(
@@ -127,7 +129,8 @@ impl Replica {
 
     /// The count of each step.
     fn delete_prefix(&mut self, prefix: &[u8], dry_run: bool) -> Vec<u32> {
-        let (mut counts, mut next) = (Vec::new(), Some(0));
+        let mut counts = Vec::new();
+        let mut next = Some(0);
         while let Some(cursor) = next {
             let answer = self.answer(Request::DeletePrefix(DeletePrefix {
                 prefix,
@@ -147,7 +150,7 @@ impl Replica {
 fn txn(program: &Program<'_>) -> atomic::Txn<'static> {
     let limits = Limits::default();
     let body = program.build(&limits, Box::leak(Box::default())).unwrap().as_body();
-    assert_eq!(atomic::Program::parse(body.bytes()), Some(body));
+    assert_eq!(generation_proto::txn::Body::parse(body.bytes()), Some(body));
     atomic::Txn {
         program: body,
         lead_ms: LEAD_MS.cast_signed(),
@@ -355,7 +358,8 @@ fn a_transaction_that_fails_changes_nothing() {
         policy: Policy::NoEvict,
         ..ShardConfig::default()
     });
-    let (large, max) = (&[7; 6_000][..], i64::MAX.to_string());
+    let large = &[7; 6_000][..];
+    let max = i64::MAX.to_string();
     replica.steps(&[Step::put(A, large), Step::put(B, max.as_bytes())]);
     let before = replica.machine.state_hash();
     for (step, reason) in [
@@ -415,7 +419,7 @@ fn a_log_entry_has_a_position_for_every_change() {
     assert_eq!((0..32).filter(|_| writer.push(&largest).is_ok()).count(), 32);
     assert_eq!(writer.push(&Operation::AllocateReplicaId), Err(PushError::Full));
     let mut entry = writer.finish(1);
-    assert_eq!(entry[0], generation_engine::format::ATOMIC);
+    assert_eq!(entry[0], generation_proto::format::ATOMIC);
     entry[4] += 1;
     entry.extend([49, 0]);
     assert!(Batch::parse(&entry).is_err());
@@ -435,11 +439,13 @@ fn a_retry_gets_the_first_answer_also_from_a_snapshot() {
         });
         replica.steps(&[incr(A, 1, 0, 9), Step::new(key, Action::Delete).returning_value()])
     };
-    let (short, mut long) = (attempt(&mut replica, 1, B), attempt(&mut replica, 2, C));
+    let short = attempt(&mut replica, 1, B);
+    let mut long = attempt(&mut replica, 2, C);
     assert_eq!(long.results[1].value.take().unwrap().len(), 70_000);
     long.values_omitted = true;
 
-    let (sessions, mut image) = (replica.machine.sessions_mut(), Vec::new());
+    let sessions = replica.machine.sessions_mut();
+    let mut image = Vec::new();
     sessions.image_begin();
     assert_eq!(sessions.image_slice(usize::MAX, &mut image), Progress::Done);
     let mut loaded = SessionTable::new(SessionLimits::default());
@@ -473,7 +479,8 @@ fn unacknowledged_values_leave_room_in_the_session_table() {
         });
         assert!(replica.steps(&[Step::get(A)]).results[0].value.is_some());
     }
-    assert!(!replica.machine.sessions().is_nearly_full());
+    let sessions = replica.machine.sessions();
+    assert!(sessions.used_bytes() < sessions.limits().max_bytes / 2);
 }
 
 #[test]
@@ -495,7 +502,8 @@ fn making_room_spares_the_keys_of_the_transaction() {
             then: &[Step::get(B), Step::put(C, b"1"), Step::put(b"{t}d", b"1")],
             ..Program::default()
         })));
-        let (shard, mut victims) = (replica.machine.shard_mut(), Vec::new());
+        let shard = replica.machine.shard_mut();
+        let mut victims = Vec::new();
         let mut need = shard.need_of(&operation);
         assert!(shard.offer_room(&mut need, &mut victims));
         assert_eq!((need.records, victims.len(), shard.stats().offered), (2, 2, 2));
@@ -567,7 +575,8 @@ fn invalid_transactions_are_refused_with_a_reason() {
     assert_eq!(refusal(&[Step::get(b"a"), Step::get(b"b")]), RequestError::CrossSlot);
     assert_eq!(refusal(&[rename(b"a", b"b", false)]), RequestError::CrossSlot);
     assert!(RequestError::CrossSlot.to_string().contains("{user:1}:name"));
-    let (large, many) = (vec![0; 5 << 20], vec![Step::get(A); 1025]);
+    let large = vec![0; 5 << 20];
+    let many = vec![Step::get(A); 1025];
     for then in [
         &[][..],
         &many,
@@ -590,15 +599,23 @@ fn random_transactions_match_a_model() {
             .wrapping_add(1_442_695_040_888_963_407);
         (seed >> 33) as usize % bound
     };
-    let (keys, values) = ([A, B, C], [&b"1"[..], b"-7", b"text", b"", &[b'x'; 300]]);
-    let (mut replica, mut model) = (Replica::new(), BTreeMap::<&[u8], (Vec<u8>, u64)>::new());
+    let keys = [A, B, C];
+    let values = [&b"1"[..], b"-7", b"text", b"", &[b'x'; 300]];
+    let mut replica = Replica::new();
+    let mut model = BTreeMap::<&[u8], (Vec<u8>, u64)>::new();
     for _ in 0..5_000 {
         replica.now_ms += below(300) as u64;
         let now_ms = replica.now_ms;
         model.retain(|_, (_, until_ms)| *until_ms > now_ms);
-        let (mut next, mut steps, mut expected, mut abort) = (model.clone(), Vec::new(), Vec::new(), None);
+        let mut next = model.clone();
+        let mut steps = Vec::new();
+        let mut expected = Vec::new();
+        let mut abort = None;
         for number in 0..=below(5) {
-            let (key, to, value, ttl_ms) = (keys[below(3)], keys[below(3)], values[below(5)], below(900) as u64);
+            let key = keys[below(3)];
+            let to = keys[below(3)];
+            let value = values[below(5)];
+            let ttl_ms = below(900) as u64;
             let old = next.get(key).cloned();
             let (held, until_ms) = old.clone().unwrap_or((Vec::new(), u64::MAX));
             let (action, new) = match below(7) {
@@ -610,7 +627,8 @@ fn random_transactions_match_a_model() {
                 ),
                 3 => (Action::Append { value }, Some(([&held, value].concat(), until_ms))),
                 4 => {
-                    let (expiry, only) = (Expiry::After(ttl_ms), ExpireIf::Always);
+                    let expiry = Expiry::After(ttl_ms);
+                    let only = ExpireIf::Always;
                     (
                         Action::Expire { expiry, only },
                         old.as_ref().map(|_| (held, now_ms + ttl_ms)),

@@ -26,11 +26,10 @@ impl Procedure {
     }
 }
 
-fn admission(stage: Stage) -> Admission {
+fn admission() -> Admission {
     Admission {
-        loan_bytes: u64::MAX,
+        borrow_above_bytes: u64::MAX,
         claim: generation_engine::Claim::None,
-        is_checked: stage == Stage::Checked,
         max_bytes: 8 << 20,
     }
 }
@@ -43,7 +42,9 @@ impl Replica {
 
     /// Runs each list of steps as a unit of the open entry, one step at a time.
     fn try_procedure(&mut self, stage: Stage, units: &[&[Step<'_>]]) -> Result<Procedure, Misfit> {
-        let (mut unit, mut effects, shard) = (Unit::default(), EffectsWriter::default(), self.machine.shard_mut());
+        let mut unit = Unit::default();
+        let mut effects = EffectsWriter::default();
+        let shard = self.machine.shard_mut();
         for steps in units {
             unit.begin(shard);
             for step in *steps {
@@ -52,7 +53,7 @@ impl Replica {
             let mut notify = |change: generation_engine::Change<'_>| {
                 self.changes.push((change.kind, change.key.to_vec(), change.continues));
             };
-            let kept = unit.keep(shard, &mut effects, admission(stage), Some(&mut notify));
+            let kept = unit.keep(shard, &mut effects, admission(), Some(&mut notify));
             kept.inspect_err(|_| unit.discard(shard))?;
         }
         Ok(Procedure(effects, shard.current_index() - 1, stage))
@@ -111,22 +112,28 @@ fn effects_leave_the_entries_and_events_that_their_transactions_would() {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         (seed >> 33) as usize % bound
     };
-    let (keys, values) = ([A, B, C], [&b"1"[..], b"-7", b"text", b"", &[b'x'; 300]]);
-    let (mut direct, mut leader, mut led) = (Replica::new(), Replica::new(), Replica::new());
+    let keys = [A, B, C];
+    let values = [&b"1"[..], b"-7", b"text", b"", &[b'x'; 300]];
+    let mut direct = Replica::new();
+    let mut leader = Replica::new();
+    let mut led = Replica::new();
     for round in 0..4_000 {
         direct.now_ms += below(200) as u64;
         (leader.now_ms, led.now_ms) = (direct.now_ms, direct.now_ms);
         let mut units = vec![Vec::new(); 1 + below(4)];
         for unit in &mut units {
             for _ in 0..=below(4) {
-                let (key, to, value) = (keys[below(3)], keys[below(3)], values[below(5)]);
+                let key = keys[below(3)];
+                let to = keys[below(3)];
+                let value = values[below(5)];
                 let expiry = [
                     Expiry::Never,
                     Expiry::Keep,
                     Expiry::After(1 + below(900) as u64),
                     Expiry::At(1),
                 ][below(4)];
-                let (only, offset) = (ExpireIf::Always, below(8) as u32);
+                let only = ExpireIf::Always;
+                let offset = below(8) as u32;
                 let action = match below(8) {
                     0 => Action::Delete,
                     1 | 2 => put(key, value, expiry, matches!(expiry, Expiry::After(ms) if ms > 300)).action,
@@ -144,20 +151,20 @@ fn effects_leave_the_entries_and_events_that_their_transactions_would() {
             .map(|unit| direct.atomic(Request::Txn(tolerant(unit))))
             .collect();
         direct.apply(&operations);
-        let (before, hash) = (led.machine.shard().used_bytes(), leader.machine.state_hash());
+        let before = led.machine.shard().used_bytes();
+        let hash = leader.machine.state_hash();
         // Two procedures share the entry.
         let lists: Vec<_> = units.iter().map(Vec::as_slice).collect();
         let (first, second) = lists.split_at(below(lists.len()));
         let mut run = |stage| {
             leader.machine.rewind();
             leader.open();
-            Ok::<_, Misfit>([
-                leader.try_procedure(stage, first)?,
-                leader.try_procedure(stage, second)?,
-            ])
+            let procedures = [first, second].map(|units| leader.try_procedure(stage, units).unwrap());
+            // The effects of format 6 cannot remove an expired entry.
+            let removes_expired = leader.changes.iter().any(|(kind, ..)| *kind == ChangeKind::Expire);
+            (stage == Stage::Whole || !removes_expired).then_some(procedures)
         };
-        // The older format cannot say everything.
-        let older = run(Stage::Checked).ok().filter(|_| round % 2 == 0);
+        let older = run(Stage::Checked).filter(|_| round % 2 == 0);
         let procedures = older.unwrap_or_else(|| run(Stage::Whole).unwrap());
         assert_eq!(leader.machine.state_hash(), hash, "nothing is committed");
         leader.machine.close_entry();
@@ -239,11 +246,9 @@ fn only_workers_may_use_the_reserve_of_a_full_shard() {
         });
         for &(name, kind, len) in edits {
             number += 1;
-            let (mut key, id, value) = (
-                unit.open(shard, (0, name), false),
-                number.to_be_bytes(),
-                vec![0; len.unwrap_or(0)],
-            );
+            let mut key = unit.open(shard, (0, name), false);
+            let id = number.to_be_bytes();
+            let value = vec![0; len.unwrap_or(0)];
             let element = [(if kind == LIST { &[][..] } else { &id[..] }, &value[..])];
             let (ranks, added) = if len.is_some() {
                 (u64::MAX..u64::MAX, &element[..])
@@ -253,10 +258,12 @@ fn only_workers_may_use_the_reserve_of_a_full_shard() {
             unit.splice(shard, (&mut key, kind), &ranks, added).unwrap();
             unit.close(shard, &mut key);
         }
-        let kept = unit.keep(shard, &mut EffectsWriter::default(), admission(Stage::Whole), None);
+        let kept = unit.keep(shard, &mut EffectsWriter::default(), admission(), None);
         kept.inspect_err(|_| unit.discard(shard)).is_ok()
     };
-    let (push, pop, retry) = ((A, LIST, Some(100)), (A, LIST, None), (B, ZSET, Some(500)));
+    let push = (A, LIST, Some(100));
+    let pop = (A, LIST, None);
+    let retry = (B, ZSET, Some(500));
     while edit(&[push]) {}
     assert!(!edit(&[retry]), "nothing was taken");
     for _ in 0..10 {
@@ -304,13 +311,15 @@ fn an_append_logs_only_what_it_appends() {
 fn one_unit_spans_databases_and_watchers_see_all_of_it() {
     let mut replica = Replica::new();
     replica.open();
-    let (mut unit, mut effects, shard) = (Unit::default(), EffectsWriter::default(), replica.machine.shard_mut());
+    let mut unit = Unit::default();
+    let mut effects = EffectsWriter::default();
+    let shard = replica.machine.shard_mut();
     unit.begin(shard);
     for (database, key) in [(0, A), (3, A), (0, B), (3, C)] {
         unit.execute(shard, database, &only(&[Step::put(key, &[database])]))
             .unwrap();
     }
-    unit.keep(shard, &mut effects, admission(Stage::Whole), None).unwrap();
+    unit.keep(shard, &mut effects, admission(), None).unwrap();
     replica.apply(&[Procedure(effects, 0, Stage::Whole).operation(None)]);
     let puts = [(A, true), (A, true), (B, true), (C, false)]
         .map(|(key, continues)| (ChangeKind::Put, key.to_vec(), continues));
@@ -326,7 +335,8 @@ fn one_unit_spans_databases_and_watchers_see_all_of_it() {
 
 #[test]
 fn a_unit_may_write_only_so_many_keys_between_two_parts() {
-    let (mut replica, mut unit) = (Replica::new(), Unit::default());
+    let mut replica = Replica::new();
+    let mut unit = Unit::default();
     replica.open();
     let shard = replica.machine.shard_mut();
     unit.begin(shard);

@@ -103,7 +103,8 @@ mod tests {
 
     #[test]
     fn the_offset_is_taken_at_the_midpoint_of_a_short_round_trip() {
-        let (origin, ms) = (test_origin(), Duration::from_millis);
+        let origin = test_origin();
+        let ms = Duration::from_millis;
         let sync = ClockSync::new(origin);
         let ping = sync.ping(origin + ms(100), 10_000);
         let sample = |round_trip_ms: u64, unix_ms| {

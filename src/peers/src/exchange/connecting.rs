@@ -7,10 +7,10 @@ use generation_proto::{close_code, splitmix};
 use generation_quic::{ConnectTarget, ConnectionKey, Driver};
 
 use super::connections::Connection;
-use super::pool::Pool;
+use super::connector::Connector;
 use super::routes::PROBE_AFTER;
 use crate::lane::{BULK, PROMPT};
-use crate::{PeerError, SERVER_NAME, tunnel};
+use crate::{PeerError, SERVER_NAME, relayed};
 
 /// Round trips that a handshake and the hellos may take: two or three, and one retransmission.
 const DIAL_ROUND_TRIPS: u32 = 6;
@@ -18,7 +18,7 @@ const DIAL_ROUND_TRIPS: u32 = 6;
 /// The dial timeout grows to at most this multiple of the configured one.
 const MAX_DIAL_FACTOR: u32 = 5;
 
-impl Pool {
+impl Connector {
     pub(super) fn dial(&mut self, driver: &mut Driver, link_index: usize) {
         let link = &self.links[link_index];
         if self.stopped
@@ -36,10 +36,8 @@ impl Pool {
             return self.dial_failed(link_index);
         };
         self.dial_at(driver, link_index, remote);
-        if self.may_relay {
-            // Relays are probed if it gets no response.
-            self.timers.tick_by(self.now + PROBE_AFTER);
-        }
+        // Relays are probed if it gets no response.
+        self.timers.tick_by(self.now + PROBE_AFTER);
     }
 
     pub(super) fn dial_at(&mut self, driver: &mut Driver, link_index: usize, remote: SocketAddr) {
@@ -68,7 +66,7 @@ impl Pool {
     }
 
     pub(super) fn insert(&mut self, driver: &mut Driver, key: ConnectionKey, node: usize, link: Option<usize>) {
-        let is_relayed = driver.remote(key).and_then(tunnel::peer_at).is_some();
+        let is_relayed = driver.remote(key).and_then(relayed::peer_at).is_some();
         self.connections.insert(key, node, link, is_relayed, self.now);
         self.timers.tick_by(self.now + self.config.limits.dial_timeout);
     }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 use generation_proto::close_code;
 use generation_quic::CloseReason;
 

@@ -1,4 +1,7 @@
-//! Admits a connection to the pool: checks who is at its other end, opens its lanes, and exchanges hellos.
+//! Admits a connection: checks who is at its other end, opens its lanes, and exchanges hellos.
+//!
+//! A hello has [`PEER_VERSION`] while the cluster uses format 11, and [`RAISED_VERSION`] from format 12 on. This release accepts both, and
+//! every earlier one only the first. So no release without format 12 ever receives what a node of that format sends.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -7,16 +10,19 @@ use std::time::Instant;
 use bytes::BytesMut;
 use generation_access::Policy;
 use generation_env::types::config::CoreConfig;
-use generation_proto::close_code;
 use generation_proto::peer::{PEER_VERSION, PeerHello};
+use generation_proto::{close_code, format};
 use generation_quic::{ConnectionKey, Driver, StreamId};
 
 use super::certificates::Certificates;
+use super::connector::Connector;
 use super::expulsion::Expulsion;
-use super::pool::Pool;
 use super::strangers::{self, Strangers};
 use crate::Routed;
 use crate::lane::{LANES, Lane, PROMPT};
+
+/// The version in the hellos of a node that uses format 12.
+const RAISED_VERSION: u16 = 2;
 
 /// Limit on the accepted connections of one node that have sent no hello, beyond one for each of its cores.
 const MAX_UNGREETED: usize = 16;
@@ -45,7 +51,7 @@ impl Greeter {
     /// Closes the connections whose certificates are no longer valid under `policy`.
     pub(super) fn review_certificates(
         &mut self,
-        pool: &mut Pool,
+        connector: &mut Connector,
         (now, now_ms): (Instant, u64),
         driver: &mut Driver,
         policy: &Arc<Policy>,
@@ -53,60 +59,61 @@ impl Greeter {
         if !self.certificates.update(now_ms, policy) {
             return;
         }
-        pool.now = now;
-        let open = pool.connections.iter().filter(|(_, connection)| connection.open);
+        connector.now = now;
+        let open = connector.connections.iter().filter(|(_, connection)| connection.open);
         let keys: Vec<ConnectionKey> = open.map(|(_, connection)| connection.key).collect();
         for key in keys {
             if let Err(reason) = self.certificates.node_id(driver, key) {
-                pool.violation(driver, key, close_code::UNAUTHORIZED, &reason);
+                connector.violation(driver, key, close_code::UNAUTHORIZED, &reason);
             }
         }
     }
 
     /// Accepts or refuses an incoming connection that has negotiated the peer protocol.
-    pub(super) fn accept(&mut self, pool: &mut Pool, driver: &mut Driver, key: ConnectionKey) -> Routed {
+    pub(super) fn accept(&mut self, connector: &mut Connector, driver: &mut Driver, key: ConnectionKey) -> Routed {
         let named = self.certificates.node_id(driver, key);
         if let Ok(id) = named
-            && pool.nodes.index_of(id).is_none()
+            && connector.nodes.index_of(id).is_none()
         {
             return self
                 .strangers
-                .refuse(pool.now, driver, key, id, self.expulsion.is_gone(id));
+                .refuse(connector.now, driver, key, id, self.expulsion.is_gone(id));
         }
-        let known = named.and_then(|id| pool.nodes.index_of(id).ok_or_else(|| strangers::refusal(id)));
+        let known = named.and_then(|id| connector.nodes.index_of(id).ok_or_else(|| strangers::refusal(id)));
         let verdict = known.and_then(|node| {
-            let ungreeted = pool
+            let ungreeted = connector
                 .connections
                 .iter()
                 .filter(|(_, other)| other.node == node && !other.dialled && !other.greeted)
                 .count();
-            if ungreeted < MAX_UNGREETED + usize::from(pool.nodes[node].cores) {
+            if ungreeted < MAX_UNGREETED + usize::from(connector.nodes[node].cores) {
                 Ok(node)
             } else {
                 Err("too many connections without a hello".to_owned())
             }
         });
         match verdict {
-            Ok(node) if !pool.stopped => {
-                pool.insert(driver, key, node, None);
+            Ok(node) if !connector.stopped => {
+                connector.insert(driver, key, node, None);
                 Routed::Peer
             }
             Ok(_) => {
-                driver.close(pool.now, key, close_code::SHUTTING_DOWN, "the node is stopping");
+                driver.close(connector.now, key, close_code::SHUTTING_DOWN, "the node is stopping");
                 Routed::Peer
             }
             Err(reason) => {
                 let remote = driver.remote(key);
-                driver.close(pool.now, key, close_code::UNAUTHORIZED, &reason);
+                driver.close(connector.now, key, close_code::UNAUTHORIZED, &reason);
                 Routed::Refused(remote, reason)
             }
         }
     }
 
     /// The handshake of a connection this side dialled is complete.
-    pub(super) fn opened(&mut self, pool: &mut Pool, driver: &mut Driver, index: usize) {
-        let (key, node) = (pool.connections[index].key, pool.connections[index].node);
-        let wanted = pool.nodes[node].id;
+    pub(super) fn opened(&mut self, connector: &mut Connector, driver: &mut Driver, index: usize) {
+        let key = connector.connections[index].key;
+        let node = connector.connections[index].node;
+        let wanted = connector.nodes[node].id;
         let found = match self.certificates.node_id(driver, key) {
             Ok(id) if id == wanted => Ok(()),
             Ok(id) => Err(format!("dialled node {wanted}, but node {id} answered")),
@@ -114,30 +121,30 @@ impl Greeter {
         };
         if let Err(reason) = found {
             tracing::warn!(node = wanted, addr = ?driver.remote(key), reason, "dialled node has an unexpected id");
-            return pool.violation(driver, key, close_code::WRONG_NODE, &reason);
+            return connector.violation(driver, key, close_code::WRONG_NODE, &reason);
         }
         for lane in 0..LANES {
             let Some(stream) = driver.open(key) else {
-                return pool.violation(driver, key, close_code::PROTOCOL, "the node allows no lanes");
+                return connector.violation(driver, key, close_code::PROTOCOL, "the node allows no lanes");
             };
             // Short messages leave before long ones.
             driver.set_priority(key, stream, i32::from(lane == PROMPT));
-            open_lane(pool, index, lane, stream);
+            open_lane(connector, index, lane, stream);
         }
-        pool.connections[index].open = true;
-        if let Some(link) = pool.connections[index].link {
-            pool.send_pending(link);
+        connector.connections[index].open = true;
+        if let Some(link) = connector.connections[index].link {
+            connector.send_pending(link);
         }
     }
 }
 
 /// The other side has opened a stream.
-pub(super) fn lane_opened(pool: &mut Pool, driver: &mut Driver, index: usize, stream: StreamId) {
-    let connection = &pool.connections[index];
+pub(super) fn lane_opened(connector: &mut Connector, driver: &mut Driver, index: usize, stream: StreamId) {
+    let connection = &connector.connections[index];
     let key = connection.key;
     let lane = stream.index() as usize;
     if connection.dialled || lane >= LANES {
-        return pool.violation(
+        return connector.violation(
             driver,
             key,
             close_code::PROTOCOL,
@@ -147,38 +154,47 @@ pub(super) fn lane_opened(pool: &mut Pool, driver: &mut Driver, index: usize, st
     if lane == PROMPT {
         driver.set_priority(key, stream, 1);
     }
-    open_lane(pool, index, lane, stream);
-    pool.connections.mark_readable(index, lane);
+    open_lane(connector, index, lane, stream);
+    connector.connections.mark_readable(index, lane);
 }
 
-fn open_lane(pool: &mut Pool, index: usize, lane: usize, stream: StreamId) {
-    let mut opened = Lane::new(stream, pool.config.limits.message_bytes);
-    let connection = &pool.connections[index];
-    let addressee = pool.nodes[connection.node].expected.filter(|_| connection.dialled);
+fn open_lane(connector: &mut Connector, index: usize, lane: usize, stream: StreamId) {
+    let mut opened = Lane::new(stream, connector.config.limits.message_bytes);
+    let connection = &connector.connections[index];
+    let addressee = connector.nodes[connection.node].expected.filter(|_| connection.dialled);
     let mut hello = BytesMut::new();
     PeerHello {
-        version: PEER_VERSION,
-        core: pool.local.id.core,
-        cores: pool.local.cores,
-        node: pool.local.id.node,
-        directory: pool.config.directory,
-        incarnation: pool.config.incarnation,
-        cluster: &pool.local.cluster,
+        version: if connector.format >= format::SAFE_DEFAULTS {
+            RAISED_VERSION
+        } else {
+            PEER_VERSION
+        },
+        core: connector.local.id.core,
+        cores: connector.local.cores,
+        node: connector.local.id.node,
+        directory: connector.config.directory,
+        incarnation: connector.config.incarnation,
+        cluster: &connector.local.cluster,
     }
-    .encode_with_history(addressee, pool.history.own(), &mut hello);
+    .encode_with_history(addressee, connector.history.own(), &mut hello);
     opened.output.append(&hello.freeze());
-    pool.connections[index].lanes[lane] = Some(opened);
+    connector.connections[index].lanes[lane] = Some(opened);
     if lane == PROMPT {
-        // Shows that this side reassembles fragments.
-        pool.send_receipt(index, 0);
+        // The peer widens its windows on this report, and release 0.8.0 sends no fragments before it.
+        connector.send_receipt(index, 0);
     }
-    pool.connections.mark_dirty(index);
+    connector.connections.mark_dirty(index);
 }
 
 /// The address of a live node's process, if a second process claims its id from another address. A restart at the same address is
 /// accepted at once, and one elsewhere when the first process is declared down. Only monitored nodes are checked.
-fn answers_elsewhere(pool: &Pool, index: usize, incarnation: u64, remote: Option<SocketAddr>) -> Option<SocketAddr> {
-    let node = &pool.nodes[index];
+fn answers_elsewhere(
+    connector: &Connector,
+    index: usize,
+    incarnation: u64,
+    remote: Option<SocketAddr>,
+) -> Option<SocketAddr> {
+    let node = &connector.nodes[index];
     let is_another = ![0, incarnation].contains(&node.incarnation);
     let known = node
         .answers_at
@@ -190,7 +206,7 @@ fn answers_elsewhere(pool: &Pool, index: usize, incarnation: u64, remote: Option
 
 /// Checks the hello that a lane begins with. Returns the link if it was the last. The error is a close code and its reason.
 pub(super) fn read_hello(
-    pool: &mut Pool,
+    connector: &mut Connector,
     driver: &mut Driver,
     index: usize,
     lane: usize,
@@ -200,22 +216,23 @@ pub(super) fn read_hello(
     let Some(hello) = PeerHello::decode(payload) else {
         return Err((close_code::PROTOCOL, "malformed hello".to_owned()));
     };
-    pool.history
-        .check(pool.now, PeerHello::history(payload))
+    connector
+        .history
+        .check(connector.now, PeerHello::history(payload))
         .map_err(wrong)?;
-    let connection = &pool.connections[index];
-    let node = &pool.nodes[connection.node];
-    if hello.version != PEER_VERSION {
+    let connection = &connector.connections[index];
+    let node = &connector.nodes[connection.node];
+    if ![PEER_VERSION, RAISED_VERSION].contains(&hello.version) {
         let reason = format!(
-            "this node supports peer protocol version {PEER_VERSION}, not {}",
+            "this node supports peer protocol versions {PEER_VERSION} and {RAISED_VERSION}, not {}",
             hello.version
         );
         return Err((close_code::VERSION, reason));
     }
-    if hello.cluster != pool.local.cluster {
+    if hello.cluster != connector.local.cluster {
         return Err(wrong(format!(
             "cluster `{}`, not `{}`",
-            hello.cluster, pool.local.cluster
+            hello.cluster, connector.local.cluster
         )));
     }
     if hello.node != node.id {
@@ -248,20 +265,22 @@ pub(super) fn read_hello(
             node.id
         )));
     }
-    let (key, node, incarnation) = (connection.key, connection.node, hello.incarnation);
+    let key = connection.key;
+    let node = connection.node;
+    let incarnation = hello.incarnation;
     let remote = driver.remote(key);
     // Only the first hello is checked, because it already marks the node alive.
     let is_first = connection.incarnation == 0;
-    if let Some(other) = answers_elsewhere(pool, node, incarnation, remote).filter(|_| is_first) {
+    if let Some(other) = answers_elsewhere(connector, node, incarnation, remote).filter(|_| is_first) {
         return Err(wrong(format!(
             "node {} is already running at {other}, and two processes cannot share a node id: stop one of \
                  them, and give any copy its own id and an empty data directory; the other is accepted within \
                  two seconds of the stop",
-            pool.nodes[node].id
+            connector.nodes[node].id
         )));
     }
-    pool.nodes[node].directory = Some(hello.directory);
-    let connection = &mut pool.connections[index];
+    connector.nodes[node].directory = Some(hello.directory);
+    let connection = &mut connector.connections[index];
     connection.link = Some(link);
     connection.incarnation = incarnation;
     let greeted = |lane: &Option<Lane>| lane.as_ref().is_some_and(|lane| lane.greeted);

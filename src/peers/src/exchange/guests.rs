@@ -33,8 +33,8 @@ impl Guests {
 
 impl Exchange {
     pub(super) fn admit_guest(&mut self, node: &PeerNode) {
-        if self.guests.0.len() < MAX_GUESTS && self.pool.nodes.get(node.id).is_none() {
-            self.guests.0.insert(node.id, self.pool.now);
+        if self.guests.0.len() < MAX_GUESTS && self.connector.nodes.get(node.id).is_none() {
+            self.guests.0.insert(node.id, self.connector.now);
             self.add_node(node);
         }
     }
@@ -42,7 +42,7 @@ impl Exchange {
     /// Drops the guests that have left, or were removed from the cluster.
     pub(super) fn review_guests(&mut self, now: Instant) {
         for (node, last_connected_at) in std::mem::take(&mut self.guests.0) {
-            let Some(index) = self.pool.nodes.index_of(node) else {
+            let Some(index) = self.connector.nodes.index_of(node) else {
                 continue;
             };
             let is_connected = self.stats(node).is_some_and(|stats| stats.connections > 0);

@@ -8,7 +8,7 @@
 
 use std::time::Instant;
 
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 use generation_quic::CloseReason;
 
 use super::Exchange;
@@ -50,8 +50,8 @@ impl History {
 impl Exchange {
     /// Sets the history, unless `history` is 0.
     pub(crate) fn set_history(&mut self, history: u64) {
-        if history != 0 && std::mem::replace(&mut self.pool.history.own, history) != history {
-            self.pool.nodes.disconnect_all();
+        if history != 0 && std::mem::replace(&mut self.connector.history.own, history) != history {
+            self.connector.nodes.disconnect_all();
         }
     }
 }

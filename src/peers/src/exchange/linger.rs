@@ -57,7 +57,8 @@ mod tests {
 
     #[test]
     fn a_later_message_does_not_delay_an_earlier_one() {
-        let (mut linger, now) = (Linger::default(), test_origin());
+        let mut linger = Linger::default();
+        let now = test_origin();
         linger.push(1, now);
         linger.push(2, now + LINGER / 2);
         assert!(linger.take_due(now + LINGER / 2).is_empty());
@@ -67,7 +68,8 @@ mod tests {
 
     #[test]
     fn messages_that_have_left_need_no_timer() {
-        let (mut linger, now) = (Linger::default(), test_origin());
+        let mut linger = Linger::default();
+        let now = test_origin();
         linger.push(1, now);
         linger.push(2, now);
         linger.forget_sent(|key| *key == 2);

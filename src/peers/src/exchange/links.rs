@@ -55,10 +55,10 @@ impl IndexMut<usize> for LinkTable {
 
 #[cfg(test)]
 mod tests {
+    use generation_env::types::ids::PeerId;
     use generation_env::types::time::test_origin;
 
     use super::*;
-    use crate::PeerId;
 
     #[test]
     fn a_link_is_dialled_once_per_flush() {

@@ -6,9 +6,9 @@
 
 use std::net::SocketAddr;
 
-use super::pool::Pool;
+use super::connector::Connector;
 
-impl Pool {
+impl Connector {
     /// The address for the next dial of a link. `None`: the node's name has not been resolved yet.
     pub(super) fn dial_address(&self, link_index: usize) -> Option<SocketAddr> {
         let link = &self.links[link_index];

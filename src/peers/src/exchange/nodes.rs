@@ -10,10 +10,11 @@ use std::ops::{Index, IndexMut, Range};
 use std::time::Instant;
 
 use generation_env::CoreId;
+use generation_env::types::ids::PeerId;
 use generation_env::types::mesh::PeerLiveness;
 use generation_env::types::peers::PeerNode;
 
-use crate::{PacketCounts, PeerError, PeerId, PeerStats};
+use crate::{PacketCounts, PeerError, PeerStats};
 
 /// Whether a node's round trip is too long for the heartbeat interval.
 #[derive(Debug, Clone, Copy, Default)]

@@ -19,14 +19,14 @@ impl Exchange {
     /// Handles the datagrams that have arrived. Those of clients, and those that overtook the hello, are dropped.
     pub(super) fn read_datagrams(&mut self, now_ms: u64, driver: &mut Driver) {
         while let Some((key, datagram)) = driver.poll_datagram() {
-            let Some(index) = self.pool.connections.index_of(key) else {
+            let Some(index) = self.connector.connections.index_of(key) else {
                 continue;
             };
-            let connection = &self.pool.connections[index];
+            let connection = &self.connector.connections[index];
             if !connection.lanes[PROMPT].as_ref().is_some_and(|lane| lane.greeted) {
                 continue;
             }
-            let stats = &mut self.pool.nodes[connection.node].stats;
+            let stats = &mut self.connector.nodes[connection.node].stats;
             stats.received_bytes += datagram.len() as u64;
             stats.messages_received += 1;
             let handled = match Message::of_datagram(datagram).filter(|message| message.class != Class::Control) {
@@ -34,15 +34,16 @@ impl Exchange {
                 None => Err((close_code::PROTOCOL, MALFORMED_DATAGRAM.to_owned())),
             };
             if let Err((code, reason)) = handled {
-                self.pool.violation(driver, key, code, &reason);
+                self.connector.violation(driver, key, code, &reason);
             }
         }
     }
 
     pub(super) fn read(&mut self, now_ms: u64, driver: &mut Driver, index: usize, lane: usize) {
-        let limit = self.pool.config.limits.read_bytes;
-        let connection = &mut self.pool.connections[index];
-        let (key, node) = (connection.key, connection.node);
+        let limit = self.connector.config.limits.read_bytes;
+        let connection = &mut self.connector.connections[index];
+        let key = connection.key;
+        let node = connection.node;
         let Some(read) = &mut connection.lanes[lane] else {
             return;
         };
@@ -73,18 +74,18 @@ impl Exchange {
         }
         match outcome {
             Ok(Read::Blocked) => {}
-            Ok(Read::Limit) => self.pool.connections.mark_readable(index, lane),
+            Ok(Read::Limit) => self.connector.connections.mark_readable(index, lane),
             Ok(Read::Finished) | Err(StreamError::Peer(_) | StreamError::Closed) => {
                 failure.get_or_insert_with(|| "a lane was closed".to_owned());
             }
             Err(StreamError::ConnectionClosed) => messages.clear(),
         }
         if lane == BULK
-            && let Some(offset) = self.pool.connections[index].reassembly.count(received)
+            && let Some(offset) = self.connector.connections[index].reassembly.count(received)
         {
-            self.pool.send_receipt(index, offset);
+            self.connector.send_receipt(index, offset);
         }
-        let stats = &mut self.pool.nodes[node].stats;
+        let stats = &mut self.connector.nodes[node].stats;
         stats.received_bytes += received;
         let is_counted = |message: &&Message| {
             !matches!(
@@ -95,17 +96,17 @@ impl Exchange {
         stats.messages_received += messages.iter().filter(is_counted).count() as u64;
         for message in messages.drain(..) {
             // A message may have closed the connection.
-            if self.pool.connections.index_of(key) != Some(index) {
+            if self.connector.connections.index_of(key) != Some(index) {
                 break;
             }
             if let Err((code, reason)) = self.message(now_ms, driver, (index, Some(lane)), message) {
-                self.pool.violation(driver, key, code, &reason);
+                self.connector.violation(driver, key, code, &reason);
             }
         }
         messages.clear();
         self.decoded = messages;
         if let Some(reason) = failure {
-            self.pool.violation(driver, key, close_code::PROTOCOL, &reason);
+            self.connector.violation(driver, key, close_code::PROTOCOL, &reason);
         }
     }
 
@@ -117,10 +118,13 @@ impl Exchange {
         (index, lane): (usize, Option<usize>),
         message: Message,
     ) -> Result<(), (u32, String)> {
-        let (is_datagram, lane) = (lane.is_none(), lane.unwrap_or(PROMPT));
-        let limits = &self.pool.config.limits;
-        let connection = &mut self.pool.connections[index];
-        let (key, node, is_relayed) = (connection.key, connection.node, connection.is_relayed);
+        let is_datagram = lane.is_none();
+        let lane = lane.unwrap_or(PROMPT);
+        let limits = &self.connector.config.limits;
+        let connection = &mut self.connector.connections[index];
+        let key = connection.key;
+        let node = connection.node;
+        let is_relayed = connection.is_relayed;
         let is_hello = message.class == Class::Control && message.kind == control::HELLO;
         let greeted = connection.lanes[lane].as_ref().is_some_and(|lane| lane.greeted);
         if is_hello == greeted {
@@ -128,28 +132,28 @@ impl Exchange {
             return Err((close_code::PROTOCOL, reason.to_owned()));
         }
         if is_hello {
-            if let Some(link) = read_hello(&mut self.pool, driver, index, lane, &message.payload)? {
+            if let Some(link) = read_hello(&mut self.connector, driver, index, lane, &message.payload)? {
                 self.greeted(driver, index, link);
-                self.monitor.ask_time(&mut self.pool, now_ms, key, link);
+                self.monitor.ask_time(&mut self.connector, now_ms, key, link);
             }
             self.monitor
-                .note_message(&mut self.pool, driver, (node, is_relayed), false);
+                .note_message(&mut self.connector, driver, (node, is_relayed), false);
             return Ok(());
         }
-        connection.last_used = self.pool.now;
+        connection.last_used = self.connector.now;
         let link = connection.link.expect("invariant: a greeted connection has its link");
-        let from = self.pool.links[link].peer;
+        let from = self.connector.links[link].peer;
         let is_control = message.class == Class::Control;
         match message.class {
             Class::Request => {
                 let len = message.payload.len();
-                self.pool.nodes[node].stats.requests += 1;
+                self.connector.nodes[node].stats.requests += 1;
                 if connection.incoming >= limits.incoming
                     || (connection.incoming > 0 && connection.incoming_bytes + len > limits.incoming_bytes)
                 {
-                    self.pool.nodes[node].stats.requests_refused += 1;
+                    self.connector.nodes[node].stats.requests_refused += 1;
                     let refusal = Bytes::copy_from_slice(&[Refusal::Busy.code()]);
-                    self.pool
+                    self.connector
                         .enqueue(key, Class::Refusal, message.kind, message.shard, message.id, refusal);
                 } else {
                     connection.incoming += 1;
@@ -162,29 +166,29 @@ impl Exchange {
                         bytes: len,
                         is_datagram,
                     };
-                    self.pool
+                    self.connector
                         .deliveries
                         .push(Delivery::Request(RequestHead { from, reply_to }, message.payload));
                 }
             }
             Class::Reply => {
-                if self.pool.calls.complete(message.id, link, Ok(message.payload)) {
-                    self.pool.links[link].calls -= 1;
+                if self.connector.calls.complete(message.id, link, Ok(message.payload)) {
+                    self.connector.links[link].calls -= 1;
                 }
             }
             Class::Refusal => {
                 let refusal = Refusal::from_code(message.payload[0]);
                 if self
-                    .pool
+                    .connector
                     .calls
                     .complete(message.id, link, Err(PeerError::Refused(refusal)))
                 {
-                    self.pool.links[link].calls -= 1;
-                    self.pool.nodes[node].stats.calls_refused += 1;
+                    self.connector.links[link].calls -= 1;
+                    self.connector.nodes[node].stats.calls_refused += 1;
                 }
             }
             Class::OneWay => {
-                self.pool
+                self.connector
                     .deliveries
                     .push(Delivery::Message(from, message.shard, message.kind, message.payload));
             }
@@ -193,21 +197,24 @@ impl Exchange {
                     .reassembly
                     .add(message.shard, message.payload, limits.message_bytes);
                 if let Some(whole) = whole.map_err(|reason| (close_code::PROTOCOL, reason))? {
-                    self.pool.nodes[node].stats.messages_received += 1;
+                    self.connector.nodes[node].stats.messages_received += 1;
                     return self.message(now_ms, driver, (index, Some(lane)), whole);
                 }
             }
-            Class::Control if message.kind == control::RECEIVED => self.pool.receipt(driver, index, message.payload),
+            Class::Control if message.kind == control::RECEIVED => {
+                self.connector.receipt(driver, index, message.payload);
+            }
             Class::Control if message.kind == control::RELAY => {
                 self.relays
-                    .receive_relayed(&mut self.pool, driver, link, &message.payload);
+                    .receive_relayed(&mut self.connector, driver, link, &message.payload);
             }
-            Class::Control => self
-                .monitor
-                .control(&mut self.pool, now_ms, key, node, message.kind, &message.payload),
+            Class::Control => {
+                self.monitor
+                    .control(&mut self.connector, now_ms, key, node, message.kind, &message.payload);
+            }
         }
         self.monitor
-            .note_message(&mut self.pool, driver, (node, is_relayed), !is_control);
+            .note_message(&mut self.connector, driver, (node, is_relayed), !is_control);
         Ok(())
     }
 }

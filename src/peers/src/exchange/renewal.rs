@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 use generation_proto::close_code;
 use generation_quic::{ConnectionKey, Driver};
 
-use super::pool::{Pool, Retired};
+use super::connector::{Connector, Retired};
 use crate::lane::{BULK, PROMPT};
 
 /// For how long a retired connection must have been unused.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// After this, one that has a successor is closed even if it is in use: an older release may go on sending on it.
+/// After this, one that has a successor is closed even if it is in use.
 const LIMIT: Duration = Duration::from_mins(1);
 
 /// See the module.
@@ -31,47 +31,57 @@ pub(super) struct Renewal {
 
 impl Renewal {
     /// The periodic work. `renewals` counts the changes of this node's certificate.
-    pub(super) fn follow_renewals(&mut self, pool: &mut Pool, now: Instant, driver: &mut Driver, renewals: u64) {
+    pub(super) fn follow_renewals(
+        &mut self,
+        connector: &mut Connector,
+        now: Instant,
+        driver: &mut Driver,
+        renewals: u64,
+    ) {
         if std::mem::replace(&mut self.seen, renewals) != renewals {
-            self.outdated = pool.connections.iter().map(|(_, connection)| connection.key).collect();
+            self.outdated = connector
+                .connections
+                .iter()
+                .map(|(_, connection)| connection.key)
+                .collect();
         }
         for key in std::mem::take(&mut self.outdated) {
-            pool.now = now;
-            match pool
+            connector.now = now;
+            match connector
                 .connections
                 .index_of(key)
-                .map(|index| pool.connections[index].greeted)
+                .map(|index| connector.connections[index].greeted)
             {
-                Some(true) => pool.retire(key),
+                Some(true) => connector.retire(key),
                 Some(false) => self.outdated.push(key),
                 None => {}
             }
         }
-        for mut retired in std::mem::take(&mut pool.retired) {
-            pool.now = now;
-            let Some(index) = pool.connections.index_of(retired.key) else {
+        for mut retired in std::mem::take(&mut connector.retired) {
+            connector.now = now;
+            let Some(index) = connector.connections.index_of(retired.key) else {
                 continue;
             };
-            let connection = &pool.connections[index];
+            let connection = &connector.connections[index];
             let is_quiet = connection.last_used.max(retired.at) + QUIET <= now
                 && connection.incoming + connection.waiting(PROMPT) + connection.waiting(BULK) == 0
-                && !pool.calls.any_on(retired.key);
-            if !pool.has_successor(retired.link) {
+                && !connector.calls.any_on(retired.key);
+            if !connector.has_successor(retired.link) {
                 retired.at = now;
-                if !pool.awaits_repair(retired.link) {
+                if !connector.awaits_repair(retired.link) {
                     // Does nothing if the link has a dial in progress, or rests after a failure.
-                    pool.dial(driver, retired.link);
+                    connector.dial(driver, retired.link);
                 }
             } else if is_quiet || retired.at + LIMIT <= now {
-                pool.close(driver, retired.key, close_code::NONE, "replaced by another connection");
+                connector.close(driver, retired.key, close_code::NONE, "replaced by another connection");
                 continue;
             }
-            pool.retired.push(retired);
+            connector.retired.push(retired);
         }
     }
 }
 
-impl Pool {
+impl Connector {
     /// Retires the connections of a link on which the peer showed another certificate than on `newest`.
     pub(super) fn retire_outdated(&mut self, driver: &mut Driver, link: usize, newest: ConnectionKey) {
         for key in [self.links[link].dialled, self.links[link].accepted]

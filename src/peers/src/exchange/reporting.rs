@@ -3,14 +3,20 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use super::nodes::Node;
-use super::pool::Pool;
-use crate::lane::BULK;
-use crate::{Contact, LinkState, PeerId, bulk};
+use generation_env::types::ids::PeerId;
 
-impl Pool {
+use super::connector::Connector;
+use super::nodes::Node;
+use crate::lane::BULK;
+use crate::{Contact, LinkState, bulk};
+
+impl Connector {
     pub(crate) fn is_alive(&self, node: u64) -> bool {
         self.nodes.get(node).is_some_and(Node::is_alive)
+    }
+
+    pub(crate) fn is_near(&self, node: u64) -> bool {
+        self.nodes.get(node).is_some_and(Node::is_near)
     }
 
     pub(crate) fn has_exited(&self, node: u64) -> bool {
@@ -31,7 +37,7 @@ impl Pool {
         contacts.collect()
     }
 
-    /// Grows whenever the result of [`Pool::is_alive`] may change for some node.
+    /// Grows whenever the result of [`Connector::is_alive`] may change for some node.
     pub(crate) fn liveness_version(&self) -> u64 {
         self.nodes.version()
     }
@@ -48,12 +54,11 @@ impl Pool {
     pub(crate) fn link_state(&self, to: PeerId, shard: u16) -> Option<LinkState> {
         let key = self.preferred(self.nodes.link_of(to).ok()?)?;
         let connection = &self.connections[self.connections.index_of(key)?];
-        let output = &connection.lanes[BULK].as_ref()?.output;
-        Some(LinkState {
+        connection.lanes[BULK].is_some().then(|| LinkState {
             min_rtt: connection.path.min_rtt,
             window_bytes: bulk::window(connection.path.congestion_window_bytes),
             queued_bytes: connection.waiting(BULK) as u64,
-            progress: connection.backlog.progress(shard, output),
+            progress: connection.backlog.progress(shard),
         })
     }
 

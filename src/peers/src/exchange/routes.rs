@@ -80,7 +80,8 @@ mod tests {
 
     #[test]
     fn a_route_is_silent_from_an_overdue_response_until_the_next() {
-        let (mut routes, start) = (Routes::default(), test_origin());
+        let mut routes = Routes::default();
+        let start = test_origin();
         let late = start + PROBE_AFTER;
         assert!(routes.is_silent(0, start, |_| true), "there is no relay");
         routes.set_via(0, 5);

@@ -7,20 +7,22 @@ use generation_proto::close_code;
 use generation_proto::peer::{Class, HEADER_LEN, Message, Ping, control};
 use generation_quic::{ConnectionKey, Driver};
 
-use super::pool::Pool;
+use super::connector::Connector;
 use crate::calls::Placed;
 use crate::lane::{self, BULK, PROMPT};
 use crate::link::{Pending, Service};
 use crate::{Payload, PeerError, bulk};
 
-impl Pool {
+impl Connector {
     /// The peer reports how much of the second lane it has read.
     pub(super) fn receipt(&mut self, driver: &mut Driver, index: usize, mut payload: Bytes) {
         let connection = &mut self.connections[index];
-        if !connection.backlog.interleaves() {
+        let offset = payload.get_u64_le();
+        // The first report follows the peer's hello.
+        if offset == 0 {
             driver.widen(connection.key);
         }
-        connection.backlog.acknowledge(payload.get_u64_le());
+        connection.backlog.acknowledge(offset);
         connection.path = driver.path(connection.key).unwrap_or(connection.path);
         if connection.backlog.bytes() > 0 {
             self.connections.mark_dirty(index);
@@ -37,16 +39,16 @@ impl Pool {
             return Err(PeerError::TooLarge(len));
         }
         let preferred = self.preferred(link_index);
+        let lane = lane::of(len);
         let waiting = match preferred.and_then(|key| self.connections.index_of(key)) {
             Some(index) => {
-                let lane = lane::of(len, self.connections[index].backlog.interleaves());
                 if lane == BULK {
                     // A request that is repeated replaces its abandoned copy.
                     self.drop_abandoned(index);
                 }
                 self.connections[index].waiting(lane)
             }
-            None => self.links[link_index].pending_bytes[lane::of(len, false)],
+            None => self.links[link_index].pending_bytes[lane],
         };
         let link = &self.links[link_index];
         if let Err(busy) = link.check_room(len, waiting, &self.config.limits) {
@@ -150,7 +152,7 @@ impl Pool {
         let unread = self.config.limits.unread_bytes;
         let len = payload.len();
         let connection = &mut self.connections[index];
-        let mut lane = lane::of(len, connection.backlog.interleaves());
+        let mut lane = lane::of(len);
         // Relayed datagrams keep their order, and the other side may send a request before it opens the second lane.
         if class == Class::Control || connection.lanes[lane].is_none() {
             lane = PROMPT;
@@ -266,7 +268,7 @@ impl Pool {
                 self.calls.place(call, placed);
             };
             failed |= lane.write(driver, key).is_err();
-            // Before the peer's hello it is not known whether it reassembles fragments.
+            // Long messages wait until the peer's hello is accepted.
             while !failed && connection.greeted && connection.backlog.advance(&mut lane.output, window, &mut place_call)
             {
                 failed = lane.write(driver, key).is_err();

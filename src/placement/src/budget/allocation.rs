@@ -147,10 +147,8 @@ impl Tiers {
     fn at_age(&self, age_ms: u64) -> u64 {
         // The search for a node's age asks mostly for sizes beyond the bounds, which need no division.
         let towards = |own_ms: u64, least_bytes: u64| {
-            let (size, divisor) = (
-                u128::from(self.needed) * u128::from(own_ms + age_ms),
-                u128::from(2 * own_ms),
-            );
+            let size = u128::from(self.needed) * u128::from(own_ms + age_ms);
+            let divisor = u128::from(2 * own_ms);
             if size <= u128::from(least_bytes) * divisor {
                 least_bytes
             } else if size >= u128::from(self.wanted) * divisor {
@@ -225,7 +223,8 @@ fn eviction_age(graph: &Graph, tiers: &[Tiers], node: usize) -> u64 {
     let fits = |age_ms| graph.load(node, |shard| tiers[shard].at_age(age_ms)) <= graph.capacities[node];
     // Sizes grow with the age. The first bisection finds its power of two, and the second its leading digits.
     let halved = |times: u32| (4 * MAX_AGE_MS) >> times;
-    let (mut too_old, mut fitting) = (0, (4 * MAX_AGE_MS).ilog2());
+    let mut too_old = 0;
+    let mut fitting = (4 * MAX_AGE_MS).ilog2();
     if fits(halved(0)) {
         return halved(0);
     }
@@ -237,7 +236,8 @@ fn eviction_age(graph: &Graph, tiers: &[Tiers], node: usize) -> u64 {
             &mut too_old
         }) = middle;
     }
-    let (mut low, mut high) = (halved(fitting), halved(too_old));
+    let mut low = halved(fitting);
+    let mut high = halved(too_old);
     while high - low > (low / 128).max(1) {
         let middle = low.midpoint(high);
         *(if fits(middle) { &mut low } else { &mut high }) = middle;
@@ -290,7 +290,8 @@ mod tests {
             let capacity = shards.iter().map(|shard| shard.0).sum::<u64>() * permille / 1_000;
             let topology = Topology { nodes: [(1, capacity)].into(), shards: vec![vec![1]; tiers.len()], ..Topology::default() };
             let fits = |age_ms| tiers.iter().map(|tiers| size_at(tiers, age_ms)).sum::<u64>() <= capacity;
-            let (mut low, mut high) = (1, 4 * MAX_AGE_MS);
+            let mut low = 1;
+            let mut high = 4 * MAX_AGE_MS;
             if fits(high) {
                 low = high;
             }

@@ -20,7 +20,7 @@
 
 use std::collections::BTreeMap;
 
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 
 use super::{
     Action, Ballot, Draft, Ledger, Message, Notice, Order, PollContext, Report, Round, Tenure, Term, Topology,

@@ -94,7 +94,8 @@ pub struct Gauge {
 impl Gauge {
     /// Looks at a shard. Call it several times a second, on every replica so that a new leader has the history.
     pub fn measure(&mut self, shard: &mut Shard, now_ms: u64) {
-        let (index, stats) = (shard.applied_index(), shard.stats());
+        let index = shard.applied_index();
+        let stats = shard.stats();
         if self
             .last
             .is_some_and(|(_, last_index, last)| index < last_index || stats.evictions < last.evictions)

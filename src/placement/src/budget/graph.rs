@@ -68,7 +68,8 @@ impl Graph {
     pub(super) fn with_more<I: IntoIterator<Item = u64>>(topology: &Topology, more: impl Fn(usize) -> I) -> Self {
         let (ids, capacities): (Vec<u64>, Vec<u64>) = topology.nodes.iter().unzip();
         let mut held = vec![Vec::new(); ids.len()];
-        let (mut nodes, mut bounds) = (Vec::new(), vec![0]);
+        let mut nodes = Vec::new();
+        let mut bounds = vec![0];
         for (shard, targets) in topology.shards.iter().enumerate() {
             let others = more(shard).into_iter().filter(|id| !targets.contains(id));
             for id in targets.iter().copied().chain(others) {

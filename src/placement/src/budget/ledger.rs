@@ -9,8 +9,8 @@
 
 use std::collections::BTreeMap;
 
-use generation_engine::mutants::{Mutant, active};
 use generation_engine::settings::SHARD_BYTES;
+use generation_mutants::mutants::{Mutant, active};
 
 use super::Usage;
 use super::allocation::{Allocation, Demand, Tiers};
@@ -195,7 +195,8 @@ impl Ledger {
         let mut is_urgent = report.usage.waiting_bytes > 0;
         let mut ordered = None;
         if let Some(known) = self.accounts.get(&report.shard) {
-            let (old, new) = (known.report.tenure, report.tenure);
+            let old = known.report.tenure;
+            let new = report.tenure;
             if new.precedes(old) || (new == old && report.acknowledged < known.report.acknowledged) {
                 return false;
             }
@@ -323,7 +324,8 @@ impl Ledger {
     /// Takes the remaining steps of a round for the same topology, and counts its orders as given.
     pub fn finish(&mut self, mut draft: Draft, topology: &Topology) -> Round {
         while draft.advance() {}
-        let (accounts, now_ms) = (self.accounts(topology), draft.now_ms);
+        let accounts = self.accounts(topology);
+        let now_ms = draft.now_ms;
         // No raise may take the room that a replica has been given meanwhile.
         let graph = if draft.admissions == self.admissions {
             draft.graph

@@ -201,7 +201,9 @@ fn order(from: &mut &[u8]) -> Option<Order> {
 }
 
 fn report(from: &mut &[u8]) -> Option<Report> {
-    let (shard, tenure, acknowledged) = (from.try_get_u16_le().ok()?, tenure(from)?, word(from)?);
+    let shard = from.try_get_u16_le().ok()?;
+    let tenure = tenure(from)?;
+    let acknowledged = word(from)?;
     let members = (0..from.try_get_u8().ok()?)
         .map(|_| word(from))
         .collect::<Option<_>>()?;

@@ -14,7 +14,7 @@
 //! - A leader reports to a coordinator only after it has heard of that one, voided all earlier orders by drawing a new nonce, and then
 //!   had its leadership confirmed and its log applied. So no order of an earlier coordinator can raise the budget above the report.
 
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 
 use super::{Action, Ballot, Message, Order, PollContext, Report, Tenure, Term, Usage};
 

@@ -207,7 +207,8 @@ fn nothing_is_evicted_for_entries_that_another_shard_is_already_evicting() {
 
 #[test]
 fn a_shard_that_answers_first_does_not_evict_for_one_that_is_slow() {
-    let (topology, mut ledger) = (one_node(3 * MIB, 2), Ledger::default());
+    let topology = one_node(3 * MIB, 2);
+    let mut ledger = Ledger::default();
     let report = |shard, acknowledged, bytes| Report {
         shard,
         acknowledged,
@@ -408,7 +409,8 @@ fn a_shard_stops_counting_as_evicting_once_deletions_have_made_room() {
         gauge.usage(shard, 1).is_evicting
     };
     let keys: Vec<[u8; 8]> = (0..100_u64).map(u64::to_be_bytes).collect();
-    let (value, condition) = (&[0; 100][..], Condition::None);
+    let value = &[0; 100][..];
+    let condition = Condition::None;
     let puts = keys.iter().map(|key| Command::Put {
         key,
         value,
@@ -486,7 +488,9 @@ proptest! {
         let mut shards: Vec<Slow> = (0..placement.len())
             .map(|shard| Slow { committed: graph.even_share(shard), ..Slow::default() })
             .collect();
-        let (mut ledger, mut reports, mut orders) = (Ledger::default(), Vec::<Report>::new(), Vec::<Order>::new());
+        let mut ledger = Ledger::default();
+        let mut reports = Vec::<Report>::new();
+        let mut orders = Vec::<Order>::new();
         let mut now_ms = 0;
         for (event, choice, bytes) in events {
             now_ms += bytes % 200;
@@ -608,7 +612,8 @@ impl Node {
     }
 
     fn put(&mut self, shard: usize, key: u64) {
-        let (shard, key) = (&mut self.shards[shard].0, &key.to_le_bytes());
+        let shard = &mut self.shards[shard].0;
+        let key = &key.to_le_bytes();
         Self::evict(shard, cost(8, VALUE.len()));
         shard.apply(&Command::Put {
             key,
@@ -668,7 +673,8 @@ fn shards_that_are_written_at_different_rates_keep_their_entries_equally_long() 
 fn shards_under_the_same_load_hit_as_often_as_with_even_shares() {
     let hits = |policy, borrows: bool| {
         let mut node = Node::new(16, 3_200, policy);
-        let (mut random, mut hits) = (1_u64, 0);
+        let mut random = 1_u64;
+        let mut hits = 0;
         for access in 1..=100_000_u64 {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             // A loop that just fits, and keys that are used once.
@@ -690,7 +696,8 @@ fn shards_under_the_same_load_hit_as_often_as_with_even_shares() {
         hits
     };
     for policy in [Policy::Lru, Policy::S3Fifo] {
-        let (even, borrowing) = (hits(policy, false), hits(policy, true));
+        let even = hits(policy, false);
+        let borrowing = hits(policy, true);
         assert!(borrowing + 500 > even, "{policy:?}: {borrowing} against {even}");
     }
 }

@@ -1,7 +1,7 @@
-//! The record that lets new nodes join a cache without an administrator, from format 11: u8 version, u64 [history].
+//! The record that lets new nodes join a cache without an administrator: u8 version, u64 [history].
 //!
-//! It is written at the bootstrap. An upgraded cache has none unless it becomes [declared](super::declared), because its operator may have
-//! issued certificates on the assumption that they give no access before `cluster join`.
+//! It is written at the bootstrap. A cache that was created with format 10 has none unless it becomes [declared](super::declared),
+//! because its operator may have issued certificates on the assumption that they give no access before `cluster join`.
 
 use generation_engine::codec::Reader;
 

@@ -12,8 +12,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use generation_engine::format::Feature;
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 
 use super::observed::{Observed, Storage};
 use super::records::{Config, Record, RecordKey, Shard, Suspension, SuspensionState};
@@ -137,10 +136,6 @@ pub(super) fn is_fenced(cluster: &Cluster, seen: &Observed, shard: &Shard) -> bo
 
 /// Why a shard is to be recreated now, if it is.
 pub(super) fn verdict(cluster: &Cluster, seen: &Observed, shard: &Shard) -> Option<&'static str> {
-    if !cluster.supports(Feature::Suspensions) {
-        // The founder waits for the leases instead.
-        return loss(cluster, seen, shard);
-    }
     if !is_fenced(cluster, seen, shard) {
         return None;
     }
@@ -195,7 +190,7 @@ fn has_restarted(cluster: &Cluster, seen: &Observed, shard: &Shard) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use generation_engine::format;
+    use generation_proto::format;
 
     use super::*;
     use crate::cluster::observed::{GroupSeen, NodeSeen};
@@ -216,12 +211,13 @@ mod tests {
     /// Three nodes with one copy of three shards, all of which are led.
     fn settled(cache_lease_ms: Option<u32>) -> (Cluster, Observed) {
         let config = Config {
-            format: format::CACHES,
+            format: format::NEWEST,
             replace_after_ms: REPLACE_AFTER_MS,
             cache_lease_ms,
             ..Config::new("c", 1, 3, 1)
         };
-        let (mut cluster, mut seen) = (Cluster::new(), Observed::default());
+        let mut cluster = Cluster::new();
+        let mut seen = Observed::default();
         for record in placement::found(&config, &[1, 2, 3].map(|id| node(id, id.into())), 1).unwrap() {
             put(&mut cluster, &record);
         }
@@ -233,7 +229,8 @@ mod tests {
             ..NodeSeen::default()
         };
         seen.nodes = (1..=3).map(|id| (id, well.clone())).collect();
-        let (budgets, version) = (memory::record(&cluster, &seen).unwrap(), cluster.version() + 1);
+        let budgets = memory::record(&cluster, &seen).unwrap();
+        let version = cluster.version() + 1;
         cluster.apply(&budgets.key, &budgets.value, version).unwrap();
         for shard in cluster.shards() {
             let group = GroupSeen {
@@ -255,15 +252,18 @@ mod tests {
 
     #[test]
     fn the_mode_is_part_of_the_record_from_format_10_on() {
-        let config = settled(Some(2_000)).0.config().unwrap().clone();
+        let config = Config {
+            format: format::CACHES,
+            ..settled(Some(2_000)).0.config().unwrap().clone()
+        };
         assert_eq!(Config::decode(&config.encode().unwrap()), Ok(config.clone()));
         let format = format::LEASES;
         assert!(Config { format, ..config }.encode().is_err());
     }
 
     #[test]
-    fn only_a_cache_recreates_the_shard_of_a_dead_node() {
-        for (lease, dead_for_ms, is_recreated) in [
+    fn only_a_cache_suspends_the_shard_of_a_dead_node() {
+        for (lease, dead_for_ms, is_suspended) in [
             (Some(2_000), 999, false),
             (Some(2_000), 1_000, true),
             (None, 60_000, false),
@@ -277,8 +277,8 @@ mod tests {
             seen.nodes.insert(owner, dead);
             seen.leaderless_ms.insert(0, 60_000);
             let next = next(&cluster, &seen);
-            assert_eq!(next.is_some(), is_recreated);
-            assert!(next.is_none_or(|next| next.is_forming() && next.epoch == 2 && !next.targets.contains(&owner)));
+            assert_eq!(next.is_some(), is_suspended);
+            assert!(next.is_none_or(|next| next.suspension.is_active()));
         }
     }
 
@@ -300,18 +300,14 @@ mod tests {
         assert_eq!(removal.stored_bytes - removal.evicted_bytes, 400);
     }
 
-    /// A cache of format 11 whose shard 0 is suspended, and that shard's dead owner.
+    /// A cache whose shard 0 is suspended, and that shard's dead owner.
     fn suspended() -> (Cluster, Observed, u64) {
         let (mut cluster, mut seen) = settled(Some(2_000));
-        let config = Config {
-            format: format::PINS,
-            ..cluster.config().unwrap().clone()
-        };
-        put(&mut cluster, &Record::Config(config));
         let owner = cluster.shard(0).unwrap().targets[0];
         let node = seen.nodes.get_mut(&owner).unwrap();
         (node.alive, node.dead_for_ms) = (false, 1_000);
-        let (next, count) = (next(&cluster, &seen).unwrap(), recoveries(&cluster));
+        let next = next(&cluster, &seen).unwrap();
+        let count = recoveries(&cluster);
         assert!(next.suspension.is_active() && next.epoch == 1 && next.targets == [owner]);
         put(&mut cluster, &Record::Shard(next));
         assert_eq!(recoveries(&cluster), count + 1);
@@ -362,6 +358,10 @@ mod tests {
         assert_eq!(next(&cluster, &seen), None);
         let owner = cluster.shard(0).unwrap().targets[0];
         put(&mut cluster, &Record::Node(node(owner, 77)));
+        let suspended = next(&cluster, &seen).unwrap();
+        assert!(suspended.suspension.is_active());
+        put(&mut cluster, &Record::Shard(suspended));
+        seen.suspended_ms.insert((0, 1), 2_500);
         let next = next(&cluster, &seen).unwrap();
         assert_eq!((next.recovery.unwrap().founder, next.targets), (77, vec![owner]));
     }

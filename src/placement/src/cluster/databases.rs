@@ -1,24 +1,20 @@
-//! The record of the databases' settings, from format 6: a version byte, and each database as [`generation_engine::databases`] encodes it.
+//! The record of the databases' settings: a version byte, and each database as [`generation_engine::databases`] encodes it.
 //!
-//! From format 8 on, the key patterns of a database's workers have a record for each role, under the [name of the setting](setting_name).
+//! The key patterns of a database's workers have a record for each role, under the [name of the setting](setting_name).
 //! Its value is their text.
 
 use generation_engine::DATABASES;
 use generation_engine::databases::{self, Database, Databases, KeyPatterns, KeyRole, Retention, Setting, WorkerKeys};
-use generation_engine::format::Feature;
 
 use super::cache;
 use super::growth::{Wanted, quotas};
-use super::records::RECORD_VERSION;
+use super::records::{Config, RECORD_VERSION};
 use super::splits::Splits;
 use super::step::Step;
 use super::view::Cluster;
 
 /// The key of the record.
 pub const KEY: &[u8] = super::view::DATABASES_KEY;
-
-/// Why a cluster below [`Feature::FollowedDatabases`] refuses the setting `followed`.
-pub const NO_FOLLOWING: &str = "a database can be followed once every node runs this release: finish the upgrade first";
 
 /// The reply to the setting `followed` of a node without a controller. Every node must then be asked.
 pub const ASK_ALL: &[u8] = &[1];
@@ -66,14 +62,6 @@ pub fn worker_keys(cluster: &Cluster) -> [WorkerKeys; DATABASES as usize] {
 /// Changes the key patterns of a database's workers. `None`: it has those already.
 pub fn set_worker_keys(cluster: &Cluster, number: u8, role: KeyRole, value: &str) -> Result<Option<Step>, String> {
     let name = role.name();
-    if !cluster
-        .config()
-        .is_some_and(|config| config.supports(Feature::WorkerCredit))
-    {
-        return Err(format!(
-            "{name} can be set once every node runs this release: finish the upgrade first"
-        ));
-    }
     let all = worker_keys(cluster);
     let current = all.get(usize::from(number));
     let current = current.ok_or_else(|| format!("there is no database {number}; they are 0 to 15"))?;
@@ -110,29 +98,17 @@ pub fn step_of_all(cluster: &Cluster, all: &Databases, text: String) -> Step {
 /// Changes a database's setting, or begins to change its placement. The wall clock keeps revisions growing even if the records are
 /// recovered from an older copy than the shards.
 pub fn set(cluster: &Cluster, number: u8, (name, value): (&str, &str), unix_ms: u64) -> Result<Option<Step>, String> {
-    let config = cluster
-        .config()
-        .filter(|config| config.supports(Feature::DatabaseSettings));
-    let config = config.ok_or("databases can be set once every node runs this release: finish the upgrade first")?;
     let all = of(cluster);
     let current = all.get(usize::from(number));
     let current = current.ok_or_else(|| format!("there is no database {number}; they are 0 to 15"))?;
     let setting =
         Setting::parse(name, value).map_err(|expected| format!("invalid {name} {value:?}: expected {expected}"))?;
-    if matches!(setting, Setting::Followed(_)) && !config.supports(Feature::FollowedDatabases) {
-        return Err(NO_FOLLOWING.to_owned());
-    }
     let protects = matches!(
         setting,
         Setting::Retention(Retention::NoEvict | Retention::Volatile) | Setting::Followed(true)
     );
-    if protects && config.is_cache() {
+    if protects && cluster.config().is_some_and(Config::is_cache) {
         return Err(cache::MUST_EVICT.to_owned());
-    }
-    if setting.format() > config.format {
-        return Err(format!(
-            "`{name} {value}` needs every node to run this release: finish the upgrade first"
-        ));
     }
     let splits = Splits::of(cluster);
     let parts = quotas::most_parts(cluster, Wanted::recorded(&splits, cluster.shard_count()));

@@ -1,4 +1,4 @@
-//! The record of a *declared* cache, whose settings and access policy come from its nodes' files, from format 11.
+//! The record of a *declared* cache, whose settings and access policy come from its nodes' files.
 //!
 //! It holds what the files last agreed on. Numbers are little-endian:
 //! ```text
@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use generation_engine::codec::Reader;
 use generation_engine::databases::KeyRole;
-use generation_engine::format;
 use generation_engine::settings::Key;
+use generation_proto::format;
 
 use super::preflight::{self, Setting};
 use super::records::{Config, Node, RECORD_VERSION};
@@ -74,7 +74,8 @@ impl Files {
                 "must have no line breaks, and at most {MAX_SETTINGS_BYTES} bytes"
             ));
         }
-        let (config, node) = (defaults(shards), Node::new(1, ([127, 0, 0, 1], 1).into(), "", 1, 1));
+        let config = defaults(shards);
+        let node = Node::new(1, ([127, 0, 0, 1], 1).into(), "", 1, 1);
         let mut draft = Draft::new(&Cluster::new());
         for record in placement::found(&config, &[node], 1).map_err(|error| error.to_string())? {
             let step = Step::new(draft.cluster(), &record, "").map_err(|error| error.to_string())?;

@@ -8,8 +8,6 @@
 
 use std::collections::BTreeSet;
 
-use generation_engine::format::Feature;
-
 use super::observed::{NodeSeen, Observed, Storage};
 use super::placement::controller_size;
 use super::records::{Config, Node, NodeState};
@@ -26,15 +24,15 @@ pub(super) const STOP_NOTICE_MS: u64 = 500;
 /// tolerate no failure with it or without it.
 const THIRD_MEMBER_WAIT_LEASES: u64 = 10;
 
-/// Whether the cluster is a cache whose format has these rules. In any other, only the shards of a cache with one copy follow a stop.
+/// Whether the cluster follows these rules, which a cache does.
 pub fn are_followed(cluster: &Cluster) -> bool {
-    cluster.config().is_some_and(Config::is_cache) && cluster.supports(Feature::LiveMembers)
+    cluster.config().is_some_and(Config::is_cache)
 }
 
 /// The nodes that must give up their shards although they are not being decommissioned. There are none unless a node can take them.
 pub(super) fn evacuating(cluster: &Cluster, seen: &Observed) -> BTreeSet<u64> {
     let has_one_copy = cache::has_one_copy(cluster);
-    if !(has_one_copy || are_followed(cluster)) || seen.fit(cluster).is_empty() {
+    if !are_followed(cluster) || seen.fit(cluster).is_empty() {
         return BTreeSet::new();
     }
     let nodes = cluster.nodes().filter(|node| {

@@ -2,7 +2,7 @@
 
 pub mod advice;
 mod planning;
-pub mod pools;
+pub mod quota_groups;
 pub mod quotas;
 #[cfg(test)]
 mod tests;

@@ -104,7 +104,8 @@ impl LeaderChoice {
 
     /// Makes one improvement, and returns the stage of the next.
     fn advance(&mut self) -> Stage {
-        let (assignment, allowance) = (&mut self.assignment, &self.allowance);
+        let assignment = &mut self.assignment;
+        let allowance = &self.allowance;
         let is_orphan = |shard: u16| self.is_orphan[usize::from(shard)];
         match self.stage {
             Stage::Homes | Stage::All if assignment.make_fairer(|_| true, allowance) => self.stage,

@@ -21,7 +21,8 @@ pub fn rate_of(level: u8) -> u64 {
     let Some(steps) = usize::from(level).checked_sub(1) else {
         return 0;
     };
-    let (doublings, fraction) = (steps / FRACTIONS.len(), steps % FRACTIONS.len());
+    let doublings = steps / FRACTIONS.len();
+    let fraction = steps % FRACTIONS.len();
     (FRACTIONS[fraction] << doublings) * USED / FRACTIONS[0]
 }
 
@@ -56,7 +57,8 @@ mod tests {
     fn levels_ascend_by_a_tenth_at_most() {
         assert_eq!((rate_of(0), rate_of(1), rate_of(9)), (0, USED, 2 * USED));
         for level in 1..u8::MAX {
-            let (rate, next) = (rate_of(level), rate_of(level + 1));
+            let rate = rate_of(level);
+            let next = rate_of(level + 1);
             assert!(
                 rate < next && next * 100 <= rate * 111,
                 "level {level}: {rate}, then {next}"

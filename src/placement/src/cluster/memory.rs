@@ -1,17 +1,22 @@
-//! The record of the nodes' memory budgets, from format 5.
+//! The cluster's record of each node's memory budget.
+//!
+//! A budget is the memory that all replicas on a node may use together; [`budget`](crate::budget) divides it among the shards. It starts
+//! as the value in the node's configuration file. After that, an administrator's command can change it, and a file only in the cases that
+//! `record` lists.
 //!
 //! One record holds all budgets, so that a change of several is atomic and placement never sees half of it. Its value is a version byte
 //! and one row per node, by ascending id, little-endian:
 //! ```text
 //!  0  u64  node
 //!  8  u64  its budget in bytes
-//! 16  u64  the largest budget that its configuration file has had since its limit last lowered the budget; 0: not known yet
+//! 16  u64  the file's peak; 0: not known yet
 //! ```
+//! The *file's peak* is the largest budget seen in the node's configuration file. It tells an edited file from an unchanged one, so that a
+//! restart does not undo an administrator's command. It starts again from the file's value when a memory limit lowers the budget.
 
 use std::collections::BTreeMap;
 
 use generation_engine::codec::u64_at;
-use generation_engine::format::Feature;
 use generation_engine::settings::Key;
 
 use super::observed::Observed;
@@ -25,9 +30,10 @@ pub const KEY: &[u8] = b"memory";
 
 const ROW_BYTES: usize = 24;
 
-/// By node: its budget, and the largest of its file.
+/// The budget and the file's peak of each node, by id.
 type Rows = BTreeMap<u64, (u64, u64)>;
 
+/// The stored rows, including those of nodes that are gone.
 fn raw_rows(cluster: &Cluster) -> &[[u8; ROW_BYTES]] {
     match cluster.raw_record(KEY) {
         Some(([RECORD_VERSION, rows @ ..], _)) => rows.as_chunks().0,
@@ -43,6 +49,7 @@ fn rows(cluster: &Cluster) -> Rows {
         .collect()
 }
 
+/// The change that replaces the rows with `next`, unless they are the same. `text` describes it to the operator.
 fn step(cluster: &Cluster, next: &Rows, text: String) -> Option<Step> {
     let words = next.iter().flat_map(|(node, (budget, file))| [*node, *budget, *file]);
     (*next != rows(cluster)).then(|| Step {
@@ -56,11 +63,6 @@ fn step(cluster: &Cluster, next: &Rows, text: String) -> Option<Step> {
     })
 }
 
-/// Whether the cluster records its nodes' budgets.
-pub fn is_recorded(cluster: &Cluster) -> bool {
-    cluster.supports(Feature::SharedBudgets)
-}
-
 /// A node's recorded budget in bytes.
 pub fn budget_of(cluster: &Cluster, node: u64) -> Option<u64> {
     let rows = raw_rows(cluster);
@@ -68,7 +70,7 @@ pub fn budget_of(cluster: &Cluster, node: u64) -> Option<u64> {
     Some(u64_at(&rows[place], 8))
 }
 
-/// The budgets and the placement; `None` until every node with a replica has a recorded budget.
+/// What dividing the budgets needs to know: the budgets, and which nodes hold each shard. `None` until each of those nodes has a budget.
 pub fn topology(cluster: &Cluster) -> Option<Topology> {
     let splits = super::splits::Splits::of(cluster);
     let topology = Topology {
@@ -90,10 +92,10 @@ pub fn topology(cluster: &Cluster) -> Option<Topology> {
         .iter()
         .flatten()
         .all(|node| topology.nodes.contains_key(node));
-    (is_recorded(cluster) && is_complete).then_some(topology)
+    (cluster.config().is_some() && is_complete).then_some(topology)
 }
 
-/// How a shard starts that is being recreated: with the minimum share.
+/// The budget with which a recreated shard starts: the minimum share, computed from the largest budget among its nodes.
 pub fn start_of(cluster: &Cluster, shard: &Shard) -> Option<Start> {
     let largest = shard
         .targets
@@ -109,10 +111,10 @@ pub fn start_of(cluster: &Cluster, shard: &Shard) -> Option<Start> {
 /// Whether the cluster's policy is known to evict.
 pub(super) fn can_evict(cluster: &Cluster) -> bool {
     let policy = cluster.config().and_then(|config| config.settings.policy());
-    is_recorded(cluster) && policy.is_some_and(|policy| policy != generation_engine::Policy::NoEvict)
+    policy.is_some_and(|policy| policy != generation_engine::Policy::NoEvict)
 }
 
-/// Sets the budget of some nodes.
+/// The change that sets the budget of `nodes` to `bytes`, as an administrator's command does.
 pub(super) fn set(cluster: &Cluster, nodes: impl Iterator<Item = u64>, bytes: u64, text: String) -> Option<Step> {
     let mut next = rows(cluster);
     for node in nodes {
@@ -121,13 +123,18 @@ pub(super) fn set(cluster: &Cluster, nodes: impl Iterator<Item = u64>, bytes: u6
     step(cluster, &next, text)
 }
 
-/// Records the budgets of new nodes, and raises those whose file has a larger one than ever before. A file with a smaller one
-/// lowers a budget only as far as its memory limit requires.
+/// The change that brings the record up to date with the configuration files that the nodes report, if one is needed.
+///
+/// - A new node gets the budget in its file.
+/// - A file that exceeds its peak raises the budget to its value.
+/// - A file below its peak lowers the budget only if the node's memory limit is too small for it, and only as far as that limit requires.
+/// - In a declared cache, the budget always follows the file.
 pub(super) fn record(cluster: &Cluster, seen: &Observed) -> Option<Step> {
-    let config = cluster.config().filter(|_| is_recorded(cluster))?;
+    let config = cluster.config()?;
     let mut next = rows(cluster);
     let mut texts = Vec::new();
     for node in cluster.nodes().filter(|node| node.state != NodeState::Gone) {
+        // `file` is 0 until the node has reported it.
         let (file, used) = seen
             .nodes
             .get(&node.id)
@@ -138,7 +145,7 @@ pub(super) fn record(cluster: &Cluster, seen: &Observed) -> Option<Step> {
             .and_then(|seen| seen.ceiling_bytes)
             .unwrap_or(u64::MAX);
         let budget = match next.get(&node.id) {
-            // No command can lower a budget in a declared cache.
+            // A declared cache takes no commands, so only its file can lower a budget.
             Some(&(budget, _)) if file > 0 && super::cache::is_declared(cluster) => {
                 if file == budget {
                     continue;
@@ -147,10 +154,11 @@ pub(super) fn record(cluster: &Cluster, seen: &Observed) -> Option<Step> {
             }
             Some(&(budget, largest)) if file < largest && ceiling < budget => ceiling,
             Some(&(_, largest)) if file <= largest => continue,
+            // The budget was recorded before the node reported its file, so this is the first peak and no edit.
             Some(&(budget, 0)) => budget,
             Some(&(budget, _)) => budget.max(file),
             None => {
-                // A node of an upgraded cluster keeps what it was given before budgets were recorded.
+                // Formats below 5 have a budget per shard and none per node. Such a node keeps at least the total of its shards.
                 let held = cluster
                     .shards()
                     .filter(|shard| shard.targets.contains(&node.id))
@@ -159,6 +167,7 @@ pub(super) fn record(cluster: &Cluster, seen: &Observed) -> Option<Step> {
                     .settings
                     .get(Key::Budget)
                     .map_or(used, |each| each.saturating_mul(held));
+                // A running node is about to report its file.
                 if file == 0 && (given == 0 || seen.is_alive(node.id)) {
                     continue;
                 }

@@ -21,7 +21,7 @@ pub use settings::{SETTINGS, Setting, node_budget_setting, set_config};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 
 use super::observed::Observed;
 use super::placement::Layout;
@@ -127,11 +127,6 @@ pub enum Refusal {
         /// Bytes that would be left over.
         excess: u64,
     },
-    /// Nodes have no budgets of their own yet.
-    #[error(
-        "a node's own budget can be set once every node is up and runs this release: check that `format` is at least 5"
-    )]
-    NoNodeBudgets,
     /// A node that is to be replaced as dead answers.
     #[error("node {node} is alive: decommission it, which keeps full replication, or stop it first")]
     Alive {
@@ -219,14 +214,6 @@ pub enum Refusal {
         _ => "bootstrap a new cluster and import the data into it",
     })]
     Fixed {
-        /// The setting.
-        key: &'static str,
-    },
-    /// The setting needs a format that not all nodes support.
-    #[error(
-        "{key} can be set once every node runs this release: upgrade or remove the others, and check that `format` is 2"
-    )]
-    Upgrading {
         /// The setting.
         key: &'static str,
     },
@@ -412,7 +399,8 @@ pub fn decommission(cluster: &Cluster, seen: &Observed, node: u64) -> Result<Vec
         });
     }
     let limit = |nodes: &[&Node]| Layout::new(nodes.iter().copied(), usize::from(config.replication)).zone_limit();
-    let (before, after) = (limit(&staying(None)), limit(&others));
+    let before = limit(&staying(None));
+    let after = limit(&others);
     if after > before {
         return Err(Refusal::Zones { node, before, after });
     }

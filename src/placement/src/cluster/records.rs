@@ -44,8 +44,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
 use generation_engine::codec::Reader;
-use generation_engine::format::{self, Feature};
 use generation_engine::settings::Settings;
+use generation_proto::format;
+
+use super::old_formats::ConfigFields;
 
 /// The format version that is written, and the only one that is read.
 pub const RECORD_VERSION: u8 = 1;
@@ -120,9 +122,9 @@ pub struct Config {
     pub format: u8,
     /// Settings of all nodes and shards. For a key that is not set, each shard keeps the value that it has.
     pub settings: Settings,
-    /// Redis's flags for keyspace notifications, with [`Feature::KeyspaceEvents`]. `None`: each node's file decides.
+    /// Redis's flags for keyspace notifications. `None`: each node's file decides.
     pub keyspace_events: Option<String>,
-    /// Whether databases that evict use leases by default: the cluster was created with [`Feature::Leases`].
+    /// Set in the records of clusters that were created with formats 9 to 11. It is kept as it was read, and has no effect.
     pub has_default_leases: bool,
     /// Set if the cluster is a [cache](super::cache): for how long a node may serve after the controller has confirmed its records, in
     /// milliseconds. It never changes.
@@ -132,11 +134,6 @@ pub struct Config {
 }
 
 impl Config {
-    /// Whether the cluster's format has `feature`.
-    pub const fn supports(&self, feature: Feature) -> bool {
-        format::supports(self.format, feature)
-    }
-
     /// Whether the cluster is a [cache](super::cache).
     pub const fn is_cache(&self) -> bool {
         self.cache_lease_ms.is_some()
@@ -176,20 +173,21 @@ impl Config {
             out.push(self.format);
             self.settings.encode(&mut out);
         }
+        let known = ConfigFields::of(self.format);
         let has_more = self.has_default_leases || self.is_cache() || !self.later.0.is_empty();
         if let Some(flags) = &self.keyspace_events {
             out.push(1);
             put_text(&mut out, "keyspace_events", flags)?;
-        } else if self.supports(Feature::KeyspaceEvents) && has_more {
+        } else if known.has_keyspace_events && has_more {
             out.push(0);
         }
-        if self.supports(Feature::Leases) && has_more {
+        if known.has_default_leases && has_more {
             out.push(self.has_default_leases.into());
         }
         if let Some(lease_ms) = self.cache_lease_ms {
             out.push(1);
             out.extend(lease_ms.to_le_bytes());
-        } else if self.supports(Feature::CacheClusters) && !self.later.0.is_empty() {
+        } else if known.has_cache && !self.later.0.is_empty() {
             out.push(0);
         }
         put_later(&mut out, &self.later)?;
@@ -213,21 +211,22 @@ impl Config {
             config.format = fields.need("format", Reader::u8)?;
             let settings = fields.need("settings", |rest| rest.take(Settings::BYTES)?.first_chunk())?;
             config.settings = Settings::decode(settings);
-            if config.supports(Feature::KeyspaceEvents) && fields.rest.remaining() > 0 {
+            let known = ConfigFields::of(config.format);
+            if known.has_keyspace_events && fields.rest.remaining() > 0 {
                 config.keyspace_events = match fields.need("keyspace_events", Reader::u8)? {
                     0 if fields.rest.remaining() > 0 => None,
                     1 => Some(fields.text("keyspace_events")?),
                     _ => return wrong("keyspace_events", "are neither set nor followed by anything"),
                 };
             }
-            if config.supports(Feature::Leases) && fields.rest.remaining() > 0 {
+            if known.has_default_leases && fields.rest.remaining() > 0 {
                 config.has_default_leases = match fields.need("default_leases", Reader::u8)? {
                     0 if fields.rest.remaining() > 0 => false,
                     1 => true,
                     _ => return wrong("default_leases", "are neither on nor followed by anything"),
                 };
             }
-            if config.supports(Feature::CacheClusters) && fields.rest.remaining() > 0 {
+            if known.has_cache && fields.rest.remaining() > 0 {
                 config.cache_lease_ms = match fields.need("cache", Reader::u8)? {
                     0 if fields.rest.remaining() > 0 => None,
                     1 => Some(fields.need("cache", Reader::u32)?),
@@ -258,13 +257,14 @@ impl Config {
         if !REPLICATION_FACTORS.contains(&self.replication) {
             return wrong("replication", "must be 1, 3 or 5");
         }
-        if self.keyspace_events.is_some() && !self.supports(Feature::KeyspaceEvents) {
+        let known = ConfigFields::of(self.format);
+        if self.keyspace_events.is_some() && !known.has_keyspace_events {
             return wrong("keyspace_events", "need format 7");
         }
-        if self.has_default_leases && !self.supports(Feature::Leases) {
+        if self.has_default_leases && !known.has_default_leases {
             return wrong("default_leases", "need format 9");
         }
-        if self.is_cache() && !self.supports(Feature::CacheClusters) {
+        if self.is_cache() && !known.has_cache {
             return wrong("cache", "needs format 10");
         }
         if self.moves_per_node == 0 {

@@ -5,7 +5,7 @@
 //!
 //! Not here: whether the shard is lost ([`preflight`](super::preflight)).
 
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 
 /// A surviving replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -22,13 +22,15 @@ pub(super) struct Share {
 impl Share {
     /// Compares what one more would cost at either node.
     pub(super) fn cmp_taking(self, other: Self) -> Ordering {
-        let (own, others) = (2 * self.count + 1, 2 * other.count + 1);
+        let own = 2 * self.count + 1;
+        let others = 2 * other.count + 1;
         (own * other.weight).cmp(&(others * self.weight))
     }
 
     /// Compares what one less would save at either node; nothing held saves nothing.
     pub(super) fn cmp_giving(self, other: Self) -> Ordering {
-        let (own, others) = ((2 * self.count).saturating_sub(1), (2 * other.count).saturating_sub(1));
+        let own = (2 * self.count).saturating_sub(1);
+        let others = (2 * other.count).saturating_sub(1);
         (own * other.weight).cmp(&(others * self.weight))
     }
 
@@ -115,7 +117,8 @@ fn path(
         return None;
     }
     reached.0[giver] = Some(giver);
-    let (mut level, mut found) = (vec![giver], Vec::new());
+    let mut level = vec![giver];
+    let mut found = Vec::new();
     while !level.is_empty() {
         let mut next = Vec::new();
         for node in level {

@@ -1,4 +1,4 @@
-//! The record of splits, from format 6: which shards were split, which split is under way, and which are wanted.
+//! The record of splits: which shards were split, which split is under way, and which are wanted.
 //!
 //! A split gives the upper part of the parent's slots to a child with the next free number. So the founding count and the list of [`Cut`]s
 //! say which slots every shard has. The replicas of several parents may prepare their children at once, which takes most of the time. Only
@@ -135,7 +135,7 @@ pub struct Pending {
     pub given: Slots,
     /// The nodes of the child, ascending.
     pub targets: Vec<u64>,
-    /// In a split that an earlier release has begun: the one of them that copies the parent, and its data directory.
+    /// In a copying split of formats 6 to 9: the one of them that copies the parent, and its data directory.
     pub founder: Option<(u64, u128)>,
     /// An operator has asked for it to be cancelled.
     pub is_abandoned: bool,
@@ -371,7 +371,8 @@ impl Pending {
     /// Where it splits the parent.
     #[must_use]
     pub fn cut(&self) -> Cut {
-        let (first, end) = (self.kept.first, self.given.end);
+        let first = self.kept.first;
+        let end = self.given.end;
         Cut::new(self.parent, Slots { first, end }, self.given.first)
     }
 

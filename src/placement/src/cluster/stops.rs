@@ -38,7 +38,8 @@ impl Request {
             return Some(Self::Release);
         }
         let (holder, ms) = value.split_once(' ')?;
-        let (holder, duration) = (holder.parse().ok()?, Duration::from_millis(ms.parse().ok()?));
+        let holder = holder.parse().ok()?;
+        let duration = Duration::from_millis(ms.parse().ok()?);
         (duration <= MAX_DURATION).then_some(Self::Reserve { holder, duration })
     }
 }

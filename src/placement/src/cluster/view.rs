@@ -11,7 +11,6 @@ use std::sync::Arc;
 
 use generation_engine::Version;
 use generation_engine::databases::{self, Databases};
-use generation_engine::format::Feature;
 
 use super::records::{
     Config, Controller, KeyError, Node, RECORD_VERSION, Record, RecordError, RecordKey, Shard, key_of, parse_key,
@@ -194,11 +193,6 @@ impl Cluster {
     /// What is so of the cluster as a whole; `None` before it is founded.
     pub fn config(&self) -> Option<&Config> {
         self.config.as_ref()
-    }
-
-    /// Whether the cluster has a configuration, and its format has `feature`.
-    pub fn supports(&self, feature: Feature) -> bool {
-        self.config().is_some_and(|config| config.supports(feature))
     }
 
     /// The value and the version of the access policy's record, if there is one.

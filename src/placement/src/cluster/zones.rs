@@ -125,7 +125,8 @@ impl ZoneBudgets {
 
 /// The largest number up to `most` that `fits`, or 0.
 fn largest(most: u64, fits: impl Fn(u64) -> bool) -> u64 {
-    let (mut low, mut high) = (0, most);
+    let mut low = 0;
+    let mut high = most;
     while low < high {
         let middle = high - (high - low) / 2;
         if fits(middle) { low = middle } else { high = middle - 1 }

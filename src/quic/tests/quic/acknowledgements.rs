@@ -52,8 +52,10 @@ impl Talk {
 
     /// Returns how long the reply took to arrive.
     fn reply(&mut self, len: usize) -> Duration {
-        let (began, data) = (self.net.now, vec![7; len]);
-        let (mut written, mut read) = (0, 0);
+        let began = self.net.now;
+        let data = vec![7; len];
+        let mut written = 0;
+        let mut read = 0;
         self.net.until(|net| {
             if written < len {
                 let node = &mut net.nodes[NODE].driver;

@@ -172,7 +172,8 @@ fn unfinished_handshakes_of_one_host_keep_nobody_else_out() {
     let server = Driver::new(config(0, 1, 1, Some(authority.server()), limits.clone()));
     let client = Driver::new(config(0, 1, 2, None, Limits::default()));
     let mut net = Net::new(1, vec![server, client]);
-    let (now, crypto) = (net.now, authority.client(Some(authority.issue(false))));
+    let now = net.now;
+    let crypto = authority.client(Some(authority.issue(false)));
     // Each of its connections validates its address, and is not heard of again.
     let mut buffer = Vec::new();
     for number in 0..40 {

@@ -7,7 +7,7 @@
 //! [`Offer`], and they fetch what they lack before any watcher asks.
 //!
 //! # Peer message
-//! [`Kind::Backfill`](generation_peers::Kind::Backfill), from format 6 on. Numbers are little-endian.
+//! [`Kind::Backfill`](generation_peers::Kind::Backfill). Numbers are little-endian.
 //! ```text
 //! request:  u32 epoch, u64 after, u64 until
 //! reply:    u8 0: the changes after `after` are not retained; 1: `until` is not applied yet; 2: a page follows
@@ -60,7 +60,8 @@ impl Gap {
 
     fn of_request(mut request: &[u8], epoch: u32) -> Option<Self> {
         request.try_get_u32_le().ok().filter(|asked| *asked == epoch)?;
-        let (after, until) = (request.try_get_u64_le().ok()?, request.try_get_u64_le().ok()?);
+        let after = request.try_get_u64_le().ok()?;
+        let until = request.try_get_u64_le().ok()?;
         (after < until).then_some(Self { after, until })
     }
 }
@@ -106,7 +107,8 @@ impl Fetched {
 impl Page {
     fn decode(mut bytes: &[u8], gap: Gap) -> Option<Self> {
         let since = bytes.try_get_u64_le().ok().filter(|since| *since < gap.until)?;
-        let (mut changes, mut newest) = (Vec::new(), gap.until);
+        let mut changes = Vec::new();
+        let mut newest = gap.until;
         while !bytes.is_empty() {
             let version = bytes.try_get_u64_le().ok();
             newest = version.filter(|version| (since + 1..=newest).contains(version))?;
@@ -114,7 +116,8 @@ impl Page {
             let kind = *KINDS.get(usize::from(bytes.try_get_u8().ok()?))?;
             let flags = bytes.try_get_u8().ok()?;
             let database = bytes.try_get_u8().ok().filter(|database| *database < DATABASES)?;
-            let (key_len, value_len) = (bytes.try_get_u32_le().ok()?, bytes.try_get_u32_le().ok()?);
+            let key_len = bytes.try_get_u32_le().ok()?;
+            let value_len = bytes.try_get_u32_le().ok()?;
             let (own, rest) = bytes.split_at_checked(key_len as usize + value_len as usize)?;
             bytes = rest;
             changes.push(Remembered {
@@ -233,7 +236,9 @@ pub fn answer(history: Option<&History>, epoch: u32, applied: u64, request: &[u8
         return Bytes::from_static(&[BEHIND]);
     }
     let position = |version| history.changes.partition_point(|change| change.version <= version);
-    let (mut out, mut since, mut previous) = (BytesMut::new(), gap.after, None);
+    let mut out = BytesMut::new();
+    let mut since = gap.after;
+    let mut previous = None;
     out.put_u8(PAGE);
     out.put_u64_le(0);
     for change in history.changes.range(position(gap.after)..position(gap.until)).rev() {
@@ -293,7 +298,8 @@ mod tests {
 
     /// Fetches until a watcher at `after` can be served or is refused, and returns the number of fetches.
     fn backfill(history: &mut History, after: u64) -> usize {
-        let (other, mut fetches) = (complete(), 0);
+        let other = complete();
+        let mut fetches = 0;
         while history.after(after).is_none() && history.ask_for(after) {
             let gap = history.gap().unwrap();
             let page = match Fetched::decode(&answer(Some(&other), 1, APPLIED, &gap.request(1)), gap) {

@@ -17,16 +17,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use generation_engine::machine::{CHILD_INDEX, Machine};
-use generation_engine::mutants::{Mutant, active};
 use generation_engine::split::Attempt;
+use generation_env::types::config::Durability;
 use generation_env::types::failpoints;
 use generation_env::types::memory::Claim;
+use generation_mutants::mutants::{Mutant, active};
 use openraft::storage::RaftLogStorage as _;
 
 use crate::machine::{Carried, Hold, Lineage, MachineConfig, memory};
 use crate::replica::{Beginning, Replica, ReplicaError};
 use crate::runtime::pass;
-use crate::shards::{Durability, Shards};
+use crate::shards::Shards;
 use crate::snapshot;
 use crate::types::{LeaderId, LogId, Membership, Place, ReplicaId, StoredMembership, none_since, recoveries_of};
 
@@ -52,7 +53,8 @@ pub struct Seed {
 impl Shards {
     /// The seeds of the children that a replica has made since the last call, once they may be started.
     pub async fn take_seeds(&self, parent: &Replica) -> Vec<Seed> {
-        let (mut seeds, leads) = (Vec::new(), parent.leads());
+        let mut seeds = Vec::new();
+        let leads = parent.leads();
         for offspring in parent.machine().take_offspring() {
             let ids = FIRST_VOTERS.map(|id| none_since(offspring.attempt) + id);
             let voters: Vec<_> = ids.zip(offspring.voters).collect();
@@ -122,7 +124,7 @@ impl Shards {
         let targets = placement.views.with(|view| view.targets(shard).to_vec());
         let others = targets.iter().copied().filter(|node| *node != placement.node);
         let answers = self.standings(shard, placement.node, others).await;
-        let standings = answers.into_iter().filter_map(|(_, standing)| standing);
+        let standings = answers.into_iter().map(|(_, standing)| standing);
         let voters = standings.filter(|standing| standing.votes && standing.recoveries() == attempt);
         voters.count() * 2 > targets.len()
     }
@@ -195,7 +197,9 @@ impl Shards {
             self.discard_seed(seed);
             return None;
         };
-        let (placement, machine, id) = (&placed.placement, placed.machine.recovered(attempt), seed.id);
+        let placement = &placed.placement;
+        let machine = placed.machine.recovered(attempt);
+        let id = seed.id;
         // The shard keeps waiting while its replica starts, even if it is marked meanwhile.
         self.0.births.borrow_mut().unsaved.insert(shard, id);
         if placement.durability != Durability::Sync
@@ -248,10 +252,8 @@ impl Shards {
         let Some(placed) = self.0.placed.borrow().get(&shard).cloned() else {
             return;
         };
-        let (config, targets) = (
-            &placed.machine,
-            placed.placement.views.with(|view| view.targets(shard).to_vec()),
-        );
+        let config = &placed.machine;
+        let targets = placed.placement.views.with(|view| view.targets(shard).to_vec());
         let ids = FIRST_VOTERS.map(|id| none_since(attempt) + id);
         let members: BTreeMap<_, _> = ids.zip(targets).map(|(id, node)| (id, Place { node })).collect();
         let own = members.iter().find(|(_, place)| place.node == placed.placement.node);

@@ -9,10 +9,11 @@
 
 use std::time::Duration;
 
+use generation_env::types::config::Timing;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::{PAUSE, Placement};
-use crate::replica::{Replica, Timing};
+use crate::replica::Replica;
 use crate::runtime::{CoreInstant, Runtime};
 use crate::shards::Shards;
 
@@ -44,7 +45,8 @@ impl Replica {
     /// candidate being heard.
     async fn defer_to(&self, others: &[u64]) {
         let wait = timeout(&self.config().timing);
-        let (mut since, mut term) = (CoreInstant::now(), self.term());
+        let mut since = CoreInstant::now();
+        let mut term = self.term();
         while !self.has_ended() {
             let now = CoreInstant::now();
             let alive = others.iter().filter(|node| self.transport().is_alive(**node));

@@ -26,8 +26,8 @@ use futures_util::stream;
 use generation_engine::Version;
 use generation_engine::batch::Batch;
 use generation_engine::machine::{CHILD_INDEX, Machine, division_in};
-use generation_engine::mutants::{Mutant, active};
 use generation_engine::slots::Slots;
+use generation_mutants::mutants::{Mutant, active};
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _, RaftSnapshotBuilder as _, RaftStateMachine as _};
 use openraft_rt::AsyncRuntime as _;
 
@@ -116,7 +116,8 @@ impl Shards {
     /// Takes all that a stopped replica has: its state or a later snapshot, and the rest of its log. `None`: it has freed its entries for
     /// a snapshot that is damaged.
     async fn surviving_state(&self, old: &Replica) -> io::Result<Option<Box<Machine>>> {
-        let (config, machine) = (&old.config().machine, old.machine());
+        let config = &old.config().machine;
+        let machine = old.machine();
         let received = match self.uninstalled_snapshot(old).await {
             Err(error) if error.kind() == ErrorKind::InvalidData => {
                 tracing::error!(shard = config.shard, %error, "the survivor's newest snapshot is damaged");
@@ -147,7 +148,8 @@ impl Shards {
 
     /// Loads the newest snapshot on the disk, if a stopped replica's state in memory lacks some of it.
     async fn uninstalled_snapshot(&self, old: &Replica) -> io::Result<Option<Loaded>> {
-        let (config, machine) = (&old.config().machine, old.machine());
+        let config = &old.config().machine;
+        let machine = old.machine();
         let newest = snapshot::find(&self.0.disk, config.cluster, config.shard).await?;
         let Some(newest) = newest.filter(|newest| machine.is_emptied() || newest.meta.last_log_id > machine.applied())
         else {
@@ -171,7 +173,7 @@ impl Shards {
         let version = placement.version(shard);
         let founder = placement.views.with(|view| view.founder(shard));
         let answers = self.standings(shard, placement.node, founder.into_iter()).await;
-        let mut standings = answers.into_iter().filter_map(|(_, standing)| standing);
+        let mut standings = answers.into_iter().map(|(_, standing)| standing);
         let has_restarted = standings.any(|standing| standing.recoveries() >= placement.recoveries(shard));
         // Newer records may have chosen this node.
         !has_restarted || placement.version(shard) != version
@@ -247,7 +249,8 @@ impl Shards {
 
     /// Writes `state` as a seed at `index`, and starts its replica. Gives up only when the journal has stopped.
     async fn seed(&self, placement: &Placement, config: &MachineConfig, mut state: Box<Machine>, index: u64) {
-        let (shard, id) = (config.shard, first_id(config));
+        let shard = config.shard;
+        let id = first_id(config);
         // The lost group did exist. With its mark, a seed that a crash leaves without a replica is not taken for restored data.
         self.retry(shard, async || self.mark(shard as u16, 1).await).await;
         state.renumber(config.next_replica_id);

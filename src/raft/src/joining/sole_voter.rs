@@ -12,7 +12,6 @@
 //! - A superseded replica rejoins under a new id, unless the group has no majority without its node's voter.
 //!
 //! # Message
-//! A release that does not know it refuses it like any request to an absent replica, so it needs no format.
 //! ```text
 //! 13 Standing  u64 node that asks
 //!    reply     u64 replica (0: none), u64 index of its committed membership, u8 1 if that has a voter on another node than the asker,
@@ -26,8 +25,8 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::future::join_all;
-use generation_engine::mutants::{Mutant, active};
 use generation_env::types::view::CONTROLLER;
+use generation_mutants::mutants::{Mutant, active};
 use generation_peers::Kind;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
@@ -65,7 +64,6 @@ pub struct Standing {
 impl Standing {
     /// The request of node `own`.
     pub fn request(own: u64) -> Bytes {
-        // An older release takes the first field for a replica id. It refuses the unknown kind even if that matches.
         wire::request(own, &())
     }
 
@@ -105,7 +103,8 @@ impl Replica {
     fn standing_for(&self, asker: u64, is_strict: bool) -> Standing {
         let metrics = self.changes();
         let metrics = metrics.borrow_watched();
-        let (committed, effective) = (&metrics.committed_membership_config, &metrics.membership_config);
+        let committed = &metrics.committed_membership_config;
+        let effective = &metrics.membership_config;
         let is_elsewhere = |id| committed.get_node(&id).is_some_and(|place| place.node != asker);
         let is_needed = |id: &ReplicaId| {
             let mut sides = effective.membership().get_joint_config().iter();
@@ -163,7 +162,8 @@ impl Shards {
         if !check.is_unproven() || replica.has_ended() || replica.integrity().health().is_condemned() {
             return;
         }
-        let (now, version) = (CoreInstant::now(), placed.placement.views.with(|view| view.version));
+        let now = CoreInstant::now();
+        let version = placed.placement.views.with(|view| view.version);
         if replica.is_deferred() && check.has_timed_out(now) {
             tracing::warn!(
                 shard,
@@ -174,10 +174,13 @@ impl Shards {
         if !check.begin_round(now, version) {
             return;
         }
-        let (shards, placement, replica) = (self.clone(), placed.placement.clone(), replica.clone());
+        let shards = self.clone();
+        let placement = placed.placement.clone();
+        let replica = replica.clone();
         self.spawn(async move {
             let is_pending = shards.run_check(shard, &placement, &replica).await;
-            let (check, wait) = (replica.sole_voter(), if is_pending { PAUSE } else { INTERVAL });
+            let check = replica.sole_voter();
+            let wait = if is_pending { PAUSE } else { INTERVAL };
             check.end_round(CoreInstant::now() + wait, version);
         });
     }
@@ -259,10 +262,7 @@ impl Shards {
                 && standing.has_other_voters
                 && check.is_older_than(standing.membership_index)
         };
-        match answers
-            .iter()
-            .find(|(_, standing)| standing.as_ref().is_some_and(supersedes))
-        {
+        match answers.iter().find(|(_, standing)| supersedes(standing)) {
             // The controller condemns its replica once it has replaced its records.
             Some((node, _)) if shard == CONTROLLER => replica.note_witness(*node),
             Some((node, _)) => replica.condemn_superseded(*node),
@@ -271,21 +271,17 @@ impl Shards {
         answers.len() == nodes.len()
     }
 
-    /// The answers of those of `nodes` that give one. `None`: the node runs a release that does not know the request.
-    pub async fn standings(
-        &self,
-        shard: u16,
-        own: u64,
-        nodes: impl Iterator<Item = u64>,
-    ) -> Vec<(u64, Option<Standing>)> {
-        let (transport, deadline) = (&self.0.transport, (CoreInstant::now() + TIMEOUT).get());
+    /// The answers of those of `nodes` that give one.
+    pub async fn standings(&self, shard: u16, own: u64, nodes: impl Iterator<Item = u64>) -> Vec<(u64, Standing)> {
+        let transport = &self.0.transport;
+        let deadline = (CoreInstant::now() + TIMEOUT).get();
         let calls = nodes.filter(|node| transport.is_alive(*node)).map(async |node| {
             let request = Standing::request(own);
             let reply = transport
                 .call(node, shard, Kind::Standing.code(), request, deadline)
                 .await
                 .ok()?;
-            Some((node, wire::read_reply(reply).ok()?))
+            Some((node, wire::read_reply(reply).ok()??))
         });
         join_all(calls).await.into_iter().flatten().collect()
     }
@@ -325,7 +321,8 @@ impl Shards {
         placed: &Placed,
         machine: &MachineConfig,
     ) -> Result<bool, ReplicaError> {
-        let (placement, shard) = (&placed.placement, machine.shard as u16);
+        let placement = &placed.placement;
+        let shard = machine.shard as u16;
         if !placed.is_superseded.get() && !placed.has_lost_voter.get() {
             return Ok(false);
         }
@@ -337,7 +334,7 @@ impl Shards {
         let answers = self.standings(shard, placement.node, nodes.into_iter()).await;
         let voters = answers
             .into_iter()
-            .filter_map(|(_, standing)| standing.filter(|standing| standing.votes));
+            .filter_map(|(_, standing)| standing.votes.then_some(standing));
         let newest = voters
             .filter(|standing| recoveries_of(standing.replica) == recoveries_of(machine.next_replica_id))
             .max_by_key(|standing| (standing.membership_index, standing.needed_voter == 0));

@@ -44,7 +44,7 @@ pub(crate) struct Hold {
 
 /// The space for a log that is kept for a reader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Room {
+pub(crate) struct HeldSpace {
     /// Bytes that cannot be used again meanwhile, including those of other logs.
     pub(crate) held_bytes: u64,
     /// Bytes that can be written until the journal [needs a purge](Journal::needs_purge).
@@ -54,7 +54,8 @@ pub(crate) struct Room {
 impl Journal {
     /// Moves the limit towards `wanted_bytes`, as far as that leaves `reserve_bytes` of the disk free.
     pub(crate) fn resize(&self, wanted_bytes: u64, reserve_bytes: u64) {
-        let (segment_bytes, most) = (self.0.config.segment_bytes, self.0.config.segments);
+        let segment_bytes = self.0.config.segment_bytes;
+        let most = self.0.config.segments;
         let Some(disk) = self.0.disk.as_ref().filter(|_| most > MIN_SEGMENTS) else {
             return;
         };
@@ -103,7 +104,8 @@ impl Journal {
     /// How the space is used. In memory nothing is retained.
     pub(crate) fn usage(&self) -> Usage {
         let state = self.0.state.borrow();
-        let (index, segment_bytes) = (state.writer.index(), self.0.config.segment_bytes);
+        let index = state.writer.index();
+        let segment_bytes = self.0.config.segment_bytes;
         let dead = index.dead(state.writer.durable_up_to()).count();
         let live: Vec<u64> = index.segments().skip(dead).collect();
         let holds = index.shards().filter_map(|shard| {
@@ -128,10 +130,11 @@ impl Journal {
     }
 
     /// The space for keeping a shard's log behind `index`. `None`: that part does not keep the log's oldest segment from being recycled.
-    pub(crate) fn room_behind(&self, shard: u32, index: u64) -> Option<Room> {
+    pub(crate) fn space_behind(&self, shard: u32, index: u64) -> Option<HeldSpace> {
         let state = self.0.state.borrow();
         let (held_bytes, limit_bytes) = if self.is_durable() {
-            let (segments, segment_bytes) = (state.writer.index(), self.0.config.segment_bytes);
+            let segments = state.writer.index();
+            let segment_bytes = self.0.config.segment_bytes;
             let (oldest, _) = segments.oldest_segment(shard).filter(|(_, up_to)| index < *up_to)?;
             let held = segments.segments().filter(|generation| *generation >= oldest).count();
             // See `is_short`, which holds from the moment that the next of these files is opened.
@@ -147,7 +150,7 @@ impl Journal {
             (state.memory_bytes as u64, limit_bytes)
         };
         let left_bytes = limit_bytes.saturating_sub(held_bytes);
-        Some(Room { held_bytes, left_bytes })
+        Some(HeldSpace { held_bytes, left_bytes })
     }
 
     /// Whether another file should be allocated.

@@ -56,7 +56,8 @@ impl Journal {
     /// Whether a shard's log goes as far as a state that has applied this entry. Where the leader has just sent a
     /// snapshot, it does not.
     pub fn covers(&self, shard: u32, applied: &LogId) -> bool {
-        let (state, applied) = (self.0.state.borrow(), to_journal(applied));
+        let state = self.0.state.borrow();
+        let applied = to_journal(applied);
         let log = state.logs.get(shard);
         log.is_some_and(|log| log.purged.is_some_and(|purged| purged.index >= applied.index) || log.contains(applied))
     }

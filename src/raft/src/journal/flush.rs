@@ -23,9 +23,9 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use generation_engine::journal::{BLOCK_BYTES, EntryKind, FRAME_HEADER_BYTES, FrameBuilder, Record, SealError};
-use generation_engine::mutants::{Mutant, active};
 use generation_env::disk::{Blocks, File, Open};
 use generation_env::types::failpoints;
+use generation_mutants::mutants::{Mutant, active};
 use openraft_rt::AsyncRuntime;
 
 use super::log::{is_commands, record_of};
@@ -68,7 +68,8 @@ enum Next {
 
 /// Runs until the journal fails or is stopped, and its writes have ended.
 pub(super) async fn run(journal: Journal) {
-    let (first, second) = (pin!(None), pin!(None));
+    let first = pin!(None);
+    let second = pin!(None);
     let mut writes: [Pin<&mut Option<_>>; IN_FLIGHT] = [first, second];
     let mut timer: Option<Sleep> = None;
     poll_fn(|context| {
@@ -217,7 +218,9 @@ fn seal(journal: &Journal, state: &mut State) -> Result<Option<Write>, SealError
     let marks = state.committed.len() * MARK_BYTES;
     // A frame that waited for long must still fit a segment.
     let limit = FRAME_BYTES.min(journal.0.config.segment_bytes as usize / 4);
-    let (mut len, mut count, mut spare) = (FRAME_HEADER_BYTES, 0, 0);
+    let mut len = FRAME_HEADER_BYTES;
+    let mut count = 0;
+    let mut spare = 0;
     for queued in &state.queue {
         let record = queued.record.as_record();
         let more = record.len_bytes();
@@ -296,7 +299,8 @@ fn seal_records(journal: &Journal, state: &mut State, count: usize, size: usize)
         }
     }
     let placement = state.writer.seal(frame)?.placement;
-    let (sequence, offset) = (placement.sequence, placement.offset);
+    let sequence = placement.sequence;
+    let offset = placement.offset;
     // The buffer has room for commit marks that may have been left out. The bytes after the frame belong to the next frame, which may be
     // written first, so they must not be overwritten.
     if !active(Mutant::FrameOverlong) {
@@ -349,7 +353,8 @@ fn bring_forward(state: &mut State) -> usize {
     }
     // For each shard, the lowest log index that a record which stays behind concerns. It is 0 if such a record starts or ends a replica.
     let mut in_front: BTreeMap<u32, u64> = BTreeMap::new();
-    let (mut forward, mut rest) = (VecDeque::new(), VecDeque::new());
+    let mut forward = VecDeque::new();
+    let mut rest = VecDeque::new();
     let mut has_passed = false;
     for queued in state.queue.drain(..) {
         let record = queued.record.as_record();
@@ -506,7 +511,8 @@ async fn finish(journal: &Journal, write: Write) {
     } else {
         || pass(failpoints::FRAME_WRITTEN)
     };
-    let (began, len) = (CoreInstant::precise().get(), bytes.len());
+    let began = CoreInstant::precise().get();
+    let len = bytes.len();
     let result = if active(Mutant::FrameUnsynced) {
         let result = file.write_at(offset, &bytes).await;
         written();

@@ -92,7 +92,8 @@ impl State {
 
     /// Shrinks every log to its share, and counts what is left.
     pub(super) fn trim_memory(&mut self, kept_bytes: usize) {
-        let (durable, each) = (self.writer.durable_up_to(), self.cache_share(kept_bytes));
+        let durable = self.writer.durable_up_to();
+        let each = self.cache_share(kept_bytes);
         self.memory_bytes = 0;
         for log in self.logs.values_mut() {
             log.shrink(each, durable);

@@ -9,9 +9,9 @@ use futures_util::{FutureExt as _, StreamExt as _, stream};
 use generation_engine::journal::{
     BLOCK_BYTES, LogId, Record, Recovered, Recovery, RecoveryError, SegmentFault, SegmentFile, SegmentHeader, Writer,
 };
-use generation_engine::mutants::{Mutant, active};
 use generation_env::disk::{Disk, Open};
 use generation_env::types::progress::{StartProgress, Work};
+use generation_mutants::mutants::{Mutant, active};
 
 use super::log::ShardLog;
 use super::paths::{DIRECTORY, IDENTITY, NEW_IDENTITY, SEGMENT_PREFIX};
@@ -130,10 +130,10 @@ async fn open_segments(disk: &Disk) -> Result<Vec<Segment>, OpenError> {
     Ok(segments)
 }
 
-/// Reads a journal back as opening it would, if there is one, and changes nothing.
-pub(crate) async fn inspect(disk: &Disk, identity: Identity) -> Result<(), OpenError> {
+/// Reads a journal back as opening it would, if there is one, and changes nothing. Returns whether it has the log of a replica.
+pub(crate) async fn inspect(disk: &Disk, identity: Identity) -> Result<bool, OpenError> {
     let Some(journal) = existing_id(disk, &identity).await? else {
-        return Ok(());
+        return Ok(false);
     };
     let config = JournalConfig {
         identity: Identity { journal, ..identity },
@@ -144,7 +144,7 @@ pub(crate) async fn inspect(disk: &Disk, identity: Identity) -> Result<(), OpenE
     };
     recover(&config, &open_segments(disk).await?, &StartProgress::default())
         .await
-        .map(drop)
+        .map(|(_, logs)| !logs.is_empty())
 }
 
 /// The id of the journal in the directory, which must be that of `identity`.
@@ -206,7 +206,8 @@ async fn recover(
     segments: &[Segment],
     progress: &StartProgress,
 ) -> Result<(Recovered, BTreeMap<u32, ShardLog>), OpenError> {
-    let (mut files, mut lengths) = (Vec::new(), Vec::new());
+    let mut files = Vec::new();
+    let mut lengths = Vec::new();
     for (file, segment) in segments.iter().enumerate() {
         let head = segment.file.read_at(0, BLOCK_BYTES).await;
         let head = head.map_err(io_error("read", &segment.name))?;

@@ -41,7 +41,9 @@ impl Journal {
             let state = self.0.state.borrow();
             (state.segments.clone(), Merge::new(state.writer.index(), indexes))
         };
-        let (config, mut reads, mut ahead_bytes) = (&self.0.config, FuturesOrdered::new(), 0);
+        let config = &self.0.config;
+        let mut reads = FuturesOrdered::new();
+        let mut ahead_bytes = 0;
         loop {
             while reads.is_empty() || (ahead_bytes < config.replay_bytes && reads.len() < READS_AHEAD) {
                 let span = merge.next(self.0.state.borrow().writer.index(), config.read_bytes());

@@ -57,7 +57,9 @@ mod tests {
 
     #[test]
     fn repeats_within_a_minute_are_one_line() {
-        let (mut slow, origin, ms) = (SlowWrites::default(), test_origin(), Duration::from_millis);
+        let mut slow = SlowWrites::default();
+        let origin = test_origin();
+        let ms = Duration::from_millis;
         let mut write = |at, took| {
             let line = slow.due(origin + ms(at), ms(took), 4_096);
             line.map(|line| (line.writes, line.longest))

@@ -7,8 +7,8 @@ use std::rc::Rc;
 
 use futures_util::{Stream, stream};
 use generation_engine::journal::Record;
-use generation_engine::mutants::{Mutant, active};
 use generation_env::types::failpoints;
+use generation_mutants::mutants::{Mutant, active};
 use openraft::OptionalSend;
 use openraft::errors::LeaderChanged;
 use openraft::storage::{IOFlushed, LeaderBoundedStreamError, LogState, RaftLogReader, RaftLogStorage};
@@ -130,7 +130,8 @@ impl LogStore {
     pub(crate) async fn sync_committed(&self) -> io::Result<()> {
         let (sender, receiver) = LocalOneshot::channel();
         {
-            let (shard, mut state) = (self.shard, self.journal.0.state.borrow_mut());
+            let shard = self.shard;
+            let mut state = self.journal.0.state.borrow_mut();
             state.check()?;
             let log = state
                 .logs
@@ -345,7 +346,8 @@ impl RaftLogStorage<Types> for LogStore {
         {
             let mut state = self.journal.0.state.borrow_mut();
             state.check()?;
-            let (shard, vote) = (self.shard, disk_vote(vote));
+            let shard = self.shard;
+            let vote = disk_vote(vote);
             let Some(log) = state.logs.get_mut(shard) else {
                 return Err(retired(shard));
             };
@@ -383,7 +385,8 @@ impl RaftLogStorage<Types> for LogStore {
         state.check()?;
         let shard = self.shard;
         let largest = self.journal.entry_bytes();
-        let (mut last, mut own) = (None, None);
+        let mut last = None;
+        let mut own = None;
         for mut entry in entries {
             if !self.journal.is_durable()
                 && let Payload::Normal(Commands(bytes)) = &mut entry.payload
@@ -441,7 +444,8 @@ impl RaftLogStorage<Types> for LogStore {
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         let mut state = self.journal.0.state.borrow_mut();
         state.check()?;
-        let (shard, after) = (self.shard, last_log_id.as_ref().map(to_journal));
+        let shard = self.shard;
+        let after = last_log_id.as_ref().map(to_journal);
         let Some(log) = state.logs.get_mut(shard) else {
             return Err(retired(shard));
         };
@@ -462,7 +466,8 @@ impl RaftLogStorage<Types> for LogStore {
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         let mut state = self.journal.0.state.borrow_mut();
         state.check()?;
-        let (shard, up_to) = (self.shard, to_journal(&log_id));
+        let shard = self.shard;
+        let up_to = to_journal(&log_id);
         let Some(log) = state.logs.get_mut(shard) else {
             return Err(retired(shard));
         };

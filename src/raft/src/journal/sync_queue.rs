@@ -59,7 +59,8 @@ mod tests {
 
     /// Records 20 frames of this length for each pair of a pause and a duration in milliseconds. Returns what is allowed after each pair.
     fn allowed<const N: usize>(len_bytes: usize, phases: [(u64, u64); N]) -> [usize; N] {
-        let (mut queue, mut now) = (SyncQueue::default(), test_origin());
+        let mut queue = SyncQueue::default();
+        let mut now = test_origin();
         phases.map(|(pause, took)| {
             for _ in 0..20 {
                 now += Duration::from_millis(pause);

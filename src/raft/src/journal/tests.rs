@@ -137,7 +137,8 @@ fn the_open_segment_is_written_while_the_next_file_is_allocated() {
         };
         let journal = Journal::open(bench.ambient(), disk.handle(), config).await.unwrap();
         disk.allocate_in(105_000);
-        let (mut store, done) = (journal.shard(0, 1), Rc::new(Cell::new(0)));
+        let mut store = journal.shard(0, 1);
+        let done = Rc::new(Cell::new(0));
         let mut durable = Vec::new();
         for index in 0..4 {
             append(&mut store, vec![entry(1, index, 60 << 10)], &done).await;
@@ -214,7 +215,9 @@ fn one_log_that_cannot_be_purged_does_not_keep_the_others_from_being_written() {
     let stuck = |index| entry(1, index, 20_000);
     bench.run(async {
         let journal = Journal::open(bench.ambient(), disk.handle(), config()).await.unwrap();
-        let (mut carried, mut held, more) = (0, 3, Rc::new(Cell::new(0)));
+        let mut carried = 0;
+        let mut held = 3;
+        let more = Rc::new(Cell::new(0));
         journal.shard(0, 1).blocking_append((0..3).map(stuck)).await.unwrap();
         let mut busy = journal.shard(1, 1);
         // Many times what the journal holds.
@@ -445,7 +448,8 @@ fn a_full_journal_waits_and_does_not_fail() {
                 low.get_or_insert(index);
             }
         }
-        let (low, written) = (low.expect("proposals are refused"), u64::from(done.get()));
+        let low = low.expect("proposals are refused");
+        let written = u64::from(done.get());
         assert!(low < written && written < 300, "{low} {written}");
         // A vote still goes through.
         store.save_vote(&Vote::new(3, 1)).await.unwrap();
@@ -717,7 +721,7 @@ fn an_idle_journal_zeroes_its_open_segment_only_and_bulk_writes_are_not_doubled(
     });
 }
 
-generation_engine::planted! {
+generation_mutants::planted! {
     zeros_go_ahead_of_the_frames_and_never_over_one: FrameZeroed,
     entries_and_votes_are_reported_durable_only_after_a_sync: AppendUnsynced | VoteUnsynced,
     what_is_marked_as_committed_is_there_after_a_crash: CommitMarkEarly,

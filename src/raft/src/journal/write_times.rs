@@ -94,7 +94,9 @@ mod tests {
 
     #[test]
     fn the_median_needs_several_recent_writes_and_ignores_a_stall() {
-        let (mut times, now, ms) = (WriteTimes::default(), test_origin(), Duration::from_millis);
+        let mut times = WriteTimes::default();
+        let now = test_origin();
+        let ms = Duration::from_millis;
         for took in [9_000, 1, 2, 3] {
             times.record(now, ms(took));
         }
@@ -108,7 +110,9 @@ mod tests {
 
     #[test]
     fn only_the_last_writes_show_the_present_speed() {
-        let (mut times, now, ms) = (WriteTimes::default(), test_origin(), Duration::from_millis);
+        let mut times = WriteTimes::default();
+        let now = test_origin();
+        let ms = Duration::from_millis;
         (0..KEPT).for_each(|_| times.record(now, ms(1)));
         assert_eq!(
             [now, now + CURRENT_FOR].map(|at| times.current(at)),
@@ -120,7 +124,9 @@ mod tests {
 
     #[test]
     fn writes_that_a_busy_core_delayed_do_not_count_against_the_disk_afterwards() {
-        let (mut times, now, ms) = (WriteTimes::default(), test_origin(), Duration::from_millis);
+        let mut times = WriteTimes::default();
+        let now = test_origin();
+        let ms = Duration::from_millis;
         (0..KEPT).for_each(|_| times.record(now, ms(80)));
         assert_eq!([ms(75), ms(0)].map(|delay| times.median(now, delay)), [ms(5); 2]);
         (0..KEPT).for_each(|_| times.record(now, ms(80)));

@@ -14,8 +14,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use generation_engine::journal::BLOCK_BYTES;
-use generation_engine::mutants::{Mutant, active};
 use generation_env::disk::File;
+use generation_mutants::mutants::{Mutant, active};
 use openraft_rt::AsyncRuntime as _;
 
 use super::{Journal, Segment, State};

@@ -73,7 +73,8 @@ impl Arrival {
 
     /// Takes the next chunk, whole.
     pub(crate) async fn take(&mut self, chunk: &[u8]) -> io::Result<()> {
-        let (shared, known) = (&self.shared, self.loader.holding());
+        let shared = &self.shared;
+        let known = self.loader.holding();
         self.loader.push(&shared.config, chunk, self.offset)?;
         self.offset += chunk.len() as u64;
         shared.note_progress();

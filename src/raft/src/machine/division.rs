@@ -19,11 +19,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use generation_engine::Progress;
 use generation_engine::machine::{Machine, division_in};
-use generation_engine::mutants::{Mutant, active};
 use generation_engine::slots::Slots;
 use generation_engine::split::{Attempt, Division, Voter};
 use generation_env::types::failpoints;
 use generation_env::types::memory::Claim;
+use generation_mutants::mutants::{Mutant, active};
 use openraft_rt::AsyncRuntime as _;
 
 use super::memory::holding_of;
@@ -146,7 +146,8 @@ impl StateMachine {
     pub fn prepare_child(&self, given: Slots, may_grow: bool) -> Option<Progress> {
         let state = &mut *self.0.state.borrow_mut();
         let is_busy = state.is_emptied || state.lineage.is_held() || state.lineage.holds_parent();
-        let (shard, applies) = (state.machine.shard_mut(), state.life == Life::Applies);
+        let shard = state.machine.shard_mut();
+        let applies = state.life == Life::Applies;
         let has_slots = shard.ownership().is_settled() && shard.ownership().has(given.first);
         (applies && has_slots && !is_busy).then(|| shard.prepare_child(given, may_grow))
     }
@@ -267,9 +268,11 @@ impl StateMachine {
         let replies = self.apply_one(entry, wants_replies)?;
         let state = &mut *self.0.state.borrow_mut();
         if let Some((division, mut child)) = division_of(entry).zip(state.machine.take_child()) {
-            let (kept, given) = (holding_of(&state.machine), holding_of(&child));
+            let kept = holding_of(&state.machine);
+            let given = holding_of(&child);
             let claim = self.0.reservation.get().map(|parent| parent.divide(kept, given));
-            let (index, lineage) = (entry.log_id.index, &mut state.lineage);
+            let index = entry.log_id.index;
+            let lineage = &mut state.lineage;
             lineage.divided_at = Some(index);
             if lineage.received_index >= index {
                 spawn(&self.0.ambient, memory::free(child.shard_mut().drop_entries(), || ()));

@@ -6,8 +6,8 @@
 
 use bytes::Bytes;
 use generation_engine::machine::Machine;
-use generation_engine::mutants::{Mutant, active};
 use generation_env::types::queue::TakeFront as _;
+use generation_mutants::mutants::{Mutant, active};
 
 use super::{State, StateMachine};
 use crate::history::History;

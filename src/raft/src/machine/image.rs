@@ -4,12 +4,12 @@ use std::cell::RefCell;
 use std::io;
 use std::rc::Rc;
 
-use generation_engine::mutants::{Mutant, active};
 use generation_engine::snapshot_file::payload::{encode_entry, encode_state};
 use generation_engine::snapshot_file::{ChunkKind, Encoder, SnapshotHeader};
 use generation_engine::{LongImage, Progress};
 use generation_env::disk::{File, Open};
 use generation_env::types::failpoints;
+use generation_mutants::mutants::{Mutant, active};
 
 use super::Shared;
 use crate::runtime::pass;

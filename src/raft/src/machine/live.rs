@@ -59,9 +59,7 @@ impl LiveSource for Source {
     }
 
     fn may_precopy(&self) -> bool {
-        let is_allowed = |shared: &Shared| shared.pacing.get().is_some_and(|pacing| pacing.may_precopy.get());
-        let shared = self.0.upgrade();
-        shared.is_some_and(|shared| shared.disk.is_volatile() && is_allowed(&shared))
+        self.0.upgrade().is_some_and(|shared| shared.disk.is_volatile())
     }
 
     fn is_stopping(&self) -> bool {

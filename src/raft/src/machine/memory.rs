@@ -22,7 +22,8 @@ pub(crate) const FREED_PER_STEP: usize = 1_024;
 
 /// The memory of a state. An excess over its own budget is not counted, because no other replica would give that up.
 pub(crate) fn holding_of(machine: &Machine) -> Holding {
-    let (shard, deleted_bytes) = (machine.shard(), machine.shard().deleted_bytes());
+    let shard = machine.shard();
+    let deleted_bytes = machine.shard().deleted_bytes();
     Holding {
         bytes: shard.used_bytes().min(shard.config().budget_bytes) + deleted_bytes,
         time_ms: if deleted_bytes < Claim::STEP_BYTES {
@@ -115,7 +116,8 @@ impl Reservation {
     /// Whether entries of this size have to [ask for more](Self::grow).
     #[inline]
     pub(crate) fn is_outgrown(&self, used_bytes: u64) -> bool {
-        let (granted_bytes, next_bytes) = (self.granted_bytes.get(), used_bytes + Claim::STEP_BYTES);
+        let granted_bytes = self.granted_bytes.get();
+        let next_bytes = used_bytes + Claim::STEP_BYTES;
         if !(used_bytes..=next_bytes).contains(&granted_bytes) {
             self.granted_bytes.set(next_bytes);
         }
@@ -190,10 +192,8 @@ impl Reservation {
 
     /// Leaves the entries of a replica that is dropped to its core.
     pub(super) fn release(self, machine: &mut Machine) {
-        let (bytes, mut claim) = (
-            machine.shard().used_bytes() + machine.shard().deleted_bytes(),
-            self.claim.into_inner(),
-        );
+        let bytes = machine.shard().used_bytes() + machine.shard().deleted_bytes();
+        let mut claim = self.claim.into_inner();
         if bytes >= Claim::STEP_BYTES {
             claim.reserve(Holding { bytes, time_ms: 0 });
             self.core

@@ -118,7 +118,9 @@ async fn send_until_cut(
     payload: &mut Vec<u8>,
 ) -> io::Result<Option<Image>> {
     let hurries = || shared.hurries() || precopy.is_urgent();
-    let (mut pace, mut has_warned, mut round_bytes) = (Pace::new(&hurries), false, 0);
+    let mut pace = Pace::new(&hurries);
+    let mut has_warned = false;
+    let mut round_bytes = 0;
     while let Some(sample) = sample(shared, outline) {
         let step = precopy.observe(sample);
         if let Some(pacing) = shared.pacing.get().filter(|_| precopy.needs_whole_link()) {
@@ -143,7 +145,8 @@ async fn send_until_cut(
                 .shard_mut()
                 .precopy_slice(SLICE_RECORDS, |entry| encode_entry(&entry, payload))
         });
-        let (has_sent, is_round_over) = (payload.len() > before, progress == Some(Progress::Done));
+        let has_sent = payload.len() > before;
+        let is_round_over = progress == Some(Progress::Done);
         let sent_bytes = sample.status.total_sent_bytes;
         if is_round_over && std::mem::replace(&mut round_bytes, sent_bytes) == sent_bytes && !has_sent {
             Runtime::sleep(IDLE_PAUSE).await;

@@ -11,7 +11,7 @@
 //! - The state at a log index changes with each unlogged entry, so the digests that were recorded for comparing replicas are dropped.
 
 use generation_engine::machine::Machine;
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 
 use super::{Life, StateMachine};
 use crate::history::History;

@@ -35,7 +35,7 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use futures_util::{FutureExt as _, Stream};
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 use generation_peers::MAX_DATAGRAM_PAYLOAD_BYTES;
 use openraft::errors::{NetworkError, RPCError};
 use openraft::network::{RPCOption, RPCTypes};
@@ -321,7 +321,8 @@ impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
     /// Sends the pending commit notification if the follower has accepted the entries that it covers, or if no append is in flight.
     fn notify_commit(&mut self, is_due: bool) {
         self.commit_unsent_since = None;
-        let (matched, is_idle) = (self.matched, self.flights.is_empty());
+        let matched = self.matched;
+        let is_idle = self.flights.is_empty();
         if let Some(mut commit) = self.commit.take_if(|commit| is_idle || commit.leader_commit <= matched) {
             commit.prev_log_id = matched;
             commit.entries.clear();
@@ -332,7 +333,9 @@ impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
 
     fn send(&mut self, rpc: Request, now: CoreInstant, context: &mut Context<'_>) {
         let route = self.route;
-        let (span, entries, bytes) = (Span::of(&rpc), rpc.entries.len(), bytes_of(&rpc));
+        let span = Span::of(&rpc);
+        let entries = rpc.entries.len();
+        let bytes = bytes_of(&rpc);
         let is_behind = !self.flights.is_empty();
         if !is_behind {
             route.follower.set_sending_since(Some(now));
@@ -398,7 +401,8 @@ impl<S: Stream<Item = Request> + Unpin> Stream for Appending<'_, S> {
     type Item = Outcome;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Outcome>> {
-        let (this, now) = (self.get_mut(), CoreInstant::now());
+        let this = self.get_mut();
+        let now = CoreInstant::now();
         if this.has_ended {
             return Poll::Ready(None);
         }
@@ -434,7 +438,8 @@ fn release(route: &Route, rpc: &Request) -> Result<(), NetworkError<Types>> {
     if rpc.entries.is_empty() || !route.followers.must_release(&route.follower, next_index) {
         return Ok(());
     }
-    let (shard, node) = (route.shard, route.follower.place.node);
+    let shard = route.shard;
+    let node = route.follower.place.node;
     tracing::info!(
         shard,
         node,

@@ -59,7 +59,8 @@ mod tests {
 
     #[test]
     fn an_election_ends_when_the_live_nodes_have_answered_in_its_term() {
-        let (election, is_alive) = (Election::default(), |node| node != 3);
+        let election = Election::default();
+        let is_alive = |node| node != 3;
         election.sent(4, 1);
         election.sent(4, 2);
         assert!(!election.has_ended(5, |_| false), "nothing was sent yet");

@@ -10,7 +10,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use crate::runtime::{CoreInstant, Runtime};

@@ -5,8 +5,7 @@
 //! would reject it because of the gap, and the leader would have to send it again. So the follower holds an early
 //! append for a short time, until the gap is filled.
 //!
-//! This is only an optimisation. If the gap remains, openraft rejects the append as usual, just as it does at a
-//! follower of a release without this wait.
+//! This is only an optimisation. If the gap remains, openraft rejects the append as usual.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -76,10 +75,8 @@ impl AppendOrder {
     /// The caller must pass the append on before it next awaits, so that a woken append cannot overtake it.
     #[inline]
     pub(super) fn pass(&self, request: &Request, last_index: impl FnOnce() -> u64) {
-        let (first, next) = (
-            request.prev_log_id.next_index(),
-            self.next_of(request.vote).unwrap_or(0),
-        );
+        let first = request.prev_log_id.next_index();
+        let next = self.next_of(request.vote).unwrap_or(0);
         if first <= next || first - 1 <= last_index() {
             let end = first.saturating_add(request.entries.len() as u64);
             self.next.set(Some((request.vote, next.max(end))));

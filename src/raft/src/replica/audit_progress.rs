@@ -69,7 +69,8 @@ mod tests {
 
     #[test]
     fn a_bound_counts_once_it_is_applied_under_the_same_membership() {
-        let (progress, seconds) = (AuditProgress::default(), Duration::from_secs);
+        let progress = AuditProgress::default();
+        let seconds = Duration::from_secs;
         let bound = |at, index| Bound {
             at: seconds(at),
             index,

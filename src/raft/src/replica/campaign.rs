@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::Replica;
@@ -64,7 +64,8 @@ impl Replica {
     /// Whether its vote is for a candidate that may still win. It is the journal's vote, because openraft shows one only once it is durable.
     fn awaits_election(&self) -> bool {
         let Some(vote) = self.0.log.vote() else { return false };
-        let (candidate, term) = (vote.leader_id.node_id, vote.leader_id.term);
+        let candidate = vote.leader_id.node_id;
+        let term = vote.leader_id.term;
         let is_alive = |node| self.0.transport.is_alive(node);
         if candidate == self.0.config.id {
             return vote.committed || !self.0.election.has_ended(term, is_alive);
@@ -74,7 +75,8 @@ impl Replica {
     }
 
     pub(super) fn longest_round_trip(&self) -> Duration {
-        let (members, shard) = (self.members(), self.0.config.machine.shard as u16);
+        let members = self.members();
+        let shard = self.0.config.machine.shard as u16;
         let others = members.all.iter().filter(|(id, _)| **id != self.0.config.id);
         let round_trips = others.map(|(_, place)| self.0.transport.link(place.node, shard).min_rtt);
         round_trips.max().unwrap_or_default()

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{Precondition, RaftState};
 
@@ -67,7 +67,8 @@ impl Replica {
             return None;
         }
         let last_index = self.0.log.last_index();
-        let (mut next, mut unapplied) = (self.0.machine.applied()?.index + 1, Vec::new());
+        let mut next = self.0.machine.applied()?.index + 1;
+        let mut unapplied = Vec::new();
         while next <= last_index {
             let entries = self.0.log.read_from(next, last_index + 1).await.ok()?;
             next = entries.last()?.log_id.index + 1;

@@ -5,7 +5,7 @@
 
 use std::cell::Cell;
 
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 use openraft_rt::AsyncRuntime as _;
 
 use super::reads::Confirmed;

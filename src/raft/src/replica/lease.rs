@@ -9,7 +9,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 
 use super::Replica;
 use crate::network::Promise;
@@ -111,7 +111,8 @@ impl Replica {
         let earned = lease.earned.get()?;
         let (vote, read_index) = self.leader_state()?;
         let early = lease.used_at.get().filter(|_| active(Mutant::LeaseClockEarly));
-        let (now, term) = (clock(), vote.leader_id.term);
+        let now = clock();
+        let term = vote.leader_id.term;
         let holds = early.unwrap_or(now) < earned.since + DURATION
             && earned.term == term
             && (earned.membership == self.membership_index() || active(Mutant::LeaseKeptInChange))

@@ -10,9 +10,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
-use generation_engine::mutants::{Mutant, active};
 use generation_env::disk::Disk;
 use generation_env::types::failpoints;
+use generation_mutants::mutants::{Mutant, active};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{Fatal, InitializeError, RaftError};
 use openraft::metrics::RaftServerMetrics;

@@ -1,7 +1,7 @@
 //! Answers the requests of other replicas. A request that is malformed or for another replica gets the empty reply.
 
 use bytes::Bytes;
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 use generation_peers::Kind;
 use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
@@ -38,7 +38,8 @@ impl Replica {
         }
         let raft = &self.0.raft;
         if active(Mutant::AppendUnseen) && kind == Kind::Append {
-            let (raft, request) = (raft.clone(), wire::read(payload));
+            let raft = raft.clone();
+            let request = wire::read(payload);
             drop(Runtime::spawn(async move {
                 if let Ok(request) = request {
                     let _ = raft.append_entries(request).await;
@@ -125,7 +126,8 @@ impl Replica {
         if pending.get() >= MAX_PENDING_APPENDS {
             return None;
         }
-        let (order, last_index) = (&self.0.append_order, || self.0.log.last_index());
+        let order = &self.0.append_order;
+        let last_index = || self.0.log.last_index();
         let is_early = order.is_early(&request, last_index);
         if is_early && active(Mutant::GapAcknowledged) {
             return Some(AppendReply::Accepted);
@@ -165,7 +167,8 @@ impl Replica {
 
     /// The answer to a candidate while a lease holds that openraft no longer keeps.
     fn refusal_under_lease(&self) -> Option<VoteResponse<Types>> {
-        let (vote, lease) = (self.0.log.vote()?, self.0.config.timing.election_max);
+        let vote = self.0.log.vote()?;
+        let lease = self.0.config.timing.election_max;
         let holds = self.0.contact.is_lease_restored(vote, CoreInstant::now(), lease);
         holds.then(|| VoteResponse::new(vote, None, false))
     }

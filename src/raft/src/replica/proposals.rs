@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::task::{Context, Waker};
 
 use bytes::Bytes;
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::ClientWriteError;
 use openraft::raft::ClientWriteResult;
@@ -55,7 +55,8 @@ impl Replica {
 
     /// This leader, if its state is the one that the next entry of its log will follow. If not, the index to wait for.
     pub fn leader_of_next(&self) -> Result<LeaderId, u64> {
-        let (machine, proposals) = (&self.0.machine, &self.0.proposals);
+        let machine = &self.0.machine;
+        let proposals = &self.0.proposals;
         let (executed, (last, ends_with_them)) =
             machine.with_executed(|count, last| (count, self.0.log.ends_with(last)));
         let applied = machine.applied().map_or(0, |applied| applied.index);

@@ -53,7 +53,8 @@ mod tests {
 
     #[test]
     fn one_task_serves_reads_round_by_round() {
-        let (batch, tasks) = (ReadBatch::<()>::default(), Cell::new(0));
+        let batch = ReadBatch::<()>::default();
+        let tasks = Cell::new(0);
         let join = || drop(batch.join(|| tasks.update(|count| count + 1)));
         let round = || batch.next_round().map(|reads| reads.len());
         join();

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 use generation_peers::Kind;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{LinearizableReadError, RaftError};
@@ -139,7 +139,8 @@ impl Replica {
 
     /// The leader that this follower forms a majority with: its id, which is this replica's present vote, and its node.
     pub fn leader_to_pair_with(&self) -> Option<(LeaderId, u64)> {
-        let (leader, vote) = (self.leader()?, self.0.log.vote()?);
+        let leader = self.leader()?;
+        let vote = self.0.log.vote()?;
         let is_followed = vote == Vote::new_committed(leader.term, leader.replica);
         (is_followed && self.is_majority_with(leader.replica) && !has_planted_bug())
             .then_some((vote.leader_id, leader.place.node))
@@ -297,7 +298,8 @@ impl Replica {
                 .collect();
             (membership.membership().get_joint_config().clone(), others)
         };
-        let (shard, transport) = (self.0.config.machine.shard as u16, &self.0.transport);
+        let shard = self.0.config.machine.shard as u16;
+        let transport = &self.0.transport;
         let asked = others.into_iter().map(async |(id, node)| {
             let request = wire::request(id, &vote);
             let answer = transport

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::Replica;
@@ -72,7 +72,8 @@ impl Retention {
 impl Replica {
     /// Starts the task that purges behind each new snapshot. It ends with openraft.
     pub(super) fn purge_after_snapshots(&self) {
-        let (mut snapshots, replica) = (self.0.raft.watch_snapshot_progress(), Rc::downgrade(&self.0));
+        let mut snapshots = self.0.raft.watch_snapshot_progress();
+        let replica = Rc::downgrade(&self.0);
         drop(Runtime::spawn(async move {
             while let Ok(snapshot) = snapshots.next().await
                 && let Some(replica) = replica.upgrade().map(Self)
@@ -107,7 +108,8 @@ impl Replica {
         if !self.machine().disk().is_volatile() || !self.leads() || self.machine().hurries() {
             return None;
         }
-        let (members, matched) = (self.members(), self.matched());
+        let members = self.members();
+        let matched = self.matched();
         let followers = members.all.iter();
         let live = followers.filter(|(id, place)| **id != self.0.config.id && self.0.transport.is_alive(place.node));
         let catch_ups = self.0.followers.catch_ups();
@@ -149,12 +151,15 @@ impl Replica {
 
     /// Finds the followers that are behind, and measures their progress.
     pub(crate) fn sample_readers(&self, now: Instant) {
-        let (followers, log) = (&self.0.followers, &self.0.log);
-        let (mut catch_ups, mut history) = (followers.catch_ups(), self.0.retention.history.borrow_mut());
+        let followers = &self.0.followers;
+        let log = &self.0.log;
+        let mut catch_ups = followers.catch_ups();
+        let mut history = self.0.retention.history.borrow_mut();
         if !self.leads() {
             return catch_ups.clear();
         }
-        let (term, applied) = (self.term(), self.machine().applied().map_or(0, |last| last.index));
+        let term = self.term();
+        let applied = self.machine().applied().map_or(0, |last| last.index);
         if history.term != term {
             // That of an earlier term would never end. One that is under way is recorded again with its next chunks.
             catch_ups.retain(|_, catch_up| !catch_up.is_precopy());
@@ -173,7 +178,8 @@ impl Replica {
                 is_retained: log.retains_after(catch_up.index()),
             });
         };
-        let (members, last_index) = (self.members(), self.last_index());
+        let members = self.members();
+        let last_index = self.last_index();
         history.steady.retain(|id| members.all.contains_key(id));
         history.absent.retain(|id| members.all.contains_key(id));
         catch_ups.retain(|id, _| members.all.contains_key(id));

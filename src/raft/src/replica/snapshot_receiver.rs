@@ -8,7 +8,7 @@
 
 use std::cell::RefCell;
 
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 
 use crate::types::Vote;
 use crate::wire::{Chunks, ChunksReply};
@@ -174,7 +174,7 @@ mod tests {
         assert_eq!(receiver.accept(&chunks(2, 7, 0)), Action::Begin);
     }
 
-    generation_engine::planted! {
+    generation_mutants::planted! {
         a_snapshot_refused_from_an_old_leader_is_received_again_from_the_new_one: RefusalReportedInstalled,
     }
 }

@@ -100,7 +100,8 @@ impl Replica {
     /// Writes chunks of the leader's snapshot. `None`: they cannot be used. While the complete file is being installed, the reply asks
     /// for the offset of its end.
     pub(super) async fn receive_snapshot(&self, chunks: Chunks) -> Option<ChunksReply> {
-        let (config, receiver) = (&self.0.config.machine, &self.0.snapshot_receiver);
+        let config = &self.0.config.machine;
+        let receiver = &self.0.snapshot_receiver;
         let opened = match receiver.accept(&chunks) {
             Action::Append(incoming) => Ok(incoming),
             Action::Begin if self.is_in_cache() => Ok(Destination::Memory(Box::new(Arrival::new(self.machine())))),

@@ -89,7 +89,8 @@ mod tests {
 
     #[test]
     fn rounds_do_not_overlap_and_a_new_view_starts_one_early() {
-        let (check, now) = (SoleVoter::default(), CoreInstant::from(test_origin()));
+        let check = SoleVoter::default();
+        let now = CoreInstant::from(test_origin());
         let later = now + Duration::from_secs(1);
         assert!(check.begin_round(now, 1));
         assert!(!check.begin_round(later, 2));

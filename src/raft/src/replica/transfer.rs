@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::TransferLeaderRequest;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
@@ -68,7 +68,7 @@ impl Replica {
     }
 
     /// Lets this follower vote at once, although it has heard from its leader within an election timeout, until it hears from it again.
-    /// This is openraft's lease, on which no read of this release relies. A promise still holds.
+    /// This is openraft's lease, on which no read relies. A promise still holds.
     pub async fn end_lease(&self) {
         let vote = self.0.metrics.borrow_watched().vote;
         let leader = vote.leader_id.node_id;

@@ -85,13 +85,15 @@ impl Ambient for Of {
 
 /// An environment as openraft sees it, for replicas that run without a core's loop. Their tasks are the environment's.
 pub fn ambient(env: Env) -> Rc<dyn Ambient> {
-    let (origin, scheduler) = (env.now(), None);
+    let origin = env.now();
+    let scheduler = None;
     Rc::new(Of { env, origin, scheduler })
 }
 
 /// An environment whose tasks `scheduler` runs.
 pub(super) fn scheduled(env: Env, scheduler: Rc<Scheduler>) -> Rc<dyn Ambient> {
-    let (origin, scheduler) = (env.now(), Some(scheduler));
+    let origin = env.now();
+    let scheduler = Some(scheduler);
     Rc::new(Of { env, origin, scheduler })
 }
 

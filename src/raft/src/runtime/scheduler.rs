@@ -246,7 +246,8 @@ impl Scheduler {
     pub(super) fn spawn(&self, stage: Stage, task: Task) {
         let table = &mut *self.table.borrow_mut();
         let index = table.free.pop().unwrap_or_else(|| {
-            let (scheduler, record) = (self.id, table.records.len() as u32);
+            let scheduler = self.id;
+            let record = table.records.len() as u32;
             table.records.push(Record {
                 parts: Some((None, Arc::new(RecordWaker { scheduler, record }).into())),
                 status: Status::Free,

@@ -43,7 +43,8 @@ impl Tasks {
 
     /// A function by which a task says that it has left work for the service. If this turn has yet to execute, that costs no other.
     pub fn turn_waker(&self) -> impl Fn() + 'static + use<> {
-        let (is_due, scheduler) = (Rc::clone(&self.is_turn_due), Rc::clone(&self.scheduler));
+        let is_due = Rc::clone(&self.is_turn_due);
+        let scheduler = Rc::clone(&self.scheduler);
         move || {
             is_due.set(true);
             scheduler.notify();
@@ -360,8 +361,10 @@ mod tests {
 
     #[test]
     fn tasks_end_with_their_core() {
-        let (tasks, held) = (Bench::new().tasks(), Rc::new(()));
-        let (ambient, holding) = (Rc::clone(tasks.ambient()), Rc::clone(&held));
+        let tasks = Bench::new().tasks();
+        let held = Rc::new(());
+        let ambient = Rc::clone(tasks.ambient());
+        let holding = Rc::clone(&held);
         spawn(tasks.ambient(), async move {
             let _held = (ambient, holding);
             std::future::pending::<()>().await;

@@ -130,7 +130,10 @@ impl Compaction {
 
     /// Lets the journal's limit follow the data, or the log that is held for a recovery.
     fn resize(&mut self, shards: &Shards, replicas: &Replicas, held_bytes: u64) {
-        let (mut data, mut unsaved, mut largest, mut written) = (0, 0, 0, 0);
+        let mut data = 0;
+        let mut unsaved = 0;
+        let mut largest = 0;
+        let mut written = 0;
         for (_, replica) in replicas {
             let sizes = replica.machine().sizes();
             data += sizes.data_bytes;
@@ -155,7 +158,8 @@ impl Compaction {
 
     /// Sets the pauses of snapshots and the rate of writers, which is at most `limit`.
     fn pace(&mut self, shards: &Shards, backlog: &Backlog, is_running: bool, limit: Option<f64>) {
-        let (now, work) = (CoreInstant::now().get(), shards.0.pacing.work_bytes());
+        let now = CoreInstant::now().get();
+        let work = shards.0.pacing.work_bytes();
         let is_behind = backlog.is_behind();
         let (then, before, hurried) = std::mem::replace(&mut self.last, (now, work, is_behind));
         if hurried && (is_running || work > before) {
@@ -170,7 +174,8 @@ impl Compaction {
 
     /// Deals with blocked logs in the oldest segment, once half of the journal is in use.
     async fn unblock(&mut self, shards: &Shards, replicas: &Replicas, blocked: &[Blocked]) {
-        let (journal, now) = (shards.journal(), CoreInstant::now().get());
+        let journal = shards.journal();
+        let now = CoreInstant::now().get();
         let is_in_the_way = |shard| journal.forced_snapshot(|other| other != shard).is_some();
         let waiting = std::mem::take(&mut self.unpurged);
         for &log in blocked {
@@ -214,7 +219,8 @@ fn backlog(shards: &Shards, replicas: &Replicas) -> (Backlog, Vec<Blocked>) {
         return (backlog, blocked);
     }
     for (_, replica) in replicas {
-        let (machine, sizes) = (replica.machine(), replica.machine().sizes());
+        let machine = replica.machine();
+        let sizes = replica.machine().sizes();
         backlog.round_bytes += sizes.image_bytes + Pacing::FIXED_COST_BYTES;
         if machine.is_building() && !machine.is_unwritten() {
             backlog.running_bytes += sizes.remaining_bytes + Pacing::FIXED_COST_BYTES;
@@ -225,7 +231,8 @@ fn backlog(shards: &Shards, replicas: &Replicas) -> (Backlog, Vec<Blocked>) {
         let Some(machine) = find(replicas, hold.shard).map(Replica::machine) else {
             continue;
         };
-        let (snapshot, applied) = (machine.snapshot_index(), machine.applied().map(|applied| applied.index));
+        let snapshot = machine.snapshot_index();
+        let applied = machine.applied().map(|applied| applied.index);
         let obstacle = if machine.is_building() {
             None
         } else if snapshot >= Some(hold.up_to) {
@@ -250,13 +257,15 @@ fn backlog(shards: &Shards, replicas: &Replicas) -> (Backlog, Vec<Blocked>) {
 
 /// A replica whose log would cost a start too much.
 fn due<'r>(shards: &Shards, replicas: &'r Replicas) -> Option<&'r Replica> {
-    let (mut total, mut slowest) = (Duration::ZERO, None);
+    let mut total = Duration::ZERO;
+    let mut slowest = None;
     for (shard, replica) in replicas {
         let machine = replica.machine();
         if machine.applied().map(|applied| applied.index) <= machine.snapshot_index() {
             continue;
         }
-        let (sizes, cost) = (machine.sizes(), machine.replay_cost());
+        let sizes = machine.sizes();
+        let cost = machine.replay_cost();
         // Longer than the shard itself, so that these snapshots never cost more than the log.
         let grown_bytes = shards.journal().grown_bytes((*shard).into(), machine.snapshot_index());
         let is_long = grown_bytes > shards.0.snapshot_bytes.max(sizes.data_bytes);

@@ -114,7 +114,8 @@ impl Shards {
 
     /// The replicas that periodic work has to look at, by shard.
     pub fn attended<R>(&self, each: impl Fn(u16, &Replica) -> R) -> Vec<R> {
-        let (replicas, is_full_pass) = (self.0.replicas.borrow(), self.0.dormancy.is_full_pass());
+        let replicas = self.0.replicas.borrow();
+        let is_full_pass = self.0.dormancy.is_full_pass();
         let attended = replicas
             .iter()
             .filter(|(_, replica)| is_full_pass || !replica.rest().is_dormant());

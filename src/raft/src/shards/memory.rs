@@ -172,7 +172,8 @@ impl Reclaimer {
             self.drop_unread_logs(shards, replicas).await;
         }
         journal.trim_memory();
-        let (fill, bytes) = (journal.memory_fill(0), journal.memory_bytes());
+        let fill = journal.memory_fill(0);
+        let bytes = journal.memory_bytes();
         let has_changed = std::mem::replace(&mut self.last_bytes, bytes) != bytes;
         if journal.is_durable() || fill < SNAPSHOT_FILL {
             self.unpurged.clear();
@@ -253,7 +254,8 @@ fn release(shards: &Shards, shard: u16, replica: &Replica) {
     }
     let mut index = applied.index;
     if replica.leads() {
-        let (members, matched) = (replica.members(), replica.matched());
+        let members = replica.members();
+        let matched = replica.matched();
         for (id, place) in &members.all {
             if *id != replica.config().id && shards.0.transport.is_alive(place.node) {
                 index = index.min(matched.get(id).copied().unwrap_or(0));

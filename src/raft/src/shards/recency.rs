@@ -19,15 +19,12 @@ use super::Shards;
 use crate::replica::Replica;
 use crate::runtime::{CoreInstant, Runtime};
 use crate::samples;
-use crate::wire::{self, Uses, Wire};
+use crate::wire::{self, Uses};
 
 /// Entries in one page of an order.
 const PAGE_ENTRIES: usize = 2 << 10;
 
-/// The hashes that are handed over before format 10.
-const HOT_END: usize = 32 << 10;
-
-/// The pause after each page or slice of an order.
+/// The pause after each page of an order.
 const PAUSE: Duration = Duration::from_millis(2);
 
 /// Timeout of the request for a page.
@@ -40,19 +37,20 @@ impl Shards {
     /// Counts entries as used that another replica has served.
     pub fn used(&self, shard: u16, payload: Bytes) {
         if let (Some(replica), Ok(Uses(hashes))) = (self.replica(shard), wire::read(payload)) {
-            apply_access_samples(&replica, &hashes[..hashes.len().min(samples::MOST)]);
+            let hashes = &hashes[..hashes.len().min(samples::MOST)];
+            replica
+                .machine()
+                .with(|machine| machine.shard_mut().apply_access_samples(hashes));
         }
     }
 
     /// Answers a replica that asks for this one's eviction order.
     pub fn eviction_order(&self, shard: u16, request: &[u8]) -> Bytes {
-        let replica = self.replica(shard);
         let Ok(next) = request.try_into().map(u64::from_le_bytes) else {
-            let hot_end = |machine: &mut Machine| Uses(machine.shard().recent_uses(HOT_END));
-            return wire::reply(replica.map(|replica| replica.machine().with(hot_end)).as_ref());
+            return wire::reply(None::<&OrderPage>);
         };
         let export = |machine: &mut Machine| machine.shard_mut().export_order(next, PAGE_ENTRIES);
-        let replica = replica.filter(|_| !self.lacks_eviction_order(shard));
+        let replica = self.replica(shard).filter(|_| !self.lacks_eviction_order(shard));
         wire::reply(replica.and_then(|replica| replica.machine().with(export)).as_ref())
     }
 
@@ -61,9 +59,8 @@ impl Shards {
         self.0.unordered.borrow().contains_key(&shard)
     }
 
-    /// Has the replicas that have started and caught up fetch their eviction order. Call it periodically. `is_paged`: the
-    /// cluster's format lets them fetch all of it.
-    pub fn fetch_eviction_orders(&self, is_paged: bool) {
+    /// Has the replicas that have started and caught up fetch their eviction order. Call it periodically.
+    pub fn fetch_eviction_orders(&self) {
         if self.0.unordered.borrow().is_empty() || self.0.is_fetching_order.replace(true) {
             return;
         }
@@ -76,7 +73,7 @@ impl Shards {
                     continue;
                 }
                 let has_failed = match replica {
-                    Some(replica) => shards.fetch_order(shard, &replica, is_paged).await.is_none(),
+                    Some(replica) => shards.fetch_order(shard, &replica).await.is_none(),
                     None => false,
                 };
                 let mut unordered = shards.0.unordered.borrow_mut();
@@ -89,19 +86,18 @@ impl Shards {
     }
 
     /// Asks the leader, and then the other replicas. `None`: none has handed its order over.
-    async fn fetch_order(&self, shard: u16, replica: &Replica, is_paged: bool) -> Option<()> {
-        let (members, own) = (replica.members(), replica.config().id);
+    async fn fetch_order(&self, shard: u16, replica: &Replica) -> Option<()> {
+        let members = replica.members();
+        let own = replica.config().id;
         if members.all.len() < 2 || replica.machine().sizes().data_bytes == 0 {
             return Some(());
         }
-        let (transport, leader) = (&self.0.transport, replica.leader()?.replica);
+        let transport = &self.0.transport;
+        let leader = replica.leader()?.replica;
         let others = members.all.iter();
         let others = others.filter(|(id, place)| **id != own && transport.is_alive(place.node));
         let mut others: Vec<_> = others.map(|(id, place)| (*id != leader, place.node)).collect();
         others.sort_unstable();
-        if !is_paged {
-            return self.fetch_hot_end(shard, replica, others.first()?.1).await;
-        }
         for (_, node) in others {
             if self.fetch_pages(shard, replica, node).await.is_some() {
                 return Some(());
@@ -113,7 +109,7 @@ impl Shards {
     async fn fetch_pages(&self, shard: u16, replica: &Replica, node: u64) -> Option<()> {
         let mut next = 0_u64;
         loop {
-            let mut page: OrderPage = self.ask_for_order(shard, node, &next.to_le_bytes()).await?;
+            let mut page = self.fetch_page(shard, node, next).await?;
             page.entries.truncate(PAGE_ENTRIES);
             let import = |machine: &mut Machine| machine.shard_mut().import_order(&page, next == 0);
             if replica.has_ended() || !replica.machine().with(import) {
@@ -129,30 +125,15 @@ impl Shards {
         }
     }
 
-    /// The hand-over of releases up to 0.6.0.
-    async fn fetch_hot_end(&self, shard: u16, replica: &Replica, node: u64) -> Option<()> {
-        let Uses(hashes) = self.ask_for_order(shard, node, &[]).await?;
-        for slice in hashes[..hashes.len().min(HOT_END)].chunks(samples::MOST) {
-            apply_access_samples(replica, slice);
-            Runtime::sleep(PAUSE).await;
-        }
-        Some(())
-    }
-
-    async fn ask_for_order<T: Wire>(&self, shard: u16, node: u64, request: &[u8]) -> Option<T> {
-        let (deadline, request) = ((CoreInstant::now() + TIMEOUT).get(), Bytes::copy_from_slice(request));
+    async fn fetch_page(&self, shard: u16, node: u64, next: u64) -> Option<OrderPage> {
+        let deadline = (CoreInstant::now() + TIMEOUT).get();
+        let request = Bytes::copy_from_slice(&next.to_le_bytes());
         let reply = self
             .0
             .transport
             .call(node, shard, Kind::EvictionOrder.code(), request, deadline);
         wire::read_reply(reply.await.ok()?).ok()?
     }
-}
-
-fn apply_access_samples(replica: &Replica, hashes: &[u64]) {
-    replica
-        .machine()
-        .with(|machine| machine.shard_mut().apply_access_samples(hashes));
 }
 
 /// Whether it has applied all that it knows to be committed, including an entry of the current term.

@@ -21,8 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use generation_engine::format::{self, Feature};
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 use generation_peers::Kind;
 use openraft_rt::Instant as _;
 
@@ -40,7 +39,6 @@ pub(super) struct Shared {
     /// For how long the limits that were lifted have held writers back.
     lifted: Cell<Duration>,
     impaired: RefCell<BTreeSet<u64>>,
-    may_hurry: Cell<bool>,
 }
 
 impl Shared {
@@ -59,13 +57,9 @@ pub(super) struct Demand {
 }
 
 impl Shards {
-    /// Takes the cluster's format, and the nodes that report a fault. Call it periodically.
-    pub fn follow_peers(&self, format: u8, impaired: &BTreeSet<u64>) {
-        let shared = &self.0.recovery;
-        shared.may_hurry.set(format::supports(format, Feature::UrgentCatchUp));
-        shared.impaired.borrow_mut().clone_from(impaired);
-        let may_precopy = format::supports(format, Feature::Precopies);
-        self.0.pacing.may_precopy.set(may_precopy);
+    /// Records the nodes that report a fault, for which no writer is slowed. Call it periodically.
+    pub fn set_impaired(&self, nodes: &BTreeSet<u64>) {
+        self.0.recovery.impaired.borrow_mut().clone_from(nodes);
     }
 
     /// Has the shards of a stopping cache move at full speed. If they are the only copies, `lost_at` is the stop's deadline: entries that
@@ -80,11 +74,6 @@ impl Shards {
         self.0.pacing.needs_whole_link.get()
     }
 
-    /// Whether all nodes understand a request to catch up without pauses.
-    fn may_hurry(&self) -> bool {
-        self.0.recovery.may_hurry.get()
-    }
-
     /// Like [`Shards::debt`], and includes the limit that a replica which catches up puts on this shard.
     #[inline]
     pub fn debt_of(&self, shard: u16, now: Instant) -> Duration {
@@ -97,10 +86,8 @@ impl Shards {
 
     #[cold]
     fn debt_while_recovering(&self, shard: u16, now: Instant) -> Duration {
-        let (mut throttles, appended) = (
-            self.0.recovery.throttles.borrow_mut(),
-            self.journal().appended_bytes(shard.into()),
-        );
+        let mut throttles = self.0.recovery.throttles.borrow_mut();
+        let appended = self.journal().appended_bytes(shard.into());
         let own = throttles.get_mut(&shard).map(|throttle| {
             let precopied = self.replica(shard).map(|replica| replica.machine().precopy_debt());
             throttle
@@ -112,7 +99,8 @@ impl Shards {
 
     /// Replaces the limits on single shards. A shard without a rate is limited only by its pre-copy.
     fn limit_shards(&self, now: Instant, rates: &BTreeMap<u16, Option<f64>>) {
-        let (mut throttles, lifted) = (self.0.recovery.throttles.borrow_mut(), &self.0.recovery.lifted);
+        let mut throttles = self.0.recovery.throttles.borrow_mut();
+        let lifted = &self.0.recovery.lifted;
         for (_, throttle) in throttles.extract_if(.., |shard, _| !rates.contains_key(shard)) {
             lifted.update(|total| total + throttle.total());
         }
@@ -150,16 +138,18 @@ impl Recovery {
 
     /// One step for the replicas that have not ended.
     pub(super) async fn step(&mut self, shards: &Shards, replicas: &[(u16, Replica)]) -> Demand {
-        let (now, journal) = (CoreInstant::now().get(), shards.journal());
+        let now = CoreInstant::now().get();
+        let journal = shards.journal();
         if now >= self.sampled.0 + SAMPLE_INTERVAL {
             self.sample(shards, replicas, now);
         }
-        let (mut demand, mut rates) = (Demand::default(), BTreeMap::new());
+        let mut demand = Demand::default();
+        let mut rates = BTreeMap::new();
         for (shard, replica) in replicas.iter().filter(|(_, replica)| replica.has_retention_work()) {
             let mut held = None;
             replica.for_each_holder(now, |node, catch_up| {
-                let room = journal.room_behind((*shard).into(), catch_up.index());
-                if room.is_some_and(|room| room.left_bytes == 0) && journal.needs_purge() {
+                let space = journal.space_behind((*shard).into(), catch_up.index());
+                if space.is_some_and(|space| space.left_bytes == 0) && journal.needs_purge() {
                     return;
                 }
                 held = Some(catch_up.index().min(held.unwrap_or(u64::MAX)));
@@ -174,16 +164,16 @@ impl Recovery {
                     }
                     return;
                 }
-                demand.held_bytes = demand.held_bytes.max(room.map_or(0, |room| room.held_bytes));
-                let scarce = room.filter(|room| room.held_bytes >= room.left_bytes);
+                demand.held_bytes = demand.held_bytes.max(space.map_or(0, |space| space.held_bytes));
+                let scarce = space.filter(|space| space.held_bytes >= space.left_bytes);
                 if scarce.is_some() {
                     catch_up.end_pacing();
                 }
                 if !catch_up.may_slow_writers() {
                     return;
                 }
-                if let Some(room) = scarce {
-                    let rate = room.left_bytes as f64 / catch_up.seconds_to_release(now);
+                if let Some(space) = scarce {
+                    let rate = space.left_bytes as f64 / catch_up.seconds_to_release(now);
                     let rate = rate.max(self.unlimited.rate() * MIN_WRITE_SHARE);
                     demand.rate = Some(rate.min(demand.rate.unwrap_or(rate)));
                 }
@@ -212,7 +202,7 @@ impl Recovery {
                 continue;
             }
             replica.for_each_holder(now, |node, catch_up| {
-                if !catch_up.is_paced() && shards.may_hurry() {
+                if !catch_up.is_paced() {
                     shards
                         .0
                         .transport

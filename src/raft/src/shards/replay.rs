@@ -31,7 +31,8 @@ impl Shards {
         let inner = &*self.0;
         let resident: BTreeMap<_, _> = self.resident().into_iter().collect();
         let sizes = snapshot::sizes(&inner.disk).await.unwrap_or_default();
-        let (mut machines, mut indexes) = (BTreeMap::new(), BTreeMap::new());
+        let mut machines = BTreeMap::new();
+        let mut indexes = BTreeMap::new();
         for config in configs {
             let shard = config.shard;
             let Some(&id) = resident.get(&shard) else { continue };

@@ -163,7 +163,8 @@ mod tests {
             slowest_rate: f64::INFINITY,
             ..Run::default()
         };
-        let (mut tails, mut speed) = ([0; SHARDS], Speed::default());
+        let mut tails = [0; SHARDS];
+        let mut speed = Speed::default();
         // Shard, journal position at its start, bytes left.
         let mut running: Option<(u32, u64, u64)> = None;
         for _ in 0..30_000 {

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 /// The longest time that a leader holds an entry back.
 const MAX_DELAY: Duration = Duration::from_millis(140);
 
-/// The longest time that a follower delays an acknowledgement. It is less than the 75 ms after which leaders of earlier releases resend.
+/// The longest time that a follower delays an acknowledgement.
 pub(super) const MAX_REPLY_DELAY: Duration = Duration::from_millis(50);
 
 // A write waits for the acknowledgement of the entry before it, for the leader, and for its own acknowledgement.
@@ -157,7 +157,8 @@ mod tests {
 
     #[test]
     fn debt_is_repaid_at_the_rate_and_is_bounded() {
-        let (mut throttle, now) = (Throttle::default(), Bench::new().ambient().now());
+        let mut throttle = Throttle::default();
+        let now = Bench::new().ambient().now();
         assert_eq!(throttle.debt(now, 1 << 30), Duration::ZERO);
         throttle.set_rate(now, 0, Some(1e6));
         assert_eq!(throttle.debt(now, 500_000), 500 * MS);
@@ -175,7 +176,8 @@ mod tests {
 
     #[test]
     fn a_falling_rate_does_not_turn_a_small_debt_into_a_refusal() {
-        let (mut throttle, now) = (Throttle::default(), Bench::new().ambient().now());
+        let mut throttle = Throttle::default();
+        let now = Bench::new().ambient().now();
         throttle.set_rate(now, 0, Some(1e6));
         throttle.set_rate(now, 250_000, Some(1e5));
         assert_eq!(throttle.debt(now, 250_000), 250 * MS);

@@ -4,12 +4,12 @@ use std::io;
 
 use futures_util::{Stream, StreamExt as _, stream};
 use generation_engine::machine::{Head, Machine};
-use generation_engine::mutants::{Mutant, active, corrupts_snapshots};
 use generation_engine::session::SessionTable;
 use generation_engine::snapshot_file::{Contents, Decoder, Reader, chunk_len};
 use generation_engine::{DroppedEntries, LongLoader, Restore, Shard, ShardConfig, SnapshotHead};
 use generation_env::disk::{File, ReadBytes};
 use generation_env::types::memory::Holding;
+use generation_mutants::mutants::{Mutant, active, corrupts_snapshots};
 
 use super::{Pace, SnapshotFile, damaged, meta};
 use crate::types::MachineConfig;
@@ -154,7 +154,8 @@ pub(crate) async fn load_counting(
 /// The memory that a snapshot's entries will take. `None`: its head cannot be read, which loading it reports.
 pub(crate) async fn holding(snapshot: &SnapshotFile) -> Option<Holding> {
     let file = snapshot.open().await.ok()?;
-    let (mut chunks, mut reader) = (chunks(&file, file.len().await.ok()?, SPARING), Reader::exact());
+    let mut chunks = chunks(&file, file.len().await.ok()?, SPARING);
+    let mut reader = Reader::exact();
     loop {
         if let Contents::State(state) = reader.chunk(chunks.next().await.ok()??).ok()? {
             return Some(holding_of(&state.0, &state.1));

@@ -37,8 +37,6 @@ pub(crate) struct Pacing {
     pub(crate) replaced: Gauge,
     /// The limit of each of the two.
     pub(crate) limit_bytes: Cell<usize>,
-    /// Whether the cluster's format has pre-copies.
-    pub(crate) may_precopy: Cell<bool>,
     /// Whether the node waits for its shards to move before it stops.
     pub(crate) is_stopping: Cell<bool>,
     /// When it stops all the same, if that loses the only copies of its shards.
@@ -56,7 +54,6 @@ impl Default for Pacing {
             copied: Gauge::default(),
             replaced: Gauge::default(),
             limit_bytes: Cell::new(usize::MAX),
-            may_precopy: Cell::new(false),
             is_stopping: Cell::new(false),
             lost_at: Cell::new(None),
             needs_whole_link: Cell::new(false),

@@ -18,7 +18,7 @@ use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
 
 use generation_engine::PrecopyStatus;
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 
 /// The unsent entries that are left to the cut, and the queued removals from which writers wait.
 const FEW_BYTES: u64 = 1 << 20;
@@ -113,8 +113,10 @@ impl Copying {
     fn observe(&mut self, sample: Sample) -> Step {
         let sent_bytes = sample.status.total_sent_bytes - self.last.status.total_sent_bytes;
         self.last = sample;
-        let (unsent_bytes, left) = (sample.status.unsent_bytes, self.time_left());
-        let (needed, tail) = (self.time_for(unsent_bytes + TAIL_BYTES), self.time_for(TAIL_BYTES));
+        let unsent_bytes = sample.status.unsent_bytes;
+        let left = self.time_left();
+        let needed = self.time_for(unsent_bytes + TAIL_BYTES);
+        let tail = self.time_for(TAIL_BYTES);
         if self.is_late() {
             let allowance_bytes = self.allowance_bytes.min(unsent_bytes + SLACK_BYTES);
             self.allowance_bytes = allowance_bytes.saturating_sub(sent_bytes * 3 / 4);
@@ -166,10 +168,8 @@ impl Copying {
 
     /// Whether the log would stay well within its limit while the unsent entries are sent.
     fn is_log_cheaper(&self) -> bool {
-        let (status, logged_bytes) = (
-            self.last.status,
-            self.last.log_bytes.saturating_sub(self.first.log_bytes),
-        );
+        let status = self.last.status;
+        let logged_bytes = self.last.log_bytes.saturating_sub(self.first.log_bytes);
         u128::from(logged_bytes) * u128::from(status.unsent_bytes)
             <= u128::from(LOG_BYTES / 2) * u128::from(status.total_sent_bytes)
     }
@@ -306,7 +306,9 @@ mod tests {
 
     /// Moves 200 MB at 10 MB/s. Writers that do not wait change `changed_mb` a second, evenly, and log `logged_kb` for that.
     fn transfer((changed_mb, logged_kb): (u64, u64), deadline_seconds: Option<u64>) -> Outcome {
-        let (precopy, start, mut outcome) = (Precopy::default(), test_origin(), Outcome::default());
+        let precopy = Precopy::default();
+        let start = test_origin();
+        let mut outcome = Outcome::default();
         let mut sample = Sample {
             at: start,
             status: PrecopyStatus {
@@ -411,7 +413,7 @@ mod tests {
         );
     }
 
-    generation_engine::planted! {
+    generation_mutants::planted! {
         writers_wait_only_if_they_outrun_the_link_and_the_shard_is_then_sent_twice: PrecopyOutrun,
     }
 }

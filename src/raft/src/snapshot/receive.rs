@@ -3,10 +3,10 @@
 use std::io::{self, ErrorKind};
 use std::rc::Rc;
 
-use generation_engine::mutants::{Mutant, active};
 use generation_engine::snapshot_file::Decoder;
 use generation_env::disk::{Disk, File, Open};
 use generation_env::types::failpoints;
+use generation_mutants::mutants::{Mutant, active};
 
 use super::{DIRECTORY, Pace, SYNC_BYTES, SnapshotFile, damaged, meta, path, read_chunk, remove, split_chunk};
 use crate::runtime::pass;

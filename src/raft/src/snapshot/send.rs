@@ -40,7 +40,8 @@ impl Outgoing {
     /// Begins to read. After an error here or in [`Outgoing::read`] the snapshot is marked as damaged, and another has to be taken.
     pub async fn open(snapshot: &SnapshotFile) -> io::Result<Self> {
         let (file, len_bytes, stream) = if let Some(source) = &snapshot.live {
-            let (mut id, (writer, reader)) = ([0; 16], pipe());
+            let mut id = [0; 16];
+            let (writer, reader) = pipe();
             current().fill_random(&mut id);
             let stream = Stream {
                 id: u128::from_le_bytes(id),

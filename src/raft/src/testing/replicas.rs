@@ -5,14 +5,16 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use generation_engine::journal::identity::Identity;
 use generation_engine::session::SessionLimits;
 use generation_engine::{Command, Condition, Policy, ShardConfig};
+use generation_env::types::config::Timing;
 use openraft_rt::AsyncRuntime as _;
 
 use super::{Bench, MemoryDisk};
-use crate::journal::{Identity, Journal, JournalConfig};
+use crate::journal::{Journal, JournalConfig};
 use crate::machine::MachineConfig;
-use crate::replica::{Beginning, Replica, ReplicaConfig, Timing};
+use crate::replica::{Beginning, Replica, ReplicaConfig};
 use crate::runtime::Runtime;
 use crate::transport::{CallError, Carrier, Transport};
 use crate::types::Place;

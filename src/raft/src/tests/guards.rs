@@ -72,7 +72,8 @@ fn an_append_with_a_gap_is_refused_and_the_replica_goes_on() {
     let bench = Bench::new();
     bench.run(async {
         let (journal, replica) = follower(&bench).await;
-        let (vote, prev_log_id) = (Vote::new_committed(1, 2), Some(entry(0, Payload::Blank).log_id));
+        let vote = Vote::new_committed(1, 2);
+        let prev_log_id = Some(entry(0, Payload::Blank).log_id);
         let blanks = |indexes: [u64; 2]| Vec::from(indexes.map(|index| entry(index, Payload::Blank)));
         for indexes in [[2, 3], [1, 3]] {
             let request = AppendEntriesRequest {
@@ -111,7 +112,8 @@ fn a_delayed_transfer_does_not_depose_a_newer_leader() {
 fn one_refusal_does_not_cancel_a_pre_vote() {
     let bench = Bench::new();
     bench.run(async {
-        let (disk, has_campaigned) = (MemoryDisk::on(&bench), Rc::new(Cell::new(false)));
+        let disk = MemoryDisk::on(&bench);
+        let has_campaigned = Rc::new(Cell::new(false));
         let noted = Rc::clone(&has_campaigned);
         let peers = Others::answering(move |node, kind, _| {
             if kind == Kind::Vote.code() {
@@ -151,7 +153,8 @@ fn a_snapshot_that_the_log_already_covers_is_not_installed() {
         leads(&leader).await;
         let index = leader.take_snapshot().await.unwrap();
         let file = leader.raft().get_snapshot().await.unwrap().unwrap().snapshot;
-        let (vote, last) = (Vote::new_committed(1, 1), file.meta.last_log_id.unwrap());
+        let vote = Vote::new_committed(1, 1);
+        let last = file.meta.last_log_id.unwrap();
 
         for is_covered in [true, false] {
             let mut config = replica_config(&[1]);
@@ -290,7 +293,7 @@ fn long_appends_wait_for_a_state_machine_that_is_behind() {
     });
 }
 
-generation_engine::planted! {
+generation_mutants::planted! {
     long_appends_wait_for_a_state_machine_that_is_behind: BacklogUnbounded,
     only_the_first_candidate_of_a_term_gets_the_vote: VotesTwice,
     a_snapshot_does_not_replace_a_newer_state: SnapshotInstalledLate,

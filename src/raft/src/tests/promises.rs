@@ -21,7 +21,8 @@ fn only_the_target_of_a_transfer_gets_a_vote_during_a_promise() {
         let bench = Bench::new();
         bench.run(async {
             let (journal, replica) = follower_on(&bench, &MemoryDisk::on(&bench)).await;
-            let (start, leader) = (CoreInstant::now(), Vote::new_committed(1, 2));
+            let start = CoreInstant::now();
+            let leader = Vote::new_committed(1, 2);
             assert!(replica.promise(leader));
             grants_vote(&replica, is_transfer).await;
             assert_eq!(start.elapsed() < Promise::DURATION, is_transfer);
@@ -74,7 +75,7 @@ fn a_promise_outlasts_a_restart() {
     });
 }
 
-generation_engine::planted! {
+generation_mutants::planted! {
     only_the_target_of_a_transfer_gets_a_vote_during_a_promise: PromiseBroken,
     no_vote_is_requested_during_a_promise: PromiseBroken,
     a_promise_outlasts_a_restart: PromiseForgotten,

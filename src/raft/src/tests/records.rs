@@ -34,7 +34,8 @@ fn founded() -> Cluster {
 fn a_leader_goes_by_its_record_only_if_a_member_confirms_that_it_is_the_newest() {
     let bench = Bench::new();
     bench.run(async {
-        let (theirs, mut records) = (Rc::default(), founded());
+        let theirs = Rc::default();
+        let mut records = founded();
         let config = ShardsConfig {
             journal: JOURNAL,
             durability: Durability::Sync,
@@ -69,6 +70,6 @@ fn a_leader_goes_by_its_record_only_if_a_member_confirms_that_it_is_the_newest()
     });
 }
 
-generation_engine::planted! {
+generation_mutants::planted! {
     a_leader_goes_by_its_record_only_if_a_member_confirms_that_it_is_the_newest: StaleMapAccepted,
 }

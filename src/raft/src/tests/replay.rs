@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use generation_engine::batch::{BatchWriter, Configuration, Operation};
 use generation_engine::{Command, Condition};
+use generation_env::types::config::Durability;
 use generation_env::types::memory::{Claims, Holding};
 use generation_env::types::progress::{StartProgress, Work};
 use openraft::storage::{RaftLogStorageExt as _, RaftStateMachine as _};
@@ -16,7 +17,7 @@ use crate::machine::StateMachine;
 use crate::machine::memory::CoreClaims;
 use crate::replica::{Beginning, Replica, ReplicaConfig};
 use crate::runtime::Runtime;
-use crate::shards::{Durability, Shards, ShardsConfig};
+use crate::shards::{Shards, ShardsConfig};
 use crate::testing::replicas::{JOURNAL, NOBODY, leads, put, replica_config};
 use crate::testing::{Bench, MemoryDisk};
 use crate::transport::Transport;
@@ -62,7 +63,8 @@ async fn fill(replica: &Replica, keys: u32) {
 
 async fn drain(replica: &Replica, keys: u32) {
     for key in 0..keys {
-        let (key, condition) = (&key.to_le_bytes(), Condition::None);
+        let key = &key.to_le_bytes();
+        let condition = Condition::None;
         write(replica, 1_000, Command::Delete { key, condition }).await;
     }
 }
@@ -163,7 +165,8 @@ fn a_replay_and_its_snapshot_wait_for_the_memory_that_an_earlier_core_holds() {
             }
             stop(&shards).await;
 
-            let (shards, claims) = (open(&bench, &disk).await, Claims::default());
+            let shards = open(&bench, &disk).await;
+            let claims = Claims::default();
             claims.set_budget(16 << 20);
             shards.share_budget(&claims);
             let earlier = claims.claim(Holding {
@@ -260,7 +263,8 @@ fn entries_that_are_committed_at_once_after_a_start_are_read_as_they_are_applied
         shards.replay([config(0, Beginning::Resume).machine]).await;
         let replica = shards.start(config(0, Beginning::Resume)).await.unwrap();
         let records = || replica.machine().with(|machine| machine.shard().stats().records);
-        let (mut read, mut most_ahead) = (0, 0);
+        let mut read = 0;
+        let mut most_ahead = 0;
         while records() <= COUNT.into() {
             read += disk.take_reads().0;
             most_ahead = most_ahead.max(read.saturating_sub(records() * VALUE.len() as u64));
@@ -277,10 +281,12 @@ fn a_log_moves_to_another_core_in_pieces() {
     let bench = Bench::new();
     let disks = [MemoryDisk::on(&bench), MemoryDisk::on(&bench)];
     bench.run(async {
-        let (source, destination) = (open(&bench, &disks[0]).await, open(&bench, &disks[1]).await);
+        let source = open(&bench, &disks[0]).await;
+        let destination = open(&bench, &disks[1]).await;
         leave_uncommitted(&source, COUNT).await;
         destination.expect_copy(0).await.unwrap();
-        let (mut after, mut pieces) = (None, 0);
+        let mut after = None;
+        let mut pieces = 0;
         while pieces == 0 || after.is_some() {
             assert!(destination.held().await.unwrap().copies.is_empty());
             let piece = source.copy_log(0, after).await.unwrap();

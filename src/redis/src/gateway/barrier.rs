@@ -1,9 +1,10 @@
 //! The command that a connection's later commands wait for.
 
+use generation_commands::procedure::transfer::Transfer;
+
 use super::blocked::Blocked;
 use super::requests::functions::CatalogRequest;
 use super::tasks::Task;
-use crate::procedure::transfer::Transfer;
 use crate::value::Value;
 
 /// A command under way that holds up the later ones of its connection.

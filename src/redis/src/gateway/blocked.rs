@@ -15,9 +15,9 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use generation_commands::procedure::program::{Guard, Unit};
 use generation_mutants::{Mutant, active};
 use generation_proto::command::Outcome;
-use generation_proto::format::Feature;
 
 use super::pipeline::{Entry, Pipeline};
 use super::queries;
@@ -28,7 +28,6 @@ use crate::collections::waiting::Blocking;
 use crate::command::{Command, Kind};
 use crate::parser::{Args, OwnedArgs};
 use crate::plan::Place;
-use crate::procedure::program::{Guard, Unit};
 use crate::scheduler::ConnectionId;
 use crate::value::{Error, PAGE, Value};
 
@@ -143,8 +142,8 @@ impl Plan {
             let count = run.len().to_string();
             let (before, after) = match blocking {
                 _ if runs.len() == 1 => return Ok((slot(run[0]), args.iter().collect())),
-                Blocking::Pop(_) if shared.config.cross_slot => (vec![args.at(0)], 1 + keys.len()),
-                Blocking::PopMany(_) if shared.config.cross_slot => {
+                Blocking::Pop(_) if shared.config.spans_slots() => (vec![args.at(0)], 1 + keys.len()),
+                Blocking::PopMany(_) if shared.config.spans_slots() => {
                     (vec![args.at(0), args.at(1), count.as_bytes()], 3 + keys.len())
                 }
                 _ => return Err(Error::CROSS_SLOT),
@@ -204,7 +203,7 @@ impl Blocked {
         });
         let takes = command.spec().kind != Kind::Read;
         blocked.phase = match streak.backlog() {
-            _ if !takes || shared.lacks(Feature::Procedures) => blocked.first_phase(),
+            _ if !takes => blocked.first_phase(),
             Some(backlog) => blocked.plan.search(|slot| slot == backlog),
             None => Phase::Probing(0..blocked.plan.attempts.len()),
         };
@@ -359,40 +358,40 @@ impl Blocked {
 
     fn request(&self, place: usize, pipeline: &Pipeline, shared: &mut Shared) -> Result<Entry, Error> {
         let (slot, args) = &self.plan.attempts[place];
+        let target = Place::new(*slot, self.database);
         if let Phase::Probing(_) = self.phase {
             let awaited = self
                 .command
                 .keys(args.args())
                 .zip(self.blocking.conditions(args.args()));
             let absent = awaited.map(|(key, _)| (key, 0));
-            let guard = if shared.supports(Feature::BlockGuards) {
-                Guard::Probe
-            } else {
-                Guard::None
-            };
-            let mut unit = Unit::guarded_block(self.database, self.database, absent, guard);
+            let mut unit = Unit::guarded_block(self.database, self.database, absent, Guard::Probe);
             unit.add_command(self.command, args.args());
-            return Entry::of_procedure(unit, Place::new(*slot, self.database));
+            if unit.len_bytes() > Unit::MAX_WHOLE_BYTES {
+                let limit = Unit::MAX_WHOLE_BYTES;
+                return Err(format!("ERR the arguments of a command that blocks may have {limit} bytes").into());
+            }
+            return Ok(Entry::of_procedure(unit, target));
         }
         let Phase::Resolving(key) = self.phase else {
-            return queries::entry(
+            return Ok(queries::entry(
                 self.command,
                 args.args(),
-                Place::new(*slot, self.database),
+                target,
                 pipeline.protocol,
                 shared,
-            );
+            ));
         };
         let last: OwnedArgs = [b"xrevrange", args.args().at(key), b"+", b"-", b"count", b"1"]
             .into_iter()
             .collect();
-        queries::entry(
+        Ok(queries::entry(
             Command::XrevRange,
             last.args(),
-            Place::new(*slot, self.database),
+            target,
             pipeline.protocol,
             shared,
-        )
+        ))
     }
 
     /// Takes the reply to the first of its requests.

@@ -4,18 +4,18 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
+use generation_commands::procedure::program::{put_string, take_string};
 use generation_proto::glob::Glob;
 
 use super::Gateway;
 use super::host::Host;
 use super::introspection::clients::{Action, Filter};
 use super::messages::outbox::{
-    ASK_SILENCE, Broadcast, CLIENTS, COUNT, DELIVER, FLAGS, HOLD, LABELS, LIBRARIES, LISTENERS, LOOK_UP, MATCH,
-    MATCH_WITHIN, MONITOR, Question, REDIRECT, REDIRECT_REMOTE, WITHDRAW, Waiting,
+    ASK_SILENCE, Broadcast, CLIENTS, COUNT, DELIVER, FLAGS, HOLD, LABELS, LIBRARIES, LISTENERS, LOOK_UP, MATCH_WITHIN,
+    MONITOR, Question, REDIRECT, REDIRECT_REMOTE, WITHDRAW, Waiting,
 };
 use super::messages::registry::{Audience, Topic};
 use crate::message::Message;
-use crate::procedure::program::{put_string, take_string};
 use crate::scan::GLOB_STEPS;
 use crate::scheduler::ConnectionId;
 use crate::value::{Error, Protocol, Value};
@@ -57,7 +57,7 @@ impl Gateway {
         let mut answer = Vec::new();
         match &request[..] {
             [verb @ (DELIVER | COUNT), ..] => return self.offer_all(ticket, request.slice(1..), *verb == COUNT),
-            [verb @ (MATCH | MATCH_WITHIN | LOOK_UP), topic, rest @ ..] => {
+            [verb @ (MATCH_WITHIN | LOOK_UP), topic, rest @ ..] => {
                 if let Some(topic) = Topic::ALL.get(usize::from(*topic)) {
                     self.list(*verb, *topic, rest, &mut answer);
                 }
@@ -99,7 +99,8 @@ impl Gateway {
                 }
             }
             Some(Waiting::Counts(connection, seq, channels)) => {
-                let (mut counts, all) = (Vec::new(), receivers(answers, Message::decode_all(&channels).count()));
+                let mut counts = Vec::new();
+                let all = receivers(answers, Message::decode_all(&channels).count());
                 for (channel, count) in Message::decode_all(&channels).zip(all) {
                     Message {
                         count_at: Some(count as u32),
@@ -167,16 +168,10 @@ impl Gateway {
             }
             return Some(());
         }
-        let (pattern, prefixes) = if verb == MATCH {
-            (rest, vec![(u16::MAX, &[][..])])
-        } else {
-            let pattern = take_string(&mut rest)?;
-            (
-                pattern,
-                std::iter::from_fn(|| rest.try_get_u16_le().ok().zip(take_string(&mut rest))).collect(),
-            )
-        };
-        let (glob, mut steps) = (Glob::new(pattern).ok()?, GLOB_STEPS);
+        let pattern = take_string(&mut rest)?;
+        let prefixes = std::iter::from_fn(|| rest.try_get_u16_le().ok().zip(take_string(&mut rest)));
+        let glob = Glob::new(pattern).ok()?;
+        let mut steps = GLOB_STEPS;
         for (databases, prefix) in prefixes {
             let later = audiences.range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded));
             let is_visible = |audience: &Audience| {
@@ -274,7 +269,8 @@ fn receivers(mut answers: &[u8], messages: usize) -> Vec<u64> {
 fn with_counts(reply: &[u8], messages: &[u8], counts: &[u64]) -> Vec<u8> {
     const PLACEHOLDER: &[u8] = b":0\r\n";
     let start = reply.iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1);
-    let (mut out, mut copied) = (Vec::with_capacity(reply.len()), 0);
+    let mut out = Vec::with_capacity(reply.len());
+    let mut copied = 0;
     for (message, count) in Message::decode_all(messages).zip(counts) {
         let at = message.count_at.map(|at| start + at as usize);
         let is_place = |at: &usize| *at >= copied && reply.get(*at..).is_some_and(|rest| rest.starts_with(PLACEHOLDER));

@@ -3,17 +3,20 @@
 //!
 //! Its reads are *brief*: the leader stops at one whose reply is too long for the log, and that is sent by itself.
 //! Reads without a write make no chain. They overlap, need no session, and are served by any replica.
+//!
+//! A chain goes on with the [dependent](super::write_order) of its last write if that is in another slot of the same shard. The leader stops
+//! at a slot that it does not have, so the order also holds if the shard has been split meanwhile.
 
 use bytes::BytesMut;
+use generation_commands::procedure::program::{Asks, ProgramWriter};
 use generation_mutants::{Mutant, active};
 use generation_proto::Consistency;
-use generation_proto::format::Feature;
+use generation_proto::format::{self, Feature};
 use generation_proto::submission::OwnedProcedure;
 
 use super::pipeline::{Class, Entry, NO_SLOT, Pipeline, State};
 use super::render::Render;
 use super::shared::Shared;
-use crate::procedure::program::{Asks, ProgramWriter};
 use crate::scheduler::{ConnectionId, add_request, procedure_of};
 
 /// Units of a chain, and the bytes after which it takes no more.
@@ -23,8 +26,56 @@ const MAX_BYTES: usize = 256 << 10;
 /// After so many attempts, a script that keeps choosing other channels runs without their counts.
 pub(super) const MAX_RECOUNTS: u8 = 5;
 
+/// The dependent of a connection's write, if one chain may carry both.
+#[inline]
+pub(super) fn dependent(pipeline: &Pipeline, (id, write): (ConnectionId, u64), shared: &Shared) -> Option<u64> {
+    if !pipeline.order.has_dependents() {
+        return None;
+    }
+    let dependent = pipeline.order.dependent(write)?;
+    let shard_of = |seq| pipeline.get(seq).map(|entry| shared.scheduler.shard_of(entry.slot));
+    // Tracking takes the reply to a chain for that of one slot's entries.
+    let may_span =
+        format::supports(shared.format, Feature::ChainsAcrossSlots) && shared.messages.tracking().get(id).is_none();
+    (may_span && shard_of(write) == shard_of(dependent)).then_some(dependent)
+}
+
+/// Chooses the entries of a chain, one after the other.
+#[derive(Default)]
+struct Path {
+    /// The entries so far, in ascending order. They are listed only in a pipeline that has dependents.
+    entries: Vec<u64>,
+    /// The dependent of the last write, which comes after the reads that precede it.
+    dependent: Option<u64>,
+}
+
+impl Path {
+    /// Adds an entry, and returns the one that may come next, or 0.
+    #[inline]
+    fn add(&mut self, pipeline: &Pipeline, (id, seq): (ConnectionId, u64), entry: &Entry, shared: &Shared) -> u64 {
+        if !pipeline.order.has_dependents() {
+            return entry.next;
+        }
+        self.entries.push(seq);
+        self.dependent = self.dependent.or_else(|| dependent(pipeline, (id, seq), shared));
+        let in_slot = pipeline
+            .get(entry.next)
+            .filter(|next| !next.is_dependent)
+            .map(|_| entry.next);
+        let is_ready = |dependent: &u64| {
+            pipeline.get(*dependent).is_some_and(|dependent| {
+                pipeline.blocker(dependent).is_none() || self.entries.binary_search(&dependent.previous).is_ok()
+            })
+        };
+        let due = self
+            .dependent
+            .take_if(|dependent| in_slot.is_none_or(|next| *dependent < next));
+        due.filter(is_ready).or(in_slot).unwrap_or(0)
+    }
+}
+
 /// Makes a procedure of a connection's entry and those that wait behind it. Returns it with the number of its entries, unless the entry is
-/// better sent as it is.
+/// a request that is better sent as it is.
 pub(super) fn build(
     pipeline: &mut Pipeline,
     (id, first): (ConnectionId, u64),
@@ -34,19 +85,27 @@ pub(super) fn build(
     if head.class == Class::Read && !leads_to_write(pipeline, head, shared) {
         return None;
     }
-    let (slot, is_procedure) = (head.slot, matches!(head.state, State::HeldProcedure(_)));
+    let slot = head.slot;
+    let is_procedure = matches!(head.state, State::HeldProcedure(_));
     let most = match &head.state {
         State::HeldProcedure(unit) if unit.is_parcel() => 1,
-        _ if shared.supports(Feature::Procedures) && !head.is_alone => MAX_UNITS.min(head.max_chain_len.into()),
-        _ if shared.lacks(Feature::Procedures) && slot != NO_SLOT => return None,
-        _ => 1,
+        _ if head.is_alone => 1,
+        _ => MAX_UNITS.min(head.max_chain_len.into()),
     };
-    let (mut program, mut buffer) = (ProgramWriter::with_capacity(256), BytesMut::new());
-    let (mut seq, mut count, mut needs_counts, mut has_write) = (first, 0, false, false);
+    let mut program = ProgramWriter::with_capacity(256);
+    let mut buffer = BytesMut::new();
+    let mut seq = first;
+    let mut count = 0;
+    let mut needs_counts = false;
+    let mut has_write = false;
+    let mut path = Path::default();
+    let mut last_slot = slot;
+    let mut spans_slots = false;
     while let Some(entry) = pipeline.get(seq)
         && (count == 0 || (count < most && !entry.is_alone && program.len_bytes() + entry.size() <= MAX_BYTES))
         && (entry.class == Class::Write || (!entry.skips_chains && takes_reads(id, shared)))
     {
+        let unit_start = program.len_bytes();
         match &entry.state {
             State::HeldProcedure(unit) => {
                 program.add(unit, entry.resends > 0);
@@ -74,18 +133,20 @@ pub(super) fn build(
             }
             _ => break,
         }
+        if std::mem::replace(&mut last_slot, entry.slot) != entry.slot {
+            program.change_slot(unit_start, entry.slot);
+            spans_slots = true;
+        }
         has_write |= entry.class == Class::Write;
-        (seq, count) = (entry.next, count + 1);
+        (seq, count) = (path.add(pipeline, (id, seq), entry, shared), count + 1);
     }
     if !has_write || (count < 2 && !is_procedure) {
         return None;
     }
     let asks = Asks {
         wants_events: shared.messages.is_labelling(),
-        wants_reads: shared.messages.tracking().wants_reads(id, first)
-            && shared.supports(Feature::ReadReports)
-            && !active(Mutant::ScriptReadsUnreported),
-        needs_counts: needs_counts && shared.supports(Feature::QueueCommands),
+        wants_reads: shared.messages.tracking().wants_reads(id, first) && !active(Mutant::ScriptReadsUnreported),
+        needs_counts,
         counts: if let State::HeldProcedure(unit) = &head.state {
             &unit.counts
         } else {
@@ -94,10 +155,13 @@ pub(super) fn build(
     };
     let procedure = procedure_of(&program, (slot != NO_SLOT).then_some(slot), pipeline.protocol, asks);
     seq = first;
-    for _ in 0..count {
+    for place in 1..=count {
         let entry = pipeline.get_mut(seq)?;
         entry.state = std::mem::replace(&mut entry.state, State::Started).chained();
-        seq = entry.next;
+        seq = path.entries.get(place).copied().unwrap_or(entry.next);
+    }
+    if spans_slots {
+        pipeline.order.begin_chain(path.entries);
     }
     Some((procedure, count))
 }
@@ -105,13 +169,14 @@ pub(super) fn build(
 /// Whether the reads of a connection join its chains.
 fn takes_reads(id: ConnectionId, shared: &Shared) -> bool {
     // The replies of a chain cannot wait for memory, and do not tell tracking which of its writes each read has seen.
-    shared.supports(Feature::MixedChains) && !shared.pressure.is_short() && shared.messages.tracking().get(id).is_none()
+    !shared.pressure.is_short() && shared.messages.tracking().get(id).is_none()
 }
 
 /// Whether a read may lead a chain. It does not while it overlaps an earlier one, or if its own node answers it without a round trip.
 fn leads_to_write(pipeline: &Pipeline, head: &Entry, shared: &Shared) -> bool {
     let waits = |entry: &&Entry| {
-        matches!(entry.state, State::Held(_) | State::HeldProcedure(_)) && !entry.is_alone && !entry.skips_chains
+        matches!(entry.state, State::Held(_) | State::HeldProcedure(_))
+            && !(entry.is_alone || entry.skips_chains || entry.is_dependent)
     };
     let entries = std::iter::successors(Some(head), |entry| pipeline.get(entry.next));
     pipeline.blocker(head).is_none()

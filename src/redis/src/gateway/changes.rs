@@ -63,8 +63,10 @@ impl Gateway {
         shared
             .messages
             .set_events(flags.unwrap_or(shared.config.keyspace_events), shared.now);
-        let (notified, now) = (shared.messages.notified_databases(), shared.now);
-        let (mut blind, mut is_starting) = ([0; 2], false);
+        let notified = shared.messages.notified_databases();
+        let now = shared.now;
+        let mut blind = [0; 2];
+        let mut is_starting = false;
         let followed = notified | shared.messages.tracking().databases();
         let of_standalone = if followed == 0 {
             0

@@ -17,11 +17,11 @@ mod waits;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use generation_commands::procedure::query::is_long;
 use generation_mutants::{Mutant, active};
 use generation_proto::Reply;
 use generation_proto::diagnostics::NODE_REMOVED;
 use generation_proto::submission::Submission;
-use generation_proto::txn::TxnReply;
 
 use super::barrier::Barrier;
 use super::chain;
@@ -39,12 +39,10 @@ use super::pressure::LONG_REPLY_BYTES;
 use super::queries;
 use super::render::{Render, transaction};
 use super::requests::overtakers::Overtakers;
-use super::route::legacy::Split;
-use super::shared::{LegacyProcedure, Shared};
+use super::shared::Shared;
 use super::tasks::Advance;
 use super::waiters::Need;
 use crate::parser::{ParseLimits, Parser, Remainder};
-use crate::procedure::query::is_long;
 use crate::scheduler::{Call, Carrier, ConnectionId, Ending, Numbering, Owner, Target};
 use crate::value::{Error, Value};
 
@@ -121,7 +119,7 @@ pub(super) struct Connection {
     /// When its input last advanced or was resumed, and its output.
     received_at: Instant,
     sent_at: Instant,
-    /// Its calls and procedures that have not ended.
+    /// Its calls that have not ended.
     pub(super) pending: usize,
     /// The gateway's bookkeeping: its share of the buffers, and the lists that it is in.
     pub(super) accounted: usize,
@@ -345,7 +343,8 @@ impl Connection {
 
     /// Starts commands from the input. Returns how many.
     pub(super) fn run(&mut self, shared: &mut Shared, host: &mut dyn Host) -> usize {
-        let (first, mut input) = (self.pipeline.seqs().end, std::mem::take(&mut self.input));
+        let first = self.pipeline.seqs().end;
+        let mut input = std::mem::take(&mut self.input);
         let (used, count);
         if let Some(taken) = input.take_if_long(&self.parser) {
             shared.frames.input = Some(taken.clone());
@@ -365,7 +364,8 @@ impl Connection {
 
     /// Dispatches the commands at the start of `input`. Returns their bytes and their number.
     fn start_commands(&mut self, input: &[u8], shared: &mut Shared, host: &mut dyn Host) -> (usize, usize) {
-        let (mut used, mut count) = (0, 0);
+        let mut used = 0;
+        let mut count = 0;
         if self.refusal.is_some() {
             used = self.skip(input, shared);
             if self.refusal.is_some() {
@@ -399,7 +399,8 @@ impl Connection {
                     break;
                 }
             };
-            let (client, pipeline) = (&mut self.client, &mut self.pipeline);
+            let client = &mut self.client;
+            let pipeline = &mut self.pipeline;
             let progress = Dispatcher {
                 client,
                 pipeline,
@@ -541,12 +542,7 @@ impl Connection {
             || self.client.subscriptions.follows_masters()
     }
 
-    /// Whether an entry still waits for its reply.
-    pub(super) fn awaits(&self, seq: u64) -> bool {
-        self.pipeline.get(seq).is_some()
-    }
-
-    /// Handles the end of a call that is neither a round's nor a batch's.
+    /// Handles the end of a call that is not a batch's.
     #[inline]
     pub(super) fn call_ended(&mut self, call: Call, reply: &Reply<'_>, ending: Ending, shared: &mut Shared) {
         // Clients look for another node only when their connection ends.
@@ -558,13 +554,12 @@ impl Connection {
         }
         match call.owner {
             Owner::Entry(seq) => self.entry_ended(seq, call.request, reply, ending, shared),
-            Owner::Units(first, count) => {
-                if let Barrier::Transfer(transfer) = &mut self.client.barrier {
-                    transfer.note_version(reply.meta.version);
+            Owner::Units(first, count) => self.chain_ended(first, count, reply, &ending, shared),
+            Owner::Part(seq) => {
+                if let Some(State::Parts(parts)) = self.pipeline.begin(seq) {
+                    self.take_part((seq, parts), reply, ending, shared);
                 }
-                self.chain_ended(first, count, reply, &ending, shared);
             }
-            Owner::Part(seq) => self.part_ended(seq, reply, ending, shared),
             Owner::Task(shard) => {
                 shared.counters.in_doubt += u64::from(ending == Ending::InDoubt && !self.is_ended());
                 if matches!(ending, Ending::InDoubt | Ending::Stopping) {
@@ -576,7 +571,7 @@ impl Connection {
             }
             Owner::Libraries => self.catalog_request_ended(reply, ending, shared),
             Owner::Nobody => {}
-            Owner::Request(_) | Owner::Round(_) => unreachable!("invariant: the gateway ends those itself"),
+            Owner::Request(_) => unreachable!("invariant: the gateway ends those itself"),
         }
     }
 
@@ -590,6 +585,11 @@ impl Connection {
         if next != 0 {
             self.start(next, shared);
         }
+        if self.pipeline.order.has_dependents()
+            && let Some(dependent) = self.pipeline.release_dependent(seq)
+        {
+            self.start(dependent, shared);
+        }
     }
 
     /// Goes on after other nodes have answered a message about scripts.
@@ -602,12 +602,16 @@ impl Connection {
     }
 
     /// Answers an entry that was not executed, or ends the connection at it.
-    pub(super) fn fail(&mut self, seq: u64, ending: Ending, shared: &mut Shared) {
+    fn fail(&mut self, seq: u64, ending: Ending, shared: &mut Shared) {
         let Some(entry) = self.pipeline.get(seq) else {
             return;
         };
-        let (next, min_index) = (entry.next, entry.min_index);
+        let next = entry.next;
+        let min_index = entry.min_index;
         let is_late = matches!(ending, Ending::TimedOut(_));
+        if is_late && !entry.is_late && entry.class == Class::Write && self.pipeline.order.has_dependents() {
+            self.pipeline.make_dependents_late();
+        }
         if let Some(next) = self.pipeline.get_mut(next) {
             // What the reads before it have seen is not known, so a read that overlaps it is repeated.
             let overlaps = matches!(next.state, State::Started);
@@ -668,6 +672,7 @@ impl Connection {
     fn start_until(&mut self, mut seq: u64, deadline: Instant, shared: &mut Shared) {
         while let Some(entry) = self.pipeline.get(seq)
             && matches!(entry.state, State::Held(_) | State::HeldProcedure(_))
+            && !entry.is_dependent
             && self.pipeline.blocker(entry).is_none_or(|previous| {
                 let overlaps = entry.class == Class::Read
                     && (previous.class == Class::Read || active(Mutant::ReadPassesOwnWrite))
@@ -675,16 +680,19 @@ impl Connection {
                 overlaps && matches!(previous.state, State::Started)
             })
         {
-            if entry.may_batch && self.fits_batch(entry, shared) {
+            let takes_dependent = || chain::dependent(&self.pipeline, (self.client.id, seq), shared).is_some();
+            if entry.may_batch && self.fits_batch(entry) && !takes_dependent() {
                 return self.submit(seq, deadline, shared);
             }
-            let (slot, next) = (entry.slot, entry.next);
+            let slot = entry.slot;
+            let next = entry.next;
             let deadline = if entry.is_late { shared.now } else { deadline };
             let may_chain = match entry.class {
                 Class::Read => next != 0 && self.pipeline.may_write_after(seq),
-                Class::Write => next != 0 || matches!(entry.state, State::HeldProcedure(_)),
+                Class::Write => next != 0 || matches!(entry.state, State::HeldProcedure(_)) || takes_dependent(),
             };
-            let (id, carrier) = (self.client.id, Carrier::Redis(self.client.id));
+            let id = self.client.id;
+            let carrier = Carrier::Redis(self.client.id);
             self.pending += 1;
             if may_chain && let Some((procedure, count)) = chain::build(&mut self.pipeline, (id, seq), shared) {
                 let numbering = match &self.client.native {
@@ -698,23 +706,12 @@ impl Connection {
                     .submit_procedure((carrier, Owner::Units(seq, count)), procedure, numbering, deadline);
                 return;
             }
-            match self.pipeline.begin(seq) {
-                Some(State::Held(request)) => {
-                    let recipient = (carrier, Owner::Entry(seq));
-                    shared
-                        .scheduler
-                        .start_call(recipient, Target::Slot(slot), request, deadline);
-                }
-                Some(State::HeldProcedure(unit)) => shared.legacy_procedures.push(LegacyProcedure {
-                    unit,
-                    protocol: self.pipeline.protocol,
-                    slot,
-                    connection: id,
-                    seq,
-                    deadline,
-                }),
-                _ => unreachable!("invariant: it is held"),
-            }
+            let Some(State::Held(request)) = self.pipeline.begin(seq) else {
+                unreachable!("invariant: it is held, and a procedure always makes a chain");
+            };
+            shared
+                .scheduler
+                .start_call((carrier, Owner::Entry(seq)), Target::Slot(slot), request, deadline);
             seq = next;
         }
     }
@@ -758,18 +755,13 @@ impl Connection {
                 return self.begin_parts(seq, query, reply, shared);
             }
         }
-        if has_met_long_value(reply) && shared.context.has_large_units() {
+        if has_met_long_value(reply) {
             match self.repeat_as_procedure(seq, request, shared) {
                 Some(kept) => request = kept,
                 None => return,
             }
         }
         let Some(entry) = self.pipeline.get(seq) else { return };
-        if ending == Ending::Executed
-            && let Some(split) = Split::after(reply, &request, shared)
-        {
-            return self.advance_split(seq, split, reply, shared);
-        }
         let Some(value) = (ending == Ending::Executed)
             .then(|| entry.render.reply(reply))
             .flatten()
@@ -795,66 +787,10 @@ impl Connection {
         self.finish(seq, &value, shared);
     }
 
-    fn part_ended(&mut self, seq: u64, reply: &Reply<'_>, ending: Ending, shared: &mut Shared) {
-        let mut split = match self.pipeline.begin(seq) {
-            Some(State::Split(split)) => split,
-            Some(State::Parts(parts)) => return self.take_part((seq, parts), reply, ending, shared),
-            _ => return,
-        };
-        let txn = TxnReply::decode(reply.body).ok().filter(|txn| !txn.values_omitted);
-        let added = match (ending, txn) {
-            (Ending::Executed, Some(txn)) => {
-                split.add(&txn, self.reply_room(self.buffered() + reply.body.len(), shared))
-            }
-            (Ending::Refused(error) | Ending::TimedOut(error), _) => Err(error),
-            _ => return self.fail(seq, Ending::InDoubt, shared),
-        };
-        match added {
-            Ok(bytes) => {
-                self.pipeline.charge(seq, bytes as u32);
-                self.advance_split(seq, split, reply, shared);
-            }
-            Err(error) => self.fail(
-                seq,
-                Ending::Refused(split.failure(error, &shared.context.limits)),
-                shared,
-            ),
-        }
-    }
-
-    /// Sends the next part of an entry, or answers it. `last` is the reply to its last request.
-    #[cold]
-    fn advance_split(&mut self, seq: u64, split: Box<Split>, last: &Reply<'_>, shared: &mut Shared) {
-        let Some(entry) = self.pipeline.get_mut(seq) else {
-            return;
-        };
-        match split.request(entry.database, shared) {
-            Some(Ok(frame)) => {
-                entry.state = State::Split(split);
-                self.pending += 1;
-                shared
-                    .scheduler
-                    .start(self.client.id, Owner::Part(seq), Target::Slot(entry.slot), frame.into());
-            }
-            Some(Err(error)) => self.fail(
-                seq,
-                Ending::Refused(split.failure(error, &shared.context.limits)),
-                shared,
-            ),
-            None => {
-                let (value, next) = (split.reply(&entry.render, last.meta.server_time_ms), entry.next);
-                self.note_read_before(next, last);
-                self.finish(seq, &value, shared);
-            }
-        }
-    }
-
     #[inline(never)]
     fn advance_gathers(&mut self, shared: &mut Shared) {
-        let (first, held_bytes) = (
-            self.pipeline.seqs().end,
-            self.client.gathers.size() + self.pipeline.reply_bytes(),
-        );
+        let first = self.pipeline.seqs().end;
+        let held_bytes = self.client.gathers.size() + self.pipeline.reply_bytes();
         let max_bytes = self.reply_room(held_bytes, shared);
         self.client.gathers.advance(&mut self.pipeline, max_bytes, shared);
         self.start_from(first, shared);

@@ -15,7 +15,8 @@ pub(super) struct Coverage {
 impl Coverage {
     /// That of a database. Asking starts to follow its changes, and keeps that up for a while.
     pub(super) fn of(database: u8, origin: FeedOrigin, shared: &Shared, host: &mut dyn Host) -> Self {
-        let (mut all, mut own) = (Feed::Ready, Feed::Ready);
+        let mut all = Feed::Ready;
+        let mut own = Feed::Ready;
         for shard in shared.shards_of(database) {
             let feed = host.feed(database, shard, origin);
             all = all.max(feed);

@@ -160,7 +160,9 @@ impl Gateway {
 
     /// Returns whether the batch has ended.
     fn advance_batch(&mut self, batch: &mut Batch) -> bool {
-        let (rest, mut suspended, mut has_ended) = (batch.rest.clone(), 0, true);
+        let rest = batch.rest.clone();
+        let mut suspended = 0;
+        let mut has_ended = true;
         for message in Message::decode_all(&rest) {
             if self.deliveries.work >= WORK_PER_TURN {
                 has_ended = false;
@@ -197,8 +199,11 @@ impl Gateway {
 
     /// Returns how many subscriptions have got a message, or without a payload how many would.
     fn offer(&mut self, offer: Offer<'_>, payload: Option<&[u8]>) -> u32 {
-        let (shared, mut receivers, mut body) = (&mut self.shared, 0, None);
-        let (registry, work) = (shared.messages.registry(), &mut self.deliveries.work);
+        let shared = &mut self.shared;
+        let mut receivers = 0;
+        let mut body = None;
+        let registry = shared.messages.registry();
+        let work = &mut self.deliveries.work;
         *work += MESSAGE_WORK;
         for (found, audience) in registry.matching(offer, work) {
             let mut heads: [Option<Rc<Chunk>>; 2] = Default::default();

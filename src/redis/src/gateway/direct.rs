@@ -13,6 +13,9 @@
 
 use std::time::Instant;
 
+use generation_commands::procedure::parcels::Reference;
+use generation_commands::procedure::program::UnitResult;
+use generation_commands::procedure::query::is_long;
 use generation_proto::command::{Outcome, Program};
 use generation_proto::{Reply, ReplyMeta};
 
@@ -29,9 +32,6 @@ use super::{Gateway, queries};
 use crate::command::{Command, Kind};
 use crate::parser::{Args, Parser};
 use crate::plan::{Place, Plan};
-use crate::procedure::parcels::Reference;
-use crate::procedure::program::UnitResult;
-use crate::procedure::query::is_long;
 use crate::scheduler::{ConnectionId, Ending, Invocation, MAX_MEMBER_BYTES, Numbering, ReplyTo, Target, UnitOutcome};
 use crate::value::Value;
 
@@ -56,7 +56,8 @@ impl Gateway {
     /// `None`, without any effect, if the exchange needs a proxy.
     pub fn begin_direct(&mut self, (client, exchange): (usize, u64), terms: Terms, bytes: &[u8]) -> Option<usize> {
         self.follow_session_reads();
-        let (shared, id) = (&mut self.shared, self.direct.vacant_key());
+        let shared = &mut self.shared;
+        let id = self.direct.vacant_key();
         if bytes.len() > MAX_MEMBER_BYTES || terms.flags & !Program::RESP2 != 0 || shared.introspection.is_recording() {
             return None;
         }
@@ -66,13 +67,16 @@ impl Gateway {
             self.direct_parser = Parser::default();
             return None;
         };
-        let (command, mut native) = (Command::of(args).ok()?, Native::new(terms));
+        let command = Command::of(args).ok()?;
+        let mut native = Native::new(terms);
         let mut entry = entry_of(command, args, &terms, shared)?;
-        let (reply_to, deadline) = (ReplyTo::Request { client, id }, shared.scheduler.deadline());
+        let reply_to = ReplyTo::Request { client, id };
+        let deadline = shared.scheduler.deadline();
         let is_in_slot = terms.session.is_none() || terms.slot == entry.slot;
         match (std::mem::replace(&mut entry.state, State::Started), command.spec().kind) {
             (State::Held(request), _) => {
-                let (recipient, target) = (reply_to.of_call(), Target::Slot(entry.slot));
+                let recipient = reply_to.of_call();
+                let target = Target::Slot(entry.slot);
                 shared.scheduler.start_call(recipient, target, request, deadline);
             }
             // Only a proxy runs a read as a procedure.
@@ -121,7 +125,9 @@ impl Gateway {
         outcome: Option<UnitOutcome<'_>>,
         ended: (&Reply<'_>, &Ending),
     ) {
-        let (direct, shared, (reply, ending)) = (&mut *self.direct[id], &mut self.shared, ended);
+        let direct = &mut *self.direct[id];
+        let shared = &mut self.shared;
+        let (reply, ending) = ended;
         let has_parts =
             || matches!(direct.entry.render, Render::Query) && (is_long(reply.body) || Parts::has_more(reply));
         let lacks_memory = reply.body.len() >= LONG_REPLY_BYTES && shared.pressure.is_short();
@@ -181,7 +187,8 @@ impl Gateway {
     /// Continues a direct command on a proxy that is new or reusable.
     #[cold]
     pub fn hand_over(&mut self, direct: Direct, id: ConnectionId) {
-        let (progress, shared) = ((direct.entry, direct.kept, direct.output), &mut self.shared);
+        let progress = (direct.entry, direct.kept, direct.output);
+        let shared = &mut self.shared;
         self.connections[id].take_over(direct.native, progress, shared);
         self.touch(id);
     }
@@ -189,24 +196,26 @@ impl Gateway {
 
 /// The entry of a command that may run directly. That is a valid read or write of one slot that neither blocks nor has to wait.
 fn entry_of(command: Command, args: Args<'_>, terms: &Terms, shared: &mut Shared) -> Option<Entry> {
-    let (spec, context) = (command.spec(), shared.context);
+    let spec = command.spec();
+    let context = shared.context;
     let is_direct = matches!(spec.kind, Kind::Read | Kind::Write)
         && (spec.blocking.is_none() && command.target(args).is_none())
         && command.keys(args).next().is_some_and(|key| !key.is_empty())
-        && (context.supports(Command::NEWEST_FEATURE) || context.supports(command.feature(args)))
         && !(context.has_long_argument(args) || is_held_at_gate(command, terms.database, shared));
     let slot = is_direct.then(|| common_slot(&context.routing.placement, terms.database, command.keys(args)))??;
     let place = Place::new(slot, terms.database);
     match Plan::new(command, args, context).ok()? {
         Plan::Call(_) => {
-            let mut entry = queries::entry(command, args, place, terms.protocol(), shared).ok()?;
+            let mut entry = queries::entry(command, args, place, terms.protocol(), shared);
             entry.may_batch = command.never_pauses(args) && terms.session.is_none() && terms.idempotency.is_none();
             Some(entry)
         }
         // A write is always a unit, because its client may have to recover its reply from the log.
-        _ if spec.kind == Kind::Write => {
-            queries::procedure(shared.unit(place.database, command, args), place, shared).ok()
-        }
+        _ if spec.kind == Kind::Write => Some(queries::procedure(
+            shared.unit(place.database, command, args),
+            place,
+            shared,
+        )),
         plan => {
             let (steps, shape) = plan.steps()?;
             let request = shared.frames.steps(place, steps, &context.limits).ok()?;

@@ -238,7 +238,8 @@ mod tests {
 
     #[test]
     fn every_shard_has_a_master_and_only_a_settled_leader_gets_redirects() {
-        let (mut discovery, start) = (Discovery::new(1, endpoints(1)), Instant::now());
+        let mut discovery = Discovery::new(1, endpoints(1));
+        let start = Instant::now();
         // Node 4 is down.
         let mut redirects = |leaders: [u64; 5], after_ms| {
             update(
@@ -259,10 +260,8 @@ mod tests {
 
     #[test]
     fn all_nodes_name_one_master_which_an_election_moves_once() {
-        let (mut nodes, start) = (
-            [1, 2, 3].map(|node| Discovery::new(node, endpoints(node))),
-            Instant::now(),
-        );
+        let mut nodes = [1, 2, 3].map(|node| Discovery::new(node, endpoints(node)));
+        let start = Instant::now();
         let mut master = |up: &[u64], leaders: [u64; 2], after_ms| {
             let named = nodes.each_mut().map(|discovery| {
                 update(discovery, up, &leaders, start + Duration::from_millis(after_ms));
@@ -287,7 +286,8 @@ mod tests {
             update(&mut discovery, &[1, 2, 4, 5], &[2, 4, 2], Instant::now());
             [0, 1, 2].map(|shard| discovery.is_of_own_group(shard, home))
         };
-        let (of_2, of_4) = ([true, false, true], [false, true, false]);
+        let of_2 = [true, false, true];
+        let of_4 = [false, true, false];
         assert_eq!([1, 2, 4, 5].map(|node| shards(node, None)), [of_2, of_2, of_4, of_4]);
         assert_eq!([1, 2, 4, 5].map(|node| shards(node, Some(1))), [of_4; 4]);
     }

@@ -3,17 +3,18 @@
 //! A *barrier* starts only when the connection's earlier commands are answered, and later ones wait for it. These are barriers: writes that
 //! run key by key, what visits all shards, and what changes the identity or the protocol.
 
+mod asked_role;
 mod block;
 mod bulk;
 mod client;
 mod cluster;
 mod configure;
+mod cross_slot;
 mod functions;
 mod gated;
 mod handshake;
 mod help;
 mod labels;
-mod legacy;
 mod modes;
 mod native;
 mod pubsub;
@@ -26,9 +27,11 @@ mod tracking;
 mod transaction;
 mod watches;
 
-use generation_proto::format::Feature;
+use generation_commands::procedure::program::Unit;
+use generation_commands::procedure::query::without_keys;
+use generation_commands::procedure::transfer::Transfer;
 use generation_proto::placement::Placement;
-use generation_proto::txn::{Compare, Test};
+use generation_proto::txn::{Compare, Step, Test};
 
 use self::client::Fetched;
 pub(super) use self::client::{Client, Settings};
@@ -39,7 +42,7 @@ use super::barrier::Barrier;
 use super::blocked::Blocked;
 use super::gather::{self, Gather};
 use super::host::Host;
-use super::pipeline::{Entry, MAX_DEPTH, NO_SLOT, Pipeline};
+use super::pipeline::{Class, Entry, MAX_DEPTH, NO_SLOT, Pipeline};
 use super::pressure::LEAST_ARGUMENTS;
 use super::queries;
 use super::render::Render;
@@ -49,10 +52,6 @@ use super::tasks::Task;
 use crate::command::{Command, Flags, Kind, Word, describe, selected};
 use crate::parser::Args;
 use crate::plan::{Each, Place, Plan, without_request};
-use crate::procedure::NEEDS_UPGRADE;
-use crate::procedure::program::Unit;
-use crate::procedure::query::without_keys;
-use crate::procedure::transfer::Transfer;
 use crate::value::{Error, Value};
 
 const NO_AUTH: Error = Error::new("NOAUTH Authentication required.");
@@ -138,25 +137,34 @@ impl Dispatcher<'_> {
 
     #[inline]
     pub(super) fn request_in(&mut self, database: u8, request: Submission, render: Render, slot: u16) -> Progress {
-        self.pipeline
-            .push(Entry::of_request(request, render, Place::new(slot, database)));
+        let entry = Entry::of_request(request, render, Place::new(slot, database));
+        match entry.class {
+            Class::Read => self.pipeline.push(entry),
+            Class::Write => self.push(entry, 1 << database),
+        }
         Progress::Taken
     }
 
     /// Adds a procedure to the pipeline. One without a slot is a barrier, because it may turn out to use a key.
-    pub(super) fn procedure(&mut self, unit: Unit, slot: u16) -> Result<Progress, Error> {
-        let entry = queries::procedure(unit, Place::new(slot, self.client.database), self.shared)?;
+    pub(super) fn procedure(&mut self, unit: Unit, slot: u16, may_write: bool) -> Progress {
+        let written = if may_write && slot != NO_SLOT {
+            unit.databases
+        } else {
+            0
+        };
+        let entry = queries::procedure(unit, Place::new(slot, self.client.database), self.shared);
         if slot == NO_SLOT && !self.is_idle {
-            return Ok(Progress::Postponed);
+            return Progress::Postponed;
         }
         self.client.awaits_idle |= slot == NO_SLOT;
-        self.pipeline.push(entry);
-        Ok(Progress::Taken)
+        self.push(entry, written);
+        Progress::Taken
     }
 
     /// Adds the procedure of one command.
-    fn command_procedure(&mut self, command: Command, args: Args<'_>, slot: u16) -> Result<Progress, Error> {
-        self.procedure(self.shared.unit(self.client.database, command, args), slot)
+    fn command_procedure(&mut self, command: Command, args: Args<'_>, slot: u16) -> Progress {
+        let unit = self.shared.unit(self.client.database, command, args);
+        self.procedure(unit, slot, command.spec().kind == Kind::Write)
     }
 
     /// Runs what `make` gives key by key.
@@ -202,9 +210,6 @@ impl Dispatcher<'_> {
         {
             return Ok(Progress::Postponed);
         }
-        if self.shared.lacks(Command::NEWEST_FEATURE) && self.shared.lacks(command.feature(args)) {
-            return self.invalid(Error::new(NEEDS_UPGRADE), args);
-        }
         if let Some(block) = self.client.transaction.block_mut()
             && !command.has(Flags::ENDS_BLOCK)
         {
@@ -228,7 +233,7 @@ impl Dispatcher<'_> {
             && command.spec().kind == Kind::Write
             && command.spec().blocking.is_none()
         {
-            return self.command_procedure(command, args, slot);
+            return Ok(self.command_procedure(command, args, slot));
         }
         match command.spec().kind {
             Kind::Read | Kind::Write if args.len() > 2 && command.has_step_for_each_key() => {
@@ -244,7 +249,8 @@ impl Dispatcher<'_> {
                 } else {
                     unit.add_script(command, args, self.script(command, args)?);
                 }
-                self.procedure(unit, self.common_slot(command.keys(args)).ok_or(Error::CROSS_SLOT)?)
+                let slot = self.common_slot(command.keys(args)).ok_or(Error::CROSS_SLOT)?;
+                Ok(self.procedure(unit, slot, command.may_change()))
             }
             Kind::Server => self.server(command, args),
         }
@@ -265,7 +271,8 @@ impl Dispatcher<'_> {
     fn data(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
         match Plan::new(command, args, self.shared.context)? {
             Plan::One(step, shape) if !self.shared.context.has_long_argument(args) => {
-                let (database, placement) = (self.client.database, &self.shared.context.routing.placement);
+                let database = self.client.database;
+                let placement = &self.shared.context.routing.placement;
                 let slot = placement.slot_of(database, step.key);
                 if matches!(command, Command::Rename | Command::RenameNx)
                     && placement.slot_of(database, args.at(2)) != slot
@@ -284,7 +291,7 @@ impl Dispatcher<'_> {
                 match route::choose(outline, self.shared) {
                     Some(Route::Request(request, _)) => Ok(self.request(request, Render::Command(shape), slot)),
                     _ if step.key.is_empty() => Ok(self.reply(&without_request(&step, shape, Error::EMPTY_KEY))),
-                    _ => self.command_procedure(command, args, slot),
+                    _ => Ok(self.command_procedure(command, args, slot)),
                 }
             }
             Plan::Call(_) => self.call(command, args),
@@ -321,21 +328,27 @@ impl Dispatcher<'_> {
         };
         match route::choose(outline, self.shared).ok_or(Error::CROSS_SLOT)? {
             Route::Request(request, slot) => Ok(self.request(request, render, slot)),
-            Route::Procedure(slot) => self.command_procedure(command, args, slot),
-            Route::Gather => Ok(self.gather(gather::is_barrier(std::iter::once(steps)), |shared| {
-                let mut gather = Gather::new(None);
-                gather.add_plan(database, plan, shared);
-                gather
-            })),
+            Route::Procedure(slot) => Ok(self.command_procedure(command, args, slot)),
+            Route::Gather => {
+                if steps.iter().any(Step::writes) {
+                    self.admit_divided_write(1 << database)?;
+                }
+                Ok(self.gather(gather::is_barrier(std::iter::once(steps)), |shared| {
+                    let mut gather = Gather::new(None);
+                    gather.add_plan(database, plan, shared);
+                    gather
+                }))
+            }
         }
     }
 
     /// Starts a command with the same step for each key. Its steps are listed only if they may fit one transaction.
     #[inline(never)]
     fn each_key(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
-        let (database, context) = (self.client.database, self.shared.context);
+        let database = self.client.database;
+        let context = self.shared.context;
         let slot = self.common_slot(command.keys(args));
-        let is_wide = args.len() > LEAST_ARGUMENTS && context.has_large_units();
+        let is_wide = args.len() > LEAST_ARGUMENTS;
         let is_usual = (slot.is_none() || is_wide) && !context.has_long_argument(args);
         let Some(each) = is_usual
             .then(|| Each::new(command, args, context))
@@ -352,9 +365,13 @@ impl Dispatcher<'_> {
             is_divisible: each.condition.is_none(),
         };
         if let Route::Procedure(slot) = route::choose(outline, self.shared).ok_or(Error::CROSS_SLOT)? {
-            return self.command_procedure(command, args, slot);
+            return Ok(self.command_procedure(command, args, slot));
         }
-        let is_barrier = each.len > MAX_DEPTH || command.spec().kind == Kind::Write;
+        let writes = command.spec().kind == Kind::Write;
+        if writes {
+            self.admit_divided_write(1 << database)?;
+        }
+        let is_barrier = each.len > MAX_DEPTH || writes;
         if is_barrier && !self.is_idle {
             return Ok(Progress::Postponed);
         }
@@ -367,7 +384,8 @@ impl Dispatcher<'_> {
 
     /// Starts a command that runs as a function on its keys. One that blocks is a barrier.
     fn call(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
-        let (database, context) = (self.client.database, self.shared.context);
+        let database = self.client.database;
+        let context = self.shared.context;
         let mut slots = command
             .uses(args, database)
             .filter(|(_, key, _)| !key.is_empty())
@@ -389,16 +407,18 @@ impl Dispatcher<'_> {
             return Ok(Progress::Taken);
         }
         let Some(slot) = first else {
-            let (setting, protocol) = (context.setting(database, 0), self.pipeline.protocol);
+            let setting = context.setting(database, 0);
+            let protocol = self.pipeline.protocol;
             return Ok(self.reply(&without_keys(command, args, setting, protocol)));
         };
         if let Some(other) = slots.find(|other| *other != slot) {
             return self.transfer(command, args, slot, other);
         }
         let place = Place::new(slot, database);
-        let mut entry = queries::entry(command, args, place, self.pipeline.protocol, self.shared)?;
-        entry.may_batch = command.spec().kind == Kind::Write && command.never_pauses(args);
-        self.pipeline.push(entry);
+        let mut entry = queries::entry(command, args, place, self.pipeline.protocol, self.shared);
+        let writes = command.spec().kind == Kind::Write;
+        entry.may_batch = writes && command.never_pauses(args);
+        self.push(entry, u16::from(writes) << database);
         Ok(Progress::Taken)
     }
 
@@ -408,21 +428,19 @@ impl Dispatcher<'_> {
         let database = self.client.database;
         let target = command.target(args).filter(|target| *target != database);
         let target = target.ok_or(Error::CROSS_SLOT)?;
-        if !self.shared.config.cross_slot {
+        if !self.shared.config.spans_slots() {
             return Err(Error::OTHER_PLACEMENT);
-        }
-        if self.shared.lacks(Feature::Procedures) {
-            return Err(Error::new(NEEDS_UPGRADE));
         }
         if !self.is_idle {
             return Ok(Progress::Postponed);
         }
         let shard_of = |slot| self.shared.scheduler.shard_of(slot);
-        if self.shared.supports(Feature::ShardMoves) && shard_of(from_slot) == shard_of(to_slot) {
+        if shard_of(from_slot) == shard_of(to_slot) {
             self.client.awaits_idle = true;
-            return self.procedure(Unit::of_move(database, command, args), from_slot);
+            return Ok(self.procedure(Unit::of_move(database, command, args), from_slot, true));
         }
-        let (from, to) = (Place::new(from_slot, database), Place::new(to_slot, target));
+        let from = Place::new(from_slot, database);
+        let to = Place::new(to_slot, target);
         let transfer = Transfer::new(command, args, from, to, self.shared.draw_name())?;
         self.client.barrier = Barrier::Transfer(Box::new(transfer));
         Ok(Progress::Taken)
@@ -488,7 +506,8 @@ impl Dispatcher<'_> {
                 {
                     return Ok(progress);
                 }
-                let (database, policy) = (self.client.database, self.host.eviction_policy(self.client.database));
+                let database = self.client.database;
+                let policy = self.host.eviction_policy(self.client.database);
                 let mut task = Task::new(command, args, (database, self.client.is_cluster()), policy, self.shared)?;
                 task.admit(self.client.id, self.host)?;
                 if command == Command::Info {

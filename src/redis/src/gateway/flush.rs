@@ -1,12 +1,10 @@
 //! `FLUSHDB` and `FLUSHALL`: a deletion by the empty prefix for each shard and database.
 //!
-//! A shard empties a database with the first step. Those of all its databases are sent together, so that they share a
-//! log entry. Below format 8 a step deletes only some keys, and a shard's databases are then walked one after another.
-
-use std::time::Instant;
+//! A shard empties a database with one such request. `FLUSHALL` first counts a shard's keys, and then sends the requests for all databases
+//! that have any together, so that they share a log entry.
 
 use generation_proto::keyspace::{KeyCounts, databases_in};
-use generation_proto::prefix::{DeletePrefix, Deleted, Stride};
+use generation_proto::prefix::{DeletePrefix, Stride};
 use generation_proto::{Frame, Opcode, Operation, Reply};
 
 use super::listing::UNREADABLE;
@@ -17,29 +15,13 @@ use crate::value::Error;
 pub(super) struct Flush {
     /// `None`: all that have keys.
     database: Option<u8>,
-    /// Of the shards in which it has begun.
-    shards: Vec<Progress>,
-    stride: Stride,
-}
-
-#[derive(Debug, Clone, Copy)]
-struct Progress {
-    /// The databases that are left, a bit for each.
-    left: u16,
-    /// The steps in flight that were sent together, and whether one of them has left keys.
-    together: u32,
-    has_more: bool,
-    /// When the last step was sent.
-    sent: Instant,
+    /// The number of shards in which it has begun.
+    begun: u16,
 }
 
 impl Flush {
-    pub(super) fn new(database: Option<u8>) -> Self {
-        Self {
-            database,
-            shards: Vec::new(),
-            stride: Stride::default(),
-        }
+    pub(super) const fn new(database: Option<u8>) -> Self {
+        Self { database, begun: 0 }
     }
 
     pub(super) const fn is_of_all(&self) -> bool {
@@ -49,14 +31,8 @@ impl Flush {
     /// Returns the first requests of the shards in which it has not begun. A second flush of the others would delete
     /// later writes.
     pub(super) fn begin(&mut self, shared: &mut Shared) -> Vec<(u16, Frame)> {
-        let new = self.shards.len() as u16..shared.node.shards;
-        let progress = Progress {
-            left: self.database.map_or(0, |database| 1 << database),
-            together: 0,
-            has_more: false,
-            sent: shared.now,
-        };
-        self.shards.resize(new.end.into(), progress);
+        let new = self.begun..shared.node.shards;
+        self.begun = new.end;
         let Some(database) = self.database else {
             let databases = u16::MAX;
             let count = |shard| {
@@ -67,53 +43,30 @@ impl Flush {
             };
             return new.map(count).collect();
         };
-        let shards: Vec<u16> = shared.shards_of(database).filter(|shard| new.contains(shard)).collect();
-        let first = |shard| self.step((shard, database), 0, shared);
-        shards.into_iter().map(first).collect()
+        let shards = shared.shards_of(database).filter(|shard| new.contains(shard));
+        shards.map(|shard| deletion(shard, database, shared)).collect()
     }
 
-    /// Takes the result of a count or a step. Returns the steps that follow from it.
-    pub(super) fn executed(
-        &mut self,
-        shard: u16,
-        reply: &Reply<'_>,
-        shared: &mut Shared,
-    ) -> Result<Vec<(u16, Frame)>, Error> {
-        let progress = &mut self.shards[usize::from(shard)];
-        if reply.opcode == Opcode::Count.code() {
-            let counts = KeyCounts::decode(reply.body).ok_or(UNREADABLE)?;
-            let have_keys = counts.0.iter().rev().map(|count| u16::from(count.keys > 0));
-            let left = have_keys.fold(0, |mask, bit| (mask << 1) | bit);
-            (progress.left, progress.together) = (left, left.count_ones());
-            let first = |database| self.step((shard, database), 0, shared);
-            return Ok(databases_in(left).map(first).collect());
+    /// Takes the result of a count or a deletion. Returns the deletions that follow from it.
+    pub(super) fn executed(shard: u16, reply: &Reply<'_>, shared: &mut Shared) -> Result<Vec<(u16, Frame)>, Error> {
+        if reply.opcode != Opcode::Count.code() {
+            return Ok(Vec::new());
         }
-        self.stride.took(shared.now.saturating_duration_since(progress.sent));
-        let mut next = Deleted::decode(reply.body).map_err(|_| UNREADABLE)?.next;
-        if progress.together > 0 {
-            // A reply does not name its database, so its cursor is of no use.
-            progress.has_more |= next.take().is_some();
-            progress.together -= 1;
-            if progress.together > 0 || !progress.has_more {
-                return Ok(Vec::new());
-            }
-        } else if next.is_none() {
-            progress.left &= progress.left - 1;
-        }
-        let database = databases_in(progress.left).next();
-        let step = database.map(|database| self.step((shard, database), next.unwrap_or(0), shared));
-        Ok(Vec::from_iter(step))
+        let counts = KeyCounts::decode(reply.body).ok_or(UNREADABLE)?;
+        let filled = databases_in(u16::MAX).filter(|database| counts.0[usize::from(*database)].keys > 0);
+        Ok(filled.map(|database| deletion(shard, database, shared)).collect())
     }
+}
 
-    fn step(&mut self, (shard, database): (u16, u8), cursor: u64, shared: &mut Shared) -> (u16, Frame) {
-        self.shards[usize::from(shard)].sent = shared.now;
-        let step = Operation::DeletePrefix(DeletePrefix {
-            shard,
-            dry_run: false,
-            limit: self.stride.limit(),
-            cursor,
-            prefix: &[],
-        });
-        (shard, shared.frames.in_database(database, step))
-    }
+/// The request that empties a database in a shard.
+fn deletion(shard: u16, database: u8, shared: &mut Shared) -> (u16, Frame) {
+    let operation = Operation::DeletePrefix(DeletePrefix {
+        shard,
+        dry_run: false,
+        // The request needs a valid limit, which a flush ignores.
+        limit: Stride::default().limit(),
+        cursor: 0,
+        prefix: &[],
+    });
+    (shard, shared.frames.in_database(database, operation))
 }

@@ -242,8 +242,8 @@ impl Gather {
     }
 
     /// Adds a command that only reads, and is one entry.
-    pub(super) fn add_read(&mut self, entry: Result<Entry, Error>) {
-        self.add_command(entry.map_or_else(|error| Part::Reply(error.into()), |entry| Part::Entry(Box::new(entry))));
+    pub(super) fn add_read(&mut self, entry: Entry) {
+        self.add_command(Part::Entry(Box::new(entry)));
     }
 
     /// Adds a command that only reads, and is answered with `OK` if all these entries are.
@@ -415,5 +415,6 @@ fn long_put(step: &Step<'_>, place: Place, shared: &mut Shared) -> Option<Entry>
     };
     let options = options.iter().map(String::as_bytes);
     let args: OwnedArgs = [b"set", step.key, value].into_iter().chain(options).collect();
-    queries::procedure(shared.unit(place.database, Command::Set, args.args()), place, shared).ok()
+    let unit = shared.unit(place.database, Command::Set, args.args());
+    Some(queries::procedure(unit, place, shared))
 }

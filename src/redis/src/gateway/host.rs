@@ -2,12 +2,21 @@
 
 use crate::scheduler::{Carrier, ConnectionId, Sender};
 use crate::script::Sharing;
+use crate::value::Error;
 
 /// The error for a connection that finds no room. [`Host::authenticate`] may give it as its reason.
 pub const MAX_CLIENTS_REACHED: &str = "ERR max number of clients reached";
 
-/// The reason of [`Host::authenticate`] for a token that the node cannot judge yet. Clients are told to try again.
+/// The reason for refusing a token or an action that the node cannot judge yet. Clients are told to try again.
 pub const NO_POLICY_YET: &str = "this node does not have the cluster's access policy yet";
+
+/// The error for an action that the [`Host`] has refused for this reason.
+pub(crate) fn refusal(reason: &str) -> Error {
+    match reason {
+        NO_POLICY_YET => format!("TRYAGAIN The command was not executed: {reason}").into(),
+        _ => format!("NOPERM {reason}").into(),
+    }
+}
 
 /// What a gateway asks of its node.
 pub trait Host {
@@ -86,6 +95,11 @@ pub trait Host {
     /// The prefixes that a connection may watch, each with its databases, a bit for each.
     fn watchable(&self, _id: ConnectionId) -> Vec<(u16, Vec<u8>)> {
         Vec::new()
+    }
+
+    /// Whether a connection has no permissions only until the node has the cluster's access policy.
+    fn awaits_policy(&self, _id: ConnectionId) -> bool {
+        false
     }
 
     /// Whether a connection may read a key.

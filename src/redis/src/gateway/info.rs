@@ -188,11 +188,10 @@ fn memory(figures: &Figures, shared: &Shared) -> Vec<(&'static str, String)> {
         database,
     } = figures.fill(shared);
     let peak = shared.config.shared_state.gauges().peak(database, used_bytes);
-    let (resident, limit) = (figures.get("memory.resident_bytes"), figures.get("memory.limit_bytes"));
-    let (entries, held) = (
-        figures.get("shard.used_bytes"),
-        figures.get("memory.entries.used_bytes"),
-    );
+    let resident = figures.get("memory.resident_bytes");
+    let limit = figures.get("memory.limit_bytes");
+    let entries = figures.get("shard.used_bytes");
+    let held = figures.get("memory.entries.used_bytes");
     let (scripts, script_bytes) = shared.config.scripts.size();
     let sizes = [
         ("used_memory", "used_memory_human", used_bytes),

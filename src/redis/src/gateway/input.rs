@@ -87,7 +87,8 @@ impl Input {
     /// Takes the memory itself, if the command at which `parser` has stopped has arrived as far as is known, is long,
     /// and fills a good part of it. A request can then keep its value there.
     pub(super) fn take_if_long(&mut self, parser: &Parser) -> Option<Bytes> {
-        let (awaited, len) = (parser.awaited(), self.bytes.len());
+        let awaited = parser.awaited();
+        let len = self.bytes.len();
         let is_long = (awaited >= LONG_BYTES && awaited >= self.bytes.capacity() / 4)
             || (len > GROWTH * PIECE_BYTES && parser.known_len() >= len / 2);
         (is_long && self.parsed == 0 && self.bytes.len() >= awaited).then(|| std::mem::take(&mut self.bytes).into())

@@ -5,9 +5,10 @@
 
 use std::time::{Duration, Instant};
 
+use generation_commands::procedure::parcels::{check_memory, no_room_error};
+
 use super::pressure::{ARGUMENT_BYTES, MAX_ARGUMENTS};
 use super::shared::Shared;
-use crate::procedure::parcels::{check_memory, no_room_error};
 use crate::scheduler::ConnectionId;
 use crate::value::{Error, out_of_memory};
 
@@ -26,7 +27,8 @@ pub(super) fn too_many(count: usize, shared: &mut Shared) -> Error {
         return format!("ERR a command may have {MAX_ARGUMENTS} arguments: split it").into();
     }
     shared.pressure.has_refused = true;
-    let (needed_bytes, free_bytes) = (count * ARGUMENT_BYTES, shared.pressure.node_free_bytes);
+    let needed_bytes = count * ARGUMENT_BYTES;
+    let free_bytes = shared.pressure.node_free_bytes;
     let reason = format!(
         "a command of {count} arguments needs {needed_bytes} bytes of memory, and the node has {free_bytes} free: split it, or raise `memory.limit`"
     );

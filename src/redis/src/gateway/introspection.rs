@@ -8,11 +8,12 @@ pub(super) mod slot_stats;
 use std::net::SocketAddr;
 use std::time::Instant;
 
+use generation_lua::Clock;
+
 use self::monitor::{Monitors, Recorder};
 use super::messages::outbox::Outbox;
 use crate::command::Command;
 use crate::parser::Args;
-use crate::script::Clock;
 use crate::shared_state::SharedState;
 use crate::usage::Usage;
 

@@ -10,20 +10,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bytes::Buf as _;
+use generation_commands::procedure::program::{put_string, take_string};
 
 use super::Gateway;
 use super::messages::backlog::Chunk;
 use super::messages::outbox::Waiting;
 use super::messages::registry::Topic;
 use super::messages::tracking::{CHANNEL, Mode, Options};
-use crate::procedure::program::{put_string, take_string};
 use crate::scheduler::ConnectionId;
 use crate::value::{Protocol, Value};
 
 impl Gateway {
     /// Passes on the invalidations of a connection that are due.
     pub(super) fn send_invalidations(&mut self, id: ConnectionId) {
-        let (connection, tracking) = (&mut self.connections[id], self.shared.messages.tracking_mut());
+        let connection = &mut self.connections[id];
+        let tracking = self.shared.messages.tracking_mut();
         if let Some(tracker) = tracking.get_mut(id) {
             tracker.joins_until.take_if(|until| *until <= self.shared.now);
             self.shared.timers.extend(tracker.joins_until.map(|until| (until, id)));
@@ -67,7 +68,8 @@ impl Gateway {
 
     /// Gives redirected invalidations to their target, if this core has it.
     pub(super) fn take_redirected(&mut self, is_remote: bool, mut request: &[u8], answer: &mut Vec<u8>) -> Option<()> {
-        let (number, identity) = (request.try_get_u64_le().ok()?, take_string(&mut request)?);
+        let number = request.try_get_u64_le().ok()?;
+        let identity = take_string(&mut request)?;
         let id = *self.numbers.get(&number)?;
         let target = &self.connections[id];
         if !target.is_open() || target.client.identity.as_deref()?.as_bytes() != identity {
@@ -133,7 +135,9 @@ impl Gateway {
     }
 
     fn push(&mut self, id: ConnectionId, messages: impl IntoIterator<Item = Value<'static>>) {
-        let (connection, shared, mut bytes) = (&mut self.connections[id], &mut self.shared, Vec::new());
+        let connection = &mut self.connections[id];
+        let shared = &mut self.shared;
+        let mut bytes = Vec::new();
         for message in messages {
             message.encode(connection.protocol(), &mut bytes);
         }

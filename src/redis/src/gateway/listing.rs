@@ -69,10 +69,8 @@ pub(super) struct Listing {
 
 impl Listing {
     pub(super) fn scan(args: ScanArgs, place: (u8, bool), shared: &Shared) -> Result<Self, Error> {
-        let (start, first) = (
-            args.cursor,
-            u16::try_from(args.cursor >> 32).map_err(|_| INVALID_CURSOR)?,
-        );
+        let start = args.cursor;
+        let first = u16::try_from(args.cursor >> 32).map_err(|_| INVALID_CURSOR)?;
         let purpose = Purpose::Scan {
             start,
             keys: args.count,
@@ -224,7 +222,8 @@ impl Listing {
             }
             (None, _) => return Vec::new(),
         };
-        let (prefix, limit) = (&self.glob.prefix(), limit as u32);
+        let prefix = &self.glob.prefix();
+        let limit = limit as u32;
         let request = |shard| {
             (
                 shard,
@@ -268,7 +267,8 @@ impl Listing {
     /// Returns whether another page is wanted.
     fn add_page(&mut self, body: &[u8], shared: &Shared) -> Result<bool, Error> {
         let (page, entries) = Page::decode(body).map_err(|_| UNREADABLE)?;
-        let (mut steps, limit) = (GLOB_STEPS, shared.config.max_output_bytes);
+        let mut steps = GLOB_STEPS;
+        let limit = shared.config.max_output_bytes;
         let (slot, most) = match self.purpose {
             Purpose::Slot { slot, most } => (Some(slot), most.unwrap_or(0)),
             _ => (None, usize::MAX),

@@ -37,7 +37,7 @@ pub(super) mod tracking;
 
 use std::collections::BTreeSet;
 
-use generation_proto::format::{self, Feature};
+use generation_commands::procedure::program::put_string;
 
 use self::changes::UnfollowedDatabases;
 use self::gate::Gate;
@@ -49,7 +49,6 @@ use self::silence::Promises;
 use self::tracking::Tracking;
 use crate::config::{Config, Node};
 use crate::notifications::Switches;
-use crate::procedure::program::put_string;
 use crate::scheduler::ConnectionId;
 use crate::shared_state::SharedState;
 
@@ -57,8 +56,6 @@ use crate::shared_state::SharedState;
 pub(super) struct Messages {
     node: Node,
     shared_state: SharedState,
-    /// The format version that the cluster uses, which determines the features that all nodes support.
-    format: u8,
     registry: Registry,
     outbox: Outbox,
     gate: Gate,
@@ -75,13 +72,17 @@ pub(super) struct Messages {
 
 impl Messages {
     pub(super) fn new(config: &Config, node: &Node) -> Self {
+        let mut gate = Gate::default();
+        if node.is_replicated {
+            gate.silence.start();
+            gate.update();
+        }
         Self {
             node: node.clone(),
             shared_state: config.shared_state.clone(),
-            format: format::FIRST,
             registry: Registry::default(),
             outbox: Outbox::default(),
-            gate: Gate::default(),
+            gate,
             promises: Promises::default(),
             tracking: Tracking::default(),
             events: Switches::new(config.keyspace_events),
@@ -94,26 +95,14 @@ impl Messages {
 
     /// Starts a turn. `is_placing` is true while the placement of some database is changing.
     #[inline]
-    pub(super) fn begin(&mut self, format: u8, is_placing: bool) {
+    pub(super) const fn begin(&mut self, is_placing: bool) {
         self.gate.set_placing(is_placing);
-        if std::mem::replace(&mut self.format, format) != format && self.has_notices() {
-            self.gate.silence.start();
-            self.gate.update();
-        }
-    }
-
-    const fn supports(&self, feature: Feature) -> bool {
-        format::supports(self.format, feature)
-    }
-
-    const fn has_notices(&self) -> bool {
-        self.node.is_replicated && self.supports(Feature::ListenerNotices)
     }
 
     /// Whether this core broadcasts the keyspace events (labels) of its clients' writes.
     #[inline]
     pub(crate) const fn is_labelling(&self) -> bool {
-        self.events.labelled.0 != 0 && self.supports(Feature::KeyspaceEvents)
+        self.events.labelled.0 != 0
     }
 
     /// The databases whose keyspace notifications are on and may have subscribers, a bit for each.
@@ -135,7 +124,7 @@ impl Messages {
     ///
     /// If nothing is appended to the prefix, the request only asks whether that client exists.
     pub(crate) fn redirect_request(&self, target: u64, identity: &str) -> (Scope, Vec<u8>) {
-        let is_remote = self.has_notices() && !Scope::Client(target).includes(self.node.id);
+        let is_remote = self.node.is_replicated && !Scope::Client(target).includes(self.node.id);
         let (scope, verb) = if is_remote {
             (Scope::Client(target), REDIRECT_REMOTE)
         } else {

@@ -27,9 +27,11 @@ impl Gateway {
         if !self.shared.introspection.monitors().has(id, number) {
             return;
         }
-        let (connection, shared) = (&mut self.connections[id], &mut self.shared);
+        let connection = &mut self.connections[id];
+        let shared = &mut self.shared;
         if connection.is_open() && host.is_administrator(id) {
-            let (all, has_room) = (Collected::decode(answers), connection.takes_lines());
+            let all = Collected::decode(answers);
+            let has_room = connection.takes_lines();
             connection.add_lines(
                 shared
                     .introspection

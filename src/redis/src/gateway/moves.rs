@@ -78,11 +78,9 @@ impl Gateway {
 
     /// Adds a connection of another core. It does not count against this core's share of connections.
     pub fn import(&mut self, moved: MovedClient) -> ConnectionId {
-        let (id, number, remote) = (
-            self.connections.vacant_key(),
-            moved.settings.number,
-            moved.settings.remote,
-        );
+        let id = self.connections.vacant_key();
+        let number = moved.settings.number;
+        let remote = moved.settings.remote;
         let mut connection = Connection::new(id, number, remote, self.shared.now);
         connection.client.restore(moved.settings);
         connection.set_protocol(moved.protocol);

@@ -17,11 +17,11 @@
 
 use std::time::{Duration, Instant};
 
+use generation_commands::procedure::numbered::NUMBER_USED;
 use generation_proto::command::{Outcome, Program};
 use generation_proto::outage::Outage;
 use generation_proto::{Idempotency, Reply, ReplyMeta, RequestOptions, Session, Status, overload};
 
-use crate::procedure::numbered::NUMBER_USED;
 use crate::scheduler::Ending;
 use crate::value::Protocol;
 

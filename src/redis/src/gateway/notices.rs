@@ -48,7 +48,8 @@ impl Gateway {
 
     /// Executes one of these requests on this core.
     pub(super) fn answer_notice(&mut self, verb: u8, mut request: &[u8], answer: &mut Vec<u8>) -> Option<()> {
-        let (shared, connections) = (&mut self.shared, &self.connections);
+        let shared = &mut self.shared;
+        let connections = &self.connections;
         // The others are at rest.
         let mut active = self.ticked.iter().chain(&self.changed).copied();
         let has = |id, test: fn(&Connection) -> bool| connections.get(id).is_some_and(test);
@@ -59,7 +60,8 @@ impl Gateway {
                 answer.extend(has_subscribers.then_some(1));
             }
             HOLD => {
-                let (shard, owes_write) = (request.try_get_u16_le().ok()?, |id| has(id, Connection::owes_write));
+                let shard = request.try_get_u16_le().ok()?;
+                let owes_write = |id| has(id, Connection::owes_write);
                 answer.extend((!shared.messages.hold(shard, shared.now, active, owes_write)).then_some(1));
             }
             ASK_SILENCE => {

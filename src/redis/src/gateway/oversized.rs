@@ -1,6 +1,7 @@
 //! Makes a procedure of a plain request or a transaction that has met a value too long for its reply, and so has changed nothing.
 
 use bytes::BytesMut;
+use generation_commands::procedure::program::Unit;
 use generation_proto::submission::Submission;
 use generation_proto::txn::{Program, Step, Test};
 use generation_proto::{Opcode, Operation, Reply, Status};
@@ -8,7 +9,6 @@ use generation_proto::{Opcode, Operation, Reply, Status};
 use super::pipeline::Entry;
 use super::render::{Piece, Render};
 use crate::plan::{Context, Shape, is_too_large};
-use crate::procedure::program::Unit;
 use crate::value::Protocol;
 
 /// Whether a request has been refused because of a value's length.
@@ -34,7 +34,8 @@ pub(super) fn unit_of(entry: &Entry, request: &Submission, (cx, protocol): (Cont
         }
         _ => return None,
     };
-    let (mut rest, mut buffer) = (&steps[..], BytesMut::new());
+    let mut rest = &steps[..];
+    let mut buffer = BytesMut::new();
     let mut add = |unit: &mut Unit, shape: Shape, count: usize| {
         let program = Program {
             then: rest.split_off(..count)?,
@@ -58,6 +59,6 @@ pub(super) fn unit_of(entry: &Entry, request: &Submission, (cx, protocol): (Cont
             }
             Some(unit)
         }
-        Render::Succeeded | Render::Watch(_) | Render::Version | Render::Query => None,
+        Render::Succeeded | Render::Watch(_) | Render::Query => None,
     }
 }

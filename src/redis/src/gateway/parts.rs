@@ -5,14 +5,14 @@
 
 use std::collections::VecDeque;
 
+use generation_commands::procedure::parcels::Reference;
+use generation_commands::procedure::program::{Asks, ProgramWriter, Unit, UnitResult};
 use generation_proto::collection::{QueryReply, Resume};
 use generation_proto::procedure::ProcedureReply;
 use generation_proto::submission::Submission;
 use generation_proto::{Frame, Reply, Status};
 
 use super::shared::Shared;
-use crate::procedure::parcels::Reference;
-use crate::procedure::program::{Asks, ProgramWriter, Unit, UnitResult};
 use crate::scheduler::procedure_of;
 use crate::value::Protocol;
 

@@ -4,20 +4,20 @@
 //! - reads overlap. The reply of one that [overtakes](super::requests::overtakers) waits, and one that has seen an older state is repeated;
 //! - entries that wait travel together as a [chain](super::chain), if one of them writes.
 //!
-//! So an entry is done only when all earlier ones of its slot are.
+//! So an entry is done only when all earlier ones of its slot are. A write may also wait for [one in another slot](super::write_order).
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use generation_commands::procedure::parcels::Reference;
+use generation_commands::procedure::program::Unit;
 use generation_proto::submission::Submission;
 
 use super::parts::Parts;
 use super::render::Render;
-use super::route::legacy::Split;
+use super::write_order::WriteOrder;
 use crate::plan::{Place, Shape};
-use crate::procedure::parcels::Reference;
-use crate::procedure::program::Unit;
-use crate::value::{Error, Protocol, Value};
+use crate::value::{Protocol, Value};
 
 /// Entries at which a pipeline takes no further command. The last one may add as many again.
 pub(super) const MAX_DEPTH: usize = 1_024;
@@ -56,7 +56,6 @@ pub(super) enum State {
     /// In a chain, and held again if that does not run it.
     Chained(Submission),
     ChainedProcedure(Box<Unit>),
-    Split(Box<Split>),
     Parts(Box<Parts>),
     /// The entries that follow are the parts of a [gather](super::gather).
     Mark,
@@ -104,6 +103,8 @@ pub(super) struct Entry {
     pub(super) max_chain_len: u16,
     /// It is submitted as an invocation, which may join a batch, unless it leads a chain.
     pub(super) may_batch: bool,
+    /// It is the [dependent](super::write_order) of a write that is not done.
+    pub(super) is_dependent: bool,
     /// Its predecessor timed out, so it gets one attempt.
     pub(super) is_late: bool,
     /// How often it has led a chain that ran nothing, or was read again with its predecessor.
@@ -136,6 +137,7 @@ impl Entry {
             skips_chains: false,
             max_chain_len: u16::MAX,
             may_batch: false,
+            is_dependent: false,
             is_late: false,
             resends: 0,
             min_index: 0,
@@ -152,20 +154,14 @@ impl Entry {
         Self::new(State::Held(request), class, render, place)
     }
 
-    pub(super) fn of_procedure(unit: Unit, place: Place) -> Result<Self, Error> {
-        if unit.len_bytes() > Unit::MAX_WHOLE_BYTES && !unit.is_parcel() {
-            let limit = Unit::MAX_WHOLE_BYTES;
-            return Err(format!(
-                "ERR the arguments of a script, an atomic block or a command on a collection may have {limit} bytes"
-            )
-            .into());
-        }
-        Ok(Self::new(
+    /// The entry of a unit that fits a message, or is a parcel.
+    pub(super) fn of_procedure(unit: Unit, place: Place) -> Self {
+        Self::new(
             State::HeldProcedure(Box::new(unit)),
             Class::Write,
             Render::Succeeded,
             place,
-        ))
+        )
     }
 
     /// The memory of its request, in bytes.
@@ -182,6 +178,7 @@ pub(super) struct Pipeline {
     buckets: Box<[u64; BUCKETS]>,
     /// The last write that was added behind another entry of its slot; 0: none.
     last_write: u64,
+    pub(super) order: WriteOrder,
     /// Replies that wait for earlier ones, and how many of their bytes are still needed.
     parked: Vec<u8>,
     parked_live: usize,
@@ -203,6 +200,7 @@ impl Pipeline {
             first: 1,
             buckets: Box::new([0; BUCKETS]),
             last_write: 0,
+            order: WriteOrder::default(),
             parked: Vec::new(),
             parked_live: 0,
             request_bytes: 0,
@@ -262,6 +260,35 @@ impl Pipeline {
         }
         self.request_bytes += entry.size as usize;
         self.entries.push_back(entry);
+    }
+
+    /// Adds a write that takes effect after all writes that were added in this way, whatever their slots.
+    #[inline]
+    pub(super) fn push_in_order(&mut self, mut entry: Entry) {
+        if let Some(write) = self.order.add(self.seqs().end, entry.slot)
+            && self
+                .get(write)
+                .is_some_and(|write| !matches!(write.state, State::Done(_)))
+        {
+            self.order.link(write);
+            entry.is_dependent = true;
+        }
+        self.push(entry);
+    }
+
+    /// Lets the dependent of a write that is done start, and returns it.
+    pub(super) fn release_dependent(&mut self, write: u64) -> Option<u64> {
+        let dependent = self.order.release(write)?;
+        self.get_mut(dependent)?.is_dependent = false;
+        Some(dependent)
+    }
+
+    /// Leaves each dependent one attempt. Otherwise each could wait as long again as a write that has timed out.
+    #[cold]
+    pub(super) fn make_dependents_late(&mut self) {
+        for entry in &mut self.entries {
+            entry.is_late |= entry.is_dependent;
+        }
     }
 
     /// Whether a write may follow an entry in its slot.
@@ -480,7 +507,7 @@ impl Pipeline {
                 _ => None,
             }));
         self.first = self.seqs().end;
-        (self.entries, self.parked) = Default::default();
+        (self.entries, self.parked, self.order) = Default::default();
         (self.parked_live, self.request_bytes) = (0, 0);
     }
 
@@ -496,6 +523,7 @@ impl Pipeline {
     /// Frees the memory that an idle connection does not need.
     pub(super) fn shrink(&mut self) {
         self.entries.shrink_to(4);
+        self.order.shrink();
         self.parked.shrink_to_fit();
         self.output.shrink_to_fit();
     }

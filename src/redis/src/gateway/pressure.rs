@@ -242,7 +242,8 @@ impl Gateway {
 
     /// Follows a reading of the core's pool. A gateway that gets none has only its configured limits.
     pub fn follow_pool(&mut self, memory: Memory) {
-        let (now, pressure) = (self.shared.now, &mut self.shared.pressure);
+        let now = self.shared.now;
+        let pressure = &mut self.shared.pressure;
         let admitted = memory.admitted_bytes.max(LEAST_BYTES);
         let room = admitted.saturating_sub(self.buffered);
         let each = (room / 2).max(LEAST_CONNECTION_BYTES);
@@ -292,7 +293,8 @@ impl Gateway {
 
     /// Gives the grants of long commands that make no progress to the next ones.
     pub(super) fn tick_uploads(&mut self) {
-        let (now, pressure) = (self.shared.now, &mut self.shared.pressure);
+        let now = self.shared.now;
+        let pressure = &mut self.shared.pressure;
         pressure.uploads.expire(now, |id| self.connections[id].silent_since());
         pressure.grant_uploads(now, &mut self.shared.timers);
         // A connection whose grant has expired unseen still has to notice that.
@@ -304,7 +306,8 @@ impl Gateway {
     /// Closes a connection of the identity that holds the most, if all together hold too much. A stalled one goes first.
     #[cold]
     pub(super) fn bound_buffers(&mut self) {
-        let (now, pressure) = (self.shared.now, &mut self.shared.pressure);
+        let now = self.shared.now;
+        let pressure = &mut self.shared.pressure;
         let passing: usize = self
             .connections
             .iter()
@@ -326,14 +329,16 @@ impl Gateway {
 
     /// Lets the oldest waiters go on as far as the room lasts, and those whom the shortage does not concern.
     fn resume_waiters(&mut self, room: ReplyRoom) {
-        let (now, mut upload_bytes) = (self.shared.now, room.common);
+        let now = self.shared.now;
+        let mut upload_bytes = room.common;
         let mut is_upload_taken = self.shared.pressure.uploader.is_some();
         let has_unsent = |id: ConnectionId| {
             let connection = &self.connections[id];
             connection.unsent() > 0 || !connection.client.gathers.is_empty()
         };
         for waiter in self.shared.pressure.waiters.renew(room, now, has_unsent) {
-            let (connection, pressure) = (&mut self.connections[waiter.id], &mut self.shared.pressure);
+            let connection = &mut self.connections[waiter.id];
+            let pressure = &mut self.shared.pressure;
             let is_light = pressure.is_light(connection.client.identity.as_deref());
             let goes_on = if connection.is_ended() {
                 true

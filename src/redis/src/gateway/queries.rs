@@ -1,7 +1,8 @@
 //! The request of a command that runs as a function on its keys: a query if it only reads, and otherwise a procedure.
 
+use generation_commands::procedure::program::Unit;
+use generation_commands::procedure::query;
 use generation_proto::Operation;
-use generation_proto::format::Feature;
 use generation_proto::submission::Submission;
 
 use super::pipeline::{Entry, Pipeline};
@@ -11,9 +12,7 @@ use super::shared::Shared;
 use crate::command::Command;
 use crate::parser::Args;
 use crate::plan::Place;
-use crate::procedure::program::Unit;
-use crate::procedure::{NEEDS_UPGRADE, query};
-use crate::value::{Error, Protocol};
+use crate::value::Protocol;
 
 /// Makes a procedure of a query that was [too long](query::is_long) for one.
 #[cold]
@@ -27,16 +26,7 @@ pub(super) fn make_procedure(pipeline: &mut Pipeline, seq: u64, request: &Submis
 }
 
 /// The entry for a command whose keys have been checked, and are in this slot of this database.
-pub(super) fn entry(
-    command: Command,
-    args: Args<'_>,
-    place: Place,
-    protocol: Protocol,
-    shared: &mut Shared,
-) -> Result<Entry, Error> {
-    if shared.lacks(Feature::Procedures) {
-        return Err(Error::new(NEEDS_UPGRADE));
-    }
+pub(super) fn entry(command: Command, args: Args<'_>, place: Place, protocol: Protocol, shared: &mut Shared) -> Entry {
     let outline = Outline {
         slot: Some(place.slot),
         database: place.database,
@@ -45,15 +35,15 @@ pub(super) fn entry(
         is_divisible: false,
     };
     if let Some(Route::Request(query, _)) = route::choose(outline, shared) {
-        return Ok(Entry::of_request(query, Render::Query, place));
+        return Entry::of_request(query, Render::Query, place);
     }
     procedure(shared.unit(place.database, command, args), place, shared)
 }
 
 /// The entry for a unit in this slot of this database. A long one travels as a parcel.
 #[inline]
-pub(super) fn procedure(mut unit: Unit, place: Place, shared: &mut Shared) -> Result<Entry, Error> {
-    if unit.is_parcel() || (unit.len_bytes() > Unit::MAX_WHOLE_BYTES && shared.context.has_large_units()) {
+pub(super) fn procedure(mut unit: Unit, place: Place, shared: &mut Shared) -> Entry {
+    if unit.is_parcel() || unit.len_bytes() > Unit::MAX_WHOLE_BYTES {
         unit.make_parcel(shared.draw_name());
     }
     Entry::of_procedure(unit, place)

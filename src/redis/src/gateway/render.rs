@@ -24,8 +24,6 @@ pub(super) enum Render {
     Block(Box<[Piece]>),
     /// `WATCH` of these keys.
     Watch(Box<[Vec<u8>]>),
-    /// The version of the one key that was read, as a number.
-    Version,
     /// The replica has encoded it.
     Query,
 }
@@ -81,12 +79,11 @@ impl Render {
     }
 
     /// The reply for a transaction that has all its results.
-    pub(super) fn results<'r>(&self, txn: &TxnReply<'r>, unix_ms: u64) -> Value<'r> {
+    fn results<'r>(&self, txn: &TxnReply<'r>, unix_ms: u64) -> Value<'r> {
         match self {
             Self::Command(shape) => shape.render(&txn.results, unix_ms),
             Self::Succeeded => Value::Integer(txn.succeeded.into()),
             Self::Watch(_) | Self::Query => Value::OK,
-            Self::Version => Value::Integer(txn.results.first().map_or(0, |result| result.version).cast_signed()),
             Self::Block(_) if !txn.succeeded => Value::NilArray,
             Self::Block(pieces) => render_block(pieces, &txn.results, unix_ms),
         }

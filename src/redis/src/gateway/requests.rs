@@ -23,6 +23,6 @@ pub struct WaitedKey {
     pub slot: u16,
     /// The key.
     pub key: Vec<u8>,
-    /// For [`crate::procedure::Awaited::decode`].
+    /// For [`generation_commands::procedure::Awaited::decode`].
     pub condition: Vec<u8>,
 }

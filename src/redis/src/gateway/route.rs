@@ -11,13 +11,13 @@
 //! | keys in several slots | [gather](super::gather), which runs key by key and combines the replies |
 //!
 //! Every route but a gather is atomic. A gather is therefore chosen only for reads and unconditional writes, and only if the configuration
-//! allows `cross_slot`. Any other command or block with keys in several slots has no route, and `choose` returns `None`.
+//! allows `cross_slot`. Any other command or block with keys in several slots has no route, and `choose` returns `None`. The
+//! dispatcher refuses some gathers that write, depending on their client and database.
 //!
-//! The size of a command does not make it a gather, except in the clusters that `legacy` serves. A request whose reply turns out to be too
-//! long has changed nothing, and is [repeated](super::oversized) as a procedure.
+//! The size of a command does not make it a gather. A request whose reply turns out to be too long has changed nothing, and is
+//! [repeated](super::oversized) as a procedure.
 
-pub(super) mod legacy;
-
+use generation_commands::procedure::query;
 use generation_mutants::{Mutant, active};
 use generation_proto::collection::Query;
 use generation_proto::submission::Submission;
@@ -27,7 +27,6 @@ use super::shared::Shared;
 use crate::command::{Command, Kind};
 use crate::parser::Args;
 use crate::plan::Place;
-use crate::procedure::query;
 use crate::value::Protocol;
 
 /// The most arguments of a query. The limit exists because a replica opens all keys of a query without yielding.
@@ -71,12 +70,13 @@ pub(super) enum Route {
 #[expect(clippy::inline_always, reason = "most callers have one form, which leaves one arm")]
 #[inline(always)]
 pub(super) fn choose(outline: Outline<'_>, shared: &mut Shared) -> Option<Route> {
-    let may_gather = (outline.is_divisible || active(Mutant::ConditionGathered)) && shared.config.cross_slot;
+    let may_gather = (outline.is_divisible || active(Mutant::ConditionGathered)) && shared.config.spans_slots();
     let Some(slot) = outline.slot else {
         return may_gather.then_some(Route::Gather);
     };
     let Outline { database, steps, .. } = outline;
-    let (frames, limits) = (&mut shared.frames, &shared.context.limits);
+    let frames = &mut shared.frames;
+    let limits = &shared.context.limits;
     let request = match outline.form {
         Form::Command => frames.steps(Place::new(slot, database), steps, limits).ok(),
         Form::Transaction(compares) => frames
@@ -90,9 +90,7 @@ pub(super) fn choose(outline: Outline<'_>, shared: &mut Shared) -> Option<Route>
     };
     Some(match request {
         Some(request) => Route::Request(request, slot),
-        None if may_gather && (legacy::exceeds_unit(steps, database, shared) || active(Mutant::LargeBlockGathered)) => {
-            Route::Gather
-        }
+        None if may_gather && active(Mutant::LargeBlockGathered) => Route::Gather,
         None => Route::Procedure(slot),
     })
 }
@@ -109,7 +107,8 @@ fn short_query(
     if args.len() > MAX_QUERY_ARGUMENTS || args.len_bytes() >= max_bytes || command.keys(args).any(<[u8]>::is_empty) {
         return None;
     }
-    let (program, mut keys) = (query::program(args, protocol), Vec::new());
+    let program = query::program(args, protocol);
+    let mut keys = Vec::new();
     // A query holds each key twice: in its list of keys, and in its program.
     (2 * program.len() < max_bytes).then(|| {
         let query = Query::new(command.keys(args), &program, &mut keys);

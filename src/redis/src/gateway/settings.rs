@@ -76,7 +76,8 @@ impl Request {
 
 fn settings(figures: &Figures, shared: &Shared) -> Vec<(&'static str, String, Remedy)> {
     use Remedy::{Edit, Fixed, Run};
-    let (config, flag) = (&shared.config, |is_set| if is_set { "yes" } else { "no" }.to_owned());
+    let config = &shared.config;
+    let flag = |is_set| if is_set { "yes" } else { "no" }.to_owned();
     let fill = figures.fill(shared);
     let budget = Run(match fill.database {
         Some(_) => "generation database set N --quota SIZE",

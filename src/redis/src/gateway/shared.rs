@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Instant;
 
-use generation_proto::format::Feature;
+use generation_commands::procedure::program::Unit;
+use generation_lua::Clock;
 
 use super::discovery::Discovery;
 use super::discovery::view::Views;
@@ -18,24 +19,11 @@ use crate::command::Command;
 use crate::config::{Config, Node};
 use crate::parser::{Args, ParseLimits};
 use crate::plan::Context;
-use crate::procedure::program::Unit;
 use crate::scheduler::{ConnectionId, Scheduler};
-use crate::script::{Clock, CoreScripts, Interpreter};
-use crate::value::Protocol;
+use crate::script::{CoreScripts, Interpreter};
 
 /// The work on scripts after which a turn starts no more of it, in Lua instructions.
 const WORK_PER_TURN: usize = 500_000;
-
-/// A procedure on the way to the [legacy](super::legacy) queue of its slot.
-#[derive(Debug)]
-pub(super) struct LegacyProcedure {
-    pub(super) unit: Box<Unit>,
-    pub(super) protocol: Protocol,
-    pub(super) slot: u16,
-    pub(super) connection: ConnectionId,
-    pub(super) seq: u64,
-    pub(super) deadline: Instant,
-}
 
 /// The counters of one core since its start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -66,8 +54,6 @@ pub struct Counters {
     pub redirects: u64,
     /// Runs of scripts, repeated ones included.
     pub scripts: u64,
-    /// Scripts that were repeated because another client had written their keys, which happens only with leaders of format 5.
-    pub conflicts: u64,
     /// Bytes of commands.
     pub received_bytes: u64,
     /// Bytes of replies.
@@ -101,6 +87,8 @@ pub(super) struct Shared {
     pub(super) config: Config,
     pub(super) node: Node,
     pub(super) context: Context,
+    /// The cluster's format.
+    pub(super) format: u8,
     pub(super) now: Instant,
     pub(super) counters: Counters,
     /// The failure misses that the node has yet to count.
@@ -112,9 +100,10 @@ pub(super) struct Shared {
     pub(super) long_turn: Option<ConnectionId>,
     /// The connections that are to be settled at some time.
     pub(super) timers: BTreeSet<(Instant, ConnectionId)>,
-    pub(super) legacy_procedures: Vec<LegacyProcedure>,
     /// The databases that have session reads, suspended or not, a bit for each.
     pub(super) session_reads: u16,
+    /// The databases that do not evict, a bit for each.
+    pub(super) non_evicting: u16,
     pub(super) scripts: CoreScripts,
     /// Compiles new scripts.
     pub(super) interpreter: Interpreter,
@@ -130,11 +119,10 @@ impl Shared {
         self.pressure.has_refused |= limit_bytes < self.config.max_output_bytes + self.config.long_request_bytes;
     }
 
-    pub(super) fn new(config: Config, node: Node, clock: Clock, now: Instant, unix_ms: u64) -> Self {
+    pub(super) fn new(config: Config, node: Node, clock: Clock, now: Instant, unix_ms: u64, format: u8) -> Self {
         Self {
             context: Context {
-                format: generation_proto::format::FIRST,
-                has_partial_reads: false,
+                has_partial_reads: true,
                 routing: generation_proto::placement::Routing::default(),
                 limits: generation_proto::Limits::default(),
                 unix_ms,
@@ -142,6 +130,7 @@ impl Shared {
                 budget_bytes: u64::MAX,
                 free_bytes: usize::MAX,
             },
+            format,
             now,
             scheduler: Scheduler::new(&node, now),
             frames: Frames::default(),
@@ -159,8 +148,8 @@ impl Shared {
             pressure: Pressure::new(config.max_output_bytes, node.buffer_bytes),
             long_turn: None,
             timers: BTreeSet::new(),
-            legacy_procedures: Vec::new(),
             session_reads: 0,
+            non_evicting: 0,
             instructions: 0,
             work: 0,
             config,
@@ -172,25 +161,14 @@ impl Shared {
         self.now = now;
         self.scheduler
             .begin(now, now + self.config.request_timeout, session_window);
-        self.renew_budget();
+        self.instructions = self.interpreter.instructions();
+        self.work = 0;
     }
 
     /// A new name for a parcel, a wait or a move.
     pub(super) const fn draw_name(&mut self) -> u64 {
         self.last_name = self.last_name.wrapping_add(1);
         self.last_name
-    }
-
-    /// Whether every node has a feature.
-    #[inline]
-    pub(super) const fn supports(&self, feature: Feature) -> bool {
-        self.context.supports(feature)
-    }
-
-    /// Whether the cluster is known to lack a feature. A node that has just started may know of none yet.
-    #[inline]
-    pub(super) const fn lacks(&self, feature: Feature) -> bool {
-        !self.supports(feature) && self.supports(Feature::Transactions)
     }
 
     /// The longest command, in bytes.
@@ -207,7 +185,8 @@ impl Shared {
     /// What a client that has authenticated may send in one command.
     #[inline]
     pub(super) const fn parse_limits(&self) -> ParseLimits {
-        let (arguments, bytes) = (self.pressure.arguments, self.max_request_bytes());
+        let arguments = self.pressure.arguments;
+        let bytes = self.max_request_bytes();
         ParseLimits { arguments, bytes }
     }
 
@@ -218,10 +197,6 @@ impl Shared {
             return Unit::of_long(database, command, args, self.frames.input.as_ref());
         }
         Unit::of(database, command, args)
-    }
-
-    pub(super) fn renew_budget(&mut self) {
-        (self.instructions, self.work) = (self.interpreter.instructions(), 0);
     }
 
     /// The Unix time in seconds up to which all acknowledged writes are on disk. Without durability, it is the start.
@@ -275,7 +250,7 @@ impl Shared {
         self.discovery.announces(shard) || self.is_of_own_group(database, shard)
     }
 
-    /// Whether this turn may compile or run another script.
+    /// Whether this turn may compile another script.
     #[inline]
     pub(super) fn has_budget(&self) -> bool {
         self.interpreter.instructions().wrapping_sub(self.instructions) + self.work < WORK_PER_TURN

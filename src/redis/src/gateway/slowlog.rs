@@ -32,10 +32,8 @@ impl Slowlog {
 
     /// The reply, from the body of that to `Diagnostics`. A reset hides the entries from this command alone.
     pub(super) fn reply(self, body: &[u8], shared: &Shared) -> Option<Value<'static>> {
-        let (shared_state, mut slow) = (
-            &shared.config.shared_state,
-            Report::decode(body).ok()?.detailed_slow().collect::<Vec<_>>(),
-        );
+        let shared_state = &shared.config.shared_state;
+        let mut slow = Report::decode(body).ok()?.detailed_slow().collect::<Vec<_>>();
         slow.retain(|(request, _)| request.time_ms > shared_state.slowlog_reset_ms());
         slow.sort_by_key(|(request, _)| request.time_ms);
         Some(match self {

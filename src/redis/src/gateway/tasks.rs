@@ -16,7 +16,7 @@ use generation_proto::{Frame, Opcode, Operation, Reply};
 
 use super::discovery::view::Role;
 use super::flush::Flush;
-use super::host::Host;
+use super::host::{Host, refusal};
 use super::info::{self, Figures};
 use super::listing::{Listing, UNREADABLE};
 use super::settings;
@@ -129,7 +129,7 @@ impl Task {
             Goal::Flush(_) => host.admit_flush(id, "FLUSHDB", Some(self.database)),
             _ => Ok(()),
         };
-        verdict.map_err(|reason| format!("NOPERM {reason}").into())
+        verdict.map_err(|reason| refusal(&reason))
     }
 
     /// The memory that it holds, in bytes.
@@ -144,7 +144,9 @@ impl Task {
     /// Its first calls, unless it has begun.
     pub(super) fn begin(&mut self, shared: &mut Shared) -> Advance {
         let count = |shard, databases| (shard, Operation::Count { shard, databases });
-        let (shards, stats, mut body) = (0..shared.node.shards, (0, Operation::Stats), BytesMut::new());
+        let shards = 0..shared.node.shards;
+        let stats = (0, Operation::Stats);
+        let mut body = BytesMut::new();
         let is_cluster = self.figures.is_cluster;
         let operations: Vec<_> = match &mut self.goal {
             _ if self.calls > 0 => Vec::new(),
@@ -157,8 +159,8 @@ impl Task {
                 shards.map(|shard| count(shard, 1 << self.database)).collect()
             }
             Goal::Flush(flush) => {
-                let steps = flush.begin(shared);
-                return self.proceed(steps, shared);
+                let requests = flush.begin(shared);
+                return self.proceed(requests, shared);
             }
             Goal::Info(sections) if sections.contains(&"Keyspace") => {
                 let shards = shards.filter(|shard| !is_cluster || shared.is_of_own_group(self.database, *shard));
@@ -169,7 +171,8 @@ impl Task {
                 setting: Some(value), ..
             } => {
                 encode_setting(KeyspaceEvents::SETTING, value, &mut body);
-                let (verb, body) = (Verb::Configure, &body[..]);
+                let verb = Verb::Configure;
+                let body = &body[..];
                 vec![(0, Operation::Cluster { verb, body })]
             }
             Goal::Info(_) | Goal::Config(_) => vec![stats],
@@ -248,9 +251,9 @@ impl Task {
         match (&mut self.goal, Opcode::from_code(reply.opcode)) {
             (Goal::List(listing), _) => listing.add(reply.body, shared),
             (Goal::Flags { .. }, _) => Ok(Vec::new()),
-            (Goal::Flush(flush), opcode) => {
+            (Goal::Flush(_), opcode) => {
                 self.has_written |= opcode == Some(Opcode::DeletePrefix) && reply.meta.version != 0;
-                flush.executed(shard, reply, shared)
+                Flush::executed(shard, reply, shared)
             }
             (Goal::Slowlog(command, value), _) => {
                 *value = command.reply(reply.body, shared);

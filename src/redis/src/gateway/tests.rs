@@ -1,29 +1,30 @@
-//! Gateways in front of a model shard that reorders, refuses and loses requests, by seed. Its leader is one of format 5; the simulator
-//! does the same to leaders that run procedures.
+//! Gateways in front of a model [shard] whose requests are reordered, refused and lost, by seed.
 
+mod cross_slot;
 mod direct;
 mod overlap;
 mod parcels;
 mod pressure;
 mod routes;
+mod shard;
+mod timeouts;
 mod unread;
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use generation_commands::script::Sharing;
 use generation_proto::format;
 use generation_proto::keyspace::KeyCounts;
-use generation_proto::txn::{Action, Outcome, Step, StepResult, Test, TxnReply};
+use generation_proto::prefix::Deleted;
+use generation_proto::submission::{Chunks, Submission};
 use generation_proto::{Frame, Limits, Map, Operation, Reply, ReplyMeta, ReplyOptions, Request, Status};
 
+use self::shard::Shard;
 use super::discovery::events::Masters;
-use crate::{
-    Chunks, Config, ConnectionId, Endpoint, Endpoints, Gateway, Host, Moment, Node, Sharing, State, Submission,
-    Topology,
-};
+use crate::{Config, ConnectionId, Endpoint, Endpoints, Gateway, Host, Moment, Node, State, Topology};
 
 generation_mutants::planted! {
     a_read_behind_one_that_fails_sees_no_older_state_than_those_before_that: OverlapUnchecked,
@@ -49,108 +50,6 @@ impl Host for Anyone {
     }
 }
 
-/// A session's first unacknowledged number, and its replies.
-type Session = (u64, BTreeMap<u64, Vec<u8>>);
-
-/// Counters with their versions, and sessions.
-#[derive(Default)]
-struct Shard {
-    entries: BTreeMap<Vec<u8>, (i64, u64)>,
-    sessions: BTreeMap<u128, Session>,
-    index: u64,
-}
-
-impl Shard {
-    fn execute(&mut self, frame: &Frame) -> BytesMut {
-        let request = Request::decode(frame, &Limits::default()).unwrap();
-        let (status, body) = match (request.operation, request.options.session) {
-            (Operation::OpenSession(session), _) => {
-                self.sessions.entry(session.id).or_default();
-                (Status::Ok, Vec::new())
-            }
-            (operation, None) => {
-                assert!(!operation.opcode().is_write(), "a write without a session");
-                (Status::Ok, self.apply(operation))
-            }
-            (operation, Some(option)) => match self.sessions.remove(&option.id) {
-                None => (Status::SessionExpired, Vec::new()),
-                Some((acked, mut replies)) => {
-                    let acked = acked.max(option.first_unacked);
-                    let body = (option.seq >= acked).then(|| {
-                        replies
-                            .entry(option.seq)
-                            .or_insert_with(|| self.apply(operation))
-                            .clone()
-                    });
-                    self.sessions.insert(option.id, (acked, replies));
-                    body.map_or((Status::InvalidArgument, Vec::new()), |body| (Status::Ok, body))
-                }
-            },
-        };
-        answer(frame, status, self.index, &body)
-    }
-
-    fn apply(&mut self, operation: Operation<'_>) -> Vec<u8> {
-        match operation {
-            Operation::Ping { .. } => Vec::new(),
-            Operation::Get { key } => self.get(key).0.to_string().into(),
-            Operation::Incr { key, delta } => self.set(key, self.get(key).0 + delta).to_le_bytes().into(),
-            Operation::Txn(txn) | Operation::TxnRead(txn) => {
-                let succeeded = txn
-                    .compares()
-                    .all(|compare| matches!(compare.test, Test::Version(_, v) if v == self.get(compare.key).1));
-                let done: Vec<_> = txn.then().filter(|_| succeeded).map(|step| self.step(&step)).collect();
-                let results = done
-                    .iter()
-                    .map(|(result, old)| StepResult {
-                        value: Some(old.as_bytes()),
-                        ..*result
-                    })
-                    .collect();
-                let mut body = BytesMut::new();
-                TxnReply {
-                    succeeded,
-                    results,
-                    ..TxnReply::default()
-                }
-                .encode(&mut body);
-                body.into()
-            }
-            _ => panic!("unexpected: {operation:?}"),
-        }
-    }
-
-    fn step(&mut self, step: &Step<'_>) -> (StepResult<'static>, String) {
-        let (old, version) = self.get(step.key);
-        let number = match step.action {
-            Action::Get => 0,
-            Action::Incr { delta, .. } => self.set(step.key, old + delta),
-            Action::Put { value, .. } => self.set(step.key, str::from_utf8(value).unwrap().parse().unwrap()),
-            action => panic!("unexpected: {action:?}"),
-        };
-        (
-            StepResult {
-                outcome: Outcome::Done,
-                version,
-                number,
-                ..StepResult::default()
-            },
-            old.to_string(),
-        )
-    }
-
-    /// Every key starts as 0.
-    fn get(&self, key: &[u8]) -> (i64, u64) {
-        self.entries.get(key).copied().unwrap_or((0, 1))
-    }
-
-    fn set(&mut self, key: &[u8], value: i64) -> i64 {
-        self.index += 1;
-        self.entries.insert(key.to_vec(), (value, self.index + 1));
-        value
-    }
-}
-
 fn answer(frame: &Frame, status: Status, index: u64, body: &[u8]) -> BytesMut {
     let meta = ReplyMeta {
         status: status.code(),
@@ -167,6 +66,16 @@ fn answer(frame: &Frame, status: Status, index: u64, body: &[u8]) -> BytesMut {
     }
     .encode(&mut out);
     out
+}
+
+/// Has a new gateway withdraw the promise of silence that its predecessor may have made. Until then its scripts wait.
+fn open_gate(gateway: &mut Gateway) {
+    assert!(gateway.shared.messages.gate().is_narrowed());
+    gateway.follow_notices(|_| false, &mut Anyone);
+    let withdrawal = gateway.next_broadcast().unwrap();
+    let answer = gateway.answer(withdrawal.id, &withdrawal.request).unwrap();
+    gateway.broadcast_ended(withdrawal.id, &answer, &mut Anyone);
+    assert!(!gateway.shared.messages.gate().is_narrowed());
 }
 
 /// One core's gateway, and what its clients have received.
@@ -187,7 +96,7 @@ impl Core {
             unix_ms: 1,
             limits: Limits::default(),
             session_window: 3,
-            format: format::ATOMIC,
+            format: format::NEWEST,
         };
         let node = Node {
             id: 1,
@@ -209,6 +118,7 @@ impl Core {
             ..Config::default()
         };
         let mut gateway = Gateway::new(config, node, Rc::new(move || now), moment);
+        open_gate(&mut gateway);
         for input in inputs {
             let id = gateway.open(([127, 0, 0, 1], 1).into()).unwrap();
             gateway.admit(id, "anyone");
@@ -235,7 +145,8 @@ impl Core {
                 self.gateway.sent(id, 0);
             }
         }
-        let (requests, mut chunks) = (self.gateway.poll_requests().into_iter(), Chunks::default());
+        let requests = self.gateway.poll_requests().into_iter();
+        let mut chunks = Chunks::default();
         requests.map(|(_, request)| request.to_frame(&mut chunks)).collect()
     }
 
@@ -278,11 +189,14 @@ const GET: &str = "EVAL \"return redis.call('get', KEYS[1])\" 1";
 /// A pipeline on keys of its own, two of which are in slots that all clients use, and the replies that it must get.
 fn workload(client: usize, dice: &mut Dice) -> (String, String) {
     let keys = [format!("{{a}}{client}"), format!("{{b}}{client}"), format!("c{client}")];
-    let (mut values, mut input, mut output) = ([0; 3], String::new(), String::new());
+    let mut values = [0; 3];
+    let mut input = String::new();
+    let mut output = String::new();
     let bulk = |value: u64| format!("${}\r\n{value}\r\n", value.to_string().len());
     for _ in 0..40 {
         let place = dice.roll(keys.len());
-        let (key, old) = (&keys[place], values[place]);
+        let key = &keys[place];
+        let old = values[place];
         let new = format!(":{}\r\n", old + 1);
         let (command, reply, step) = match dice.roll(12) {
             0..3 => (format!("INCR {key}"), new, 1),
@@ -311,15 +225,21 @@ fn workload(client: usize, dice: &mut Dice) -> (String, String) {
 #[test]
 fn commands_take_effect_once_and_in_order_whatever_happens_to_their_requests() {
     for seed in 0..40 {
-        let (mut dice, mut shard) = (Dice(seed), Shard::default());
+        let mut dice = Dice(seed);
+        let mut shard = Shard::default();
         let (inputs, expected): (Vec<_>, Vec<_>) = (0..3).map(|client| workload(client, &mut dice)).unzip();
         // Both cores also race for one key, and one reads a key that changes all the time.
-        let (race, reads) = (format!("{INCR} shared\n").repeat(5), "GET clock\n".repeat(20));
+        let race = format!("{INCR} shared\n").repeat(5);
+        let reads = "GET clock\n".repeat(20);
         let mut cores = [
             Core::new(0, &[&inputs[0], &inputs[1], &inputs[2], &race]),
             Core::new(1, &[&race, &reads]),
         ];
-        let (mut requests, mut replies, mut late) = (Vec::new(), Vec::new(), Vec::new());
+        // In a database that does not evict, writes wait for those in other slots, and share chains with them.
+        cores[0].gateway.set_non_evicting(u16::from(seed % 2 == 1));
+        let mut requests = Vec::new();
+        let mut replies = Vec::new();
+        let mut late = Vec::new();
         let mut quiet = 0;
         while quiet < 300 {
             for (place, core) in cores.iter_mut().enumerate() {
@@ -377,17 +297,19 @@ fn commands_take_effect_once_and_in_order_whatever_happens_to_their_requests() {
 
 #[test]
 fn an_expired_session_is_replaced_unless_a_write_is_in_doubt() {
-    let (mut core, mut shard) = (Core::new(0, &["INCR a\n"]), Shard::default());
+    let mut core = Core::new(0, &["INCR a\n"]);
+    let mut shard = Shard::default();
     core.run(10, |frame| shard.execute(frame));
     shard.sessions.clear();
     core.gateway.received(0, b"INCR a\n");
     core.run(10, |frame| shard.execute(frame));
-    core.gateway.received(0, b"PING\nINCR a\nGETSET a 9\nPING\n");
+    core.gateway.received(0, b"PING\nINCR a\n");
     core.run(1, |frame| {
         shard.execute(frame);
         shard.sessions.clear();
         answer(frame, Status::InDoubt, 0, &[])
     });
+    core.gateway.received(0, b"GETSET a 9\nPING\n");
     core.run(100, |frame| shard.execute(frame));
     assert_eq!(core.outputs[0], ":1\r\n:2\r\n+PONG\r\n");
     assert_eq!((core.gateway.state(0), shard.get(b"a").0), (State::Closed, 3));
@@ -401,7 +323,8 @@ fn at_its_deadline_a_write_fails_only_if_no_attempt_was_in_doubt() {
         (Status::InDoubt, "", State::Closed),
         (Status::Internal, "", State::Closed),
     ] {
-        let (mut core, mut shard) = (Core::new(0, &["INCR a\n"]), Shard::default());
+        let mut core = Core::new(0, &["INCR a\n"]);
+        let mut shard = Shard::default();
         core.run(1, |frame| shard.execute(frame));
         core.run(1, |frame| answer(frame, first, 0, &[]));
         core.run(31_000, |frame| answer(frame, Status::NoQuorum, 0, &[]));
@@ -432,7 +355,9 @@ fn a_read_behind_one_that_fails_sees_no_older_state_than_those_before_that() {
 
 /// Feeds `input` in pieces, and returns the keys and values that are put, each with whether it has stayed in the input's own layout.
 fn puts_of(mut input: &[u8], mut piece_len: impl FnMut() -> usize) -> Vec<(Vec<u8>, Vec<u8>, bool)> {
-    let (mut core, mut puts, mut idle_turns) = (Core::new(0, &[""]), Vec::new(), 0);
+    let mut core = Core::new(0, &[""]);
+    let mut puts = Vec::new();
+    let mut idle_turns = 0;
     core.moment.session_window = 1_024;
     while idle_turns < 5 {
         core.gateway.begin(core.moment);
@@ -468,7 +393,9 @@ fn set(key: &[u8], value: &[u8], options: &[&[u8]]) -> Vec<u8> {
 #[test]
 fn commands_are_the_same_however_their_bytes_are_cut() {
     for seed in 0..60 {
-        let (mut dice, mut input, mut expected) = (Dice(seed), Vec::new(), Vec::new());
+        let mut dice = Dice(seed);
+        let mut input = Vec::new();
+        let mut expected = Vec::new();
         for number in 0..20 {
             let most = [10, 300, 3_000, 70_000][dice.roll(4)];
             let value: Vec<u8> = (0..dice.roll(most)).map(|at| (at + number) as u8).collect();
@@ -566,20 +493,39 @@ fn a_node_that_missed_a_split_covers_the_new_shard() {
 }
 
 #[test]
-fn a_command_is_refused_until_the_cluster_has_its_feature() {
-    for is_upgraded in [false, true] {
-        let inputs = [
-            "PFADD a b\n",
-            "SORT_RO a\n",
-            "XREAD STREAMS a +\n",
-            "MULTI\nGEOPOS a b\nEXEC\n",
-        ];
-        let mut core = Core::new(0, &inputs);
-        core.moment.format = if is_upgraded { format::QUEUES } else { format::JOBS };
-        assert_eq!(core.turn().len(), if is_upgraded { inputs.len() } else { 0 });
-        for output in &core.outputs {
-            assert_eq!(output.contains("finish the upgrade first"), !is_upgraded, "{output}");
+fn a_flush_sends_one_deletion_for_each_shard_and_database() {
+    for (command, expected) in [
+        ("SELECT 3\nFLUSHDB\n", &[(0, 3), (1, 3), (2, 3)][..]),
+        ("PING\nFLUSHALL\n", &[(0, 0), (0, 5), (1, 0), (1, 5), (2, 0), (2, 5)]),
+    ] {
+        let mut core = Core::new(0, &[command]);
+        core.gateway.set_ranges(&Map::even_ranges(2));
+        let mut deletions = Vec::new();
+        for _ in 0..20 {
+            for frame in core.turn() {
+                let request = Request::decode(&frame, &Limits::default()).unwrap();
+                let mut body = BytesMut::new();
+                match request.operation {
+                    Operation::Count { .. } => {
+                        let mut counts = KeyCounts::default();
+                        counts.0[0].keys = 1;
+                        counts.0[5].keys = 1;
+                        counts.encode(&mut body);
+                    }
+                    Operation::DeletePrefix(deletion) => {
+                        deletions.push((deletion.shard, request.options.database));
+                        Deleted { count: 1, next: None }.encode(&mut body);
+                        // A shard is split meanwhile.
+                        core.gateway.set_ranges(&Map::even_ranges(3));
+                    }
+                    _ => {}
+                }
+                core.reply(&answer(&frame, Status::Ok, 1, &body));
+            }
         }
+        deletions.sort_unstable();
+        assert_eq!(deletions, expected, "{command}");
+        assert_eq!(core.outputs[0].lines().nth(1), Some("+OK"), "{command}");
     }
 }
 
@@ -593,10 +539,8 @@ fn a_command_that_the_memory_cannot_hold_is_skipped_and_answered() {
         node_free_bytes: 20 << 20,
         node_possible_bytes: 0,
     });
-    let (piece, rest) = (
-        vec![b'*'; 100_000],
-        ["\r", "\n$", "2\r\nEX\r\n$1", "\r\n9\r\nPI", "NG\r\n"],
-    );
+    let piece = vec![b'*'; 100_000];
+    let rest = ["\r", "\n$", "2\r\nEX\r\n$1", "\r\n9\r\nPI", "NG\r\n"];
     for bytes in std::iter::repeat_n(&piece[..], 90).chain(rest.map(str::as_bytes)) {
         assert!(core.turn().is_empty() && core.gateway.buffered_bytes() < 1 << 10);
         core.gateway.received(0, bytes);
@@ -669,17 +613,15 @@ fn the_texts_that_released_gateways_compare_are_unchanged() {
         generation_proto::diagnostics::NODE_REMOVED,
         "this node was removed from the cluster: connect to one of its members"
     );
-    assert_eq!(
-        generation_proto::diagnostics::SHARD_LOST,
-        "the shard's nodes are down: the cache will start it again empty"
-    );
 }
 
 #[test]
 fn a_lost_master_is_reported_down_as_a_replica_however_long_the_election_takes() {
     for election_ticks in 1..15 {
         let shared = &mut Core::new(0, &[]).gateway.shared;
-        let (host, mut masters, mut events) = ("lost".to_owned(), None, Vec::new());
+        let host = "lost".to_owned();
+        let mut masters = None;
+        let mut events = Vec::new();
         let mut lost = Some(Endpoints {
             standalone: Endpoint { host, port: 2 },
             ..Endpoints::default()

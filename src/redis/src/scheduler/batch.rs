@@ -8,9 +8,10 @@
 //! - A batch travels on the channel of its first member, so all its members must be ones that the node would admit alike.
 //! - Either the gateway numbers a batch, or it has no number. A write with a client's number is never a member.
 
+use generation_commands::procedure::program::{Member, ProgramWriter};
+
 use super::call::Carrier;
 use super::invocation::{Invocation, Numbering, Sender};
-use crate::procedure::program::{Member, ProgramWriter};
 use crate::value::Protocol;
 
 /// The longest unit that may be a member, in bytes.
@@ -62,12 +63,14 @@ pub(super) fn join(open: &mut Vec<Batch>, invocation: Invocation, shard: u16, se
     let batch = match open.iter_mut().rev().take(MAX_OPEN).find(|batch| batch.key == key) {
         Some(batch) if batch.members.len() < MAX_MEMBERS && batch.program.len_bytes() < MAX_BYTES => batch,
         _ => {
-            let (members, program) = (Vec::with_capacity(16), ProgramWriter::with_capacity(1_024));
+            let members = Vec::with_capacity(16);
+            let program = ProgramWriter::with_capacity(1_024);
             open.push(Batch { key, members, program });
             open.last_mut().expect("invariant: it was added just now")
         }
     };
-    let (slot, connection) = (invocation.place.slot, sender.connection);
+    let slot = invocation.place.slot;
+    let connection = sender.connection;
     batch.program.add_member(&invocation.unit, Member { slot, connection });
     batch.members.push(invocation);
 }

@@ -30,15 +30,13 @@ pub(crate) enum Owner {
     Units(u64, usize),
     /// The direct command of a native client with this id.
     Request(usize),
-    /// A part of an entry that was split.
+    /// A part of the long reply to an entry.
     Part(u64),
     /// The connection's task, for this shard.
     Task(u16),
     /// The connection's request about the libraries of functions.
     Libraries,
-    /// The round of this slot.
-    Round(u16),
-    /// Nobody: it only lets a shard forget the replies that its session has kept.
+    /// Nobody: it lets a shard forget the replies that its session has kept, or takes the late reply to a call that was given up.
     Nobody,
 }
 
@@ -77,6 +75,8 @@ pub(crate) struct Call {
     pub(super) slot: Option<u16>,
     pub(super) ticket: Option<Ticket>,
     pub(super) attempts: u8,
+    /// How long its current attempt has waited for a reply, as the ticks have counted.
+    pub(super) waited_ms: u32,
     pub(super) is_in_doubt: bool,
     /// Whether it is sent again even if no session can tell what became of an earlier attempt.
     pub(super) may_run_twice: bool,
@@ -87,6 +87,25 @@ pub(crate) struct Call {
 }
 
 impl Call {
+    /// A call outside any session, whose ending nobody waits for.
+    pub(super) const fn without_owner(carrier: Carrier, request: Submission, deadline: Instant) -> Self {
+        Self {
+            carrier,
+            owner: Owner::Nobody,
+            request,
+            deadline,
+            shard: None,
+            slot: None,
+            ticket: None,
+            attempts: 0,
+            waited_ms: 0,
+            is_in_doubt: false,
+            may_run_twice: false,
+            invocations: None,
+            is_batch: false,
+        }
+    }
+
     /// Whether its results are to be taken with [`poll_completion`](super::Scheduler::poll_completion).
     #[inline]
     pub(crate) const fn has_invocations(&self) -> bool {

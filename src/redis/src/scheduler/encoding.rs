@@ -1,17 +1,16 @@
 //! Turns units into the requests that carry them to a shard's leader.
 //!
-//! The format of a procedure's program is in [`crate::procedure::program`]. This module chooses what goes into it, including the marks
+//! The format of a procedure's program is in [`generation_commands::procedure::program`]. This module chooses what goes into it, including the marks
 //! by which a leader recognizes a retry or a client's number.
 
 use bytes::BytesMut;
+use generation_commands::procedure::program::{Asks, ProgramWriter};
+use generation_commands::procedure::query;
 use generation_proto::Operation;
-use generation_proto::format::Feature;
 use generation_proto::submission::{OwnedProcedure, Submission, Verb};
 use generation_proto::txn::Program;
 
 use crate::plan::{Context, Shape};
-use crate::procedure::program::{Asks, ProgramWriter};
-use crate::procedure::query;
 use crate::value::Protocol;
 
 /// The procedure that runs some units.
@@ -46,12 +45,10 @@ pub(crate) fn add_request(
     buffer: &mut BytesMut,
 ) -> Option<()> {
     match (request, shape) {
-        (Submission::Plain(plain), Some(shape))
-            if context.supports(Feature::MixedChains) && !matches!(plain.verb(), (Verb::Inspect { .. }, _)) =>
-        {
+        (Submission::Plain(plain), Some(shape)) if !matches!(plain.verb(), (Verb::Inspect { .. }, _)) => {
             program.add_plain(database, plain, *shape);
         }
-        // Leaders below format 8 take it as a transaction, and all leaders take an inspection so.
+        // A plain item has no verb for an inspection, so that travels as a transaction.
         (Submission::Plain(plain), _) => {
             let steps = Program {
                 continue_on_error: true,
@@ -66,7 +63,7 @@ pub(crate) fn add_request(
             }
         }
         _ => match request.decode(&context.limits).ok()?.operation {
-            // One that returns several values may have to be split, which later writes must not overtake.
+            // One that returns several values may be too large for its reply, and later writes must not overtake its repetition.
             Operation::Txn(txn) if txn.then().filter(|step| step.returns_value).count() < 2 => {
                 program.add_transaction(database, txn.body());
             }

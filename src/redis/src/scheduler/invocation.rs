@@ -2,11 +2,11 @@
 
 use std::time::Instant;
 
+use generation_commands::procedure::program::Unit;
 use generation_proto::RequestOptions;
 
 use super::call::{Carrier, ConnectionId, Owner};
 use crate::plan::Place;
-use crate::procedure::program::Unit;
 use crate::value::Protocol;
 
 /// A short write to one slot that runs no script.

@@ -67,6 +67,12 @@ impl Pacing {
         false
     }
 
+    /// The keys of the writes that wait.
+    pub(crate) fn waiting(&self) -> impl Iterator<Item = usize> {
+        let writes = self.0.values().flat_map(|wait_queue| &wait_queue.waiting);
+        writes.map(|write| write.key)
+    }
+
     /// Notes the end of an attempt.
     #[cold]
     pub(crate) fn ended(&mut self, shard: u16, key: usize, is_refused: bool, now: Instant) {
@@ -80,7 +86,8 @@ impl Pacing {
             return;
         };
         wait_queue.released_bytes -= bytes;
-        let (delay, target) = (now - since, TARGET);
+        let delay = now - since;
+        let target = TARGET;
         wait_queue.window.observe(
             now,
             Sample {
@@ -92,7 +99,7 @@ impl Pacing {
         );
     }
 
-    /// Frees the room of a write that was admitted and could not be sent.
+    /// Frees the room of a write that was admitted, and could not be sent or was given up.
     #[cold]
     pub(crate) fn unsent(&mut self, shard: u16, key: usize) {
         if let Some(wait_queue) = self.0.get_mut(&shard) {

@@ -3,13 +3,13 @@
 //! A leader may end a procedure after any unit, and may lack the room to return the results. So an executed procedure can have units that
 //! must be sent again, and units whose effect is unknown.
 
+use generation_commands::procedure::out_of_memory;
+use generation_commands::procedure::program::UnitResult;
 use generation_proto::procedure::ProcedureReply;
 use generation_proto::txn::Outcome;
 use generation_proto::{Reply, Status};
 
 use crate::plan::error_of;
-use crate::procedure::out_of_memory;
-use crate::procedure::program::UnitResult;
 use crate::value::Error;
 
 /// What became of one unit of a procedure.
@@ -33,7 +33,8 @@ pub(crate) fn outcomes<'r>(reply: &Reply<'r>) -> impl Iterator<Item = UnitOutcom
     });
     // Without its results, a procedure that has written nothing is as good as not run.
     let is_void = procedure.results.is_none() && reply.meta.version == 0 && procedure.applied != u16::MAX;
-    let (mut results, explained) = (procedure.results.unwrap_or_default(), lack_of_room(reply));
+    let mut results = procedure.results.unwrap_or_default();
+    let explained = lack_of_room(reply);
     (0..).map(
         move |place: usize| match (place.cmp(&procedure.applied.into()), procedure.refusal) {
             (std::cmp::Ordering::Less, _) if is_void => UnitOutcome::NotRun,

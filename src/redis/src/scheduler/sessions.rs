@@ -103,7 +103,8 @@ impl Sessions {
     /// Numbers a write, unless all windows are full.
     pub(crate) fn acquire(&mut self, shard: u16, write: Write) -> Option<Ticket> {
         let Write { slot, now, .. } = write;
-        let (windows, len) = (&mut self.windows[usize::from(shard)], self.window_len);
+        let windows = &mut self.windows[usize::from(shard)];
+        let len = self.window_len;
         let has_room = |window: &Window| window.ended.len() < len;
         let is_clear = |window: &Window| {
             window.ended.is_empty()
@@ -200,10 +201,12 @@ mod tests {
     #[test]
     #[expect(clippy::disallowed_methods, reason = "any instant serves as the origin")]
     fn a_procedure_is_not_numbered_behind_another_slots_write_that_may_wait() {
-        let (mut sessions, start) = (Sessions::new(1, 0), Instant::now());
+        let mut sessions = Sessions::new(1, 0);
+        let start = Instant::now();
         sessions.window_len = 1_024;
         let mut acquire = |slot, is_procedure, after_ms, reply_len| {
-            let (slot, now) = (Some(slot), start + Duration::from_millis(after_ms));
+            let slot = Some(slot);
+            let now = start + Duration::from_millis(after_ms);
             let ticket = sessions
                 .acquire(
                     0,

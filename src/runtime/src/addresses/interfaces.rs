@@ -4,6 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
+use procfs_core::FromRead as _;
+use procfs_core::net::RouteEntries;
 
 /// The address that the kernel would send from to `peer`, if other machines can use it.
 pub(super) fn source_towards(peer: SocketAddr) -> Option<IpAddr> {
@@ -18,8 +20,8 @@ pub(super) fn source_towards(peer: SocketAddr) -> Option<IpAddr> {
 
 /// The address of the interface with the default route, or else of another that is up. IPv4 is preferred.
 pub(super) fn main_address(may_be_ipv6: bool) -> Option<IpAddr> {
-    let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
-    let default = default_interface(&routes);
+    let routes = RouteEntries::from_file("/proc/net/route").ok();
+    let default = routes.as_ref().and_then(default_interface);
     let candidates = getifaddrs().ok()?.filter_map(|interface| {
         let address = interface.address?;
         let v4 = address.as_sockaddr_in().map(|address| IpAddr::from(address.ip()));
@@ -36,13 +38,11 @@ pub(super) fn main_address(may_be_ipv6: bool) -> Option<IpAddr> {
     candidates.min_by_key(|(rank, _)| *rank).map(|(_, ip)| ip)
 }
 
-/// The interface of the first default route in the text of `/proc/net/route`, which lists the lowest metric first.
-fn default_interface(routes: &str) -> Option<&str> {
-    routes.lines().find_map(|line| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let (destination, mask) = (fields.get(1)?, fields.get(7)?);
-        ([*destination, *mask] == ["00000000"; 2]).then_some(fields[0])
-    })
+/// The interface of the first default route. The kernel lists the lowest metric first.
+fn default_interface(routes: &RouteEntries) -> Option<&str> {
+    let mut routes = routes.0.iter();
+    let default = routes.find(|route| route.destination.is_unspecified() && route.mask.is_unspecified())?;
+    Some(&default.iface)
 }
 
 fn is_routable(ip: IpAddr) -> bool {
@@ -63,7 +63,8 @@ mod tests {
             docker0 000011AC 00000000 0001 0 0 0 0000FFFF 0 0 0\n\
             tun0 00000000 0100080A 0003 0 0 0 00000080 0 0 0\n\
             eth0 00000000 0100000A 0003 0 0 100 00000000 0 0 0\n";
-        assert_eq!(default_interface(routes), Some("eth0"));
+        let routes = RouteEntries::from_read(routes.as_bytes()).unwrap();
+        assert_eq!(default_interface(&routes), Some("eth0"));
         assert_eq!(source_towards((Ipv4Addr::LOCALHOST, 9).into()), None);
     }
 }

@@ -16,8 +16,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use generation_node::env::defer;
-use generation_node::env::disk::{BLOCK_BYTES, Blocks, Directory, File, Open, OpenFile, ReadBytes, Reading};
+use generation_env::defer;
+use generation_env::disk::{BLOCK_BYTES, Blocks, Directory, File, Open, OpenFile, ReadBytes, Reading};
 use rustix::fs::{OFlags, fcntl_setfl, fstat, fstatfs, statvfs};
 
 use super::files::{Files, Syncing, is_open_once};
@@ -180,7 +180,8 @@ impl Directory for CoreDisk {
     }
 
     async fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let (from, to) = (c_string(&self.path(from)?)?, c_string(&self.path(to)?)?);
+        let from = c_string(&self.path(from)?)?;
+        let to = c_string(&self.path(to)?)?;
         self.files.rename(from, to).await
     }
 
@@ -283,7 +284,8 @@ impl OpenFile for CoreFile {
     fn read_at(&self, offset: u64, len: usize) -> Reading<'_> {
         // Whole blocks are read, whatever is wanted of them.
         let skipped = (offset % BLOCK_BYTES as u64) as usize;
-        let (begin, end) = (offset - skipped as u64, skipped + len);
+        let begin = offset - skipped as u64;
+        let end = skipped + len;
         // At once: a stream that reads ahead polls its newest reads only when it has run out of older ones.
         let first = self.files.read(self.file(), self.files.buffer(end), 0, begin);
         Box::pin(async move {

@@ -17,7 +17,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::Either;
-use generation_node::env::disk::Blocks;
+use generation_env::disk::Blocks;
 use rustix::event::{PollFd, PollFlags};
 
 use self::ring::Ring;

@@ -5,7 +5,7 @@
 
 use std::cell::{Cell, RefCell};
 
-use generation_node::env::CoreId;
+use generation_env::CoreId;
 use rtrb::{Consumer, Producer, PushError, RingBuffer};
 
 /// One core's end of the mesh.

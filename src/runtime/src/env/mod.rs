@@ -35,10 +35,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use generation_node::env::disk::Disk;
-use generation_node::env::tcp::Tcp;
-use generation_node::env::{CoreId, Datagram, Env, Environment, PlainChunk, Task, Transmit, defer};
-use generation_node::mesh::MeshMessage;
+use generation_engine::PlainChunk;
+use generation_env::disk::Disk;
+use generation_env::tcp::Tcp;
+use generation_env::types::mesh::MeshMessage;
+use generation_env::{CoreId, Datagram, Env, Environment, Task, Transmit, defer};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 pub use disk::{CoreDisk, CoreFile, FileBytes};
@@ -364,7 +365,7 @@ impl Environment for CoreEnv {
     }
 
     fn allocations(&self) -> u64 {
-        crate::allocator::allocations()
+        generation_allocator::allocations()
     }
 
     fn idle_time(&self) -> Option<Duration> {
@@ -372,7 +373,7 @@ impl Environment for CoreEnv {
     }
 
     fn is_sparse(&self) -> Option<fn(usize) -> bool> {
-        Some(crate::allocator::is_sparse)
+        Some(generation_allocator::is_sparse)
     }
 
     fn collapse(&self, chunk: PlainChunk) {

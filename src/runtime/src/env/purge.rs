@@ -22,7 +22,7 @@ impl Collector {
     pub(super) fn idle(&self, now: Instant) {
         if self.next.get().is_none_or(|next| next <= now) {
             self.next.set(Some(now + INTERVAL));
-            crate::allocator::collect();
+            generation_allocator::collect();
         }
     }
 }

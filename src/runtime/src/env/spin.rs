@@ -65,7 +65,8 @@ impl Spin {
 }
 
 fn average(value: &mut u32, sample: u32) {
-    let (old, new) = (i64::from(*value), i64::from(sample));
+    let old = i64::from(*value);
+    let new = i64::from(sample);
     *value = u32::try_from(old + ((new - old) >> SHIFT)).expect("invariant: between two values of its type");
 }
 

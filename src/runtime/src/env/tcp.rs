@@ -11,7 +11,7 @@ use std::os::fd::BorrowedFd;
 use std::rc::Rc;
 use std::time::Duration;
 
-use generation_node::env::tcp::Tcp;
+use generation_env::tcp::Tcp;
 use socket2::{Socket, TcpKeepalive};
 
 use self::epoll::TcpEpoll;

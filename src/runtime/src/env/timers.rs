@@ -92,7 +92,8 @@ mod tests {
         assert!(past.as_mut().poll(&mut context).is_ready());
         let deadline = now + Duration::from_hours(1);
         {
-            let (mut one, mut two) = (pin!(timers.sleep(deadline)), pin!(timers.sleep(deadline)));
+            let mut one = pin!(timers.sleep(deadline));
+            let mut two = pin!(timers.sleep(deadline));
             assert!(one.as_mut().poll(&mut context).is_pending());
             assert!(two.as_mut().poll(&mut context).is_pending());
             assert_eq!(timers.first(), Some(deadline));

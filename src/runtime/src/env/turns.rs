@@ -14,7 +14,8 @@ impl TurnTimer {
     /// Begins a turn, and returns the duration of the last.
     #[inline]
     pub(super) fn begin(&self, now: Instant) -> Duration {
-        let (began, ended) = (self.began.replace(Some(now)), self.ended.take().unwrap_or(now));
+        let began = self.began.replace(Some(now));
+        let ended = self.ended.take().unwrap_or(now);
         began.map_or(Duration::ZERO, |began| ended.saturating_duration_since(began))
     }
 
@@ -31,7 +32,8 @@ mod tests {
 
     #[test]
     fn a_turn_ends_with_the_first_wait_or_the_next_turn() {
-        let (timer, start) = (TurnTimer::default(), Instant::now());
+        let timer = TurnTimer::default();
+        let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         assert_eq!(timer.begin(at(0)).as_millis(), 0);
         timer.wait(at(3));

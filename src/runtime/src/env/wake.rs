@@ -88,7 +88,8 @@ mod tests {
     #[test]
     fn no_wake_up_is_lost_between_two_cores() {
         const COUNT: u64 = 100_000;
-        let (a, b) = (CoreWaker::new().unwrap(), CoreWaker::new().unwrap());
+        let a = CoreWaker::new().unwrap();
+        let b = CoreWaker::new().unwrap();
         let (mut to_b, mut from_a) = RingBuffer::new(1);
         let (mut to_a, mut from_b) = RingBuffer::new(1);
         std::thread::scope(|scope| {

@@ -8,7 +8,7 @@ use std::io;
 use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 
-use generation_node::env::CoreId;
+use generation_env::CoreId;
 
 use super::{Boxed, ExecutorError};
 use crate::backend::Backend;

@@ -12,8 +12,8 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
-use generation_node::env::CoreId;
-use generation_node::gossip::{Fact, LeaderHint, Load, MAX_LEADS_PER_CORE, Place};
+use generation_env::CoreId;
+use generation_env::types::gossip::{Fact, LeaderHint, Load, MAX_LEADS_PER_CORE, Place};
 
 /// Format of packed hints.
 const HINTS_FORMAT: u8 = 1;
@@ -47,7 +47,9 @@ pub(super) fn decode(key: &str, value: &str) -> Option<Fact> {
         "v" => value.parse().ok().map(Fact::RecordsVersion),
         "d" => {
             let mut numbers = value.split(',');
-            let (busy, memory, connections) = (numbers.next()?, numbers.next()?, numbers.next()?);
+            let busy = numbers.next()?;
+            let memory = numbers.next()?;
+            let connections = numbers.next()?;
             Some(Fact::Load(Load {
                 busy_permille: busy.parse().ok()?,
                 memory_permille: memory.parse().ok()?,
@@ -56,7 +58,8 @@ pub(super) fn decode(key: &str, value: &str) -> Option<Fact> {
         }
         "p" => {
             let (addr, zone) = value.split_once(',')?;
-            let (addr, zone) = (addr.parse().ok()?, cut(zone).to_owned());
+            let addr = addr.parse().ok()?;
+            let zone = cut(zone).to_owned();
             Some(Fact::Place(Place { addr, zone }))
         }
         "r" => Some(Fact::Release(cut(value).to_owned())),
@@ -100,7 +103,9 @@ fn unpack(packed: &[u8]) -> Option<Vec<LeaderHint>> {
     };
     let mut leads: Vec<LeaderHint> = Vec::new();
     while !rest.is_empty() {
-        let (distance, epoch, term) = (get(&mut rest)?, get(&mut rest)?, get(&mut rest)?);
+        let distance = get(&mut rest)?;
+        let epoch = get(&mut rest)?;
+        let term = get(&mut rest)?;
         let before = leads.last().map(|hint| hint.shard);
         // Only the first may be at no distance.
         if leads.len() == MAX_LEADS_PER_CORE || (before.is_some() && distance == 0) {

@@ -1,4 +1,4 @@
-//! Gossip between nodes: chitchat behind [`generation_node::gossip::Gossip`], sealed, supervised, on a thread of its own.
+//! Gossip between nodes: chitchat behind [`generation_env::types::gossip::Gossip`], sealed, supervised, on a thread of its own.
 //!
 //! ```text
 //! cores ─ publish ─▶ told ─▶ supervisor ─▶ chitchat ─▶ transport ─ seal ─▶ UDP
@@ -33,13 +33,12 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
-pub use generation_host::config::GossipSettings as Settings;
-pub use generation_host::gossip_keys as keys;
-use generation_node::gossip::{Change, Changes, Event, Fact, Gossip, Update};
+use generation_env::types::gossip::{Change, Changes, Event, Fact, Gossip, Update};
+use generation_host::config::GossipSettings;
+use generation_host::gossip_keys::{KeyFile, KeyFileError};
 use tokio::sync::Notify;
 
 use crate::net::port::{self, PortError};
-use keys::{KeyFile, KeyFileError};
 use stats::GossipStats;
 use transport::Keys;
 
@@ -148,7 +147,7 @@ impl fmt::Debug for UdpGossip {
 
 impl UdpGossip {
     /// Reads the keys, opens the port and begins.
-    pub fn start(settings: Settings) -> Result<Self, GossipError> {
+    pub fn start(settings: GossipSettings) -> Result<Self, GossipError> {
         let (key_file, ring) = KeyFile::open(&settings.key_file)?;
         let socket = port::open_one(settings.listen)?;
         let address = socket

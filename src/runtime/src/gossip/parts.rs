@@ -26,7 +26,8 @@ pub(super) struct Part {
 impl Part {
     /// Whether there can be such a part with `len` bytes.
     pub(super) fn is_possible(self, len: usize) -> bool {
-        let (index, count) = (usize::from(self.index), usize::from(self.count));
+        let index = usize::from(self.index);
+        let count = usize::from(self.count);
         let fits = if index + 1 == count {
             (1..=PART_BYTES).contains(&len)
         } else {
@@ -128,8 +129,10 @@ mod tests {
 
     #[test]
     fn a_later_message_replaces_an_unfinished_one_and_not_the_other_way_round() {
-        let (old, new) = (message(3 * PART_BYTES), message(2 * PART_BYTES));
-        let (old_parts, new_parts) = (parts(&old, 10), parts(&new, 20));
+        let old = message(3 * PART_BYTES);
+        let new = message(2 * PART_BYTES);
+        let old_parts = parts(&old, 10);
+        let new_parts = parts(&new, 20);
         let mut unfinished = None;
         let mut add = |(part, bytes): &(Part, Vec<u8>)| Assembly::add(&mut unfinished, *part, bytes);
         assert_eq!(add(&old_parts[0]), None);

@@ -45,7 +45,8 @@ impl ReplayWindow {
     /// Takes note of one that was new. Only for what is authentic: a forged number would move the window past genuine ones.
     pub(super) fn see(&mut self, sequence: u64) {
         debug_assert!(self.is_new(sequence), "sequence {sequence} was seen before");
-        let (before, after) = (self.highest / WORD_BITS, sequence / WORD_BITS);
+        let before = self.highest / WORD_BITS;
+        let after = sequence / WORD_BITS;
         for word in before.saturating_add(1)..=after.min(before.saturating_add(WORDS)) {
             self.seen[(word % WORDS) as usize] = 0;
         }

@@ -25,13 +25,13 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use generation_host::gossip_keys::KeyRing;
 use generation_proto::wire::take_array;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hkdf::Prk;
 use zerocopy::little_endian::{U16, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use super::keys::KeyRing;
 use super::parts::{Assembly, MAX_MESSAGE_BYTES, PART_BYTES, Part};
 use super::replay::ReplayWindow;
 
@@ -148,12 +148,11 @@ impl Refusal {
 
 /// The key of a start, derived from a key of the ring.
 fn derive(extracted: &Prk, cluster: &str, start: Start) -> LessSafeKey {
-    let (len, name) = ((cluster.len() as u64).to_le_bytes(), cluster.as_bytes());
-    let (node, generation, salt) = (
-        start.node.to_le_bytes(),
-        start.generation.to_le_bytes(),
-        start.salt.to_le_bytes(),
-    );
+    let len = (cluster.len() as u64).to_le_bytes();
+    let name = cluster.as_bytes();
+    let node = start.node.to_le_bytes();
+    let generation = start.generation.to_le_bytes();
+    let salt = start.salt.to_le_bytes();
     let info = [&len[..], name, &node, &generation, &salt];
     let derived = extracted
         .expand(&info, &AES_256_GCM)
@@ -223,7 +222,8 @@ impl Sealer {
         if self.addr.len() + message.len() > MAX_MESSAGE_BYTES {
             return Err(TooLong);
         }
-        let (cluster, start) = (self.cluster.as_str(), self.start);
+        let cluster = self.cluster.as_str();
+        let start = self.start;
         let current = self.key.take().filter(|(of, _, _)| Arc::ptr_eq(of, ring));
         let (_, id, key) = self.key.insert(current.unwrap_or_else(|| {
             let (id, extracted) = ring.sealing();
@@ -501,7 +501,8 @@ mod tests {
     #[test]
     fn what_was_sealed_opens_once_whatever_its_length() {
         let ring = ring(&[(1, 1)]);
-        let (mut sealer, mut opener) = (sealer("c", start(1, 5)), Opener::new("c".into(), 2));
+        let mut sealer = sealer("c", start(1, 5));
+        let mut opener = Opener::new("c".into(), 2);
         for len in [
             0,
             1,
@@ -530,7 +531,8 @@ mod tests {
     #[test]
     fn no_bit_can_be_changed_and_nothing_cut_off() {
         let ring = ring(&[(1, 1), (2, 2)]);
-        let (mut sealer, mut opener) = (sealer("c", start(1, 5)), Opener::new("c".into(), 2));
+        let mut sealer = sealer("c", start(1, 5));
+        let mut opener = Opener::new("c".into(), 2);
         let good = one(&mut sealer, &ring, b"hello");
         for bit in 0..good.len() * 8 {
             let mut bad = good.clone();
@@ -567,7 +569,8 @@ mod tests {
         let ring = ring(&[(1, 1)]);
         let mut opener = Opener::new("c".into(), 2);
         let mut old = sealer("c", start(1, 5));
-        let (first, second) = (one(&mut old, &ring, b"a"), one(&mut old, &ring, b"b"));
+        let first = one(&mut old, &ring, b"a");
+        let second = one(&mut old, &ring, b"b");
         assert_eq!(open(&mut opener, &ring, &first), Ok(Some(b"a".to_vec())));
         let mut new = sealer("c", start(1, 6));
         let third = one(&mut new, &ring, b"c");
@@ -595,12 +598,10 @@ mod tests {
 
     #[test]
     fn keys_are_exchanged_without_losing_a_datagram() {
-        let (old, both, switched, new) = (
-            ring(&[(1, 1)]),
-            ring(&[(1, 1), (2, 2)]),
-            ring(&[(2, 2), (1, 1)]),
-            ring(&[(2, 2)]),
-        );
+        let old = ring(&[(1, 1)]);
+        let both = ring(&[(1, 1), (2, 2)]);
+        let switched = ring(&[(2, 2), (1, 1)]);
+        let new = ring(&[(2, 2)]);
         let mut sealer = sealer("c", start(1, 5));
         let mut opener = Opener::new("c".into(), 2);
         // Sender and receiver are never more than one step apart.

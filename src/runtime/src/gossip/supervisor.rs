@@ -15,16 +15,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use chitchat::{ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, spawn_chitchat};
+use generation_host::gossip_keys::KeyFile;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 
-use super::keys::KeyFile;
 use super::seal::Start;
 use super::seeds::{self, Rota};
 use super::transport::SealedTransport;
 use super::view::{Named, View};
-use super::{Settings, Shared};
+use super::{GossipSettings, Shared};
 use crate::net::port;
 
 /// How often the key file and the seeds are looked at.
@@ -69,7 +69,7 @@ enum Ended {
 }
 
 /// Gossips until it is to stop.
-pub(super) fn run(shared: &Arc<Shared>, settings: &Settings, socket: UdpSocket, mut keys: KeyFile) {
+pub(super) fn run(shared: &Arc<Shared>, settings: &GossipSettings, socket: UdpSocket, mut keys: KeyFile) {
     let mut view = View::new(settings.node);
     let mut generation = settings.generation;
     let mut socket = Some(socket);
@@ -98,7 +98,7 @@ pub(super) fn run(shared: &Arc<Shared>, settings: &Settings, socket: UdpSocket, 
 /// One start: from a socket to its end.
 fn start(
     shared: &Arc<Shared>,
-    settings: &Settings,
+    settings: &GossipSettings,
     generation: u64,
     socket: Option<UdpSocket>,
     keys: &mut KeyFile,
@@ -151,7 +151,7 @@ fn quiet_interval(interval: Duration) -> Duration {
     (interval * QUIET_FACTOR).min(MAX_QUIET_INTERVAL).max(interval)
 }
 
-fn chitchat_config(shared: &Shared, settings: &Settings, start: Start) -> ChitchatConfig {
+fn chitchat_config(shared: &Shared, settings: &GossipSettings, start: Start) -> ChitchatConfig {
     let interval = quiet_interval(settings.interval);
     ChitchatConfig {
         chitchat_id: ChitchatId::new(start.node.to_string(), start.generation, shared.advertise),
@@ -182,7 +182,7 @@ fn named(id: &ChitchatId) -> Option<Named> {
 
 async fn session(
     shared: &Arc<Shared>,
-    settings: &Settings,
+    settings: &GossipSettings,
     start: Start,
     socket: UdpSocket,
     keys: &mut KeyFile,
@@ -223,7 +223,8 @@ async fn session(
     let mut beginning = pin!(tokio::time::sleep(settings.interval * BEGINNING_ROUNDS));
     let mut is_beginning = true;
     let mut news_rounds = NEWS_ROUNDS;
-    let (mut rota, mut seed_due) = (Rota::default(), Instant::now());
+    let mut rota = Rota::default();
+    let mut seed_due = Instant::now();
     let mut reachable = BTreeSet::new();
     loop {
         let is_alone = reachable.is_empty() && !all_seeds(shared, &found).is_empty();

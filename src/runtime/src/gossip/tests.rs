@@ -10,12 +10,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use generation_node::gossip::{Change, Event, Fact, Gossip as _, LeaderHint, Load, Place, Update};
+use generation_env::types::gossip::{Change, Event, Fact, Gossip as _, LeaderHint, Load, Place, Update};
+use generation_host::config::GossipSettings;
+use generation_host::gossip_keys::{KEY_BYTES, KeyRing};
 use tempfile::TempDir;
 
-use super::keys::{KEY_BYTES, KeyRing};
 use super::seal::{DATAGRAM_BYTES, Refusal, Sealer, Start};
-use super::{GossipError, Settings, UdpGossip};
+use super::{GossipError, UdpGossip};
 use crate::net::port::PortError;
 
 /// How long anything may take. What is waited for is a condition; this only ends a test that has failed.
@@ -84,8 +85,8 @@ struct Node {
     heard: BTreeMap<u64, Heard>,
 }
 
-fn settings(id: u64, generation: u64, keys: &Path) -> Settings {
-    Settings {
+fn settings(id: u64, generation: u64, keys: &Path) -> GossipSettings {
+    GossipSettings {
         cluster: CLUSTER.into(),
         node: id,
         generation,
@@ -98,7 +99,7 @@ fn settings(id: u64, generation: u64, keys: &Path) -> Settings {
 }
 
 impl Node {
-    fn with(settings: Settings) -> Self {
+    fn with(settings: GossipSettings) -> Self {
         Self {
             id: settings.node,
             gossip: UdpGossip::start(settings).unwrap(),
@@ -179,7 +180,7 @@ fn leads(node: u64, term: u64) -> Fact {
 /// Nodes 1 to `count` that look for the first.
 fn cluster(count: u64, keys: &Keys, interval: Duration) -> Vec<Node> {
     let start = |id| {
-        Node::with(Settings {
+        Node::with(GossipSettings {
             interval,
             ..settings(id, 1_000, &keys.path())
         })
@@ -270,7 +271,7 @@ fn a_node_that_ends_is_seen_dead_and_comes_back_under_a_higher_generation() {
     for node in &mut nodes {
         wait_until("node 3 is dead", || node.living() == 1);
     }
-    let back = Node::with(Settings {
+    let back = Node::with(GossipSettings {
         listen: address,
         ..settings(3, 2_000, &keys.path())
     });
@@ -287,7 +288,8 @@ fn a_node_that_ends_is_seen_dead_and_comes_back_under_a_higher_generation() {
 #[test]
 fn every_fact_arrives_and_a_waiting_core_is_woken() {
     let keys = Keys::new(&[1]);
-    let (one, mut two) = (Node::start(1, &keys), Node::start(2, &keys));
+    let one = Node::start(1, &keys);
+    let mut two = Node::start(2, &keys);
     let woken = Arc::new(AtomicU64::new(0));
     let of_two = Arc::clone(&woken);
     two.gossip.wake_with(move || {
@@ -334,7 +336,7 @@ fn seeds_are_found_by_name() {
     let keys = Keys::new(&[1]);
     let mut one = Node::start(1, &keys);
     let port = one.address().port();
-    let mut two = Node::with(Settings {
+    let mut two = Node::with(GossipSettings {
         seeds: vec!["no-such-host.invalid:1".into(), format!("localhost:{port}")],
         ..settings(2, 1_000, &keys.path())
     });
@@ -591,7 +593,7 @@ fn gossip_that_panics_starts_again_under_a_higher_generation_and_tells_everythin
 fn what_keeps_gossip_from_starting_is_said() {
     let keys = Keys::new(&[1]);
     let one = Node::start(1, &keys);
-    let taken = UdpGossip::start(Settings {
+    let taken = UdpGossip::start(GossipSettings {
         listen: one.address(),
         ..settings(2, 1, &keys.path())
     });

@@ -12,8 +12,8 @@ use anyhow::Context as _;
 use async_trait::async_trait;
 use chitchat::transport::{Socket, Transport};
 use chitchat::{ChitchatMessage, Serializable as _};
+use generation_host::gossip_keys::KeyRing;
 
-use super::keys::KeyRing;
 use super::seal::{DATAGRAM_BYTES, Opener, Refusal, Sealer, Start};
 use super::stats::GossipStats;
 use super::vetting;
@@ -149,7 +149,8 @@ impl SealedSocket {
     /// Counts a datagram that is not taken. A wrong key or clock shows nowhere else, so it is said too.
     fn refuse(&mut self, refusal: Refusal, from: SocketAddr) {
         self.stats.refused[refusal as usize].add(1);
-        let (now, last) = (Instant::now(), &mut self.last_logged_at[refusal as usize]);
+        let now = Instant::now();
+        let last = &mut self.last_logged_at[refusal as usize];
         if last.is_none_or(|last| now.duration_since(last) >= LOG_INTERVAL) {
             *last = Some(now);
             let so_far = self.stats.refused(refusal);

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use generation_node::gossip::{Change, Event};
+use generation_env::types::gossip::{Change, Event};
 
 use super::facts;
 
@@ -101,7 +101,7 @@ fn liveness(node: u64, generation: u64, alive: bool) -> Event {
 
 #[cfg(test)]
 mod tests {
-    use generation_node::gossip::Fact;
+    use generation_env::types::gossip::Fact;
 
     use super::*;
 
@@ -127,7 +127,8 @@ mod tests {
     #[test]
     fn a_new_start_is_not_alive_because_the_one_before_was() {
         let mut view = View::new(1);
-        let (old, both) = (set(&[(2, 5)]), set(&[(2, 5), (2, 6)]));
+        let old = set(&[(2, 5)]);
+        let both = set(&[(2, 5), (2, 6)]);
         assert_eq!(view.live(&old, &old, false), [liveness(2, 5, true)]);
         assert!(view.announced((2, 6), "v", "3").is_some());
         assert_eq!(view.live(&old, &both, false), []);

@@ -22,7 +22,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use generation_node::MemoryBound;
+use generation_env::types::memory::MemoryBound;
 use socket2::SockRef;
 
 use self::kernel::Usage;
@@ -50,7 +50,8 @@ static HELD_BYTES: AtomicU64 = AtomicU64::new(0);
 /// Starts the thread, unless it runs. The caller must not be pinned, because the thread inherits its processors.
 pub(crate) fn start(bound: &MemoryBound) {
     REPORTS.get_or_init(|| {
-        let (monitor, (sender, reports)) = (Monitor::new(Limits::of(bound)), channel());
+        let monitor = Monitor::new(Limits::of(bound));
+        let (sender, reports) = channel();
         let builder = thread::Builder::new().name("sockets".to_owned());
         let spawned = builder.spawn(move || run(monitor, &reports));
         let warn = |error: &io::Error| tracing::warn!(%error, "cannot start the thread that measures socket buffers");

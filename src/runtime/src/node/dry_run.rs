@@ -5,12 +5,14 @@
 use std::io;
 
 use futures_util::FutureExt as _;
+use generation_engine::journal::identity::Identity;
+use generation_env::disk::Disk;
+use generation_env::types::config::Durability;
+use generation_env::types::paths::CONTROLLER_DIRECTORY;
 use generation_host::config::{self, Config};
 use generation_host::directory::{DataDirectory, DirectoryError};
-use generation_node::env::disk::Disk;
-use generation_node::raft::journal::{Identity, OpenError};
-use generation_node::raft::shards::inspect;
-use generation_node::{CONTROLLER_DIRECTORY, Durability};
+use generation_raft::journal::OpenError;
+use generation_raft::shards::inspect;
 
 use super::read_only::ReadOnly;
 use super::{NodeError, Prepared, node_id};
@@ -19,9 +21,12 @@ use crate::gossip::GossipError;
 use crate::http;
 use crate::net::port;
 
+const RAISE_WARNING: &str = "the data directory has a format below that of 0.8.0; a start raises it, which cannot be \
+    undone: follow the manual's upgrade by a full stop";
+
 impl Prepared {
     /// Fails where a start or a backup to a directory would. If a node is running from the data directory, its ports and files are its own: they are left alone,
-    /// and the result is a warning that says so.
+    /// and the result is a warning that says so. It is also a warning if a start would raise the directory's format.
     pub fn dry_run(&self, config: &Config) -> Result<Option<String>, NodeError> {
         http::collector(config)?;
         config.backup.check_writable()?;
@@ -51,12 +56,17 @@ impl Prepared {
         http::probe(config)?;
         crate::redis::probe(&config.redis)?;
         self.inspect_journals(config, config.cluster.id.unwrap_or(own))?;
-        Ok(None)
+        let Some(stored) = self.stored(&config.data_dir) else {
+            return Ok(None);
+        };
+        stored.check(config.cluster.max_format)?;
+        Ok(stored.current_format().is_none().then(|| RAISE_WARNING.to_owned()))
     }
 
     fn inspect_journals(&self, config: &Config, cluster: u128) -> Result<(), NodeError> {
         let Some(journal) = self.journal else { return Ok(()) };
-        let (data, node) = (&config.data_dir, node_id(&self.certificates.identity()));
+        let data = &config.data_dir;
+        let node = node_id(&self.certificates.identity());
         let durability = match config.durability {
             config::Durability::Sync => Durability::Sync,
             config::Durability::Memory => Durability::Memory,
@@ -92,7 +102,8 @@ impl Prepared {
             if !has_run && durability == Durability::Sync && !path.ends_with(CONTROLLER_DIRECTORY) {
                 needed_bytes += journal.segment_bytes;
                 if disk.available_bytes().is_ok_and(|bytes| bytes < needed_bytes) {
-                    let (action, error) = ("allocate a segment in", io::Error::from_raw_os_error(libc::ENOSPC));
+                    let action = "allocate a segment in";
+                    let error = io::Error::from_raw_os_error(libc::ENOSPC);
                     return Err(failed(
                         OpenError::Io {
                             action,

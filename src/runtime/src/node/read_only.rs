@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom};
 use std::path::PathBuf;
 
 use async_trait::async_trait;
-use generation_node::env::disk::{Directory, File, Open, OpenFile, ReadBytes, Reading};
+use generation_env::disk::{Directory, File, Open, OpenFile, ReadBytes, Reading};
 
 #[derive(Clone)]
 pub(super) struct ReadOnly(pub(super) PathBuf);
@@ -66,7 +66,8 @@ impl OpenFile for ReadOnlyFile {
 
     fn read_at(&self, offset: u64, len: usize) -> Reading<'_> {
         Box::pin(async move {
-            let (mut file, mut bytes) = (&self.0, Vec::with_capacity(len));
+            let mut file = &self.0;
+            let mut bytes = Vec::with_capacity(len);
             file.seek(SeekFrom::Start(offset))?;
             file.take(len as u64).read_to_end(&mut bytes)?;
             Ok(ReadBytes::new(bytes))

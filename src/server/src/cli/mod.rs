@@ -1,4 +1,4 @@
-//! The command line: everything in `generation_cli`, and the one command that needs the runtime.
+//! The command line: `generation_cli`, joined with the one command that needs the runtime.
 
 mod reload;
 mod restart;
@@ -7,8 +7,6 @@ pub mod serve;
 mod starting;
 
 use std::process::ExitCode;
-
-pub use generation_cli::*;
 
 /// Parses the arguments of the process, runs the command and returns its exit code.
 pub fn main() -> ExitCode {

@@ -3,8 +3,7 @@
 use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
-pub use generation_cli::serve::Args;
-use generation_cli::serve::{Loaded, load, print, print_config};
+use generation_cli::serve::{Args, Loaded, load, print, print_config};
 use generation_cli::{Exit, Failure, Globals};
 use generation_host::config::{self, Config, Sources};
 use generation_host::directory::{DataDirectory, DirectoryError};
@@ -63,7 +62,8 @@ fn serve(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     let exit = running::run(handlers, &config, directory, reload, explain, |node| {
         started = Some((node.address, std::sync::Arc::clone(&node.restart)));
         if json {
-            let (id, address) = (node.id(), node.address.to_string());
+            let id = node.id();
+            let address = node.address.to_string();
             let mut own = serde_json::json!({ "id": id, "addr": address, "pid": std::process::id() });
             for (name, url) in [("http", node.http_url()), ("metrics", node.metrics_url())] {
                 if let Some(url) = url {
@@ -122,8 +122,8 @@ fn check(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     logging::check(&config.log).map_err(Failure::usage)?;
     let prepared = Prepared::new(&config).map_err(|error| explain(&error, &sources, &config))?;
     let identity = prepared.certificates.identity();
-    let skipped = prepared.dry_run(&config);
-    warnings.extend(skipped.map_err(|error| explain(&error, &sources, &config))?);
+    let warning = prepared.dry_run(&config);
+    warnings.extend(warning.map_err(|error| explain(&error, &sources, &config))?);
     warnings.extend(prepared.certificates.expiry_warnings());
     warnings.extend(prepared.warning.iter().flat_map(|all| all.lines()).map(str::to_owned));
     let bound = prepared.memory_bound;

@@ -7,7 +7,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use generation_runtime::node::StartProgress;
+use generation_env::types::progress::StartProgress;
 use sd_notify::NotifyState;
 
 /// The time between two reports. A shorter start has none.
@@ -77,7 +77,8 @@ impl Reporter {
             self.advanced_at = now;
         }
         self.has_reported = true;
-        let (seconds, idle) = ((now - self.began).as_secs(), now - self.advanced_at);
+        let seconds = (now - self.began).as_secs();
+        let idle = now - self.advanced_at;
         let left = STALL_TIMEOUT.checked_sub(idle);
         progress.set_stalled(left.is_none());
         if left.is_some() {
@@ -96,13 +97,14 @@ impl Reporter {
 
 #[cfg(test)]
 mod tests {
-    use generation_node::Work;
+    use generation_env::types::progress::Work;
 
     use super::*;
 
     #[test]
     fn a_start_gets_more_time_for_as_long_as_it_makes_progress() {
-        let (progress, mut now) = (StartProgress::default(), Instant::now());
+        let progress = StartProgress::default();
+        let mut now = Instant::now();
         let mut reporter = Reporter::new(progress.clone(), now);
         progress.expect(Work::Replay, 1_000);
         for _ in 0..100 {

@@ -3,6 +3,7 @@
 mod front_ends;
 mod matrix;
 mod outcomes;
+mod revoked_nodes;
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,8 +11,8 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::StreamExt as _;
 use generation_client::{Client, ClientConfig, Error, Rejected, WatchStream};
-use generation_server::tls::identity::Role;
-use generation_server::tls::issue::Authority;
+use generation_host::tls::identity::Role;
+use generation_host::tls::issue::Authority;
 use rustix::process::{Signal, kill_process};
 use serde_json::json;
 
@@ -89,10 +90,8 @@ fn the_controller_keeps_a_policy_that_every_node_enforces() {
     concurrent_changes_all_count(&cluster);
 
     let secret = json(&cluster, "access token create ci --role app --expires 1h")[0]["token"].clone();
-    let (policy, bootstrap) = (
-        json(&cluster, "access export"),
-        fs::read_to_string(cluster.data().join("token")).unwrap(),
-    );
+    let policy = json(&cluster, "access export");
+    let bootstrap = fs::read_to_string(cluster.data().join("token")).unwrap();
     let log = cluster.errors();
     for wanted in [
         r#"identity="client/web" address=127.0.0.1:"#,
@@ -118,9 +117,18 @@ fn the_controller_keeps_a_policy_that_every_node_enforces() {
 async fn grants_apply_to_open_connections(cluster: &Cluster) {
     let web = client(cluster, "web", "web").await;
     web.put("other", "secret value").await.unwrap();
-    let (narrowed, mut kept) = (watch(&web, "other").await, watch(&web, "app/").await);
+    let narrowed = watch(&web, "other").await;
+    let mut kept = watch(&web, "app/").await;
     json(cluster, "access role set app --grant read,write,watch:app/");
-    json(cluster, "access bind client/web app");
+    let before = json(cluster, "access export");
+    assert_fails(
+        cluster,
+        "access bind client/web app",
+        1,
+        "generation access unbind 'client/*'",
+    );
+    assert_eq!(json(cluster, "access export"), before);
+    json(cluster, "access bind client/web app --force");
     assert_eq!(json(cluster, "access unbind client/*")[0]["pending_nodes"], json!([]));
     assert!(end_of(narrowed).await.contains("may not watch"));
 
@@ -158,11 +166,10 @@ async fn grants_apply_to_open_connections(cluster: &Cluster) {
 }
 
 async fn revocations_end_watches(cluster: &Cluster) {
-    let (first, second) = (
-        client(cluster, "web", "web-1").await,
-        client(cluster, "web", "web-2").await,
-    );
-    let (of_first, of_second) = (watch(&first, "app/w").await, watch(&second, "app/w").await);
+    let first = client(cluster, "web", "web-1").await;
+    let second = client(cluster, "web", "web-2").await;
+    let of_first = watch(&first, "app/w").await;
+    let of_second = watch(&second, "app/w").await;
     json(cluster, "access revoke --certificate data/certs/web-1.pem");
     assert!(end_of(of_first).await.contains("is revoked"));
     assert!(first.get("app/a").await.is_err());
@@ -201,10 +208,15 @@ fn concurrent_changes_all_count(cluster: &Cluster) {
 fn a_node_with_a_revoked_certificate_is_cut_off(cluster: &Cluster) {
     json(cluster, "cluster can-stop 3 --wait 2m");
     json(cluster, "access revoke --certificate data/certs/node-3.pem");
+    // The command line refuses the node, so only its metrics show its state.
+    let api = Api::of(cluster, 3);
     wait_until("node 3 to lose its peers", || {
-        warnings(cluster, 3).contains("access policy may be out of date")
+        api.metric("generation_access_policy_age_seconds") > 2.0
     });
-    assert!(cluster.status()["nodes"][2]["access_policy"]["age_ms"].as_u64() > Some(0));
+    wait_until("the warning", || {
+        String::from_utf8_lossy(&run(cluster, "status").stderr).contains("a revocation has cut off node 3")
+    });
+    assert!(cluster.status()["nodes"][2]["access_policy"].is_null());
     issue(cluster, &authority(cluster), Role::Node(3), "node-3", DAY);
     kill_process(cluster.pid(3), Signal::HUP).unwrap();
     wait_until("node 3 to return", || {
@@ -304,10 +316,8 @@ fn a_lone_node_follows_its_policy_file_and_its_authorities() {
             assert!(lifetime < WAIT_TIMEOUT);
         };
 
-        let (ca, other) = (
-            cluster.data().join("certs/ca.pem"),
-            Authority::new("dev", DAY, SystemTime::now()).unwrap(),
-        );
+        let ca = cluster.data().join("certs/ca.pem");
+        let other = Authority::new("dev", DAY, SystemTime::now()).unwrap();
         let trusted = fs::read_to_string(&ca).unwrap();
         let config = issue(&cluster, &other, Role::Client("guest".to_owned()), "guest", DAY);
         fs::write(&ca, trusted.clone() + other.certificate_pem()).unwrap();
@@ -317,7 +327,8 @@ fn a_lone_node_follows_its_policy_file_and_its_authorities() {
                 .status
                 .success()
         });
-        let (guest, web) = (connect(&config).await, client(&cluster, "web", "web").await);
+        let guest = connect(&config).await;
+        let web = client(&cluster, "web", "web").await;
         let of_guest = watch(&guest, "app/").await;
         fs::write(&ca, trusted).unwrap();
         kill_process(cluster.pid(1), Signal::HUP).unwrap();
@@ -327,4 +338,37 @@ fn a_lone_node_follows_its_policy_file_and_its_authorities() {
     let log = cluster.errors();
     assert!(log.contains("the certificate is no longer trusted") && log.contains("client/brief expired at"));
     assert!(!log.contains("operation=\"disconnect\" reason=\"client/web"));
+}
+
+#[test]
+fn a_deletion_by_prefix_is_logged_for_each_shard_by_the_node_that_receives_it() {
+    let cluster = Cluster::start(&["--nodes", "3", "--shards", "2"]);
+    json(&cluster, "kv delete --prefix counted: --dry-run --timeout 1m");
+    json(&cluster, "kv delete --prefix native: --database 2 --timeout 1m");
+    // At least one node leads neither shard, and forwards both steps.
+    for node in 1..=3 {
+        let request = format!("DELETE /v1/keys?prefix=http%0A{node}&timeout=1m");
+        Api::of(&cluster, node).ask(&request).ok();
+    }
+    let mut wanted = Vec::new();
+    for shard in 0..2 {
+        wanted.push(("admin/dev", format!(r#"database 2, shard {shard}, prefix \"native:\""#)));
+        let detail = |node| format!(r#"database 0, shard {shard}, prefix \"http\\n{node}\""#);
+        wanted.extend((1..=3).map(|node| ("token/bootstrap", detail(node))));
+    }
+    let lines = || {
+        let log = cluster.errors();
+        let lines = log.lines().filter(|line| line.contains("deleting keys by prefix"));
+        lines.map(str::to_owned).collect::<Vec<_>>()
+    };
+    let matches = |line: &str, (identity, detail): &(&str, String)| {
+        line.contains(&format!("identity=\"{identity}\" address=127.0.0.1:")) && line.contains(detail)
+    };
+    wait_until("the audit lines", || {
+        let lines = lines();
+        wanted.iter().all(|one| lines.iter().any(|line| matches(line, one)))
+    });
+    for line in lines() {
+        assert!(wanted.iter().any(|one| matches(&line, one)), "{line}");
+    }
 }

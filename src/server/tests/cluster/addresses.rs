@@ -1,8 +1,8 @@
-//! DNS names, IPv6, and nodes that return at other addresses. Names that change their address are tested by `tests/guide`.
+//! DNS names, IPv6, and nodes that return at other addresses. Names that change their address are tested by `tests/manual/operator-tasks`.
 
 use std::net::UdpSocket;
 
-use generation_server::config::gossip_port;
+use generation_host::config::gossip_port;
 
 use crate::load::{Load, assert_all_there};
 use crate::site::{MANAGED, Site, free_ports};

@@ -41,7 +41,8 @@ fn under_load(mut round: impl FnMut() + Send, meanwhile: impl FnOnce()) {
 /// Commands for every shard. They are many, so that their rate is high enough on a busy machine too.
 fn pipeline() -> redis::Pipeline {
     let mut pipeline = redis::pipe();
-    for key in KEYS.repeat(10) {
+    // Each change of shard between writes waits for a round trip.
+    for key in KEYS.into_iter().flat_map(|key| [key; 10]) {
         pipeline.set(key, "v");
     }
     // Each read between writes would wait for a round trip.
@@ -85,7 +86,8 @@ fn leaders_follow_a_redis_client_until_its_node_is_drained() {
     ]);
     cluster.wait_until_leaders_are_spread(3);
     let client = redis::Client::open(format!("redis://:{}@{}", cluster.token(), cluster.redis(2))).unwrap();
-    let (mut connection, pipeline) = (client.get_connection().unwrap(), pipeline());
+    let mut connection = client.get_connection().unwrap();
+    let pipeline = pipeline();
     under_load(
         || pipeline.exec(&mut connection).unwrap(),
         || {
@@ -108,7 +110,8 @@ fn leaders_follow_a_redis_client_until_its_node_is_drained() {
 fn leaders_follow_an_http_client_and_return_under_a_redis_cluster_client() {
     let cluster = Cluster::start(&["--nodes", "3", "--shards", "3"]);
     cluster.wait_until_leaders_are_spread(3);
-    let (address, token) = (cluster.http(3).trim_start_matches("http://"), cluster.token());
+    let address = cluster.http(3).trim_start_matches("http://");
+    let token = cluster.token();
     let get = |key: &str| {
         let mut stream = TcpStream::connect(address).unwrap();
         let headers = format!("Host: {address}\r\nAuthorization: Bearer {token}\r\nConnection: close");

@@ -11,7 +11,7 @@ use crate::processes::{Cluster, wait_until};
 
 const MIB: u64 = 1 << 20;
 
-/// Runs these tests one at a time. A shard waits only so long for a loan, and their imports take all the processors that there are.
+/// Runs these tests one at a time. A shard waits only so long for an increase, and their imports take all the processors that there are.
 fn alone() -> MutexGuard<'static, ()> {
     static ALONE: Mutex<()> = Mutex::new(());
     ALONE.lock().unwrap_or_else(PoisonError::into_inner)
@@ -52,12 +52,13 @@ fn refusal(cluster: &Cluster, line: &str) -> String {
 
 /// The command that imports `count` entries with values of `len` bytes.
 fn import(cluster: &Cluster, prefix: &str, count: usize, len: usize) -> String {
-    let (mut lines, value) = (String::new(), "v".repeat(len));
+    let mut lines = String::new();
+    let value = "v".repeat(len);
     for number in 0..count {
         writeln!(lines, r#"{{"key":"{prefix}{number}","value":"{value}"}}"#).unwrap();
     }
     fs::write(cluster.data().join("input.ndjson"), lines).unwrap();
-    "kv import data/input.ndjson --exactly-once --timeout 1m".to_owned()
+    "kv import data/input.ndjson --allow-eviction --exactly-once --timeout 1m".to_owned()
 }
 
 fn fill(cluster: &Cluster, prefix: &str, count: usize) {
@@ -76,7 +77,8 @@ fn put(cluster: &Cluster, len: usize) -> String {
 
 /// The sum of a counter over a node's replicas.
 fn sum(cluster: &Cluster, node: u64, name: &str) -> u64 {
-    let (stats, prefix) = (text(cluster, "stats"), format!("node.{node}.shard."));
+    let stats = text(cluster, "stats");
+    let prefix = format!("node.{node}.shard.");
     let counters = stats.lines().filter_map(|line| line.split_once(' '));
     let counters = counters.filter(|(key, _)| {
         key.strip_prefix(&prefix)
@@ -89,7 +91,10 @@ fn sum(cluster: &Cluster, node: u64, name: &str) -> u64 {
 fn set_budget(cluster: &Cluster, nodes: u64, mib: u64) {
     // A shard reports its file's share until its first write.
     text(cluster, &import(cluster, "first", 200, 1));
-    text(cluster, &format!("cluster config set memory_budget {mib}MiB"));
+    text(
+        cluster,
+        &format!("cluster config set memory_budget {mib}MiB --allow-eviction"),
+    );
     // A shard is limited by the tightest of its nodes, which can leave room on the others unless all have every shard.
     let least = if nodes <= 3 { mib * MIB * 31 / 32 } else { 0 };
     let has_it = |node| (least..=mib * MIB).contains(&sum(cluster, node, "budget_bytes"));
@@ -104,7 +109,7 @@ fn borrows_and_gives_back(cluster: &Cluster, nodes: u64) {
         fill(cluster, "{a}:", 6_750);
         held(cluster, "{a}:") == 6_750
     });
-    // A shard evicts if other nodes are late with a loan, as on a busy machine.
+    // A shard evicts if other nodes are late with an increase, as on a busy machine.
     assert!(nodes > 1 || sum(cluster, 1, "evictions") == 0);
 
     wait_until("the idle shard to give way to another", || {
@@ -130,14 +135,14 @@ fn borrows_and_gives_back(cluster: &Cluster, nodes: u64) {
 #[test]
 fn shards_of_a_standalone_node_borrow_and_give_back() {
     let _alone = alone();
-    let cluster = Cluster::start(&["--durability", "memory", "--shards", "16", "--cores", "2"]);
+    let cluster = Cluster::start(&["--evict", "--durability", "memory", "--shards", "16", "--cores", "2"]);
     borrows_and_gives_back(&cluster, 1);
 }
 
 #[test]
 fn replicated_shards_borrow_and_give_back() {
     let _alone = alone();
-    let cluster = Cluster::start(&["--nodes", "3", "--durability", "memory", "--shards", "16"]);
+    let cluster = Cluster::start(&["--evict", "--nodes", "3", "--durability", "memory", "--shards", "16"]);
     borrows_and_gives_back(&cluster, 3);
     cluster.wait_until_alike(3);
 }
@@ -145,7 +150,7 @@ fn replicated_shards_borrow_and_give_back() {
 #[test]
 fn nodes_add_capacity_and_a_removal_says_what_it_evicts() {
     let _alone = alone();
-    let cluster = Cluster::start(&["--nodes", "3", "--durability", "memory", "--shards", "8"]);
+    let cluster = Cluster::start(&["--evict", "--nodes", "3", "--durability", "memory", "--shards", "8"]);
     set_budget(&cluster, 3, 4);
     fill(&cluster, "k", 9_000);
     let by_three = held(&cluster, "k");
@@ -158,7 +163,7 @@ fn nodes_add_capacity_and_a_removal_says_what_it_evicts() {
     }
     text(&cluster, "cluster rebalance --wait 2m");
     set_budget(&cluster, 6, 4);
-    // Capacity is what a cluster holds under lasting load. A write waits only briefly for a loan and then evicts, so a first import
+    // Capacity is what a cluster holds under lasting load. A write waits only briefly for an increase and then evicts, so a first import
     // can end before its shards have the budget of the new nodes.
     (0..3).for_each(|_| fill(&cluster, "k", 9_000));
     let by_six = held(&cluster, "k");
@@ -173,7 +178,9 @@ fn nodes_add_capacity_and_a_removal_says_what_it_evicts() {
         .as_u64()
         .unwrap();
     assert!((1..3 * MIB).contains(&evicted), "{evicted}");
-    let removal = run(&cluster, "cluster decommission 6 --wait 2m");
+    assert!(refusal(&cluster, "cluster decommission 6").contains("--allow-eviction"));
+    assert_eq!(json(&cluster, "cluster status")["nodes"][5]["state"], "up");
+    let removal = run(&cluster, "cluster decommission 6 --wait 2m --allow-eviction");
     assert!(
         removal.status.success() && String::from_utf8_lossy(&removal.stderr).contains("evicts about"),
         "{removal:?}"
@@ -197,13 +204,13 @@ fn nodes_add_capacity_and_a_removal_says_what_it_evicts() {
 #[test]
 fn a_node_that_joins_a_full_cluster_and_leaves_it_again_evicts_nothing() {
     let _alone = alone();
-    let cluster = Cluster::start(&["--nodes", "3", "--durability", "sync", "--shards", "6"]);
+    let cluster = Cluster::start(&["--evict", "--nodes", "3", "--durability", "sync", "--shards", "6"]);
     set_budget(&cluster, 3, 4);
     text(&cluster, &import(&cluster, "k", 2_500, 4_000));
     let before = held(&cluster, "k");
     text(&cluster, "dev add-node --data data");
     text(&cluster, "cluster rebalance --wait 2m");
-    text(&cluster, "cluster decommission 4 --wait 2m");
+    text(&cluster, "cluster decommission 4 --wait 2m --allow-eviction");
     let after = held(&cluster, "k");
     // The last cuts of the import may still have been under way.
     assert!(after * 100 >= before * 95, "{before}, then {after}");

@@ -241,10 +241,8 @@ fn the_directories_of_a_declared_cache_have_its_policy_file() {
 
 #[test]
 fn a_seed_that_leads_to_a_named_node_is_no_further_node_and_a_failure_miss_is_marked() {
-    let (site, hosts) = (
-        Site::in_directory(scratch_directory(), "prod/admin/client.toml"),
-        hosts::<3>(),
-    );
+    let site = Site::in_directory(scratch_directory(), "prod/admin/client.toml");
+    let hosts = hosts::<3>();
     site.run(&format!(
         "setup --cluster prod --as-cache --no-redis --memory 64MiB --set data_dir=data --set cores=1 --set pin=false {}",
         hosts.join(" ")
@@ -401,7 +399,8 @@ fn near_caches_watches_tracking_clients_and_loads_learn_of_a_loss() {
         let mut watch = client.watch("near").start().await.unwrap();
 
         let typed = client.cache::<Utf8>("typed:").lease(HOUR).load_timeout(HOUR);
-        let ((started, has_started), (finish, may_finish)) = (oneshot::channel(), oneshot::channel());
+        let (started, has_started) = oneshot::channel();
+        let (finish, may_finish) = oneshot::channel();
         let loader = || async {
             started.send(()).unwrap();
             may_finish.await.map(|()| "loaded before the loss".to_owned())
@@ -470,7 +469,9 @@ fn an_exactly_once_write_that_may_have_reached_a_lost_shard_is_in_doubt_and_not_
 fn request(cluster: &Cluster, node: usize, (method, path): (&str, &str), body: &str) -> String {
     let mut http = TcpStream::connect(cluster.http(node).trim_start_matches("http://")).unwrap();
     http.set_read_timeout(Some(Duration::from_secs(50))).unwrap();
-    let (token, len, mut response) = (cluster.token(), body.len(), String::new());
+    let token = cluster.token();
+    let len = body.len();
+    let mut response = String::new();
     let head =
         format!("Host: localhost\r\nAuthorization: Bearer {token}\r\nConnection: close\r\nContent-Length: {len}");
     write!(http, "{method} {path}?timeout=1m HTTP/1.1\r\n{head}\r\n\r\n{body}").unwrap();

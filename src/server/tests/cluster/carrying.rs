@@ -18,7 +18,7 @@ const LONG: usize = 100_000;
 /// By database and key: a string's kind is `None`, and its value is one item.
 type Contents = BTreeMap<(u8, Vec<u8>), (Option<CollectionKind>, Vec<CollectionItem>, bool)>;
 
-fn redis(cluster: &Cluster) -> Connection {
+pub(crate) fn redis(cluster: &Cluster) -> Connection {
     let url = format!("redis://:{}@{}", cluster.token(), cluster.redis(1));
     let mut connection = redis::Client::open(url).unwrap().get_connection().unwrap();
     wait_until("collections", || {
@@ -28,7 +28,7 @@ fn redis(cluster: &Cluster) -> Connection {
 }
 
 /// Runs commands that are separated by semicolons, and returns the last reply.
-fn ask<T: redis::FromRedisValue>(connection: &mut Connection, commands: &str) -> T {
+pub(crate) fn ask<T: redis::FromRedisValue>(connection: &mut Connection, commands: &str) -> T {
     let mut reply = redis::Value::Nil;
     for command in commands.split(';') {
         let words: Vec<&str> = command.split_whitespace().collect();
@@ -75,7 +75,8 @@ fn fill_large(connection: &mut Connection) {
 /// What databases 0 and 3 hold, and whether it expires.
 fn contents(cluster: &Cluster) -> Contents {
     block_on(async {
-        let (client, mut contents) = (connect(&cluster.config()).await, Contents::new());
+        let client = connect(&cluster.config()).await;
+        let mut contents = Contents::new();
         for database in [0, 3] {
             add_database(&client.in_database(database), &mut contents).await;
         }

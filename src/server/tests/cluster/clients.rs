@@ -60,7 +60,8 @@ fn relaxed_reads_and_scans_go_on_when_a_node_dies_and_return_to_it() {
         cluster.kill(&[victim]);
         let is = |client: &Client, state| client.metrics().nodes[victim - 1].breaker == state;
         // The scan, which nobody polls, may have a page under way there; whoever has is not asked for anything else, and fails no more.
-        let (asked, unasked) = (Cell::new(0), Cell::new(0));
+        let asked = Cell::new(0);
+        let unasked = Cell::new(0);
         read_until(&client, "the dead node to be left alone", |client| {
             let requests = client.metrics().nodes[victim - 1].requests;
             let is_asked = asked.replace(requests) != requests;

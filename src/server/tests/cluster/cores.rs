@@ -57,7 +57,8 @@ fn nodes_restart_with_more_or_fewer_cores_and_keep_their_replicas() {
         let mut cluster = Cluster::start(&["--nodes", &nodes.to_string(), "--shards", "3", "--cores", "2"]);
         cluster.wait_until_alike(nodes);
         let id = |cluster: &Cluster| cluster.replica(1, 1).unwrap()["id"].clone();
-        let (before, mut keys) = (id(&cluster), Vec::new());
+        let before = id(&cluster);
+        let mut keys = Vec::new();
         for (cores, name) in [(3, "two"), (1, "three")] {
             let load = Load::start(cluster.config(), name);
             load.wait_for_more(SOME);
@@ -104,9 +105,8 @@ fn one_of_two_busy_shards_leaves_their_core() {
     let keys: Vec<String> = keys
         .filter(|key| table.shard_of(key.as_bytes()).is_multiple_of(2))
         .collect();
-    let (start, core) = (Instant::now(), |shard| {
-        cluster.replica(shard, 1).unwrap()["core"].clone()
-    });
+    let start = Instant::now();
+    let core = |shard| cluster.replica(shard, 1).unwrap()["core"].clone();
     block_on(async {
         let client = connect(&cluster.config()).await;
         client.put(&keys[0], "kept").await.unwrap();

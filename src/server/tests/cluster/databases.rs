@@ -83,7 +83,8 @@ async fn assert_filled(client: &Client) {
 
 /// Runs one step as a transaction, and returns whether its key is pinned afterwards.
 async fn is_pinned_after(client: &Client, database: u8, step: Step<'_>) -> bool {
-    let (map, mut buffer) = (client.known_map(), BytesMut::new());
+    let map = client.known_map();
+    let mut buffer = BytesMut::new();
     let shard = SlotTable::new(&map.ranges, map.shards.len())
         .unwrap()
         .shard_of(step.key);
@@ -124,7 +125,8 @@ fn databases_are_separate_and_a_scan_continues_after_a_failover() {
         client.delete("watched").await.unwrap();
         drop(watch);
 
-        let (mut seen, mut killed) = (BTreeSet::new(), None);
+        let mut seen = BTreeSet::new();
+        let mut killed = None;
         for shard in shards(&client) {
             let mut scan = Scan {
                 shard,
@@ -233,7 +235,7 @@ fn a_backup_keeps_databases_and_pins() {
     json(&old, &format!("backup create {to}"));
     json(&old, &format!("backup verify {to}"));
 
-    let new = Cluster::start(&["--shards", "2", "--max-records", "2000"]);
+    let new = Cluster::start(&["--evict", "--shards", "2", "--max-records", "2000"]);
     block_on(async {
         let client = connect(&new.config()).await;
         assert!(client.multi_put([("replaced", "")]).database(9).await[0].is_ok());

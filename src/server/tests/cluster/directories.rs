@@ -93,7 +93,7 @@ fn a_directory_of_another_cluster_durability_or_release_is_refused() {
     let identity = cluster.node(1).join("core-0/journal/identity");
     let kept = fs::read(&identity).unwrap();
     let mut newer = kept.clone();
-    newer[VERSION_AT] = generation_node::format::NEWEST + 1;
+    newer[VERSION_AT] = generation_proto::format::NEWEST + 1;
     newer[CHECKSUM_AT..][..4].fill(0);
     let checksum = crc32c(&newer);
     newer[CHECKSUM_AT..][..4].copy_from_slice(&checksum.to_le_bytes());
@@ -151,7 +151,8 @@ fn a_node_whose_limits_and_policy_have_changed_keeps_what_it_had() {
     let mut cluster = Cluster::start(&["--nodes", "3", "--shards", "1"]);
     let value = vec![b'v'; 100 << 10];
     let put = |key: &'static str| {
-        let (config, value) = (cluster.config(), value.clone());
+        let config = cluster.config();
+        let value = value.clone();
         block_on(async move { connect(&config).await.put(key, value).await.map(drop) })
     };
     put("long").unwrap();
@@ -161,7 +162,8 @@ fn a_node_whose_limits_and_policy_have_changed_keeps_what_it_had() {
     reconfigure(&cluster, "[memory]", "[memory]\npolicy = \"s3-fifo\"");
     cluster.restart_well(1);
     cluster.wait_until_alike(3);
-    let (config, hash) = (cluster.config(), cluster.replica(0, 1).unwrap()["state_hash"].clone());
+    let config = cluster.config();
+    let hash = cluster.replica(0, 1).unwrap()["state_hash"].clone();
     assert_eq!(hash, cluster.replica(0, 2).unwrap()["state_hash"]);
     let read = block_on(async move { connect(&config).await.get("long").await.unwrap() });
     assert_eq!(read.value().unwrap().len(), value.len());

@@ -203,9 +203,8 @@ fn in_memory_a_shard_that_lost_its_majority_is_created_anew_when_an_operator_say
             .collect::<Vec<_>>()
     };
     let before = epochs(&cluster);
-    let (config, keys) = (cluster.config(), |name: &'static str| {
-        (0..KEYS).map(move |n| format!("{name}-{n}"))
-    });
+    let config = cluster.config();
+    let keys = |name: &'static str| (0..KEYS).map(move |n| format!("{name}-{n}"));
     block_on(async {
         // One client all along: what it knows of versions, terms and leaders is of the shards that are lost.
         let client = connect(&config).await;

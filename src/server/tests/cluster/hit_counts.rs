@@ -35,7 +35,8 @@ fn a_long_value_that_waits_for_room_is_one_hit() {
     // The second is stored in pages.
     for len in [100_000, 1 << 20] {
         let () = connection.set("long", vec![7_u8; len]).unwrap();
-        let (before, mut pipeline) = (hits_and_misses(&cluster), redis::pipe());
+        let before = hits_and_misses(&cluster);
+        let mut pipeline = redis::pipe();
         for _ in 0..READS {
             pipeline.get("long");
         }
@@ -49,7 +50,8 @@ fn a_long_value_that_waits_for_room_is_one_hit() {
 fn an_entry_that_has_just_expired_is_one_miss() {
     const KEYS: u64 = 20;
     let (cluster, mut connection) = start();
-    let (before, mut hits) = (hits_and_misses(&cluster), 0);
+    let before = hits_and_misses(&cluster);
+    let mut hits = 0;
     for key in 0..KEYS {
         let () = connection.pset_ex(key, "value", 20).unwrap();
         while connection.get::<_, Option<String>>(key).unwrap().is_some() {

@@ -50,12 +50,17 @@ impl Load {
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged = Arc::new(AtomicUsize::new(0));
         let failures: Arc<Mutex<Vec<String>>> = Arc::default();
-        let (stopped, count, failed) = (Arc::clone(&stop), Arc::clone(&acknowledged), Arc::clone(&failures));
+        let stopped = Arc::clone(&stop);
+        let count = Arc::clone(&acknowledged);
+        let failed = Arc::clone(&failures);
         let thread = thread::spawn(move || {
             block_on(async {
                 let client = connect(&config).await;
                 let writers = (0..WRITERS).map(|writer| {
-                    let (client, stopped, count, failed) = (&client, &stopped, &count, &failed);
+                    let client = &client;
+                    let stopped = &stopped;
+                    let count = &count;
+                    let failed = &failed;
                     async move {
                         let mut keys = Vec::new();
                         for number in 0.. {

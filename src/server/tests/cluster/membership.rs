@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::net::{SocketAddr, UdpSocket};
 use std::process::Output;
 
-use generation_server::config::gossip_port;
+use generation_host::config::gossip_port;
 use serde_json::{Value, json};
 
 use crate::http::wire::Api;
@@ -157,7 +157,8 @@ fn another_node_can_be_stopped_once_a_wiped_one_has_rejoined() {
     let load = Load::start(cluster.config(), "rejoin");
     load.wait_for_more(300);
     let keys = load.finish();
-    let (first, third) = (addr_of(&cluster, 1), addr_of(&cluster, 3));
+    let first = addr_of(&cluster, 1);
+    let third = addr_of(&cluster, 3);
     let (joined, _) = said(&cluster, &["cluster", "join", &third]);
     assert_eq!(joined, format!("node 3 at {third} is already a member\n"));
     run(&cluster, &["cluster", "can-stop", "3", "--wait", "2m"]);

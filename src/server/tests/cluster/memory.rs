@@ -32,7 +32,9 @@ fn number(text: &Value) -> u64 {
 
 /// Has `writers` overwrite `keys` keys until so many values of `len` bytes were acknowledged.
 fn overwrite(config: &Path, (writers, keys): (usize, usize), values: usize, len: usize) {
-    let (next, value, start) = (AtomicUsize::new(0), vec![7; len], Instant::now());
+    let next = AtomicUsize::new(0);
+    let value = vec![7; len];
+    let start = Instant::now();
     block_on(async {
         let client = connect(config).await;
         let writer = async |_| {
@@ -40,7 +42,8 @@ fn overwrite(config: &Path, (writers, keys): (usize, usize), values: usize, len:
                 && number < values
             {
                 // With a short timeout, the client would slow down before a node reaches any limit.
-                let (key, timeout) = (format!("key-{}", number % keys), Duration::from_secs(30));
+                let key = format!("key-{}", number % keys);
+                let timeout = Duration::from_secs(30);
                 while let Err(error) = client.put(key.clone(), &value).timeout(timeout).await {
                     assert!(start.elapsed() < WAIT_TIMEOUT, "{error}");
                     tokio::time::sleep(Duration::from_millis(50)).await;
@@ -148,7 +151,8 @@ fn survives_under_a_limit_at_its_bound(durability: &str) {
     assert!(bound < 256 * MIB, "{bound}");
     groups.extend(nodes.iter().filter_map(|node| Cgroup::around(node.pid(), bound)));
 
-    let (config, long) = (cluster.config(), MIB as usize);
+    let config = cluster.config();
+    let long = MIB as usize;
     overwrite(&config, (64, 28), 80, long);
     let readers = frozen_readers(&config, 32);
     let leaders = [cluster.leader(0), cluster.leader(1)];
@@ -177,7 +181,8 @@ fn survives_under_a_limit_at_its_bound(durability: &str) {
     assert!(busy > 0, "the load was too light to reach a limit");
     if durability == "sync" {
         wait_until("applied and replicated entries to leave memory", || {
-            let (status, logs) = (cluster.status(), "/memory/parts/logs/used_bytes");
+            let status = cluster.status();
+            let logs = "/memory/parts/logs/used_bytes";
             (0..3).all(|node| status["nodes"][node].pointer(logs).is_some_and(|used| used == "0"))
         });
     }

@@ -1,4 +1,4 @@
-//! Metrics, health checks, diagnostics and traces of real nodes. `tests/monitoring` adds a real Prometheus.
+//! Metrics, health checks, diagnostics and traces of real nodes. `tests/end-to-end/monitoring` adds a real Prometheus.
 
 mod collector;
 
@@ -301,7 +301,8 @@ fn a_trace_passes_through_forwarding_and_commit(nodes: &Monitored, collector: &C
 fn the_slow_log_blames_the_quorum(nodes: &Monitored) {
     let is_logged = |operation: &str, stage: &str| {
         nodes.list("slow").iter().any(|slow| {
-            let (part, total) = (slow[stage].as_u64().unwrap(), slow["total_us"].as_u64().unwrap());
+            let part = slow[stage].as_u64().unwrap();
+            let total = slow["total_us"].as_u64().unwrap();
             slow["key"] == "stalled" && slow["operation"] == operation && part >= 40_000 && 2 * part > total
         })
     };
@@ -385,7 +386,8 @@ fn a_standalone_node_logs_slow_turns_and_keeps_spans_while_the_collector_is_down
         collector.url()
     );
     let node = Monitored::start(1, &["--durability", "memory"], &settings);
-    let (chosen, passed_over) = (5, u128::MAX);
+    let chosen = 5;
+    let passed_over = u128::MAX;
     node.with_client(async |client| {
         for trace_id in [passed_over, chosen] {
             Client::traced(context(trace_id, true), client.put("k", "v"))

@@ -43,7 +43,8 @@ fn clients_follow_a_change_of_placement_whatever_they_ask_first() {
         };
         assert_eq!(add_to_all(adder).await, Err(Rejected::CrossSlot.into()));
         for flag in ["--unsharded", "--sharded", "--unsharded"] {
-            let (mut early, is_unsharded) = (Vec::new(), flag == "--unsharded");
+            let mut early = Vec::new();
+            let is_unsharded = flag == "--unsharded";
             for key in keys().take(8) {
                 early.push(bystander.watch_key(key).start().await.unwrap());
             }
@@ -63,10 +64,10 @@ fn clients_follow_a_change_of_placement_whatever_they_ask_first() {
             }
             assert!(ended > 0);
 
-            // As a released client asks: by key, and without saying how it has routed.
-            let old = writer.ask_shard(0, Operation::Get { key: b"key:1" }, RequestOptions::default());
+            // This request is routed by key, and does not say so.
+            let by_key = writer.ask_shard(0, Operation::Get { key: b"key:1" }, RequestOptions::default());
             if is_unsharded {
-                assert!(old.await.unwrap_err().to_string().contains("must be upgraded"));
+                assert!(by_key.await.unwrap_err().to_string().contains("has routed by key"));
             }
             let other = if is_unsharded { "--sharded" } else { "--unsharded" };
             assert_fails(

@@ -138,7 +138,7 @@ fn kept(connection: &mut redis::Connection, keys: &[String]) -> usize {
 
 #[test]
 fn commands_that_only_describe_a_key_do_not_keep_it() {
-    let mut cluster = Cluster::start(&["--nodes", "1", "--shards", "1", "--max-records", "100"]);
+    let mut cluster = Cluster::start(&["--evict", "--nodes", "1", "--shards", "1", "--max-records", "100"]);
     let connection = &mut redis(&cluster, 1);
     let inspections = [
         "TYPE KEY",
@@ -150,7 +150,8 @@ fn commands_that_only_describe_a_key_do_not_keep_it() {
     let uses = ["TOUCH KEY", "GET KEY", "GETBIT KEY 0"];
     for (command, in_block) in inspections.iter().chain(&uses).flat_map(|it| [(it, false), (it, true)]) {
         redis::cmd("FLUSHALL").exec(connection).unwrap();
-        let (oldest, newer) = (keys("oldest", 10), keys("newer", 140));
+        let oldest = keys("oldest", 10);
+        let newer = keys("newer", 140);
         for_each(connection, &[&oldest, &newer[..90]].concat(), "SET KEY v", false);
         for_each(connection, &oldest, command, in_block);
         for_each(connection, &newer[90..], "SET KEY v", false);
@@ -165,10 +166,11 @@ fn commands_that_only_describe_a_key_do_not_keep_it() {
 
 #[test]
 fn hashes_that_are_read_in_any_way_survive_a_failover() {
-    let mut cluster = Cluster::start(&["--nodes", "3", "--shards", "1", "--max-records", "2000"]);
+    let mut cluster = Cluster::start(&["--evict", "--nodes", "3", "--shards", "1", "--max-records", "2000"]);
     cluster.wait_until_alike(3);
     let first = cluster.leader(0);
-    let (connection, follower) = (&mut redis(&cluster, first), &mut redis(&cluster, first % 3 + 1));
+    let connection = &mut redis(&cluster, first);
+    let follower = &mut redis(&cluster, first % 3 + 1);
     let hot = keys("hot", 150);
     for_each(connection, &hot, "HSET KEY field value", false);
     for_each(connection, &keys("cold", 1_800), "SET KEY v", false);
@@ -194,9 +196,10 @@ fn hashes_that_are_read_in_any_way_survive_a_failover() {
 
 #[test]
 fn a_restarted_replica_gets_the_whole_order() {
-    let mut cluster = Cluster::start(&["--nodes", "3", "--shards", "1", "--max-records", "44000"]);
+    let mut cluster = Cluster::start(&["--evict", "--nodes", "3", "--shards", "1", "--max-records", "44000"]);
     cluster.wait_until_alike(3);
-    let (hot, cold) = (keys("hot", 40_000), keys("cold", 4_000));
+    let hot = keys("hot", 40_000);
+    let cold = keys("cold", 4_000);
     // Only the leader knows of all these reads, since samples are limited.
     let first = cluster.leader(0);
     with_client(&cluster, async |client| {
@@ -215,7 +218,7 @@ fn a_restarted_replica_gets_the_whole_order() {
 
 #[test]
 fn status_says_what_half_and_twice_the_memory_would_hit() {
-    let mut cluster = Cluster::start(&["--nodes", "1", "--shards", "1", "--max-records", "10000"]);
+    let mut cluster = Cluster::start(&["--evict", "--nodes", "1", "--shards", "1", "--max-records", "10000"]);
     assert!(cluster.status()["hit_curve"].is_null());
     // A loop that is longer than the cache never hits under LRU, and one in twice the memory hits from its second pass on.
     let all = keys("key", 15_000);
@@ -234,7 +237,7 @@ fn status_says_what_half_and_twice_the_memory_would_hit() {
 
 #[test]
 fn entries_in_use_survive_a_failover_and_the_return_of_a_restarted_leader() {
-    let mut cluster = Cluster::start(&["--nodes", "3", "--shards", "1", "--max-records", "2000"]);
+    let mut cluster = Cluster::start(&["--evict", "--nodes", "3", "--shards", "1", "--max-records", "2000"]);
     cluster.wait_until_alike(3);
 
     let hot = prepare(&cluster, "a");
@@ -296,7 +299,7 @@ fn the_order_reaches_other_shards_and_another_policy_and_its_damage_fails_no_res
     let created = json(&source, &format!("backup create {to}"));
     source.stop();
 
-    let mut target = Cluster::start(&["--shards", "3", "--max-records", "2100"]);
+    let mut target = Cluster::start(&["--evict", "--shards", "3", "--max-records", "2100"]);
     let restore = || json(&target, &format!("backup restore {to} --replace")).remove(0);
     assert!(!restore()["warnings"].to_string().contains("eviction order"));
     assert_eq!(survivors(&target, &hot), hot.len());

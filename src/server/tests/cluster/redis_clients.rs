@@ -32,7 +32,8 @@ fn pipelined_writes_count_once_and_in_order_when_a_leader_is_killed() {
     ];
     let mut count = 0;
     std::thread::scope(|scope| {
-        let (mut killer, mut rounds_after) = (None, 0);
+        let mut killer = None;
+        let mut rounds_after = 0;
         for round in 0.. {
             if round == 2 {
                 killer = Some(scope.spawn(|| cluster.kill(&[leader])));

@@ -124,7 +124,8 @@ fn unread_watches_scans_and_collections_hold_up_nothing_and_lose_nothing() {
 fn waiters_for_a_lock_take_it_in_order_with_a_few_requests_each() {
     let cluster = Cluster::start(&["--nodes", "1"]);
     block_on(async {
-        let (client, order) = (connect(&cluster.config()).await, RefCell::new(Vec::new()));
+        let client = connect(&cluster.config()).await;
+        let order = RefCell::new(Vec::new());
         let lock = client.lock("lock").ttl(HOUR);
         let first = lock.acquire().await.unwrap();
         let take = async |waiter| {
@@ -148,7 +149,8 @@ fn waiters_for_a_lock_take_it_in_order_with_a_few_requests_each() {
 fn close_releases_dropped_locks_and_ends_everything_else() {
     let cluster = Cluster::start(&["--nodes", "1"]);
     block_on(async {
-        let (client, other) = (connect(&cluster.config()).await, connect(&cluster.config()).await);
+        let client = connect(&cluster.config()).await;
+        let other = connect(&cluster.config()).await;
         let [held, dropped, abandoned] = ["held", "dropped", "abandoned"].map(|name| client.lock(name).ttl(HOUR));
         let guard = held.acquire().await.unwrap();
         let mut watch = client.watch("quiet").start().await.unwrap();
@@ -209,7 +211,8 @@ fn nothing_that_a_client_remembers_outlives_a_cluster_that_is_initialised_again(
             let watch = client.watch_key("config").with_entries().patience(HOUR);
             let mut running = watch.clone().start().await.unwrap();
             while !matches!(event(&mut running).await, WatchEvent::Listed { .. }) {}
-            let (token, scan) = (running.token().clone(), client.keys().page_size(1));
+            let token = running.token().clone();
+            let scan = client.keys().page_size(1);
             let cursor = scan.page(scan.first()).await.unwrap().next.unwrap();
 
             site.stop(1);

@@ -3,6 +3,9 @@
 use std::fs;
 use std::process::Output;
 
+use generation_testkit::Process;
+use rustix::process::Signal;
+
 use crate::processes::{Cluster, wait_until};
 
 fn run(cluster: &Cluster, arguments: &[&str]) -> Output {
@@ -30,7 +33,7 @@ fn put(cluster: &Cluster, key: &str, len: usize) -> bool {
 
 #[test]
 fn settings_change_online_and_a_file_that_differs_is_named() {
-    let cluster = Cluster::start(&["--nodes", "3", "--shards", "1"]);
+    let cluster = Cluster::start(&["--nodes", "3", "--shards", "1", "--evict"]);
     let set = |name, value| text(&cluster, &["cluster", "config", "set", name, value]);
     assert!(put(&cluster, "first", 2_000));
 
@@ -72,6 +75,15 @@ fn dev_applies_its_options_to_a_cluster_that_exists() {
         text(&cluster, &["cluster", "config", "get", "memory_budget"]).trim(),
         "memory_budget 64MiB"
     );
+
+    let policy = |cluster: &Cluster| text(cluster, &["cluster", "config", "get", "policy"]);
+    assert_eq!(policy(&cluster).trim(), "policy no-evict");
+    cluster.stop();
+    let mut evicting = Process::start(cluster.dev_command().arg("--evict"));
+    evicting.ready();
+    evicting.stop(Signal::TERM);
+    cluster.start_again();
+    assert_eq!(policy(&cluster).trim(), "policy lru");
 }
 
 #[test]

@@ -77,7 +77,8 @@ fn connections_are_left_for_others_for_administrators_and_for_health_checks() {
         "1",
         &[("http", most), ("redis", most), ("limits", "connections_per_core = 80")],
     );
-    let (admin, names) = (Api::of(&cluster, 1), ["a", "b", "c", "d"]);
+    let admin = Api::of(&cluster, 1);
+    let names = ["a", "b", "c", "d"];
     let tenants = names.map(|name| tenant(&cluster, name));
     // The first gets most, the second some, and four of them take all but the reserve.
     let check = |counts: [usize; 4]| assert!(counts[0] >= 48 && counts[1] >= 2, "{counts:?}");

@@ -50,7 +50,8 @@ fn every_node_writes_a_snapshot_of_every_shard_when_an_administrator_asks() {
     let all = (1..=3).flat_map(|node| [(node, 0), (node, 1)]).collect();
     assert_eq!(of, all);
     for line in &taken {
-        let (node, shard) = (line["node"].as_u64().unwrap(), line["shard"].as_u64().unwrap());
+        let node = line["node"].as_u64().unwrap();
+        let shard = line["shard"].as_u64().unwrap();
         assert!(number(&line["index"]) > 0, "{line}");
         wait_until("the snapshot in status", || {
             let replica = cluster.replica(shard as usize, node as usize).unwrap();

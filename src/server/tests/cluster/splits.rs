@@ -24,7 +24,7 @@ use crate::http::wire::Api;
 use crate::load::{Load, assert_all_there, block_on};
 use crate::processes::{Cluster, WAIT_TIMEOUT, wait_until};
 
-/// A cluster whose nodes have agreed on its format.
+/// A cluster that is ready to split.
 fn start(options: &str) -> Cluster {
     let cluster = Cluster::start(&options.split(' ').collect::<Vec<_>>());
     wait_until("a cluster that can split", || {
@@ -75,7 +75,9 @@ fn counters_watches_and_a_near_cache_see_every_write_once_and_in_order() {
             let mut watch = client.watch("key:").patience(WAIT_TIMEOUT).start().await.unwrap();
             let splitter = scope.spawn(|| split(&cluster, 4));
             let count = async |key: String| {
-                let (mut count, mut version, mut rounds_after) = (0, 0, 0);
+                let mut count = 0;
+                let mut version = 0;
+                let mut rounds_after = 0;
                 while rounds_after < 2 {
                     rounds_after += usize::from(splitter.is_finished());
                     let reply = client.incr(&key, 1).await.unwrap();
@@ -173,7 +175,8 @@ fn what_clients_hold_from_before_a_split_is_good_afterwards() {
         let [client, deleter] = [connect(&cluster.config()).await, connect(&cluster.config()).await];
         // It stays open, so that the nodes keep the changes.
         let paused = client.watch("key:").start().await.unwrap();
-        let (token, scan) = (paused.token().clone(), client.keys().prefix("entry:").page_size(20));
+        let token = paused.token().clone();
+        let scan = client.keys().prefix("entry:").page_size(20);
         let page = scan.page(scan.first()).await.unwrap();
         let locks = join_all(keys().take(8).map(async |key| {
             client
@@ -292,7 +295,8 @@ fn backups_from_before_during_and_after_splits_have_every_entry() {
 fn a_backup_has_the_shards_that_were_split_off_after_it_began() {
     let cluster = start("--nodes 3 --shards 2");
     let stored = fill(&cluster, "key:", 1_000);
-    let (config, program) = (cluster.config(), cluster.command().get_program().to_owned());
+    let config = cluster.config();
+    let program = cluster.command().get_program().to_owned();
     let once = Once::new();
     // The first shard's image is being read, and the second's is not taken yet.
     let observer = |_| {
@@ -310,6 +314,7 @@ fn a_backup_has_the_shards_that_were_split_off_after_it_began() {
         rate: NonZeroU64::new(1 << 30),
         timeout: 10 * WAIT_TIMEOUT,
         recipients_file: None,
+        allow_unencrypted: false,
     };
     let to = destination::open(cluster.data().join("backups").to_str().unwrap()).unwrap();
     let manifest = block_on(async { create(&connect(&config).await, &*to, options, &observer).await.unwrap() });
@@ -324,7 +329,8 @@ fn a_restore_is_whole_although_shards_are_split_in_each_of_its_stages() {
     let mut origin = Cluster::start(&["--shards", "1"]);
     let mut stored = fill(&origin, "key:", 500);
     let highest = block_on(async {
-        let (client, mut highest) = (connect(&origin.config()).await, 0);
+        let client = connect(&origin.config()).await;
+        let mut highest = 0;
         for key in keys().map(|key| format!("pinned-{key}")) {
             let pin = Transaction::new().then(Op::put(&key, "kept").ttl(100 * WAIT_TIMEOUT).pinned());
             highest = client.transaction(&pin).await.unwrap().results[0].version;
@@ -352,7 +358,8 @@ fn a_restore_is_whole_although_shards_are_split_in_each_of_its_stages() {
         timeout: WAIT_TIMEOUT,
     };
     // The restore and its client stand still meanwhile, so they go on with the old map.
-    let (stages, config) = (Mutex::new(Vec::new()), cluster.config());
+    let stages = Mutex::new(Vec::new());
+    let config = cluster.config();
     let program = cluster.command().get_program().to_owned();
     let observer = |progress: Progress| {
         let mut stages = stages.lock().unwrap();
@@ -440,7 +447,8 @@ fn collections_and_blocked_clients_cross_a_split() {
         connection.set_read_timeout(Some(4 * WAIT_TIMEOUT)).unwrap();
         connection
     };
-    let (mut writer, elements) = (connect(1), (0..2_000_u32).collect::<Vec<_>>());
+    let mut writer = connect(1);
+    let elements = (0..2_000_u32).collect::<Vec<_>>();
     for key in keys().take(8) {
         writer.rpush::<_, _, ()>(key, &elements).unwrap();
     }

@@ -144,7 +144,8 @@ fn one_forwarded_port_reaches_the_whole_cluster_through_failures() {
 
 /// A node with HTTPS whose map has an address at which nothing answers. Returns its real address, and that one.
 fn hidden_node(http: &str) -> (Site, SocketAddr, SocketAddr) {
-    let (mut site, [real, advertised]) = (Site::new(), free_ports().map(loopback));
+    let mut site = Site::new();
+    let [real, advertised] = free_ports().map(loopback);
     let text = format!("listen = \"{real}\"\nadvertise = \"{advertised}\"\n[http]\nlisten = \"{real}\"\n{http}");
     site.configure(1, &text);
     site.seeds(&[advertised.to_string()]);
@@ -154,7 +155,8 @@ fn hidden_node(http: &str) -> (Site, SocketAddr, SocketAddr) {
 
 /// Passes datagrams between a node and the latest client of `socket`.
 async fn pass_udp(socket: UdpSocket, node: SocketAddr) {
-    let (mut buffer, mut client) = (vec![0; 1 << 16], node);
+    let mut buffer = vec![0; 1 << 16];
+    let mut client = node;
     while let Ok((len, from)) = socket.recv_from(&mut buffer).await {
         client = if from == node { client } else { from };
         let to = if from == node { client } else { node };
@@ -219,7 +221,6 @@ fn a_node_that_is_down_causes_no_tunnel_while_another_answers_over_udp() {
     });
 }
 
-/// A node with the setting off answers as one of an older release does.
 #[test]
 fn a_node_that_offers_no_tunnel_says_so_and_one_that_is_down_gives_no_answer() {
     for http in ["tunnel = false", "tunnel = false\ntls = false"] {

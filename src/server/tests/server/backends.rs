@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::Command;
 
-use generation_server::preflight;
+use generation_host::preflight;
 use generation_testkit::site::{Site, free_ports};
 use generation_testkit::{Process, skip};
 use seccompiler::{

@@ -4,8 +4,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Output;
 
-use generation_server::gossip::keys::KeyRing;
-use generation_server::tls::identity::{Identity, Role};
+use generation_host::gossip_keys::KeyRing;
+use generation_host::tls::identity::{Identity, Role};
 use generation_testkit::generation;
 
 fn certs(directory: &Path, args: &[&str]) -> Output {
@@ -72,7 +72,7 @@ fn a_cluster_of_certificates_takes_one_command_each() {
         0o600
     );
     let left = std::fs::read_dir(&out).unwrap().count();
-    assert_eq!(left, 8, "no temporary file is left");
+    assert_eq!(left, 9, "no temporary file is left beside these and .gitignore");
 }
 
 #[test]

@@ -10,11 +10,11 @@ use std::sync::{Arc, mpsc};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use generation_node::env::disk::{BLOCK_BYTES, Open};
-use generation_node::env::{Env, Transmit};
-use generation_server::backend::Backend;
-use generation_server::executors::Executors;
-use generation_server::net::port::{self, Port, PortError};
+use generation_env::disk::{BLOCK_BYTES, Open};
+use generation_env::{Env, Transmit};
+use generation_runtime::backend::Backend;
+use generation_runtime::executors::Executors;
+use generation_runtime::net::port::{self, Port, PortError};
 use tempfile::TempDir;
 
 use crate::backends::{failing, filtered, on_each_backend};
@@ -188,7 +188,8 @@ fn tasks_go_on_while_the_core_is_parked(backend: Backend) {
         |env: Env| async move {
             let done = std::rc::Rc::new(std::cell::Cell::new(0));
             for task in 1..=10_u64 {
-                let (inner, done) = (env.clone(), done.clone());
+                let inner = env.clone();
+                let done = done.clone();
                 env.spawn(async move {
                     inner.sleep_until(Instant::now() + Duration::from_millis(task)).await;
                     inner.yield_now().await;
@@ -218,7 +219,8 @@ fn a_busy_core_still_serves_its_timers(backend: Backend) {
         scratch().path(),
         |env: Env| async move {
             let done = std::rc::Rc::new(std::cell::Cell::new(false));
-            let (inner, set) = (env.clone(), done.clone());
+            let inner = env.clone();
+            let set = done.clone();
             env.spawn(async move {
                 for _ in 0..10 {
                     inner.sleep_until(Instant::now() + Duration::from_millis(1)).await;
@@ -267,14 +269,16 @@ fn a_notice_from_another_thread_ends_the_park_under_way_or_the_next_one(backend:
     const NOTICES: u64 = 2_000;
     let put_down = Arc::new(AtomicU64::new(0));
     let found = Arc::new(AtomicU64::new(0));
-    let (to_find, report) = (Arc::clone(&put_down), Arc::clone(&found));
+    let to_find = Arc::clone(&put_down);
+    let report = Arc::clone(&found);
     let executors = Executors::start(
         backend,
         open(1),
         None,
         scratch().path(),
         move |env: Env| {
-            let (to_find, report) = (Arc::clone(&to_find), Arc::clone(&report));
+            let to_find = Arc::clone(&to_find);
+            let report = Arc::clone(&report);
             async move {
                 while !env.stopping() {
                     report.store(to_find.load(Ordering::Acquire), Ordering::Release);
@@ -377,8 +381,8 @@ fn a_durable_write_on_epoll_is_synced() {
 }
 
 fn a_core_is_pinned_to_its_processor(backend: Backend) {
-    let cpu = *generation_server::preflight::cpus().last().unwrap();
-    let allowed = async |_| generation_server::preflight::cpus();
+    let cpu = *generation_host::preflight::cpus().last().unwrap();
+    let allowed = async |_| generation_host::preflight::cpus();
     let executors = Executors::start(backend, open(1), Some(&[cpu]), scratch().path(), allowed, |_| ());
     assert_eq!(executors.unwrap().join().unwrap(), [[cpu]]);
 }
@@ -437,7 +441,8 @@ fn tasks_and_timers_go_on_while_a_core_is_parked(backend: Backend) {
         let begin = Instant::now();
         let count = Rc::new(Cell::new(0));
         for number in 0..10_u64 {
-            let (env, count) = (env.clone(), Rc::clone(&count));
+            let env = env.clone();
+            let count = Rc::clone(&count);
             env.clone().spawn(async move {
                 env.sleep_until(begin + Duration::from_millis(5 * number)).await;
                 count.set(count.get() + 1);
@@ -454,7 +459,8 @@ fn tasks_and_timers_go_on_while_a_core_is_parked(backend: Backend) {
         // A task that was spawned is not run within the call.
         let cell = Rc::new(RefCell::new(0));
         let held = cell.borrow_mut();
-        let (task_env, task_cell) = (env.clone(), Rc::clone(&cell));
+        let task_env = env.clone();
+        let task_cell = Rc::clone(&cell);
         env.spawn(async move {
             *task_cell.borrow_mut() = 1;
             task_env.wake();
@@ -545,7 +551,8 @@ fn a_stop_that_a_task_sees_first_ends_the_park(backend: Backend) {
     let run = move |env: Env| {
         let report = report.clone();
         async move {
-            let (task, started) = (env.clone(), report.clone());
+            let task = env.clone();
+            let started = report.clone();
             env.spawn(async move {
                 started.send(()).unwrap();
                 // It holds the thread, so that the park cannot look first.

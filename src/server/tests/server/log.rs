@@ -22,7 +22,8 @@ impl Drop for KilledOnDrop {
 
 #[test]
 fn a_node_serves_while_its_log_is_not_read_and_writes_the_rest_before_it_exits() {
-    let (site, address) = (Site::new(), format!("127.0.0.1:{}", free_port()));
+    let site = Site::new();
+    let address = format!("127.0.0.1:{}", free_port());
     site.configure(1, &format!("listen = \"{address}\"\nshards = 1"));
     site.seeds(&[address]);
     let (mut reader, mut writer) = std::io::pipe().unwrap();

@@ -7,5 +7,6 @@ mod kv;
 mod log;
 mod node;
 mod raft;
+mod secrets;
 mod setup;
 mod version;

@@ -10,10 +10,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-use generation_node::gossip::{Change, Event, Fact, Gossip as _, Place};
-use generation_server::gossip::{Settings, UdpGossip};
-use generation_server::tls::identity::Role;
-use generation_server::tls::issue::Authority;
+use generation_env::types::gossip::{Change, Event, Fact, Gossip as _, Place};
+use generation_host::config::GossipSettings as Settings;
+use generation_host::tls::identity::Role;
+use generation_host::tls::issue::Authority;
+use generation_runtime::gossip::UdpGossip;
 use generation_testkit::ports::free_port;
 use generation_testkit::{Process, generation, processes, wait_until};
 use rustix::fs::{CWD, FileType, Mode, mknodat};

@@ -10,16 +10,17 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use generation_node::ShardConfig;
-use generation_node::env::Environment as _;
-use generation_node::env::disk::Disk;
-use generation_node::raft::journal::{Identity, Journal, JournalConfig, LogStore};
-use generation_node::raft::machine::{MachineConfig, StateMachine};
-use generation_node::raft::runtime::{Driver, Runtime, ambient, current, with_driver, within};
-use generation_node::raft::types::Types;
-use generation_server::backend::Backend;
-use generation_server::env::{self, CoreEnv, CoreIo, CoreParts, MESH_CAPACITY, Shared, mesh};
-use generation_server::net::port;
+use generation_engine::ShardConfig;
+use generation_engine::journal::identity::Identity;
+use generation_env::Environment as _;
+use generation_env::disk::Disk;
+use generation_raft::journal::{Journal, JournalConfig, LogStore};
+use generation_raft::machine::{MachineConfig, StateMachine};
+use generation_raft::runtime::{Driver, Runtime, ambient, current, with_driver, within};
+use generation_raft::types::Types;
+use generation_runtime::backend::Backend;
+use generation_runtime::env::{self, CoreEnv, CoreIo, CoreParts, MESH_CAPACITY, Shared, mesh};
+use generation_runtime::net::port;
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite as StoreSuite};
 use openraft_rt::testing::Suite as RuntimeSuite;
@@ -106,7 +107,7 @@ impl StoreBuilder<Types, LogStore, StateMachine> for Stores {
             shard: 0,
             epoch: 1,
             shard_config: ShardConfig::default(),
-            sessions: generation_node::raft::machine::SessionLimits::default(),
+            sessions: generation_engine::session::SessionLimits::default(),
             next_replica_id: 4,
         };
         let machine = StateMachine::open(current(), disk, machine).await.unwrap();

@@ -8,8 +8,9 @@ fn the_version_names_the_commit_and_the_newest_format() {
         .arg("--version")
         .output()
         .unwrap();
-    let (version, commit) = (env!("CARGO_PKG_VERSION"), env!("BUILD_COMMIT"));
-    let format = generation_node::format::NEWEST;
+    let version = env!("CARGO_PKG_VERSION");
+    let commit = env!("BUILD_COMMIT");
+    let format = generation_proto::format::NEWEST;
     assert!(output.status.success());
     assert_eq!(
         String::from_utf8_lossy(&output.stdout),

@@ -91,7 +91,8 @@ fn compose(data: &[u8]) -> Vec<u8> {
         let words: Vec<_> = words.split_whitespace().collect();
         words[usize::from(byte) % words.len()]
     }
-    let (mut source, mut bytes) = (PRELUDE.to_owned(), data.iter().copied());
+    let mut source = PRELUDE.to_owned();
+    let mut bytes = data.iter().copied();
     while let (Some(head), Some(name)) = (bytes.next(), bytes.next()) {
         let (library, names) = FUNCTIONS.get(usize::from(head % 10)).unwrap_or(&OPERATORS);
         source += &format!("keep(pcall({library}.{}", choose(names, name));
@@ -124,7 +125,8 @@ fn task(stack: &Stack<'_>) {
 
 fn finish(machine: &mut Machine) -> Event {
     let cpu = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap();
-    let (mut before, mut time) = (cpu(), Duration::ZERO);
+    let mut before = cpu();
+    let mut time = Duration::ZERO;
     let mut event = machine.start(task, 1);
     loop {
         let (steps, slice_time) = machine.slice();

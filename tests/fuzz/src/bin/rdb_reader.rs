@@ -11,7 +11,8 @@ fn read(file: &[u8]) -> Result<(), Error> {
     let mut reader = Reader::new(file, LIMIT, 1 << 40)?;
     while let Some(key) = reader.next_key(&mut Vec::new())? {
         let Shape::Collection(kind) = key.shape else { continue };
-        let (mut encoder, mut body) = (Encoder::new(kind, REDIS_FIELD_EXPIRY, true), Vec::new());
+        let mut encoder = Encoder::new(kind, REDIS_FIELD_EXPIRY, true);
+        let mut body = Vec::new();
         reader.value(&mut |name, value, expiry| {
             encoder
                 .push((name, value, expiry), &mut body)

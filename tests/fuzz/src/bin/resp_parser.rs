@@ -5,10 +5,11 @@
 use std::rc::Rc;
 use std::time::Instant;
 
+use generation_commands::parser::{ParseLimits, Parser, ProtocolError};
+use generation_commands::script::Sharing;
+use generation_proto::submission::Chunks;
 use generation_proto::{Limits, Request, Status, reply};
-use generation_redis::{
-    Chunks, Config, ConnectionId, Gateway, Host, Moment, Node, ParseLimits, Parser, ProtocolError, Sharing, State,
-};
+use generation_redis::{Config, ConnectionId, Gateway, Host, Moment, Node, State};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|data: &[u8]| {
@@ -24,7 +25,9 @@ fn parse(data: &[u8], step: usize) -> (Vec<Vec<Vec<u8>>>, Option<ProtocolError>)
         arguments: 64,
         bytes: 2_000,
     };
-    let (mut parser, mut commands, mut start) = (Parser::default(), Vec::new(), 0);
+    let mut parser = Parser::default();
+    let mut commands = Vec::new();
+    let mut start = 0;
     for end in (step..data.len()).step_by(step).chain([data.len()]) {
         loop {
             match parser.parse(&data[start..end], limits) {
@@ -62,14 +65,15 @@ impl Host for Anyone {
 
 /// Runs the input on a node that refuses every request.
 fn serve(data: &[u8]) {
-    let (now, limits) = (Instant::now(), Limits::default());
+    let now = Instant::now();
+    let limits = Limits::default();
     let moment = Moment {
         routing: generation_proto::placement::Routing::default(),
         now,
         unix_ms: 1 << 40,
         limits,
         session_window: 4,
-        format: generation_proto::format::JOBS,
+        format: generation_proto::format::NEWEST,
     };
     let node = Node {
         id: 1,

@@ -4,13 +4,13 @@
 #![no_main]
 
 use bytes::BytesMut;
-use generation_engine::atomic::{Atomic, Program, Request, Txn};
+use generation_engine::atomic::{Atomic, Request, Txn};
 use generation_engine::batch::{Batch, BatchWriter, Operation};
 use generation_engine::machine::{Machine, Reply};
 use generation_engine::session::keys::Claim;
 use generation_engine::session::{KeyShare, SessionLimits, SessionTable, SessionWrite};
 use generation_engine::{Policy, ShardConfig};
-use generation_proto::txn::{self, TxnReply};
+use generation_proto::txn::{self, Body as Program, TxnReply};
 use generation_proto::{Limits, frame};
 use libfuzzer_sys::fuzz_target;
 
@@ -72,7 +72,8 @@ fn execute(program: Program<'_>) {
         assert!(batch.operations().eq([operation]));
         machine.shard_mut().begin(2 * round, 1_000 * round);
         let before = machine.shard().state_hash();
-        let (mut replies, mut changes) = (Vec::new(), 0);
+        let mut replies = Vec::new();
+        let mut changes = 0;
         machine.apply_notifying(2 * round + 1, &batch, |_, reply| replies.push(reply), |_| changes += 1);
         machine.check();
         let [Reply::Atomic(answer)] = &replies[..] else {
@@ -91,6 +92,7 @@ fn repeat(program: Program<'_>, noise: &[u8]) {
     let share = KeyShare {
         owner: 1,
         limit_kib: 1 << 10,
+        claimed_at_s: u32::MAX,
     };
     let write = Operation::Atomic(Atomic {
         request: Request::Txn(Txn {
@@ -120,7 +122,9 @@ fn repeat(program: Program<'_>, noise: &[u8]) {
     ] {
         writer.push(&operation).expect("they fit an entry");
     }
-    let (entry, mut replies, mut image) = (writer.finish(1_000), Vec::new(), Vec::new());
+    let entry = writer.finish(1_000);
+    let mut replies = Vec::new();
+    let mut image = Vec::new();
     machine.apply(
         1,
         &Batch::parse(&entry).expect("what we write can be read"),

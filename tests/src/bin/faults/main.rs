@@ -133,7 +133,8 @@ fn perform(args: &Args) -> Result<bool, String> {
         let names: Vec<&str> = left_out.map(|incident| incident.name()).collect();
         println!("skipped: {}: {why}", names.join(", "));
     }
-    let (mut is_good, mut seeds) = (true, 0);
+    let mut is_good = true;
+    let mut seeds = 0;
     let mut all = Tally::default();
     let mut seed = first;
     while seeds == 0 || began.elapsed().as_secs() < args.seconds {
@@ -162,7 +163,7 @@ fn perform(args: &Args) -> Result<bool, String> {
                     println!("  VIOLATION {violation}");
                 }
                 println!(
-                    "  the history is in {}; again: tests/faults --seed {seed} --seconds 0 --io-backend {io_backend}",
+                    "  the history is in {}; again: tests/faults/random-faults --seed {seed} --seconds 0 --io-backend {io_backend}",
                     path.display()
                 );
             }
@@ -310,7 +311,9 @@ fn run(
     let (mut nodes, client) = found(ground, program, directory, settings)?;
     let starts = nodes.iter().map(|node| node.starts.clone()).collect();
     let direction = Arc::new(Direction::new(starts, SHARDS));
-    let (directed, config, agents_seed) = (direction.clone(), client.clone(), dice.roll());
+    let directed = direction.clone();
+    let config = client.clone();
+    let agents_seed = dice.roll();
     let work = ground
         .clients()
         .spawn(move || workload::run(&config, &directed, agents_seed));

@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use generation_cluster_load::files::NodePlan;
 use generation_cluster_load::limits::Limits;
+use generation_cluster_load::program::NodePlan;
 use generation_cluster_load::program::serve;
 use generation_launch::Output;
 use generation_tests::clock::Clock;
@@ -65,7 +65,9 @@ impl Node {
 
     /// Starts it.
     pub(crate) fn launch(&mut self) -> Result<Output, String> {
-        let (program, plan, clock) = (self.program.clone(), self.plan.clone(), self.clock.clone());
+        let program = self.program.clone();
+        let plan = self.plan.clone();
+        let clock = self.clock.clone();
         let io_backend = self.io_backend.clone();
         let started = self.machine.run(move || {
             let mut environment = clock.as_ref().map_or_else(Vec::new, Clock::environment);

@@ -120,7 +120,8 @@ fn addr(network: u8, number: usize) -> Ipv4Addr {
 
 /// Machines with a network of their own, from the range for tests of networks (RFC 2544).
 fn isolated(seed: u64) -> std::io::Result<(Vec<Arc<Machine>>, Router)> {
-    let (mut machines, mut devices) = (Vec::new(), Vec::new());
+    let mut machines = Vec::new();
+    let mut devices = Vec::new();
     for number in 0..=NODES {
         let (machine, device) = Machine::isolated(addr(198, number))?;
         devices.push((machine.addr(), device));

@@ -403,7 +403,8 @@ fn outcome(error: &Error, shard: Option<u16>) -> Outcome {
 async fn look_after(client: &Client, node: u64, starts: &AtomicU32, direction: &Direction, notes: &RefCell<Notes>) {
     loop {
         let is_last = direction.is(Phase::Over);
-        let (at, start) = (direction.moments.now(), starts.load(Ordering::SeqCst));
+        let at = direction.moments.now();
+        let start = starts.load(Ordering::SeqCst);
         // What a node said before its end is not to be taken for what it says after its next start.
         if let Ok(stats) = client.stats_of(node).await
             && starts.load(Ordering::SeqCst) == start
@@ -421,7 +422,8 @@ async fn look_after(client: &Client, node: u64, starts: &AtomicU32, direction: &
 /// What a node's counters say of its replica of a shard. They do not tell epochs, which do not change where no shard begins anew.
 fn state(stats: &NodeStats, at: u64, node: u32, start: u32, shard: u16) -> Option<[Event; 3]> {
     let counter = |name: &str| stats.get(&format!("shard.{shard}.{name}"));
-    let (index, epoch) = (counter("index")?, 0);
+    let index = counter("index")?;
+    let epoch = 0;
     let hash = u128::from(counter("state_hash_high")?) << 64 | u128::from(counter("state_hash_low")?);
     Some([
         Event::State {

@@ -50,7 +50,9 @@ impl<'a> FailedSteps<'a> {
                 .0 += 1;
         }
         groups.into_values().map(|(count, first)| {
-            let (application, at, message) = (first.application, first.at.as_secs(), &first.error.message);
+            let application = first.application;
+            let at = first.at.as_secs();
+            let message = &first.error.message;
             format!("{application}: {count} steps failed outside any event, the first at {at} s: {message}")
         })
     }
@@ -58,8 +60,11 @@ impl<'a> FailedSteps<'a> {
     /// Writes a line for each step.
     pub(crate) fn log(&self, mut log: impl Write) -> io::Result<()> {
         for step in &self.steps {
-            let (at, event) = (step.at.as_secs_f64(), self.name(self.cause(step)));
-            let (application, kind, message) = (step.application, &step.error.kind, &step.error.message);
+            let at = step.at.as_secs_f64();
+            let event = self.name(self.cause(step));
+            let application = step.application;
+            let kind = &step.error.kind;
+            let message = &step.error.message;
             writeln!(log, "{at:.3} s\t{event}\t{application}\t{kind}\t{message}")?;
         }
         log.flush()
@@ -84,7 +89,8 @@ impl fmt::Display for FailedSteps<'_> {
             "during", "kind of error", "failed"
         )?;
         for ((cause, kind), counts) in rows {
-            let (event, sum) = (self.name(cause), counts.values().sum::<u64>());
+            let event = self.name(cause);
+            let sum = counts.values().sum::<u64>();
             let parts: Vec<String> = counts.iter().map(|(name, count)| format!("{name} {count}")).collect();
             writeln!(f, "{event:20}{kind:30}{sum:7}  {}", parts.join("; "))?;
         }

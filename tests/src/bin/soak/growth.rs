@@ -37,7 +37,9 @@ impl Trend {
 
 impl fmt::Display for Trend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (node, name, peak) = (self.node + 1, self.resource.name(), self.peak);
+        let node = self.node + 1;
+        let name = self.resource.name();
+        let peak = self.peak;
         write!(
             f,
             "node {node}, {name}: at most {peak:.0}; medians in the calm {:.0?}",

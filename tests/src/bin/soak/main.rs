@@ -103,7 +103,8 @@ fn perform(args: &Args) -> Result<Vec<String>, LoadError> {
     }
     let (network, clients) =
         Network::new().map_err(LoadError::system("cannot make network namespaces, which need root"))?;
-    let (duration, limit_bytes) = (Duration::from_mins(args.minutes), args.memory_limit << 20);
+    let duration = Duration::from_mins(args.minutes);
+    let limit_bytes = args.memory_limit << 20;
     let mode = if args.as_cache { Mode::Cache } else { Mode::Store };
     clients.run(move || soak(&Site::start(mode, network, program, limit_bytes)?, duration))
 }

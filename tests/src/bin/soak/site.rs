@@ -92,7 +92,7 @@ impl Site {
     /// Sets the cluster up as the manual does.
     pub(crate) fn start(mode: Mode, network: Network, program: Program, limit_bytes: u64) -> Result<Self, LoadError> {
         let options = match mode {
-            Mode::Store => format!("--set journal.size={JOURNAL_BYTES}B"),
+            Mode::Store => format!("--evict --set journal.size={JOURNAL_BYTES}B"),
             Mode::Cache => "--as-cache".to_owned(),
         };
         let hosts: Vec<String> = (0..FOUNDERS).map(|node| address(node).to_string()).collect();
@@ -120,7 +120,8 @@ impl Site {
                 process: Mutex::default(),
             });
         }
-        let (data_dir, disk_bytes) = (nodes[NODE_WITH_DISK].data_dir(), 2 * JOURNAL_BYTES + 4 * limit_bytes);
+        let data_dir = nodes[NODE_WITH_DISK].data_dir();
+        let disk_bytes = 2 * JOURNAL_BYTES + 4 * limit_bytes;
         let disk = (mode == Mode::Store).then(|| HangingDisk::new(&program.directory, &data_dir, disk_bytes));
         let mut site = Self {
             mode,
@@ -221,8 +222,10 @@ impl Site {
 
     /// Starts a node that reads `clock` instead of the system's, if there is one, and waits until it serves.
     pub(crate) fn start_node_with(&self, node: usize, clock: Option<Clock>) -> Result<(), LoadError> {
-        let (machine, node) = (self.network.machine(node), &self.nodes[node]);
-        let (path, plan) = (self.program.path.clone(), node.plan.clone());
+        let machine = self.network.machine(node);
+        let node = &self.nodes[node];
+        let path = self.program.path.clone();
+        let plan = node.plan.clone();
         let started =
             machine.run(move || serve(&path, &plan, &clock.as_ref().map_or_else(Vec::new, Clock::environment)));
         let (child, output) = started.map_err(LoadError::system("cannot start a node"))?;

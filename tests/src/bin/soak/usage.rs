@@ -63,7 +63,8 @@ pub(crate) fn watch(shared: &Shared<'_>) -> Vec<Sample> {
 
 /// Logs what holds the nodes' memory, until the load is over. That shows which part grows.
 pub(crate) fn log_memory_parts(shared: &Shared<'_>, path: &Path) -> io::Result<()> {
-    let (mut log, mut due) = (File::create(path)?, Duration::ZERO);
+    let mut log = File::create(path)?;
+    let mut due = Duration::ZERO;
     while !shared.is_over() {
         let at = shared.began.elapsed();
         if at >= due {

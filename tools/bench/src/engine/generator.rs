@@ -21,7 +21,7 @@ use crate::schedule::{Lateness, Schedule};
 use crate::system::{CpuSample, Probe};
 use crate::target::reconnect::Recovery;
 use crate::target::{Completion, Failure, Outcome, Request, Target, TargetError, Token};
-use crate::workload::{Class, KeyBuffer, Operation, ValuePool, Words, Workload, WorkloadSpec};
+use crate::workload::{Class, KeyBuffer, Operation, ValueSource, Words, Workload, WorkloadSpec};
 
 /// What a target that has refused operations is left alone for before they are repeated.
 const REPEAT_PAUSE: Duration = Duration::from_millis(2);
@@ -85,7 +85,7 @@ pub(super) struct Generator<'a> {
     stop: &'a AtomicBool,
     probe: Option<&'a dyn Probe>,
     keys: KeyBuffer,
-    values: ValuePool,
+    values: ValueSource,
     words: Words,
     in_flight: Slab<InFlight>,
     /// Unanswered operations by connection (closed loop).
@@ -185,7 +185,7 @@ impl<'a> Generator<'a> {
             stop,
             probe,
             keys: KeyBuffer::of(spec, spec.multiget_keys),
-            values: ValuePool::new(max_value as usize, spec.seed),
+            values: ValueSource::new(max_value as usize, spec.seed),
             words: Words::default(),
             in_flight: Slab::with_capacity(4_096),
             completions: Vec::with_capacity(4_096),
@@ -646,7 +646,8 @@ impl<'a> Generator<'a> {
     fn handle<const ORDERED: bool>(&mut self, depth: Option<u32>, freed: &mut Vec<usize>) -> Result<(), TargetError> {
         let now_ns = self.clock.now_ns();
         let mut completions = std::mem::take(&mut self.completions);
-        let (mut repeats, mut handled) = (false, 0);
+        let mut repeats = false;
+        let mut handled = 0;
         let outcome = completions.iter().try_for_each(|completion| {
             handled += 1;
             self.outstanding[completion.connection] -= 1;
@@ -781,7 +782,8 @@ impl<'a> Generator<'a> {
         let value = self
             .values
             .value(operation.operation.key, operation.operation.value_len);
-        let (key, ttl_ms) = (self.keys.as_bytes(), self.ttls_ms[usize::from(operation.operation.ttl)]);
+        let key = self.keys.as_bytes();
+        let ttl_ms = self.ttls_ms[usize::from(operation.operation.ttl)];
         let request = match version {
             Some(version) => Request::PutIfVersion { key, value, version },
             None => Request::Put { key, value, ttl_ms },

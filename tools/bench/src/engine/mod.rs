@@ -107,7 +107,9 @@ pub fn run(
         targets.push(connector.connect(share)?);
     }
     let (outlet, intervals) = channel();
-    let (clock, wall, ticks) = (Clock::start(), SystemTime::now(), system::Ticks::now());
+    let clock = Clock::start();
+    let wall = SystemTime::now();
+    let ticks = system::Ticks::now();
     let mut timeline = Timeline::new(settings, spec.refill);
     let mut results: Vec<ThreadResult> = Vec::new();
     let notes = Notes::new(clock, settings.warmup, stop);
@@ -267,6 +269,27 @@ impl Timeline {
     }
 }
 
+/// Says why the figures of a run cannot be trusted, if they cannot.
+fn reasons_for_invalidity(settings: &RunSettings, lateness: &Lateness, measured_s: f64) -> Vec<String> {
+    let mut invalid = Vec::new();
+    if matches!(settings.mode, Mode::Open { .. }) {
+        invalid.extend(lateness.verdict(&settings.lateness));
+    }
+    if measured_s == 0.0 {
+        invalid.push("nothing was measured: the run ended during its warm-up".to_owned());
+    }
+    invalid
+}
+
+/// The share of `whole_s` that `part_s` takes, from 0 to 1. It is 0 if no time has passed.
+fn share(part_s: f64, whole_s: f64) -> f64 {
+    if whole_s > 0.0 {
+        (part_s / whole_s).clamp(0.0, 1.0)
+    } else {
+        0.0
+    }
+}
+
 /// Merges what the threads bring back.
 fn merge(
     target: &str,
@@ -279,9 +302,17 @@ fn merge(
     let mut first_refusal = None;
     let mut counters = Counters::default();
     let mut lateness = Lateness::default();
-    let (mut rate_per_s, mut in_window, mut unfinished, mut client_cpu_ns) = (0.0, 0, 0, 0);
-    let (mut measured_s, mut server, mut error, mut interrupted) = (0.0_f64, None, None, false);
-    let (mut idle_ns, mut generating_s, mut ended) = (0, 0.0, Vec::new());
+    let mut rate_per_s = 0.0;
+    let mut in_window = 0;
+    let mut unfinished = 0;
+    let mut client_cpu_ns = 0;
+    let mut measured_s = 0.0_f64;
+    let mut server = None;
+    let mut error = None;
+    let mut interrupted = false;
+    let mut idle_ns = 0;
+    let mut generating_s = 0.0;
+    let mut ended = Vec::new();
     let sent = threads.iter().map(|thread| thread.sent).sum();
     let start_ns = threads.iter().map(|thread| thread.measured_ns.0).min().unwrap_or(0);
     for thread in threads {
@@ -308,13 +339,7 @@ fn merge(
             merged.service.merge(&recorded.service);
         }
     }
-    let mut invalid = Vec::new();
-    if matches!(settings.mode, Mode::Open { .. }) {
-        invalid.extend(lateness.verdict(&settings.lateness));
-    }
-    if measured_s == 0.0 {
-        invalid.push("nothing was measured: the run ended during its warm-up".to_owned());
-    }
+    let invalid = reasons_for_invalidity(settings, &lateness, measured_s);
     // A thread that polls without pause always uses its whole core: only the rounds in which it found nothing to do tell.
     let busy_s = if settings.spin {
         generating_s - idle_ns as f64 / 1e9
@@ -366,11 +391,7 @@ fn merge(
         server_cpu: server.map(|(start, end)| used(start.cpu_ns, end.cpu_ns)),
         relay_cpu: server.and_then(|(start, end)| Some(used(start.relay_ns?, end.relay_ns?))),
         client_cpu_us_per_operation: per_operation(client_cpu_ns),
-        client_busy: if generating_s > 0.0 {
-            (busy_s / generating_s).clamp(0.0, 1.0)
-        } else {
-            0.0
-        },
+        client_busy: share(busy_s, generating_s),
         intervals: timeline.finish(measured_s),
         ended,
         ..RunResult::empty(target, spec, settings)

@@ -20,13 +20,13 @@ const COUNTERS: [(&str, &str); 4] = [
     ("node.allocations", "allocations"),
 ];
 
-/// Counters summed over all nodes. One that a release lacks is `None`.
+/// Counters summed over all nodes.
 #[derive(Clone, Debug)]
 pub struct Counts {
     requests: u64,
     commands: u64,
     snapshots: u64,
-    values: [Option<u64>; COUNTERS.len()],
+    values: [u64; COUNTERS.len()],
 }
 
 impl Counts {
@@ -46,7 +46,7 @@ impl Counts {
             commands => commands,
         } as f64;
         let count = |(place, (_, name)): (usize, &(&str, &str))| {
-            let grown = self.values[place]?.checked_sub(before.values[place]?)?;
+            let grown = self.values[place].checked_sub(before.values[place])?;
             Some(Finding::new(*name, grown as f64 / requests, Unit::PerOperation))
         };
         COUNTERS.iter().enumerate().filter_map(count).collect()
@@ -69,11 +69,13 @@ impl Server {
         let client = builder.connect_blocking().ok()?;
         let nodes: Vec<_> = client.stats().into_iter().map(|(_, stats)| stats.ok()).collect();
         let sum = |name: &str| nodes.iter().map(|node| node.as_ref()?.get(name)).sum::<Option<u64>>();
+        let [entries, datagrams, batches, allocations] = COUNTERS.map(|(name, _)| sum(name));
         Some(Counts {
             requests: sum(REQUESTS)?,
-            commands: sum(COMMANDS).unwrap_or(0),
+            commands: sum(COMMANDS)?,
+            // A standalone node in memory has no such counter.
             snapshots: sum("node.snapshots").unwrap_or(0),
-            values: COUNTERS.map(|(name, _)| sum(name)),
+            values: [entries?, datagrams?, batches?, allocations?],
         })
     }
 }
@@ -83,15 +85,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn growth_is_divided_by_requests_and_a_missing_counter_is_left_out() {
+    fn growth_is_divided_by_requests_and_a_counter_that_has_restarted_is_left_out() {
         let counts = |requests, values| Counts {
             requests,
             commands: 0,
             snapshots: 0,
             values,
         };
-        let before = counts(100, [Some(10), Some(0), Some(7), None]);
-        let after = counts(300, [Some(60), Some(400), Some(7), None]);
+        let before = counts(100, [10, 0, 7, 9]);
+        let after = counts(300, [60, 400, 7, 1]);
         let found = after.per_operation_since(&before);
         let values: Vec<_> = found.iter().map(|count| count.value.to_string()).collect();
         assert_eq!(values, ["0.25", "2", "0"]);

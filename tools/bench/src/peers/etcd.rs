@@ -34,7 +34,8 @@ pub(super) fn arguments(
         .enumerate()
         .map(|(index, member)| format!("{}={}", name(index), url(member.peer)))
         .collect();
-    let (client, peer) = (url(members[index].client), url(members[index].peer));
+    let client = url(members[index].client);
+    let peer = url(members[index].peer);
     command.args(["--name", &name(index)]);
     command.arg("--data-dir").arg(directory.join(name(index)));
     command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);

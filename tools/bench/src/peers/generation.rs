@@ -51,31 +51,6 @@ pub enum Reads {
     Session,
 }
 
-/// What a `generation` program offers, by its own help.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Features {
-    /// Whether `generation dev` lets one choose the durability. A program that does not serves from memory alone.
-    pub durability: bool,
-}
-
-impl Features {
-    /// Asks the program.
-    pub fn of(program: &Path) -> Result<Self, PeerError> {
-        let help = Command::new(program)
-            .args(["dev", "--help"])
-            .output()
-            .map_err(PeerError::system(program.display().to_string()))?;
-        Ok(Self::read(&String::from_utf8_lossy(&help.stdout)))
-    }
-
-    fn read(help: &str) -> Self {
-        let offered = |option: &str| help.split_ascii_whitespace().any(|word| word == option);
-        Self {
-            durability: offered("--durability"),
-        }
-    }
-}
-
 /// How the node is started.
 #[derive(Clone, Debug)]
 pub struct DevSettings {
@@ -153,13 +128,11 @@ impl Server {
         } else {
             settings.name.clone()
         };
-        let durability = durability_arguments(settings, &name)?;
         let directory = files_directory(settings.files.as_deref())?;
         let port = free_ports(settings.nodes)?;
         let launch = Launch {
             settings: settings.clone(),
             name: name.clone(),
-            durability,
             reads: read_mode,
             port,
         };
@@ -183,14 +156,6 @@ impl Server {
             },
             directory,
         };
-        if read_mode == Reads::Lease && settings.nodes > 1 {
-            let counters = server.counters(&settings.program, &ready.client_config)?;
-            if counters.stats.get("node.lease_reads").is_none_or(|value| value == "0") {
-                return Err(server.unable(
-                    "does not read on leases: its `generation dev` ignores GENERATION_CLUSTER_LEASE_READS; pass a newer --generation-bin",
-                ));
-            }
-        }
         if read_mode == Reads::Session {
             let output = Command::new(&settings.program)
                 .args(["database", "set", "0", "--reads", "session", "--config"])
@@ -312,7 +277,6 @@ pub(super) fn files_below(directory: &Path) -> Result<Vec<std::fs::DirEntry>, Pe
 pub(super) struct Launch {
     settings: DevSettings,
     name: String,
-    durability: Vec<&'static str>,
     reads: Reads,
     port: u16,
 }
@@ -330,8 +294,16 @@ impl Launch {
         }
         command.args(["--memory", &format!("{}MiB", settings.memory_mib)]);
         command.arg("--data").arg(directory.join("data"));
-        command.args(&self.durability);
+        match settings.durability {
+            Some(Durability::Cache) => command.arg("--as-cache"),
+            Some(level) => command.args(["--durability", level.name()]),
+            None => &mut command,
+        };
         command.args(&settings.arguments);
+        if settings.durability != Some(Durability::Cache) {
+            // It evicts, as its peers do.
+            command.env("GENERATION_MEMORY_POLICY", "lru");
+        }
         if settings.nodes > 1 {
             // Also when it is off, so that the cluster's default does not decide what is measured.
             command.env(
@@ -350,33 +322,8 @@ impl Launch {
         let _ = child.kill();
         let status = child.wait().map_or_default(|status| status.to_string());
         let words = output.errors();
-        let hint = if settings.nodes > 1 {
-            "; if this binary does not support --nodes, pass --without-generation to measure the peers alone"
-        } else {
-            ""
-        };
-        let message = format!("no ready line ({status}): {}{hint}", words.trim());
+        let message = format!("no ready line ({status}): {}", words.trim());
         Err(PeerError::not_started(&self.name, message))
-    }
-}
-
-/// The arguments that ask for a durability, where the program knows any.
-fn durability_arguments(settings: &DevSettings, name: &str) -> Result<Vec<&'static str>, PeerError> {
-    let Some(durability) = settings.durability else {
-        return Ok(Vec::new());
-    };
-    match (Features::of(&settings.program)?.durability, durability) {
-        (_, Durability::Cache) => Ok(vec!["--as-cache"]),
-        (true, _) => Ok(vec!["--durability", durability.name()]),
-        (false, Durability::Memory) => Ok(Vec::new()),
-        (false, Durability::Sync) => Err(PeerError::Unable {
-            name: name.to_owned(),
-            message: format!(
-                "cannot sync: {} dev has no --durability option and serves from memory; pass --durability memory, or --without-generation to \
-                 measure the peers alone",
-                settings.program.display()
-            ),
-        }),
     }
 }
 
@@ -468,12 +415,5 @@ mod tests {
         assert!(!older_than_sources(&program));
         write("b.rs", 101);
         assert!(older_than_sources(&program));
-    }
-
-    #[test]
-    fn features_are_options_of_the_help_and_not_words_in_its_sentences() {
-        let help = "Options:\n      --nodes <N>  Nodes\n      --durability <LEVEL>\n          What a write waits for";
-        assert!(Features::read(help).durability);
-        assert!(!Features::read("Entries have no durability, and --durability-less nodes neither.").durability);
     }
 }

@@ -20,7 +20,9 @@ impl Server {
         let Control::Generation { .. } = self.control else {
             return None;
         };
-        let (mut bytes, mut segment_bytes, mut directories) = (0, 0, BTreeSet::new());
+        let mut bytes = 0;
+        let mut segment_bytes = 0;
+        let mut directories = BTreeSet::new();
         for file in files_below(self.directory.path()).ok()? {
             if file.file_name().to_string_lossy().starts_with("segment-") {
                 // A surplus segment may have been removed meanwhile.

@@ -35,7 +35,7 @@ use crate::target::{Connector, TargetError};
 
 pub use certificates::Certificates;
 pub use counts::Counts;
-pub use generation::{DevSettings, Durability, Features, Reads, program as generation_program};
+pub use generation::{DevSettings, Durability, Reads, program as generation_program};
 use install::Program;
 pub use journals::Journals;
 use ports::{free_port, free_ports};
@@ -584,20 +584,7 @@ impl Server {
     /// Whether [`Self::snapshot`] can be asked for.
     pub fn can_snapshot(&self) -> Result<(), PeerError> {
         match &self.control {
-            Control::Redis => Ok(()),
-            Control::Generation { program, .. } => {
-                let offered = Command::new(program)
-                    .args(["snapshot", "now", "--help"])
-                    .output()
-                    .is_ok_and(|output| output.status.success());
-                if offered {
-                    Ok(())
-                } else {
-                    Err(self.unable(
-                        "does not support `generation snapshot now`: pass --without-generation to measure the peers alone",
-                    ))
-                }
-            }
+            Control::Redis | Control::Generation { .. } => Ok(()),
             _ => Err(self.unable("does not support on-demand snapshots: remove it from --peers")),
         }
     }

@@ -38,7 +38,8 @@ impl Server {
         cpus: &[usize],
         files: Option<&Path>,
     ) -> Result<Self, PeerError> {
-        let (directory, syncs) = (files_directory(files)?, kind == Kind::ValkeySync);
+        let directory = files_directory(files)?;
+        let syncs = kind == Kind::ValkeySync;
         let addrs = [free_port()?, free_port()?, free_port()?].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
         let durability = if syncs {
             let medium = medium(directory.path());
@@ -152,12 +153,14 @@ pub(super) fn form_cluster(name: &str, nodes: &[(SocketAddr, u16)]) -> Result<()
     for (index, (node, _)) in nodes.iter().enumerate() {
         ask(*node, &["CLUSTER", "SET-CONFIG-EPOCH", &(index + 1).to_string()])?;
         if index < MASTERS {
-            let (from, to) = (SLOTS * index / MASTERS, SLOTS * (index + 1) / MASTERS - 1);
+            let from = SLOTS * index / MASTERS;
+            let to = SLOTS * (index + 1) / MASTERS - 1;
             ask(*node, &["CLUSTER", "ADDSLOTSRANGE", &from.to_string(), &to.to_string()])?;
         }
     }
     for (node, bus) in &nodes[1..] {
-        let (port, bus) = (node.port().to_string(), bus.to_string());
+        let port = node.port().to_string();
+        let bus = bus.to_string();
         ask(first, &["CLUSTER", "MEET", "127.0.0.1", &port, &bus])?;
     }
     let knows_all = |node: SocketAddr| {
@@ -190,7 +193,8 @@ pub(super) fn command(node: SocketAddr, words: &[&str]) -> Result<String, String
         let _ = write!(request, "${}\r\n{word}\r\n", word.len());
     }
     stream.write_all(request.as_bytes()).map_err(failed)?;
-    let (mut reply, mut piece) = (Vec::new(), [0; 4_096]);
+    let mut reply = Vec::new();
+    let mut piece = [0; 4_096];
     loop {
         let read = stream.read(&mut piece).map_err(failed)?;
         if read == 0 {

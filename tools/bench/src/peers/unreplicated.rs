@@ -58,7 +58,8 @@ impl Server {
         );
         let mut members = Vec::new();
         for (index, (plain, for_clients)) in plain.into_iter().zip(for_clients).enumerate() {
-            let (own, bus) = (server.directory.path().join(format!("node{index}")), free_port()?);
+            let own = server.directory.path().join(format!("node{index}"));
+            let bus = free_port()?;
             std::fs::create_dir(&own).map_err(PeerError::system(own.display().to_string()))?;
             let mut command = supervised(path, cpus);
             redis::arguments(&mut command, &own, plain.port(), None);
@@ -76,7 +77,8 @@ impl Server {
 
     fn start_memcached_shards(kind: Kind, path: &Path, cpus: &[usize], memory_mib: u64) -> Result<Self, PeerError> {
         let directory = directory()?;
-        let (certificates, addrs) = (certificates(kind, directory.path())?, free_addrs()?);
+        let certificates = certificates(kind, directory.path())?;
+        let addrs = free_addrs()?;
         let connector = MemcachedShards {
             addrs: addrs.iter().map(ToString::to_string).collect(),
             tls: tls_files(certificates.as_ref()),

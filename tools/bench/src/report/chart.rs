@@ -31,7 +31,8 @@ pub(super) struct Bar {
 pub(super) fn draw(title: &str, bars: &[Bar]) -> Result<String, String> {
     let height = HEAD + LINE * i32::try_from(bars.len() + 1).map_err(|error| error.to_string())?;
     let exponents = || bars.iter().map(|bar| bar.ratio.log10());
-    let (low, high) = (exponents().fold(-0.5, f64::min), exponents().fold(0.5, f64::max));
+    let low = exponents().fold(-0.5, f64::min);
+    let high = exponents().fold(0.5, f64::max);
     let scale = (f64::from(WIDTH - LABEL_WIDTH) - 2.0 * MARGIN) / (high - low);
     let x_of = |ratio: f64| LABEL_WIDTH + (MARGIN + (ratio.log10() - low) * scale).round() as i32;
     let style = |size: i32, side| TextStyle::from(("sans-serif", size)).pos(Pos::new(side, VPos::Center));
@@ -55,7 +56,8 @@ pub(super) fn draw(title: &str, bars: &[Bar]) -> Result<String, String> {
             };
             let colour = if bar.is_noise { NO_VERDICT } else { colour };
             let end = x_of(bar.ratio);
-            let (left, right) = (end.min(x_of(1.0)), end.max(x_of(1.0)));
+            let left = end.min(x_of(1.0));
+            let right = end.max(x_of(1.0));
             area.draw(&Rectangle::new([(left, y - 6), (right, y + 6)], colour.filled()))?;
             area.draw_text(&bar.label, &style(15, HPos::Right), (LABEL_WIDTH, y))?;
             area.draw_text(&bar.figure, &style(15, side), (end + gap, y))?;

@@ -109,9 +109,11 @@ fn runs(text: &mut String, before: &RunResult, after: &RunResult) {
         let Some(other) = after.classes.iter().find(|other| other.label() == class.label()) else {
             continue;
         };
-        let (old, new) = (class.latency.distribution(), other.latency.distribution());
+        let old = class.latency.distribution();
+        let new = other.latency.distribution();
         for (name, quantile) in [("p50", 0.5), ("p99", 0.99), ("p99.9", 0.999), ("max", 1.0)] {
-            let (old, new) = (old.quantile_us(quantile), new.quantile_us(quantile));
+            let old = old.quantile_us(quantile);
+            let new = new.quantile_us(quantile);
             line(text, &format!("{} {name}", class.label()), old, new, Metric::P50, false);
         }
     }

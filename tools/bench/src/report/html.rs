@@ -676,7 +676,8 @@ fn bounds(curves: &[Curve]) -> (f64, f64) {
     if high <= 0.0 {
         return (1.0, 1_000.0);
     }
-    let (low, high) = (10_f64.powf(low.log10().floor()), 10_f64.powf(high.log10().ceil()));
+    let low = 10_f64.powf(low.log10().floor());
+    let high = 10_f64.powf(high.log10().ceil());
     (low, high.max(low * 10.0))
 }
 

@@ -104,7 +104,8 @@ fn pairs(comparisons: &[(String, Comparison)], at_rate: bool) -> Vec<Pair<'_>> {
 
 /// The tables of comparisons, each with the label of its rows.
 pub fn markdown(comparisons: &[(String, Comparison)]) -> String {
-    let (closed, open) = (pairs(comparisons, false), pairs(comparisons, true));
+    let closed = pairs(comparisons, false);
+    let open = pairs(comparisons, true);
     let mut text = machine(comparisons);
     if !closed.is_empty() {
         text += &cpu_times(&closed);
@@ -142,12 +143,10 @@ fn cpu_times(pairs: &[Pair<'_>]) -> String {
             .to_owned();
     text += "|---|---|---|---|---|---|---|---|\n";
     for pair in pairs {
-        let (label, row, peer, cells) = (
-            &pair.label,
-            pair.row.row,
-            pair.peer_name(),
-            pair.cells(Metric::ServerCpu),
-        );
+        let label = &pair.label;
+        let row = pair.row.row;
+        let peer = pair.peer_name();
+        let cells = pair.cells(Metric::ServerCpu);
         let rounds = pair.rounds(Metric::ServerCpu);
         let rounds = rounds.map_or_else(String::new, |all| format!("{}–{}", figure(all.min), figure(all.max)));
         let noise = pair.row.noise(Metric::ServerCpu);
@@ -164,9 +163,11 @@ fn latencies(pairs: &[Pair<'_>]) -> String {
     text += "|---|---|---|---|---|---|---|---|---|\n";
     let mut late = Vec::new();
     for pair in pairs {
-        let (label, rate) = (&pair.label, pair.comparison.settings.rate_per_s.unwrap_or_default());
+        let label = &pair.label;
+        let rate = pair.comparison.settings.rate_per_s.unwrap_or_default();
         let load = format!("{rate} {} a second", pair.row.row.class.name().to_uppercase());
-        let (p50, p99) = (pair.cells(Metric::P50), pair.cells(Metric::P99));
+        let p50 = pair.cells(Metric::P50);
+        let p99 = pair.cells(Metric::P99);
         let _ = writeln!(text, "| {label} | {load} | {} | {p50} | {p99} |", pair.peer_name());
         if pair.row.rounds.iter().flatten().any(|run| !run.valid) {
             late.push(format!("{label}, {load}"));

@@ -118,7 +118,8 @@ fn account(operations: &[Ended], kill_s: f64) -> Vec<Finding> {
         .iter()
         .map(|operation| us(operation.ended_ns))
         .fold(killed_us, f64::max);
-    let (mut gap_us, mut last_us) = (0.0_f64, killed_us);
+    let mut gap_us = 0.0_f64;
+    let mut last_us = killed_us;
     for at_us in acknowledged.into_iter().chain([end_us]) {
         gap_us = gap_us.max(at_us - last_us);
         last_us = at_us;
@@ -142,14 +143,13 @@ fn account(operations: &[Ended], kill_s: f64) -> Vec<Finding> {
 fn missing(connector: &dyn Connector, keys: &[u64], key_len: usize) -> Result<u64, String> {
     let mut target = connector.connect(1).map_err(|error| error.to_string())?;
     let deadline = Instant::now() + SEARCH;
-    let (mut lost, mut left) = (
-        0,
-        keys.iter()
-            .copied()
-            .collect::<HashSet<_>>()
-            .into_iter()
-            .collect::<Vec<_>>(),
-    );
+    let mut lost = 0;
+    let mut left = keys
+        .iter()
+        .copied()
+        .collect::<HashSet<_>>()
+        .into_iter()
+        .collect::<Vec<_>>();
     let mut buffer = KeyBuffer::new(key_len, 1);
     while !left.is_empty() {
         let batch = left.split_off(left.len().saturating_sub(BATCH));

@@ -42,7 +42,8 @@ pub fn restart(
     rounds: usize,
     watch: &mut Watch<'_>,
 ) -> Result<RunResult, BenchError> {
-    let (workload, cpus) = (&settings.workload, &settings.client_cpus);
+    let workload = &settings.workload;
+    let cpus = &settings.client_cpus;
     load_keys(server.connector(), workload, cpus, watch.stop, &mut *watch.progress)?;
     let mut done = Vec::new();
     for _ in 0..rounds.max(1) {

@@ -84,7 +84,8 @@ fn tails(result: &RunResult) -> Vec<Finding> {
         return Vec::new();
     };
     let tail = |within: &dyn Fn(f64, f64) -> bool| {
-        let (mut all, mut failed) = (new_histogram(), 0);
+        let mut all = new_histogram();
+        let mut failed = 0;
         let inside = |interval: &&IntervalResult| within(interval.start_s, interval.start_s + interval.length_s);
         for interval in result.intervals.iter().filter(inside) {
             failed += interval.failed;

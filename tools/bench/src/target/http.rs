@@ -73,7 +73,7 @@ impl Connector for HttpConnector {
             .connect_timeout(CONNECT_TIMEOUT)
             .build()
             .map_err(|error| unusable(&error))?;
-        let pool = Pool {
+        let api = ApiClient {
             client,
             free: Semaphore::new(connections),
             session: Mutex::default(),
@@ -82,10 +82,10 @@ impl Connector for HttpConnector {
             base,
         };
         let tasks = Tasks::new()?;
-        let opening = (0..connections).map(|_| pool.open(addr));
+        let opening = (0..connections).map(|_| api.open(addr));
         tasks.block_on(futures_util::future::try_join_all(opening))?;
         Ok(Box::new(HttpTarget {
-            pool: Arc::new(pool),
+            api: Arc::new(api),
             connections,
             submitted: Vec::new(),
             tasks,
@@ -138,7 +138,8 @@ impl Session {
     }
 }
 
-struct Pool {
+/// The connections and the session of one generator thread.
+struct ApiClient {
     client: Client,
     free: Semaphore,
     session: Mutex<Session>,
@@ -147,7 +148,7 @@ struct Pool {
     base: Url,
 }
 
-impl Pool {
+impl ApiClient {
     /// Opens a connection with a read, which also checks the path and the credentials.
     async fn open(&self, addr: SocketAddr) -> Result<(), TargetError> {
         let name = self.connector.name();
@@ -245,7 +246,8 @@ impl Pool {
             Request::Delete { key } => (self.write(Method::DELETE, &route("kv", key), ""), Reply::Deleted),
             Request::Incr { key } => (self.write(Method::POST, &route("incr", key), ""), Reply::Written),
             Request::Transaction { keys, value } => {
-                let (keys, value) = (keys.map(|key| STANDARD.encode(key)), STANDARD.encode(value));
+                let keys = keys.map(|key| STANDARD.encode(key));
+                let value = STANDARD.encode(value);
                 let comparison = json!({"key_b64": keys[0], "version": u64::MAX.to_string(), "is": "not_equal"});
                 let puts = keys.map(|key| json!({"op": "put", "key_b64": key, "value_b64": value}));
                 let body = json!({"compare": [comparison], "then": puts}).to_string();
@@ -278,7 +280,8 @@ impl Pool {
         let header = |name| response.headers().get(name)?.to_str().ok();
         self.observe(header("generation-session-token"));
         let version = header("etag").and_then(|tag| tag.trim_start_matches("W/").trim_matches('"').parse().ok());
-        let (status, body) = (response.status().as_u16(), body(response).await?);
+        let status = response.status().as_u16();
+        let body = body(response).await?;
         let outcome = match (status, reply) {
             (200, Reply::Value) => {
                 version.map_or(Outcome::Failed(Failure::Rejected), |version| Outcome::Hit { version })
@@ -309,7 +312,8 @@ impl Pool {
         let Some(results) = body["results"].as_array() else {
             return Outcome::Failed(Failure::Rejected);
         };
-        let (mut hits, mut misses) = (0, 0);
+        let mut hits = 0;
+        let mut misses = 0;
         for result in results {
             self.observe(result["session_token"].as_str());
             match result["found"].as_bool() {
@@ -342,7 +346,7 @@ fn is_miss(body: &[u8]) -> bool {
 }
 
 struct HttpTarget {
-    pool: Arc<Pool>,
+    api: Arc<ApiClient>,
     connections: usize,
     /// Requests that have no task yet, with their connections.
     submitted: Vec<(usize, Token, (RequestBuilder, Reply))>,
@@ -355,7 +359,7 @@ impl Target for HttpTarget {
     }
 
     fn submit(&mut self, connection: usize, token: Token, request: &Request<'_>) -> Result<(), TargetError> {
-        self.submitted.push((connection, token, self.pool.encode(request)?));
+        self.submitted.push((connection, token, self.api.encode(request)?));
         Ok(())
     }
 
@@ -366,9 +370,9 @@ impl Target for HttpTarget {
 
     fn poll(&mut self, wait: Duration, completions: &mut Vec<Completion>) -> Result<(), TargetError> {
         let calls = self.submitted.drain(..).map(|(connection, token, (request, reply))| {
-            let pool = Arc::clone(&self.pool);
+            let api = Arc::clone(&self.api);
             async move {
-                let outcome = match pool.call(request, reply).await {
+                let outcome = match api.call(request, reply).await {
                     Ok(outcome) => outcome,
                     Err(error) if error.is_connect() => Outcome::Failed(Failure::Unavailable),
                     Err(_) => Outcome::Failed(Failure::ConnectionLost),
@@ -385,7 +389,7 @@ impl Target for HttpTarget {
     }
 
     fn first_refusal(&self) -> Option<String> {
-        self.pool.first_refusal.get().cloned()
+        self.api.first_refusal.get().cloned()
     }
 }
 
@@ -401,7 +405,7 @@ mod tests {
             exactly_once: true,
             ..ClientOptions::in_database(2)
         };
-        let pool = Pool {
+        let api = ApiClient {
             client: Client::builder().use_preconfigured_tls(tls).build().unwrap(),
             free: Semaphore::new(0),
             session: Mutex::default(),
@@ -415,9 +419,9 @@ mod tests {
             },
             base: "http://localhost/v1/".parse().unwrap(),
         };
-        pool.observe(Some("1.1.18,0.2.5"));
-        pool.observe(Some("1.1.9"));
-        let encode = |request| pool.encode(&request).unwrap().0.build().unwrap();
+        api.observe(Some("1.1.18,0.2.5"));
+        api.observe(Some("1.1.9"));
+        let encode = |request| api.encode(&request).unwrap().0.build().unwrap();
         let read = encode(Request::Get {
             key: b"k",
             version: false,

@@ -205,7 +205,8 @@ impl Call {
             Self::Delete(key) => written(client.delete(key).await),
             Self::Incr(key) => written(client.incr(key, 1).await),
             Self::MultiGet(keys) => {
-                let (mut hits, mut misses) = (0, 0);
+                let mut hits = 0;
+                let mut misses = 0;
                 for reply in client.multi_get(keys).await {
                     match read(reply) {
                         Outcome::Hit { .. } | Outcome::NearHit => hits += 1,

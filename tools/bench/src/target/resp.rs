@@ -637,7 +637,8 @@ mod tests {
     fn only_writes_wait_for_a_replica_and_a_rate_limit_is_a_script() {
         let mut resp = Resp::default();
         (resp.options.waits_for_replica, resp.options.rate_limit) = (true, true);
-        let (mut out, key) = (Vec::new(), b"k1");
+        let mut out = Vec::new();
+        let key = b"k1";
         assert_eq!(resp.encode(&Request::Incr { key }, &mut out).unwrap().replies, 2);
         let text = String::from_utf8(out).unwrap();
         assert!(text.starts_with("*5\r\n$4\r\nEVAL\r\n"), "{text}");

@@ -135,7 +135,8 @@ impl<P: StreamProtocol> StreamTarget<P> {
             self.dirty.push(index);
         }
         self.flush()?;
-        let (mut answers, deadline) = (Vec::new(), Instant::now() + CONNECT_TIMEOUT);
+        let mut answers = Vec::new();
+        let deadline = Instant::now() + CONNECT_TIMEOUT;
         while answers.len() < self.connections.len() && Instant::now() < deadline {
             self.poll(Duration::from_millis(100), &mut answers)?;
         }

@@ -166,7 +166,8 @@ mod tests {
         let text = "3: EVAL 'return #KEYS' 3 a:{__key__} b:{__same_key__} __key__ '' <__data__>";
         let command = CommandTemplate::try_from(text.to_owned()).unwrap();
         assert_eq!((command.weight(), command.name()), (3, "eval"));
-        let (mut words, mut key) = (Words::default(), b'1');
+        let mut words = Words::default();
+        let mut key = b'1';
         command.fill(&mut words, b"x __key__", |draws, out| {
             key += u8::from(draws);
             out.push(key);

@@ -613,12 +613,12 @@ impl KeyBuffer {
 
 /// Incompressible bytes that values are cut from.
 #[derive(Debug)]
-pub struct ValuePool {
+pub struct ValueSource {
     bytes: Vec<u8>,
 }
 
-impl ValuePool {
-    /// A pool for values of up to `max_len` bytes.
+impl ValueSource {
+    /// A source of values of up to `max_len` bytes.
     pub fn new(max_len: usize, seed: u64) -> Self {
         let mut bytes = vec![0; max_len + 4_096];
         SmallRng::seed_from_u64(seed).fill_bytes(&mut bytes);
@@ -703,13 +703,13 @@ mod tests {
 
     #[test]
     fn values_are_stable_and_never_out_of_bounds() {
-        let pool = ValuePool::new(100, 1);
+        let source = ValueSource::new(100, 1);
         for key in 0..10_000 {
-            assert_eq!(pool.value(key, 100).len(), 100);
-            assert_eq!(pool.value(key, 0).len(), 0);
+            assert_eq!(source.value(key, 100).len(), 100);
+            assert_eq!(source.value(key, 0).len(), 0);
         }
-        assert_eq!(pool.value(5, 64), pool.value(5, 64));
-        assert_eq!(pool.value(5, u32::MAX).len(), 4_196);
+        assert_eq!(source.value(5, 64), source.value(5, 64));
+        assert_eq!(source.value(5, u32::MAX).len(), 4_196);
     }
 
     #[test]

@@ -12,9 +12,9 @@ use generation_bench::compare::{count_keys, load_keys};
 use generation_bench::engine::{Mode, RunContext, RunSettings, run};
 use generation_bench::peers::Certificates;
 use generation_bench::report::{FORMAT, Report};
-use generation_bench::result::RunResult;
+use generation_bench::result::{RunResult, Verdict};
 use generation_bench::schedule::{Arrival, LatenessLimit};
-use generation_bench::sweep::{Found, SweepContext, SweepSettings, Verdict, sweep};
+use generation_bench::sweep::{Found, SweepContext, SweepSettings, sweep};
 use generation_bench::system::{Environment, ProcessProbe, RelayedProbe};
 use generation_bench::target::etcd::EtcdConnector;
 use generation_bench::target::generation::GenerationConnector;
@@ -43,7 +43,8 @@ fn fake_redis(mut before: impl FnMut(u64) -> bool + Send + 'static) -> SocketAdd
 }
 
 fn serve(stream: &mut TcpStream, served: &mut u64, before: &mut impl FnMut(u64) -> bool) {
-    let (mut buffer, mut held) = ([0; 4_096], 0);
+    let mut buffer = [0; 4_096];
+    let mut held = 0;
     while let Ok(read) = stream.read(&mut buffer) {
         if read == 0 {
             return;
@@ -392,7 +393,8 @@ fn a_server_that_speaks_something_else_is_told_apart() {
 
 #[test]
 fn a_wrong_certificate_is_named_as_such() {
-    let (ours, theirs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let ours = tempfile::tempdir().unwrap();
+    let theirs = tempfile::tempdir().unwrap();
     let ours = Certificates::make(ours.path()).map(|made| (ours, made)).unwrap();
     let theirs = Certificates::make(theirs.path()).map(|made| (theirs, made)).unwrap();
     let addr = tls_server(&theirs.1);
@@ -451,7 +453,8 @@ fn tls_server(certificates: &Certificates) -> SocketAddr {
         for stream in listener.incoming() {
             let session = rustls::ServerConnection::new(Arc::clone(&config)).unwrap();
             let mut stream = rustls::StreamOwned::new(session, stream.unwrap());
-            let (mut buffer, mut held) = ([0; 4_096], 0);
+            let mut buffer = [0; 4_096];
+            let mut held = 0;
             while let Ok(read @ 1..) = stream.read(&mut buffer) {
                 held += read;
                 while held >= GET_LEN {
@@ -762,7 +765,8 @@ impl Target for Reluctant {
 
 #[test]
 fn loading_repeats_what_was_refused_or_in_doubt() {
-    let (target, stop) = (Reluctant::default(), AtomicBool::new(false));
+    let target = Reluctant::default();
+    let stop = AtomicBool::new(false);
     let spec = WorkloadSpec {
         keys: 300,
         ..WorkloadSpec::default()
@@ -774,7 +778,8 @@ fn loading_repeats_what_was_refused_or_in_doubt() {
 #[test]
 fn loading_repeats_no_command_that_is_in_doubt() {
     let target = Reluctant::default();
-    let (command, stop) = ("RPUSH __key__ x".to_owned().try_into().unwrap(), AtomicBool::new(false));
+    let command = "RPUSH __key__ x".to_owned().try_into().unwrap();
+    let stop = AtomicBool::new(false);
     let spec = WorkloadSpec {
         keys: 10,
         ..WorkloadSpec::default()
@@ -875,7 +880,8 @@ fn each_run_of_a_sweep_reports_its_verdict_and_the_cpu_time_of_server_and_relay(
 
 #[test]
 fn one_bad_run_is_no_knee_and_two_are() {
-    let (good, bad) = (Outcome::Hit { version: 0 }, Outcome::Failed(Failure::Busy));
+    let good = Outcome::Hit { version: 0 };
+    let bad = Outcome::Failed(Failure::Busy);
     let found = search(vec![bad, good]);
     assert_eq!((found.knee_per_s, found.limit), (Some(1_000.0), None));
     let lengths_ms: Vec<_> = found.runs.iter().map(|run| run.settings.duration.as_millis()).collect();

@@ -43,7 +43,8 @@ fn measure(settings: RunSettings) -> RunResult {
         spin: false,
         ..settings
     };
-    let (stop, mut progress) = (AtomicBool::new(false), |_| {});
+    let stop = AtomicBool::new(false);
+    let mut progress = |_| {};
     let context = RunContext {
         keep_operations: true,
         ..RunContext::plain(&stop, &mut progress)

@@ -136,13 +136,11 @@ fn every_target_uses_the_chosen_database_sharded_or_not() {
                 database: 9,
             }),
         };
-        let (spec, stop) = (
-            WorkloadSpec {
-                keys: 50,
-                ..WorkloadSpec::default()
-            },
-            AtomicBool::new(false),
-        );
+        let spec = WorkloadSpec {
+            keys: 50,
+            ..WorkloadSpec::default()
+        };
+        let stop = AtomicBool::new(false);
         load_keys(&connector, &spec, &[], &stop, &mut |_| {}).unwrap();
         assert_eq!(count_keys(&connector, &spec, &[], &stop, &mut |_| {}).unwrap(), 50);
     }
@@ -194,7 +192,8 @@ fn get_or_load_loads_each_key_once_and_uses_the_near_cache() {
 #[test]
 fn commands_are_loaded_weighted_and_reported_one_by_one() {
     let node = Node::start(&[]);
-    let (read, write) = ("HGET h:__key__ f", "HSET h:__key__ f __data__");
+    let read = "HGET h:__key__ f";
+    let write = "HSET h:__key__ f __data__";
 
     for target in ["generation-client", &node.redis()] {
         let run = node.run_well(
@@ -263,7 +262,8 @@ fn curves_are_drawn_of_runs_at_fixed_rates_and_their_labels_stay_text() {
 #[test]
 fn mistakes_are_explained_without_secrets() {
     let node = Node::start(&[]);
-    let (redis, http) = (node.redis(), node.http());
+    let redis = node.redis();
+    let http = node.http();
     for (target, options, code, cause) in [
         ("generation", "--command PING", 2, "needs a redis://"),
         (&http, "--command PING", 2, "needs a redis://"),

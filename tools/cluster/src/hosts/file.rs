@@ -129,7 +129,8 @@ impl HostsFile {
             )?;
         }
         let login = |(index, entry): (usize, &Entry)| {
-            let (name, span) = (entry.name.get_ref(), entry.name.span());
+            let name = entry.name.get_ref();
+            let span = entry.name.span();
             require(
                 index < MAX_HOSTS,
                 span.clone(),
@@ -160,7 +161,8 @@ impl HostsFile {
                 .map(login)
                 .collect::<Result<Vec<_>, Mistake>>()
         };
-        let (nodes, generators) = (logins(&document.node)?, logins(&document.generator)?);
+        let nodes = logins(&document.node)?;
+        let generators = logins(&document.generator)?;
         require(
             nodes.len() + generators.len() > 0,
             0..0,

@@ -112,7 +112,8 @@ impl Session {
     pub(super) fn open(login: &Login, log: PathBuf) -> io::Result<Self> {
         let program = File::open("/proc/self/exe")?;
         let template = format!("{}/{DIRECTORY_PREFIX}XXXXXXXX", login.directory);
-        let (len_bytes, timeout) = (program.metadata()?.len(), login.timeout);
+        let len_bytes = program.metadata()?.len();
+        let timeout = login.timeout;
         let words = shlex::try_join(["sh", "-c", BOOTSTRAP, "sh", &template]).map_err(io::Error::other)?;
         let mut child = Command::new(&login.command[0])
             .args(&login.command[1..])
@@ -212,7 +213,8 @@ impl Drop for Session {
 }
 
 fn is_greeted(output: &mut impl BufRead) -> bool {
-    let (mut output, mut text) = (output.take(MAX_BANNER_BYTES), Vec::new());
+    let mut output = output.take(MAX_BANNER_BYTES);
+    let mut text = Vec::new();
     while !text.ends_with(GREETING.as_bytes()) {
         if !output.read_until(b'\n', &mut text).is_ok_and(|count| count > 0) {
             return false;

@@ -34,7 +34,9 @@ pub(crate) fn serve(timeout: Duration, stop: &Arc<AtomicBool>) -> io::Result<()>
             thread::sleep(HEARTBEAT);
         }
     });
-    let (input, served, ended) = (idle.watch(io::stdin()), Arc::clone(&machine), Arc::clone(stop));
+    let input = idle.watch(io::stdin());
+    let served = Arc::clone(&machine);
+    let ended = Arc::clone(stop);
     thread::spawn(move || {
         dispatch(input, &served);
         ended.store(true, Ordering::Relaxed);

@@ -15,7 +15,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use generation_bench::system::{Environment, allowed_cpus};
-use generation_cluster_load::files::{NodePlan, free_addresses_at};
+use generation_cluster_load::files::free_addresses_at;
+use generation_cluster_load::program::NodePlan;
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, to_value};

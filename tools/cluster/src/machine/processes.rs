@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use generation_bench::system::{Probe as _, ProcessProbe};
 use generation_cluster_load::LoadError;
-use generation_cluster_load::files::NodePlan;
 use generation_cluster_load::limits::{Limits, Resource};
+use generation_cluster_load::program::NodePlan;
 use generation_cluster_load::program::serve;
 use generation_launch::Output;
 use rustix::process::{Pid, Signal, kill_process};

@@ -131,7 +131,8 @@ mod tests {
 
     /// Runs probes against a map, which `fault` may change before each write. Returns the lost writes and the map's size.
     fn probe(mut fault: impl FnMut(u64, &mut HashMap<String, String>)) -> (u64, usize) {
-        let (mut ledger, mut store) = (Ledger::new("p-".to_owned()), HashMap::<String, String>::new());
+        let mut ledger = Ledger::new("p-".to_owned());
+        let mut store = HashMap::<String, String>::new();
         let read = |ledger: &mut Ledger, store: &HashMap<String, String>, write| {
             ledger.read_back(write, store.get(&ledger.key(write)).map(String::as_bytes));
         };

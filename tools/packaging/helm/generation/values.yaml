@@ -1,6 +1,6 @@
 # The name given to `generation setup --cluster`. Empty: the release's name.
 cluster: ""
-# Each needs a certificate in the secret RELEASE-nodes. An upgrade of a store refuses a lower number until the nodes beyond it are decommissioned.
+# Each needs a certificate in the secret RELEASE-certs. An upgrade of a store refuses a lower number until the nodes beyond it are decommissioned.
 nodes: 3
 # Stand in for a Redis server: a new cluster's databases are unsharded and do not evict, and `redis.enabled` is on. For the application's
 # password, give `generation setup` the flag --as-redis too.
@@ -8,6 +8,9 @@ asRedis: false
 # Be a cache: no entry on a disk, and lost shards start again empty. It cannot change after the installation. The volumes hold only the
 # cluster's records, and 1Gi is their default size.
 asCache: false
+# Be a replicated LRU cache: a new store evicts the least recently used entries when it is full, instead of refusing writes. To change a
+# running store, also run `generation cluster config set policy lru`.
+evict: false
 # Copies of each shard in a new cluster: 1, 3 or 5. 0: three, or one in a cache.
 replicationFactor: 0
 

@@ -565,13 +565,15 @@ fn mutants(_: u64, _: u64, _: &[String], _: &[String]) -> Result<bool, String> {
 
 #[cfg(feature = "mutants")]
 fn mutants(seeds: u64, from: u64, only: &[String], except: &[String]) -> Result<bool, String> {
-    use generation_sim::mutants::{Mutant, hunt};
+    use generation_mutants::mutants::Mutant;
+    use generation_sim::mutants::hunt;
     let is_known = |name: &String| Mutant::ALL.iter().any(|mutant| mutant.name() == name);
     if let Some(unknown) = only.iter().chain(except).find(|name| !is_known(name)) {
         let names: Vec<_> = Mutant::ALL.iter().map(|mutant| mutant.name()).collect();
         return Err(format!("there is no bug `{unknown}`; there are {}", names.join(", ")));
     }
-    let (mut caught, mut all) = (0, 0);
+    let mut caught = 0;
+    let mut all = 0;
     println!("up to {seeds} seeds each from {from}");
     for &mutant in Mutant::ALL {
         let is_in = |names: &[String]| names.iter().any(|name| name == mutant.name());

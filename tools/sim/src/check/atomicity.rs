@@ -32,7 +32,8 @@ pub(super) fn check(history: &History, report: &mut Report) {
             shards.find(|(_, keys)| keys.get(stamp).copied() == write.op.key())
         });
         let wrong = shard.and_then(|(shard, keys)| {
-            let (first, last) = (writes[0].1, writes[writes.len() - 1].1);
+            let first = writes[0].1;
+            let last = writes[writes.len() - 1].1;
             let is_own = |key: &str| request.iter().any(|own| own.op.is_write() && own.op.key() == Some(key));
             let slot = (first.1 >> 16 != last.1 >> 16)
                 .then(|| writes[0].0.op.key().map(slot_of))

@@ -36,7 +36,8 @@ pub(super) fn check(history: &History, report: &mut Report) {
             by_key.entry(key).or_default().push(operation);
         }
     }
-    let (timelines, owners) = (timelines(history), Owners::of(history));
+    let timelines = timelines(history);
+    let owners = Owners::of(history);
     for scan in scans {
         let (Op::Scan { shard }, Some(reply)) = (&scan.op, scan.reply()) else {
             continue;

@@ -64,10 +64,8 @@ fn check_put(operation: &Operation, changes: &Changes<'_>, report: &mut Report) 
         return;
     };
     report.judged();
-    let (executed, allowed) = (
-        changes.with_value(key, value).count(),
-        usize::from(may_have_run(operation)),
-    );
+    let executed = changes.with_value(key, value).count();
+    let allowed = usize::from(may_have_run(operation));
     if executed > allowed {
         let id = operation.id;
         report.violation(format!(
@@ -101,7 +99,8 @@ fn check_differences<'s>(
         let fits = |operation: &&&Operation| {
             matches!(operation.op, Op::Incr { delta, .. } if delta == step) && may_have_run(operation)
         };
-        let (executed, allowed) = (versions.len(), operations.iter().filter(fits).count());
+        let executed = versions.len();
+        let allowed = operations.iter().filter(fits).count();
         if executed > allowed {
             report.violation(format!(
                 "key `{key}` changed by {step} {executed} times, and {allowed} increments explain that"

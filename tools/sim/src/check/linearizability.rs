@@ -80,7 +80,8 @@ impl Checker {
     /// Every state follows the one before it as its write says.
     fn follow(&mut self, found: &mut Vec<String>, gaps: &mut BTreeMap<usize, Vec<Miss>>) {
         for place in 1..self.timeline.entries.len() {
-            let (before, entry) = (&self.timeline.entries[place - 1], &self.timeline.entries[place]);
+            let before = &self.timeline.entries[place - 1];
+            let entry = &self.timeline.entries[place];
             let anything = |_: &Op| true;
             let complaint = match entry.before {
                 Before::Absent => {
@@ -106,7 +107,8 @@ impl Checker {
                 found.push(format!("{} {complaint} {}", entry.name(), before.name()));
             }
             if entry.before == Before::Same && self.timeline.doubts.is_empty() {
-                let (kept, name) = (before.state.clone(), before.name());
+                let kept = before.state.clone();
+                let name = before.name();
                 let entry = &mut self.timeline.entries[place];
                 match (&kept, &entry.state) {
                     (State::Value(_), State::Unknown) => entry.state = kept,

@@ -175,7 +175,8 @@ fn generate(dice: &mut Dice, mix: Mix) -> Vec<Operation> {
     let mut moments: Vec<(u64, u64, u64)> = Vec::new();
     for _ in 0..count {
         let moment = dice.below(100);
-        let (before, after) = (dice.below(25), dice.below(25));
+        let before = dice.below(25);
+        let after = dice.below(25);
         moments.push((moment, moment.saturating_sub(before), moment + after));
     }
     moments.sort_unstable();
@@ -321,7 +322,8 @@ fn corrupt(dice: &mut Dice, operations: &mut [Operation]) {
         }
         // It ran at another time.
         2 => {
-            let (called, length) = (dice.below(100), dice.below(30));
+            let called = dice.below(100);
+            let length = dice.below(30);
             operation.called = called;
             if let Some((at, _)) = &mut operation.returned {
                 *at = called + length;
@@ -361,7 +363,8 @@ fn what_happened_is_accepted() {
 #[test]
 fn what_cannot_have_happened_is_rejected_as_by_the_search() {
     let mut dice = Dice::new(2);
-    let (mut good, mut bad) = (0, 0);
+    let mut good = 0;
+    let mut bad = 0;
     for round in 0..40_000 {
         let mix = Mix {
             doubtful_puts: false,
@@ -387,7 +390,8 @@ fn what_cannot_have_happened_is_rejected_as_by_the_search() {
 #[test]
 fn with_writes_in_doubt_nothing_possible_is_rejected_and_most_of_the_impossible_is() {
     let mut dice = Dice::new(3);
-    let (mut rejected, mut bad) = (0, 0);
+    let mut rejected = 0;
+    let mut bad = 0;
     for round in 0..40_000 {
         let mix = Mix {
             doubtful_puts: true,

@@ -59,7 +59,9 @@ pub(super) fn check(history: &History, report: &mut Report) {
         acquisitions.sort_by_key(|acquisition| acquisition.token);
         for (first, next) in acquisitions.iter().zip(&acquisitions[1..]) {
             report.judged();
-            let (earlier, later, by) = (first.operation.id, next.operation.id, next.operation.answered());
+            let earlier = first.operation.id;
+            let later = next.operation.id;
+            let by = next.operation.answered();
             if next.token == first.token || by < first.operation.called {
                 report.violation(format!(
                     "lock `{key}`: operation {earlier} came after {later}, without a higher token"

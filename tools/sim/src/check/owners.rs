@@ -142,7 +142,9 @@ pub(super) fn check(history: &History, report: &mut Report) {
         let mut shards = shards.to_vec();
         shards.sort_by_key(|owned| owned.first);
         for pair in shards.windows(2).filter(|pair| pair[0].end > pair[1].first) {
-            let (slot, one, other) = (pair[1].first, pair[0].shard, pair[1].shard);
+            let slot = pair[1].first;
+            let one = pair[0].shard;
+            let other = pair[1].shard;
             report.violation(format!("at {at} ns: shards {one} and {other} both have slot {slot}"));
         }
     }

@@ -27,7 +27,8 @@ pub(super) fn complete(history: &History) -> Cow<'_, History> {
         let reply = operation
             .reply()
             .filter(|reply| reply.status == "ok" && reply.shard != UNKNOWN_SHARD)?;
-        let (key, value) = (operation.op.key()?, value_of(&operation.op, reply)?);
+        let key = operation.op.key()?;
+        let value = value_of(&operation.op, reply)?;
         let era = changes.era(reply);
         let versions = changes.with_value(key, value).filter(|(of, _)| *of == era);
         Some((operation.id, only(versions)?.1))

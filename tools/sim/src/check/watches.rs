@@ -14,14 +14,16 @@ use crate::history::{History, Op, Operation, Reply, Told};
 
 /// See the module.
 pub(super) fn check(history: &History, report: &mut Report) {
-    let (resets, (spans, faults)) = (history.resets(), spans(history));
+    let resets = history.resets();
+    let (spans, faults) = spans(history);
     for fault in faults {
         report.violation(fault);
     }
     if spans.is_empty() {
         return;
     }
-    let (operations, owners) = (history.operations(), Owners::of(history));
+    let operations = history.operations();
+    let owners = Owners::of(history);
     for operation in &operations {
         let (Some(key), Some(reply)) = (operation.op.key(), operation.reply()) else {
             continue;

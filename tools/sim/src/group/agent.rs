@@ -8,9 +8,9 @@ use generation_engine::batch::{BatchWriter, Operation};
 use generation_engine::machine::Reply as Answer;
 use generation_engine::session::SessionWrite;
 use generation_engine::{Command, Condition, Outcome as Executed, Version};
-use generation_node::env::Environment as _;
-use generation_node::raft::journal::Space;
-use generation_node::raft::replica::{Leader, Outcome as Proposed, ReadError};
+use generation_env::Environment as _;
+use generation_raft::journal::Space;
+use generation_raft::replica::{Leader, Outcome as Proposed, ReadError};
 
 use super::Shared;
 use super::bus::ask;
@@ -145,7 +145,8 @@ impl Agent {
         } else {
             deadline
         };
-        let (op, common) = (op.clone(), Rc::clone(&self.common));
+        let op = op.clone();
+        let common = Rc::clone(&self.common);
         let serve = move |env: SimEnv| async move {
             if op.is_write() {
                 write(&env, &common, &op, shard, session).await

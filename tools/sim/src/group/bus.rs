@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use generation_node::env::Environment as _;
-use generation_node::raft::journal::Journal;
-use generation_node::raft::replica::Replica;
-use generation_node::raft::runtime::{ambient, within};
-use generation_node::raft::transport::{CallError, Carrier};
+use generation_env::Environment as _;
+use generation_raft::journal::Journal;
+use generation_raft::replica::Replica;
+use generation_raft::runtime::{ambient, within};
+use generation_raft::transport::{CallError, Carrier};
 
 use crate::env::SimEnv;
 use crate::network::Host;
@@ -109,7 +109,8 @@ pub(super) async fn ask<T: 'static, F: Future<Output = T> + 'static>(
     let from = env.node;
     let over_there = SimEnv::new(&env.world, to, 0);
     if let Some(at) = travel(env, from, to) {
-        let (answer, home) = (oneshot.clone(), env.clone());
+        let answer = oneshot.clone();
+        let home = env.clone();
         let task = async move {
             until(&over_there.world, to, at).await;
             let value = serve(over_there.clone()).await;
@@ -141,7 +142,8 @@ fn travel(env: &SimEnv, from: usize, to: usize) -> Option<Instant> {
     let world = &mut *world;
     world.counters.sent += 1;
     world.note(&[from as u64, to as u64]);
-    let (from, host) = (Host::Node(from), Host::Node(to));
+    let from = Host::Node(from);
+    let host = Host::Node(to);
     let [time, _] = world.links.fate(&world.weather, &mut world.dice, from, Some(host));
     if time.is_none() || !world.nodes[to].up {
         world.counters.lost += 1;
@@ -179,7 +181,8 @@ impl Carrier for Bus {
     }
 
     fn notify(self: Rc<Self>, node: u64, shard: u16, kind: u8, payload: Bytes) {
-        let (bus, deadline) = (self.clone(), self.env.now() + TOLD);
+        let bus = self.clone();
+        let deadline = self.env.now() + TOLD;
         self.env.spawn(async move {
             // It may be lost.
             let _ = bus.call(node, shard, kind, payload, deadline).await;

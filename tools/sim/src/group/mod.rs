@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
-use generation_node::env::Environment as _;
-use generation_node::raft::runtime::{ambient, within};
+use generation_env::Environment as _;
+use generation_raft::runtime::{ambient, within};
 
 use self::agent::Agent;
 use self::bus::Hosts;

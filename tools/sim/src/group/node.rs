@@ -5,15 +5,17 @@ use std::io::ErrorKind;
 use std::rc::Rc;
 use std::time::Duration;
 
+use generation_engine::journal::identity::Identity;
 use generation_engine::session::SessionLimits;
 use generation_engine::{Policy, ShardConfig};
-use generation_node::env::Environment as _;
-use generation_node::raft::journal::{Identity, Journal, JournalConfig, OpenError};
-use generation_node::raft::machine::MachineConfig;
-use generation_node::raft::replica::{Beginning, Replica, ReplicaConfig, ReplicaError, Timing};
-use generation_node::raft::runtime::ambient;
-use generation_node::raft::transport::Transport;
-use generation_node::raft::types::Place;
+use generation_env::Environment as _;
+use generation_env::types::config::Timing;
+use generation_raft::journal::{Journal, JournalConfig, OpenError};
+use generation_raft::machine::MachineConfig;
+use generation_raft::replica::{Beginning, Replica, ReplicaConfig, ReplicaError};
+use generation_raft::runtime::ambient;
+use generation_raft::transport::Transport;
+use generation_raft::types::Place;
 
 use super::bus::{Bus, Replicas};
 use super::{GroupSetup, Shared, at, roll};
@@ -136,7 +138,7 @@ fn look(env: &SimEnv, shared: &Rc<Shared>, replicas: &Rc<Replicas>, start: u32, 
     if let Some(shard) = due {
         let replica = replicas.shards[shard].clone();
         let task = async move { replica.snapshot().await };
-        env.spawn(generation_node::raft::runtime::within(ambient(env.handle()), task));
+        env.spawn(generation_raft::runtime::within(ambient(env.handle()), task));
     }
     let at = at(env);
     for (shard, replica) in replicas.shards.iter().enumerate() {
@@ -148,7 +150,8 @@ fn look(env: &SimEnv, shared: &Rc<Shared>, replicas: &Rc<Replicas>, start: u32, 
         if seen[shard].replace(now) == Some(now) && !shared.settled.get() {
             continue;
         }
-        let (node, number) = (env.node as u32, shard as u16);
+        let node = env.node as u32;
+        let number = shard as u16;
         shared.note(Event::Replica {
             at,
             node,

@@ -1,6 +1,6 @@
 //! Scripted faults at three replicas of two shards, judged by the checkers of histories.
 
-use generation_node::raft::replica::Replica;
+use generation_raft::replica::Replica;
 
 use super::bus::Replicas;
 use super::node::OnFailure;
@@ -122,7 +122,8 @@ fn a_quiet_cluster_serves_and_replays() {
 fn nothing_acknowledged_is_lost_whoever_dies() {
     let seeds = std::env::var("SEEDS").map_or(4, |seeds| seeds.parse().unwrap());
     for seed in 0..seeds {
-        let (mut cluster, mut dice) = (Cluster::new(seed), Dice::new(seed ^ 0x5eed));
+        let mut cluster = Cluster::new(seed);
+        let mut dice = Dice::new(seed ^ 0x5eed);
         cluster.set_load(true);
         for _ in 0..10 {
             cluster.pass_ms(200 + dice.below(1_000));
@@ -195,7 +196,8 @@ fn reads_of_one_turn_share_a_confirmation() {
         let answered = Rc::new(Cell::new(0));
         let before = cluster.sim.sent();
         for _ in 0..READS {
-            let (replica, answered) = (cluster.replica(node, 0), Rc::clone(&answered));
+            let replica = cluster.replica(node, 0);
+            let answered = Rc::clone(&answered);
             let read = async move {
                 replica.linearize().await.unwrap();
                 answered.set(answered.get() + 1);

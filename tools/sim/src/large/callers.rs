@@ -154,7 +154,8 @@ impl Caller {
             self.endpoint.renew_map();
             return self.fail(now, dice);
         };
-        let (node, core) = (target.node as usize - 1, target.core);
+        let node = target.node as usize - 1;
+        let core = target.core;
         match self.endpoint.way(sim, node, core) {
             Way::Pending => {}
             Way::Failed => self.fail(now, dice),

@@ -7,8 +7,8 @@
 
 use std::time::Duration;
 
-use generation_node::Durability;
-use generation_node::peers::PeerLimits;
+use generation_env::types::config::Durability;
+use generation_env::types::peers::PeerLimits;
 use generation_proto::{Operation, RequestOptions, Status};
 use generation_quic::ConnectionKey;
 
@@ -78,7 +78,8 @@ pub fn measure(nodes: u16, seed: u64) -> Result<Cost, LargeError> {
     cluster.wait(PHASE, "the client is connected", |cluster| {
         client.connect(&mut cluster.sim)
     })?;
-    let (before, requests) = (cluster.sim.done(), TICKS * u32::from(nodes));
+    let before = cluster.sim.done();
+    let requests = TICKS * u32::from(nodes);
     for number in 1..=requests {
         client.send(&mut cluster.sim, number.is_multiple_of(2));
         if number.is_multiple_of(nodes.into()) {

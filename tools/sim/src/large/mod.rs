@@ -18,8 +18,9 @@ pub mod page;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use generation_node::peers::PeerLimits;
-use generation_node::{Durability, Membership, Replication, ShardConfig, Timing};
+use generation_engine::ShardConfig;
+use generation_env::types::config::{Durability, Membership, Replication, Timing};
+use generation_env::types::peers::PeerLimits;
 use serde::{Deserialize, Serialize};
 
 use crate::administrator::{Administrator, Order};
@@ -189,7 +190,8 @@ pub fn run(setup: &LargeSetup, mut progress: impl FnMut(&Phase)) -> Result<Outco
             "there can be up to 60,000 nodes and 20,000 clients, and there is at least one shard",
         ));
     }
-    let (began, cpu) = (Instant::now(), processor_time());
+    let began = Instant::now();
+    let cpu = processor_time();
     let settings = NodeSettings {
         heartbeat: HEARTBEAT,
         gossip_interval: HEARTBEAT,

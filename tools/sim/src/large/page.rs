@@ -129,7 +129,8 @@ fn chart(curves: &Curves, unit: &str) -> String {
     let points = || curves.values().flatten().filter(|(_, value)| **value > 0.0);
     let across = bounds(points().map(|(nodes, _)| *nodes as f64), 1.25);
     let up = bounds(points().map(|(_, value)| *value), 1.5);
-    let (width, height) = (SIZE.0 - AXES.0 - 20.0, SIZE.1 - AXES.1 - 10.0);
+    let width = SIZE.0 - AXES.0 - 20.0;
+    let height = SIZE.1 - AXES.1 - 10.0;
     let x = |value: f64| AXES.0 + width * (value / across.0).ln() / (across.1 / across.0).ln();
     let y = |value: f64| 10.0 + height * (1.0 - (value / up.0).ln() / (up.1 / up.0).ln());
     let mut svg = format!("<svg viewBox=\"0 0 {} {}\">", SIZE.0, SIZE.1);

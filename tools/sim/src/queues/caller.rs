@@ -133,7 +133,8 @@ impl Caller {
             connection.close(sim, false);
         }
         let (nodes, cores) = self.shape;
-        let (node, core) = (dice.below(nodes as u64) as usize, dice.below(cores.into()) as u16);
+        let node = dice.below(nodes as u64) as usize;
+        let core = dice.below(cores.into()) as u16;
         self.connection = Some(RespConnection::open(sim, self.client, node, core));
         self.wait(sim, CONNECT_TIMEOUT);
     }

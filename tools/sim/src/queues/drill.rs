@@ -95,7 +95,9 @@ impl Drill {
 
 /// What was wrong with the drills, on links that take this long.
 pub(super) fn fault(drills: &[Drill], distance: Duration) -> Option<String> {
-    let (prompt, mut judged, mut slow) = (PROMPT + HOPS * distance, 0, 0);
+    let prompt = PROMPT + HOPS * distance;
+    let mut judged = 0;
+    let mut slow = 0;
     for drill in drills.iter().filter(|drill| !drill.is_void) {
         let [Some((first, delay)), Some((second, _))] = &drill.got else {
             continue;

@@ -46,7 +46,8 @@ impl Ledger {
     pub(super) fn popped(&mut self, jobs: &[u64], time: Range<Duration>) {
         self.replies += 1;
         for (place, &job) in jobs.iter().enumerate() {
-            let (time, reply) = (time.clone(), self.replies);
+            let time = time.clone();
+            let reply = self.replies;
             if self.pops.insert(job, Pop { time, reply, place }).is_some() {
                 self.repeated.get_or_insert(job);
             }

@@ -111,7 +111,8 @@ fn managed(dice: &mut Dice) -> Plan {
 
 /// Cuts a link until the calm, in one direction or in both.
 fn cut(plan: &mut Plan, dice: &mut Dice, one: Host, other: Host) {
-    let (one, other) = (vec![one], vec![other]);
+    let one = vec![one];
+    let other = vec![other];
     plan.incidents.push(Incident {
         at: CUT + Duration::from_millis(dice.below(1_000)),
         lasts: CALM,

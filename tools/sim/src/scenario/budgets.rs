@@ -1,6 +1,6 @@
 //! Shards that borrow memory from each other under every fault.
 
-use generation_node::Policy;
+use generation_engine::Policy;
 
 use super::group;
 use super::{Plan, Removals, Scenario, cluster, managed};

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use generation_node::records::cache::REPLACE_AFTER_MS;
-use generation_node::{Durability, Membership, Policy};
+use generation_engine::Policy;
+use generation_env::types::config::{Durability, Membership};
+use generation_placement::cluster::cache::REPLACE_AFTER_MS;
 
 use super::group::{self, Draw};
 use super::{Incident, IncidentKind, Plan, Removals, Scenario, cluster};
@@ -100,7 +101,8 @@ fn add_faults(plan: &mut Plan, dice: &mut Dice) {
     let end = plan.calm.saturating_sub(HEALING);
     for _ in 0..2 + dice.below(6) {
         // Many outlast a lease and its fence.
-        let (at, lasts) = (any_time(dice, plan), Duration::from_millis(dice.below(9_000)));
+        let at = any_time(dice, plan);
+        let lasts = Duration::from_millis(dice.below(9_000));
         plan.incidents.push(Incident {
             at,
             lasts: lasts.min(end.saturating_sub(at)),
@@ -134,7 +136,8 @@ fn planned(dice: &mut Dice) -> Plan {
     const STOP: Duration = Duration::from_secs(6);
     const PAUSE: Duration = Duration::from_secs(3);
     let mut plan = founded(dice);
-    let (mut at, mut joined) = (FOUNDED, 3);
+    let mut at = FOUNDED;
+    let mut joined = 3;
     while at + STOP + PAUSE < CALM {
         let node = dice.below(joined as u64) as usize;
         match dice.below(5) {
@@ -170,7 +173,8 @@ fn scaled(dice: &mut Dice) -> Plan {
     // By node that has joined: since when it has been stopping.
     let mut stopped: Vec<Option<Duration>> = vec![None; 3];
     let mut restart = |node, since: Duration, at: Duration| {
-        let (lasts, kind) = (at.saturating_sub(since), IncidentKind::Stop { node });
+        let lasts = at.saturating_sub(since);
+        let kind = IncidentKind::Stop { node };
         plan.incidents.push(Incident { at: since, lasts, kind });
     };
     for step in 0..STEPS {

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use generation_engine::ShardConfig;
-use generation_node::{Durability, Membership, Policy, Replication, Timing};
+use generation_engine::{Policy, ShardConfig};
+use generation_env::types::config::{Durability, Membership, Replication, Timing};
 
 use super::group::{self, Draw};
 use super::incidents::any_kill;
@@ -438,7 +438,7 @@ pub(super) const DEPOSED: Scenario = Scenario {
         plan.setup.shards = 9;
         if let Some(replication) = &mut plan.setup.replication {
             // Until its next heartbeat, nothing tells the old leader of the new one.
-            replication.timing = generation_node::Timing::of(Duration::from_millis(400));
+            replication.timing = generation_env::types::config::Timing::of(Duration::from_millis(400));
         }
         (plan.workload.endpoints, plan.workload.agents) = (2, 6);
         (plan.workload.keys, plan.workload.operations) = (18, 3_000);
@@ -446,7 +446,8 @@ pub(super) const DEPOSED: Scenario = Scenario {
         (plan.calm, plan.workload.spread) = (Duration::from_secs(28), Duration::from_secs(28));
         for turn in 0..3 {
             let at = Duration::from_millis(3_000 + turn * 8_000);
-            let (node, client) = (dice.below(3) as usize, dice.below(2) as usize);
+            let node = dice.below(3) as usize;
+            let client = dice.below(2) as usize;
             let asleep = Duration::from_millis(4_000 + dice.below(800));
             let lasts = asleep + Duration::from_millis(600);
             let others: Vec<_> = (0..3).filter(|other| *other != node).map(Host::Node).collect();
@@ -477,7 +478,8 @@ pub(super) const SUSPENDED: Scenario = Scenario {
         (plan.workload.keys, plan.workload.operations) = (2 + dice.below(4), 2_000);
         for turn in 0..4 {
             let at = Duration::from_millis(1_000 + turn * 3_300);
-            let (node, client) = (dice.below(plan.nodes as u64) as usize, dice.below(2) as usize);
+            let node = dice.below(plan.nodes as u64) as usize;
+            let client = dice.below(2) as usize;
             let asleep = Duration::from_millis(700 + dice.below(1_500));
             let clock_stops = true;
             plan.incidents.push(Incident {
@@ -550,7 +552,9 @@ fn is_deadly(kind: &IncidentKind) -> bool {
 pub(super) fn add_relocations(plan: &mut Plan, dice: &mut Dice) {
     plan.setup.cores = 2 + dice.below(2) as u16;
     let count = 10 + dice.below(60);
-    let (nodes, cores, shards) = (plan.nodes as u64, plan.setup.cores, plan.setup.shards);
+    let nodes = plan.nodes as u64;
+    let cores = plan.setup.cores;
+    let shards = plan.setup.shards;
     let moves = super::incidents::draw(dice, count, plan.calm, |dice| IncidentKind::Relocation {
         node: dice.below(nodes) as usize,
         shard: dice.below(shards.into()) as u16,

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use generation_engine::Policy;
 use generation_engine::databases::Setting;
-use generation_node::Policy;
 
 use super::{Plan, Removals, Scenario, cluster, group, managed, redis, single};
 use crate::administrator::Order;

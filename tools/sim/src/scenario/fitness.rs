@@ -86,7 +86,8 @@ pub(super) const WRONG_CLOCK: Scenario = Scenario {
         let (mut plan, node) = steady(dice, 15_000, (2_000, 2_000, 300));
         let by_ms = (60_000 + dice.below(7_200_000)).cast_signed() * if dice.chance(750) { 1 } else { -1 };
         add(&mut plan, 4_000, 6_000, IncidentKind::WrongBoot { node, by_ms });
-        let (absent, other) = ((node + 1) % plan.nodes, (node + 2) % plan.nodes);
+        let absent = (node + 1) % plan.nodes;
+        let other = (node + 2) % plan.nodes;
         let at_ms = 3_000 + dice.below(3_000);
         add(
             &mut plan,
@@ -152,6 +153,7 @@ fn forward_or_not(plan: &mut Plan, dice: &mut Dice) {
 }
 
 fn add(plan: &mut Plan, at_ms: u64, lasts_ms: u64, kind: IncidentKind) {
-    let (at, lasts) = (ms(at_ms), ms(lasts_ms));
+    let at = ms(at_ms);
+    let lasts = ms(lasts_ms);
     plan.incidents.push(Incident { at, lasts, kind });
 }

@@ -204,7 +204,7 @@ pub(super) fn ambush(dice: &mut Dice, _: usize, _: usize) -> IncidentKind {
 /// The same where members of groups come and go.
 pub(super) fn ambush_of_members(dice: &mut Dice, _: usize, _: usize) -> IncidentKind {
     let of_members = |point: &&str| point.starts_with("join.") || point.starts_with("leave.");
-    let points: Vec<&str> = generation_node::failpoints::ALL
+    let points: Vec<&str> = generation_env::types::failpoints::ALL
         .iter()
         .copied()
         .filter(of_members)
@@ -214,14 +214,14 @@ pub(super) fn ambush_of_members(dice: &mut Dice, _: usize, _: usize) -> Incident
 
 /// The same while shards move between cores.
 pub(super) fn ambush_of_moves(dice: &mut Dice, _: usize, _: usize) -> IncidentKind {
-    let points = generation_node::failpoints::ALL.iter().copied();
+    let points = generation_env::types::failpoints::ALL.iter().copied();
     let points: Vec<&str> = points.filter(|point| point.starts_with("move.")).collect();
     ambush_at(dice, &points)
 }
 
 /// The same the first time that a step of a split is passed.
 pub(super) fn ambush_of_splits(dice: &mut Dice) -> IncidentKind {
-    let points = generation_node::failpoints::ALL.iter().copied();
+    let points = generation_env::types::failpoints::ALL.iter().copied();
     let mut kind = ambush_at(
         dice,
         &points.filter(|point| point.starts_with("split.")).collect::<Vec<_>>(),
@@ -234,7 +234,7 @@ pub(super) fn ambush_of_splits(dice: &mut Dice) -> IncidentKind {
 
 /// The failpoints that a cluster can pass without a split.
 pub(super) fn points_without_splits() -> impl Iterator<Item = &'static str> {
-    let points = generation_node::failpoints::ALL.iter().copied();
+    let points = generation_env::types::failpoints::ALL.iter().copied();
     points.filter(|point| !point.starts_with("split."))
 }
 

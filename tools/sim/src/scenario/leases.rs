@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use generation_node::format;
+use generation_proto::format;
 
 use super::incidents::any_kill;
 use super::{Incident, IncidentKind, Plan, Scenario, cluster, managed, redis, splits};
@@ -33,11 +33,11 @@ pub(super) const SPLITS: Scenario = Scenario {
 
 pub(super) const UPGRADE: Scenario = Scenario {
     name: "leases-upgrade",
-    about: "nodes with drifting clocks that are upgraded one by one from the last format without promises",
+    about: "nodes with drifting clocks that are upgraded one by one from format 11",
     plan: |dice| {
         let mut plan = with_leases(&[cluster::CRASHES, cluster::NETWORK, cluster::LEASES], dice);
         let until = Duration::from_millis(2_000 + dice.below(3_000));
-        let format = format::PAGES;
+        let format = format::PINS;
         plan.setup.old_release = Some(OldRelease { format, until });
         plan.incidents.extend((0..plan.nodes).map(|node| Incident {
             at: until + Duration::from_secs(node as u64),

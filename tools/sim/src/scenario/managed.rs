@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use generation_node::Membership;
+use generation_env::types::config::Membership;
 
 use super::group::{self, Draw};
 use super::{Plan, Scenario, cluster};

@@ -52,7 +52,8 @@ pub(super) const MANAGED_ROLLBACK: Scenario = Scenario {
         let restored = 3_500 + dice.below(2_000);
         let copied = joins[dice.below(joins.len() as u64) as usize] + dice.below(700) - 200;
         let mut add = |at: u64, lasts: u64, kind| {
-            let (at, lasts) = (ms(at), ms(lasts));
+            let at = ms(at);
+            let lasts = ms(lasts);
             plan.incidents.push(Incident { at, lasts, kind });
         };
         add(copied, restored - copied, IncidentKind::Rollback { node: 0 });

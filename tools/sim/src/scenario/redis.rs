@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use generation_node::format;
+use generation_proto::format;
 
 use super::incidents::any_kill;
 use super::{Incident, IncidentKind, Plan, Scenario, cluster, forwarded, managed, single};
@@ -49,21 +49,17 @@ pub(super) const MANAGED: Scenario = Scenario {
     },
 };
 
-/// Until the last node is upgraded, scripts run on the client's node.
 pub(super) const UPGRADE: Scenario = Scenario {
     name: "redis-upgrade",
-    about: "Redis pipelines, blocks and scripts in a cluster of format 5, which is upgraded node by node or not at all",
+    about: "Redis pipelines, blocks and scripts in a cluster of format 11, which is upgraded node by node or not at all",
     plan: |dice| {
         let mut plan = with_redis(&[cluster::CRASHES, cluster::NETWORK, cluster::EVERYTHING], dice);
         let is_upgraded = dice.chance(700);
         let from = Duration::from_millis(3_000 + dice.below(5_000));
         plan.setup.old_release = Some(OldRelease {
-            format: format::ATOMIC,
+            format: format::PINS,
             until: if is_upgraded { from } else { Duration::MAX },
         });
-        if let Some(redis) = &mut plan.workload.redis {
-            redis.scripts_at_leader = is_upgraded;
-        }
         for node in (0..plan.nodes).filter(|_| is_upgraded) {
             plan.incidents.push(Incident {
                 at: from + Duration::from_secs(node as u64),
@@ -86,7 +82,6 @@ pub(super) const DOUBTS: Scenario = Scenario {
         plan.workload.redis = Some(RedisClients {
             count: 8,
             timeout: Duration::from_secs(11),
-            scripts_at_leader: true,
             keeps_connections: true,
             has_ballast: false,
             discovers: false,
@@ -132,7 +127,6 @@ pub(super) fn add_clients(mut plan: Plan, dice: &mut Dice) -> Plan {
     workload.redis = Some(RedisClients {
         count: 2 + dice.below(5) as usize,
         timeout: request_timeout + Duration::from_secs(1),
-        scripts_at_leader: true,
         keeps_connections: false,
         has_ballast: false,
         discovers: false,

@@ -25,7 +25,8 @@ pub(super) const SHARED: Scenario = Scenario {
     name: "remedies-shared",
     about: "all nodes of a managed cluster have the same fault of their disks, clocks or network, which ends for one after the other",
     plan: |dice| {
-        let (kind, by_ms) = (dice.below(8), 7_200_000 * if dice.chance(700) { 1 } else { -1 });
+        let kind = dice.below(8);
+        let by_ms = 7_200_000 * if dice.chance(700) { 1 } else { -1 };
         let incidents = (0..NODES).map(|node| {
             let others = (0..NODES).filter(|other| *other != node).map(Host::Node);
             let kind = match kind {
@@ -74,7 +75,8 @@ pub(super) const PASSING: Scenario = Scenario {
 };
 
 fn incident(at_ms: u64, lasts_ms: u64, kind: IncidentKind) -> Incident {
-    let (at, lasts) = (Duration::from_millis(at_ms), Duration::from_millis(lasts_ms));
+    let at = Duration::from_millis(at_ms);
+    let lasts = Duration::from_millis(lasts_ms);
     Incident { at, lasts, kind }
 }
 

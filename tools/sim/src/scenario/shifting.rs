@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use generation_engine::Policy;
+
 use super::{Plan, Scenario, cluster, managed};
 use crate::administrator::Order;
 use crate::dice::Dice;
@@ -15,6 +17,8 @@ pub(super) const CALM: Scenario = Scenario {
         let is_managed = dice.chance(500);
         let mut plan = if is_managed { founded(dice) } else { cluster::calm(dice) };
         plan.setup.shards = 3 + dice.below(2) as u16;
+        // Without eviction the writes of a pipeline would keep their order, and travel in too few requests to attract a shard.
+        plan.setup.shard.policy = Policy::Lru;
         let first = dice.below(3) as usize;
         let second = (first + 1 + dice.below(2) as usize) % 3;
         let last = [Entry::Spread, Entry::Rotating, Entry::Idle][dice.below(3) as usize];
@@ -50,7 +54,8 @@ pub(super) const FAULTS: Scenario = Scenario {
             managed::EVERYTHING,
         ];
         let plan = (faults[dice.below(faults.len() as u64) as usize].plan)(dice);
-        let (mut phases, mut from) = (Vec::new(), Duration::from_secs(1));
+        let mut phases = Vec::new();
+        let mut from = Duration::from_secs(1);
         while from < plan.calm {
             let until = from + Duration::from_millis(2_000 + dice.below(4_000));
             phases.push(Phase {

@@ -48,7 +48,6 @@ fn any_plan(dice: &mut Dice, removals: &[Removals]) -> Plan {
 
 fn with(mut plan: Plan, dice: &mut Dice, transactions: Transactions) -> Plan {
     plan.workload.transactions = Some(transactions);
-    // Transactions wait for every node to have announced its format.
     plan.workload.liveness = None;
     if plan.setup.replication.is_some() && dice.chance(300) {
         (plan.setup.forwards, plan.workload.any_node) = (true, true);

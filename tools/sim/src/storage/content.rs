@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use generation_node::env::disk::BLOCK_BYTES;
+use generation_env::disk::BLOCK_BYTES;
 
 /// What a disk writes whole or not at all.
 pub(crate) const SECTOR_BYTES: usize = 512;
@@ -87,7 +87,8 @@ mod tests {
     fn reads_and_writes_as_a_plain_vector_does() {
         let mut dice = Dice::new(1);
         for _ in 0..50 {
-            let (mut content, mut model) = (Content::default(), Vec::new());
+            let mut content = Content::default();
+            let mut model = Vec::new();
             for _ in 0..40 {
                 let offset = dice.below(20_000);
                 let len = dice.below(9_000) as usize;

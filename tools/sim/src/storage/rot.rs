@@ -4,7 +4,7 @@
 //! is what a power cut does to it (`generation_engine::journal`). A disk that loses what was acknowledged without a trace is one that lies, and
 //! no node can tell. So a journal reads as far as it did, or not at all.
 
-use generation_node::env::disk::BLOCK_BYTES;
+use generation_env::disk::BLOCK_BYTES;
 
 use super::journal;
 use super::{Storage, parent};
@@ -83,7 +83,8 @@ mod tests {
 
     #[test]
     fn what_was_written_is_damaged_and_nothing_else() {
-        let (mut storage, mut dice) = (Storage::default(), Dice::new(1));
+        let mut storage = Storage::default();
+        let mut dice = Dice::new(1);
         for (path, block) in [("empty", None), ("first", Some(0)), ("third", Some(2))] {
             let inode = storage.create(path).unwrap();
             storage
@@ -104,8 +105,10 @@ mod tests {
                 .map(|block| [block.contains(&7), block.iter().any(|byte| ![0, 7].contains(byte))])
                 .collect()
         };
-        let (nothing, written) = ([false; 2], [true, false]);
-        let (mut flipped, mut misplaced) = (0, 0);
+        let nothing = [false; 2];
+        let written = [true, false];
+        let mut flipped = 0;
+        let mut misplaced = 0;
         for _ in 0..40 {
             let mut storage = storage.clone();
             storage.rot(1, &mut dice);

@@ -241,7 +241,8 @@ impl Agent {
                     current.doubt.note(&error);
                 }
                 let random = self.dice.roll();
-                let (policy, budget) = (&endpoint.policy, &endpoint.budget);
+                let policy = &endpoint.policy;
+                let budget = &endpoint.budget;
                 match current
                     .attempts
                     .after(&error, redirected, elapsed, policy, budget, random)
@@ -376,10 +377,8 @@ impl Agent {
             .session
             .map(|(shard, _)| shard)
             .or(current.opening.map(|session| session.shard));
-        let (shard, database) = (
-            of_session.unwrap_or_else(|| shard_of(routes, &current.op)),
-            routes.placement().option(0),
-        );
+        let shard = of_session.unwrap_or_else(|| shard_of(routes, &current.op));
+        let database = routes.placement().option(0);
         let mut detour = None;
         let target = if setup.any_node {
             current.through.or_else(|| self.any_core(endpoint, sim.now()))
@@ -408,7 +407,8 @@ impl Agent {
             Way::Open(key, stream) => (key, stream),
             Way::Pending => return None,
             Way::Failed => {
-                let (peer, reason) = (peer(number), "no connection".to_owned());
+                let peer = peer(number);
+                let reason = "no connection".to_owned();
                 return Some(Attempt::Failed(NotSent::ConnectionLost { peer, reason }.into(), false));
             }
         };
@@ -728,7 +728,8 @@ fn shard_of(routes: &Routes, op: &Op) -> u16 {
 
 /// The answer will not come.
 fn lost(op: &Op, node: usize, reason: &str) -> Error {
-    let (peer, reason) = (peer(node), reason.to_owned());
+    let peer = peer(node);
+    let reason = reason.to_owned();
     if op.is_write() {
         InDoubt::ConnectionLost { peer, reason }.into()
     } else {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use generation_client::core::retry::{Budget, RetryPolicy};
 use generation_client::core::routing::{Routes, Target};
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 use generation_proto::{Map, Operation, RequestOptions, Status};
 use generation_quic::{ConnectionKey, StreamId};
 

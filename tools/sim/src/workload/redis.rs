@@ -35,14 +35,11 @@ const STAGGER: Duration = Duration::from_millis(4);
 
 /// What Redis clients do.
 #[derive(Debug, Clone, Copy)]
-#[expect(clippy::struct_excessive_bools, reason = "independent options of a scenario")]
 pub struct RedisClients {
     /// How many there are.
     pub count: usize,
     /// How long they wait for the next reply before they close the connection.
     pub timeout: Duration,
-    /// Whether scripts run at the leader by the end of the run, so that the audit may use undeclared keys.
-    pub scripts_at_leader: bool,
     /// Whether every write must get a reply: no node dies, and no fault outlasts the nodes' retries.
     pub keeps_connections: bool,
     /// Whether most scripts are long, and also write entries that expire to databases 2 and 3.
@@ -104,7 +101,7 @@ impl RedisAgent {
 
     /// Has it read everything and run scripts, on a new connection: its node may have gone without a word.
     pub(super) fn audit(&mut self, author: &mut Author, setup: &WorkloadSetup) {
-        self.audit = author.audit(setup, self.setup.scripts_at_leader);
+        self.audit = author.audit(setup);
         (self.moves, self.sent_to, self.setup.discovers) = (true, None, false);
     }
 
@@ -181,7 +178,8 @@ impl RedisAgent {
 
     fn send(&mut self, sim: &mut Sim, pipeline: Vec<Command>, log: &mut Log) {
         let link = self.link.as_mut().expect("invariant: it is connected");
-        let (now, at) = (sim.now(), sim.elapsed().as_nanos() as u64);
+        let now = sim.now();
+        let at = sim.elapsed().as_nanos() as u64;
         let mut bytes = Vec::new();
         for command in pipeline {
             bytes.extend(encode(&command.words));
@@ -203,7 +201,8 @@ impl RedisAgent {
     /// Takes the replies that have arrived, and gives up a connection that is closed or silent.
     fn receive(&mut self, sim: &mut Sim, routes: &Routes, author: &mut Author, log: &mut Log) {
         let Some(link) = &mut self.link else { return };
-        let (now, at) = (sim.now(), sim.elapsed().as_nanos() as u64);
+        let now = sim.now();
+        let at = sim.elapsed().as_nanos() as u64;
         if let Some((_, rest)) = link.unsent.take_if(|(at, _)| *at <= now) {
             link.connection.write(sim, rest);
         }

@@ -66,7 +66,8 @@ impl Memory {
         let token = first.filter(|result| result.wrote()).map(|result| result.version);
         match &txn.then[0].action {
             Action::Acquire { owner, .. } if token.is_some() || matches!(outcome, Outcome::InDoubt { .. }) => {
-                let (key, owner) = (txn.then[0].key.clone(), owner.clone());
+                let key = txn.then[0].key.clone();
+                let owner = owner.clone();
                 self.held = Some(Held { key, owner, token });
             }
             Action::Release { .. } if reply.is_some() => self.held = None,
@@ -102,7 +103,8 @@ impl Memory {
         };
         match &self.held {
             None => {
-                let (owner, ttl_ms) = (format!("owner-{id}"), 200 + dice.below(3_000));
+                let owner = format!("owner-{id}");
+                let ttl_ms = 200 + dice.below(3_000);
                 only(
                     &format!("{{lock-{}}}", dice.below(LOCKS)),
                     Action::Acquire { owner, ttl_ms },
@@ -140,7 +142,8 @@ pub(super) fn unconditional(dice: &mut Dice) -> Txn {
 
 /// A random bank, two of its accounts, and an amount.
 fn transfer(dice: &mut Dice) -> (u64, String, String, i64) {
-    let (bank, first) = (dice.below(BANKS), dice.below(ACCOUNTS));
+    let bank = dice.below(BANKS);
+    let first = dice.below(ACCOUNTS);
     let from = account(bank, first);
     let to = account(bank, (first + 1 + dice.below(ACCOUNTS - 1)) % ACCOUNTS);
     (bank, from, to, 1 + dice.below(80).cast_signed())
@@ -206,7 +209,8 @@ fn wire_step(step: &Step) -> wire::Step<'_> {
         Action::Get => wire::Step::get(key),
         Action::Put { value } => wire::Step::put(key, value.as_bytes()),
         &Action::Incr { delta, min } => {
-            let (max, expiry) = (i64::MAX, wire::Expiry::Never);
+            let max = i64::MAX;
+            let expiry = wire::Expiry::Never;
             wire::Step::new(
                 key,
                 wire::Action::Incr {
@@ -218,7 +222,9 @@ fn wire_step(step: &Step) -> wire::Step<'_> {
             )
         }
         Action::Acquire { owner, ttl_ms } => {
-            let (value, expiry, pin) = (owner.as_bytes(), wire::Expiry::After(*ttl_ms), true);
+            let value = owner.as_bytes();
+            let expiry = wire::Expiry::After(*ttl_ms);
+            let pin = true;
             wire::Step::new(key, wire::Action::Put { value, expiry, pin }).when(wire::Test::Absent)
         }
         Action::Release { owner } => {

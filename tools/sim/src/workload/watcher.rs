@@ -79,7 +79,8 @@ impl Watcher {
         // A shard that is split off is watched from its first change on.
         for shard in self.shards.replace(shards).unwrap_or(shards)..shards {
             following.add(shard, true);
-            let (at, watcher) = (sim.elapsed().as_nanos() as u64, self.number);
+            let at = sim.elapsed().as_nanos() as u64;
+            let watcher = self.number;
             log.history.events.push(Event::Told {
                 at,
                 watcher,
@@ -127,7 +128,8 @@ impl Watcher {
         let Some(source) = self.sources.get(&number) else {
             return;
         };
-        let (at, client) = (sim.elapsed().as_nanos() as u64, &mut sim.clients[endpoint.client]);
+        let at = sim.elapsed().as_nanos() as u64;
+        let client = &mut sim.clients[endpoint.client];
         let mut is_over = client.closed(source.key).is_some() || client.has_ended(source.key, source.stream);
         for response in client.reported(source.key, number) {
             is_over |= response.meta.status() != Some(Status::Ok);

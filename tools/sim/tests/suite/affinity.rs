@@ -63,8 +63,10 @@ fn use_node(cluster: &mut Cluster, node: usize, command: &str, seconds: u32) {
 fn use_leaders(cluster: &mut Cluster, seconds: u32) {
     for _ in 0..5 * seconds {
         for shard in 0..SHARDS {
-            let (key, leader) = (&cluster.key(shard, 0), cluster.leader_of(shard));
-            let (lane, put) = (cluster.lane(leader), Operation::Put { key, value: b"v" });
+            let key = &cluster.key(shard, 0);
+            let leader = cluster.leader_of(shard);
+            let lane = cluster.lane(leader);
+            let put = Operation::Put { key, value: b"v" };
             let ids = [put; REQUESTS].map(|put| send(&mut cluster.sim, lane, put, RequestOptions::default()));
             for id in ids {
                 let status = status(&wait(&mut cluster.sim, lane, id));

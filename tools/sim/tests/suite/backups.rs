@@ -7,7 +7,7 @@ use crate::common::*;
 use generation_engine::Version;
 use generation_engine::snapshot_file::{Contents, Reader, chunk_len};
 use generation_engine::split::Ownership;
-use generation_node::{Durability, Membership, Replication, Timing};
+use generation_env::types::config::{Durability, Membership, Replication, Timing};
 use generation_proto::backup::{Backup, Piece};
 use generation_proto::{Consistency, Operation, RequestOptions, Status};
 use generation_sim::{ClientIdentity, Host, Kill, NodeSetup, Response, Sim, Weather};
@@ -105,7 +105,9 @@ pub(crate) fn image_of(
         bytes.extend(next);
         between(sim);
     }
-    let (mut reader, mut rest, mut entries) = (Reader::exact(), &bytes[..], Entries::new());
+    let mut reader = Reader::exact();
+    let mut rest = &bytes[..];
+    let mut entries = Entries::new();
     while !rest.is_empty() {
         let chunk = rest.split_off(..chunk_len(rest).unwrap()).unwrap();
         match reader.chunk(chunk).unwrap() {
@@ -171,7 +173,8 @@ fn a_replica_that_is_cut_off_delivers_no_old_image() {
     let mut sim = cluster(3, 3);
     let lanes = [0, 1, 2].map(|node| admin(&mut sim, node));
     sim.partition(&[Host::Node(0)], &[Host::Node(1), Host::Node(2)]);
-    let (key, value) = (&b"k"[..], &b"v"[..]);
+    let key = &b"k"[..];
+    let value = &b"v"[..];
     at_leader(&mut sim, &lanes[1..], Operation::Put { key, value });
     assert_eq!(
         Piece::decode(&read(&mut sim, lanes[0], (0, 1), 0).body).unwrap().bytes,
@@ -201,7 +204,8 @@ fn raised_versions_hold_for_tokens_snapshots_and_restarts() {
     let known_index = Version::MAX_INDEX / 2;
     let mut sim = cluster(5, 3);
     let lanes = [0, 1, 2].map(|node| admin(&mut sim, node));
-    let (key, value) = (&b"k"[..], &b"v"[..]);
+    let key = &b"k"[..];
+    let value = &b"v"[..];
     at_leader(&mut sim, &lanes, Operation::Put { key, value: b"old" });
     let behind = (0..3)
         .find(|node| stat(&mut sim, lanes[*node], "shard.0.leads") == 0)

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use crate::common::*;
 use bytes::BytesMut;
-use generation_node::{NodeLimits, close_code};
+use generation_env::types::config::NodeLimits;
 use generation_proto::frame::HEADER_LEN;
 use generation_proto::request::{KeyList, Scan};
-use generation_proto::{ALPN_CLIENT, Limits, Opcode, Operation, Request, RequestOptions, Status};
+use generation_proto::{ALPN_CLIENT, Limits, Opcode, Operation, Request, RequestOptions, Status, close_code};
 use generation_quic::{CloseReason, ConnectTarget, Driver, DriverConfig};
 use generation_sim::{Authority, ClientIdentity, Dice, NodeSetup, Sim, Weather};
 
@@ -195,7 +195,8 @@ fn keys_and_values_over_the_limit() {
         ..NodeSetup::default()
     };
     let mut scene = scene_with(&setup);
-    let (sim, bad) = (&mut scene.sim, scene.bad);
+    let sim = &mut scene.sim;
+    let bad = scene.bad;
     let key = [b'k'; 101];
     assert_eq!(
         status(&call(sim, bad, Operation::Get { key: &key })),
@@ -278,7 +279,8 @@ fn a_stream_opened_and_never_written() {
     // Writing on the second opens the first as well (RFC 9000, section 3.2).
     put(&mut scene.sim, second, b"k", b"v");
     assert_eq!(stat(&mut scene.sim, scene.good, "node.streams"), 4);
-    let (client, key) = (first.client, first.key);
+    let client = first.client;
+    let key = first.key;
     scene
         .sim
         .until(|sim| sim.clients[client].has_ended(key, first.stream).then_some(()));
@@ -349,7 +351,8 @@ fn a_stop_that_cannot_deliver_every_reply_does_not_claim_to() {
     scene.sim.run_for(Duration::from_secs(1));
     assert_eq!(stat(&mut scene.sim, scene.good, "node.streams_paused"), 1);
     scene.sim.stop(0);
-    let (good, bad) = (scene.good, scene.bad);
+    let good = scene.good;
+    let bad = scene.bad;
     assert_eq!(close_code_of(&mut scene.sim, bad), u64::from(close_code::STOPPED));
     assert_eq!(
         close_code_of(&mut scene.sim, good),
@@ -451,7 +454,8 @@ fn strangers() {
         let mut sim = Sim::new(13, Weather::default());
         sim.node(&NodeSetup::default());
         let client = sim.client_with(generation_quic::Limits::default(), identity);
-        let (now, addr) = (sim.now(), sim.addr(0));
+        let now = sim.now();
+        let addr = sim.addr(0);
         let key = sim.clients[client].connect(now, addr, 0);
         let reason = sim.until(|sim| sim.clients[client].closed(key).cloned());
         assert!(
@@ -537,7 +541,8 @@ fn an_address_has_so_many_connections_and_others_take_their_place() {
         node_limits,
         ..NodeSetup::default()
     });
-    let (now, addr) = (sim.now(), sim.addr(0));
+    let now = sim.now();
+    let addr = sim.addr(0);
     let third = sim.clients[bad.client].connect(now, addr, 0);
     let (code, reason) = sim.until(|sim| match sim.clients[bad.client].closed(third)? {
         CloseReason::Application { code, reason } => Some((*code, String::from_utf8_lossy(reason).into_owned())),

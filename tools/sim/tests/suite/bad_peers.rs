@@ -6,7 +6,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use generation_node::peers::{Handler, Liveness, PeerError, PeerId, PeerStats, Request};
+use generation_env::types::ids::PeerId;
+use generation_peers::{Handler, Liveness, PeerError, PeerStats, Request};
 use generation_proto::peer::{ALPN_PEER, Class, Message, PEER_VERSION, PeerHello, Ping, control};
 use generation_proto::{ALPN_CLIENT, close_code};
 use generation_quic::{CloseReason, ConnectionKey, Limits, StreamId};
@@ -65,7 +66,8 @@ fn third(sim: &mut Sim) -> usize {
 
 /// A connection to node 1 (number 0) whose handshake is complete on the client's side.
 fn connect(sim: &mut Sim, client: usize) -> ConnectionKey {
-    let (now, addr) = (sim.now(), sim.addr(0));
+    let now = sim.now();
+    let addr = sim.addr(0);
     let key = sim.clients[client].connect(now, addr, 0);
     sim.until(|sim| {
         let client = &sim.clients[client];
@@ -259,7 +261,7 @@ fn a_hello_must_agree_with_the_certificate_and_the_configuration() {
             close_code::WRONG_NODE,
         ),
         (PeerHello { core: 1, ..good }, close_code::WRONG_NODE),
-        (PeerHello { version: 2, ..good }, close_code::VERSION),
+        (PeerHello { version: 3, ..good }, close_code::VERSION),
     ] {
         let (mut sim, _) = world(&setup());
         let client = third(&mut sim);
@@ -500,14 +502,13 @@ fn is_refused(sim: &Sim, process: Process) -> bool {
 #[test]
 fn of_two_processes_of_one_node_the_first_stays_as_long_as_it_answers() {
     let (mut sim, _) = world(&setup());
-    let (one, other) = (third(&mut sim), third(&mut sim));
-    let (first, second) = (
-        good_hello(),
-        PeerHello {
-            incarnation: 10,
-            ..good_hello()
-        },
-    );
+    let one = third(&mut sim);
+    let other = third(&mut sim);
+    let first = good_hello();
+    let second = PeerHello {
+        incarnation: 10,
+        ..good_hello()
+    };
     let original = appear(&mut sim, one, &first);
     for _ in 0..5 {
         live(&mut sim, original, Duration::from_millis(300));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use generation_engine::databases::Retention;
-use generation_node::format;
+use generation_proto::format;
 use generation_sim::{Host, Resp, RespConnection, Sim};
 
 use crate::chains::{call, cluster, connect, replies, send};
@@ -11,14 +11,14 @@ use crate::common::{Cluster, Mutant, guards_against};
 use crate::in_place::{bulk, cluster_with};
 
 /// A command for each of twenty slots, with a number in the place of `#`.
-fn across_slots(template: &str) -> Vec<String> {
+pub(crate) fn across_slots(template: &str) -> Vec<String> {
     (0..20)
         .map(|number| template.replace('#', &number.to_string()))
         .collect()
 }
 
 /// The procedures that a node has answered.
-fn procedures(cluster: &mut Cluster, node: usize) -> u64 {
+pub(crate) fn procedures(cluster: &mut Cluster, node: usize) -> u64 {
     let count = |outcome| {
         cluster
             .stat(node, &format!("core.0.requests.job.{outcome}"))
@@ -42,18 +42,19 @@ fn in_one_turn(sim: &mut Sim, node: usize, commands: &[(RespConnection, &str)]) 
 }
 
 #[test]
-fn slots_share_a_procedure_once_all_nodes_know_batches() {
-    for (format, expected) in [(format::PAGES, 20), (format::NEWEST, 1)] {
+fn slots_share_a_procedure() {
+    for format in [format::PINS, format::NEWEST] {
         let (mut cluster, leader) = cluster(format);
         for node in [leader, (leader + 1) % 3] {
-            let (connection, before) = (connect(&mut cluster.sim, node, 0), procedures(&mut cluster, node));
+            let connection = connect(&mut cluster.sim, node, 0);
+            let before = procedures(&mut cluster, node);
             let sums = call(
                 &mut cluster.sim,
                 connection,
                 &across_slots(&format!("HINCRBY # {node} #")),
             );
             assert_eq!(sums, (0..20).map(Resp::Integer).collect::<Vec<_>>());
-            assert_eq!(procedures(&mut cluster, node) - before, expected, "format {format}");
+            assert_eq!(procedures(&mut cluster, node) - before, 1, "format {format}");
         }
     }
 }
@@ -79,8 +80,11 @@ fn connections_share_a_procedure_and_not_its_errors() {
 fn a_batch_whose_leader_fails_before_it_replies_runs_once() {
     guards_against(Mutant::ChainRepeated, || {
         let (mut cluster, leader) = cluster(format::NEWEST);
-        let (follower, witness, sim) = ((leader + 1) % 3, (leader + 2) % 3, &mut cluster.sim);
-        let (connection, other) = (connect(sim, follower, 0), connect(sim, witness, 0));
+        let follower = (leader + 1) % 3;
+        let witness = (leader + 2) % 3;
+        let sim = &mut cluster.sim;
+        let connection = connect(sim, follower, 0);
+        let other = connect(sim, witness, 0);
         let ones = vec![Resp::Integer(1); 20];
         sim.cut(&[Host::Node(leader), Host::Node(witness)], &[Host::Node(follower)]);
         send(sim, connection, &across_slots("RPUSH # job"));
@@ -119,7 +123,8 @@ fn a_member_waits_for_a_script_on_its_slot_and_the_others_do_not() {
 #[test]
 fn a_member_with_a_long_reply_takes_effect_once() {
     let (mut cluster, leader) = cluster(format::NEWEST);
-    let (sim, long) = (&mut cluster.sim, "v".repeat(100_000));
+    let sim = &mut cluster.sim;
+    let long = "v".repeat(100_000);
     let connection = connect(sim, leader, 0);
     call(sim, connection, &[format!("RPUSH 7 {long}")]);
     call(sim, connection, &across_slots("RPUSH # short short"));
@@ -138,7 +143,8 @@ fn a_job_is_credited_to_the_member_that_took_it() {
         let database = &mut setup.databases[0];
         (database.is_unsharded, database.retention, database.quota_bytes) = (true, Retention::NoEvict, 256 << 10);
     });
-    let (sim, push) = (&mut cluster.sim, format!("LPUSH queue {}", "x".repeat(1_000)));
+    let sim = &mut cluster.sim;
+    let push = format!("LPUSH queue {}", "x".repeat(1_000));
     let [producer, worker] = [0, 1].map(|host| RespConnection::open(sim, host, leader, 0));
     replies(sim, producer, 1);
     replies(sim, worker, 1);

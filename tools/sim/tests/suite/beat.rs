@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use generation_node::failpoints;
+use generation_env::types::failpoints;
 use generation_proto::{Operation, RequestOptions, Status};
 use generation_sim::{Host, NodeSetup, Response, Sim, Weather};
 
@@ -39,7 +39,8 @@ fn cluster_with_cores(cores: u16, shards: u16) -> (Cluster, [usize; 3], Lane) {
         });
     }
     let leader = cluster.leader();
-    let (lane, key) = (cluster.lane(leader), cluster.key(0, 0));
+    let lane = cluster.lane(leader);
+    let key = cluster.key(0, 0);
     for _ in 0..8 {
         put(&mut cluster.sim, lane, &key, b"old");
         get(&mut cluster.sim, lane, &key);
@@ -72,7 +73,8 @@ fn stored(sim: &Sim, node: usize, key: &[u8]) -> Option<Vec<u8>> {
 #[test]
 fn a_request_behind_another_takes_as_long_as_a_lone_one() {
     let (mut cluster, _, lane) = cluster(1);
-    let (key, sim) = (&cluster.key(0, 0)[..], &mut cluster.sim);
+    let key = &cluster.key(0, 0)[..];
+    let sim = &mut cluster.sim;
     // A datagram, and each of the two lanes.
     let puts = [10, 2_000, 6_000].map(|len| vec![1; len]);
     let puts = puts
@@ -82,7 +84,8 @@ fn a_request_behind_another_takes_as_long_as_a_lone_one() {
         sim.run_for(20 * MS);
         let first = begin(sim, lane, operation);
         sim.run_for(MS + MS / 10);
-        let (began, second) = (sim.now(), begin(sim, lane, operation));
+        let began = sim.now();
+        let second = begin(sim, lane, operation);
         succeeds(sim, lane, second);
         let took = sim.now() - began;
         assert!(floor <= took && took < floor + MS / 4, "{took:?} for {floor:?}");
@@ -93,13 +96,16 @@ fn a_request_behind_another_takes_as_long_as_a_lone_one() {
 #[test]
 fn a_write_behind_a_large_one_does_not_wait_for_its_commit() {
     let (mut cluster, _, lane) = cluster(1);
-    let (key, sim, large) = (&cluster.key(0, 0)[..], &mut cluster.sim, vec![1; 100_000]);
+    let key = &cluster.key(0, 0)[..];
+    let sim = &mut cluster.sim;
+    let large = vec![1; 100_000];
     // The congestion windows grow.
     (0..20).for_each(|_| drop(put(sim, lane, key, &large)));
     sim.run_for(20 * MS);
     let first = begin_put(sim, lane, key, &large);
     sim.run_for(3 * MS / 2);
-    let (began, second) = (sim.now(), begin_put(sim, lane, key, b"small"));
+    let began = sim.now();
+    let second = begin_put(sim, lane, key, b"small");
     succeeds(sim, lane, second);
     let took = sim.now() - began;
     assert!(took < ROUND_TRIP + MS + MS / 2, "{took:?}");
@@ -196,14 +202,17 @@ fn commits_wait_for_the_nearer_follower_whichever_that_is() {
 /// Only one follower is reached, and the first of two appends to it is late, or lost.
 fn write_over_a_gap(delay: Option<Duration>) -> Duration {
     let (mut cluster, [leader, one, other], lane) = cluster(1);
-    let (sim, from, to) = (&mut cluster.sim, [Host::Node(leader)], [Host::Node(one)]);
+    let sim = &mut cluster.sim;
+    let from = [Host::Node(leader)];
+    let to = [Host::Node(one)];
     sim.partition(&from, &[Host::Node(other)]);
     (0..4).for_each(|_| drop(put(sim, lane, b"warm", b"v")));
     match delay {
         Some(delay) => sim.slow_link(&from, &to, delay),
         None => sim.cut(&from, &to),
     }
-    let (began, first) = (sim.now(), begin_put(sim, lane, b"first", b"1"));
+    let began = sim.now();
+    let first = begin_put(sim, lane, b"first", b"1");
     sim.run_for(MS / 2);
     sim.mend(&from, &to);
     let second = begin_put(sim, lane, b"second", b"2");
@@ -236,7 +245,8 @@ fn an_append_behind_a_lost_one_is_acknowledged_only_with_it() {
 fn no_read_is_served_by_a_round_that_began_before_it_arrived() {
     guards_against(Mutant::ReadJoinsRound, || {
         let (mut cluster, [leader, one, _], writer) = cluster(1);
-        let (reader, key) = (cluster.lane(one), &cluster.key(0, 0)[..]);
+        let reader = cluster.lane(one);
+        let key = &cluster.key(0, 0)[..];
         let sim = &mut cluster.sim;
         assert_eq!(get(sim, reader, key).unwrap(), b"old");
         sim.slow_link(&[Host::Node(leader)], &[Host::Node(one)], 10 * MS);
@@ -252,10 +262,12 @@ fn no_read_is_served_by_a_round_that_began_before_it_arrived() {
 fn a_deposed_leader_takes_back_several_entries_and_leaves_later_writes_out_of_doubt() {
     guards_against(Mutant::UndoSkipped, || {
         let (mut cluster, [leader, one, other], lane) = cluster(1);
-        let (key, sim) = (&cluster.key(0, 0)[..], &mut cluster.sim);
+        let key = &cluster.key(0, 0)[..];
+        let sim = &mut cluster.sim;
         sim.partition(&[Host::Node(leader)], &[Host::Node(one), Host::Node(other)]);
         let before = sim.points_passed()[failpoints::ENTRY_PROPOSED];
-        let (value, new) = (b"new", b"new");
+        let value = b"new";
+        let new = b"new";
         let delete = Operation::Delete { key };
         let count = Operation::Incr { key, delta: 7 };
         for operation in [
@@ -291,7 +303,9 @@ fn a_key_that_is_written_on_every_beat_can_be_read_and_survives_snapshots() {
     let admin = generation_sim::ClientIdentity::Named("generation://sim/admin/ops");
     let admin = sim.client_with(generation_quic::Limits::default(), admin);
     let admin = lane_of(sim, admin, nodes[0]);
-    let (mut writes, mut snapshots, mut read) = (Vec::new(), Vec::new(), None);
+    let mut writes = Vec::new();
+    let mut snapshots = Vec::new();
+    let mut read = None;
     for step in 0..400 {
         writes.push(begin(sim, lane, Operation::Incr { key: b"n", delta: 1 }));
         sim.run_for(MS / 2);

@@ -55,7 +55,8 @@ fn a_third_node_relays_while_a_link_is_cut_and_no_leader_moves() {
         sever(&mut cluster, 0, 1);
         let terms = cluster.terms();
         for shard in 0..3 {
-            let (key, value) = (&cluster.key(shard, 1), &vec![7; 200_000]);
+            let key = &cluster.key(shard, 1);
+            let value = &vec![7; 200_000];
             assert_eq!(status(&cluster.call(0, Operation::Put { key, value })), Status::Ok);
         }
         cluster.pass(2);
@@ -176,9 +177,11 @@ fn a_node_forwards_a_native_request_only_when_it_is_asked_to() {
     guards_against(Mutant::ForwardIgnored, || {
         let mut cluster = cluster(3, 2, false);
         let follower = (cluster.leader_of(0) + 1) % 3;
-        let (key, lane) = (&cluster.key(0, 0), cluster.lane(follower));
+        let key = &cluster.key(0, 0);
+        let lane = cluster.lane(follower);
         let statuses = [false, true].map(|is_forwarded| {
-            let (incr, options) = (Operation::Incr { key, delta: 1 }, RequestOptions::default());
+            let incr = Operation::Incr { key, delta: 1 };
+            let options = RequestOptions::default();
             let id =
                 cluster.sim.clients[lane.client].send_forwarded_if(is_forwarded, lane.key, lane.stream, incr, options);
             status(&wait(&mut cluster.sim, lane, id))
@@ -191,7 +194,8 @@ fn a_node_forwards_a_native_request_only_when_it_is_asked_to() {
 #[test]
 fn every_kind_of_client_is_served_in_time_despite_cut_links() {
     for name in ["links-native", "links-forwarded", "links-redis"] {
-        let (scenario, whole) = (Scenario::of_name(name).unwrap(), Omission::default());
+        let scenario = Scenario::of_name(name).unwrap();
+        let whole = Omission::default();
         let run = run(scenario, 1, &whole);
         assert_eq!(run.violations, [], "{}", replay_line(scenario, 1, &whole));
         assert!(run.judged["liveness"] > 20, "{name}: {:?}", run.judged);

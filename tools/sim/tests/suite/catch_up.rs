@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use generation_engine::ShardConfig;
-use generation_node::Durability;
+use generation_env::types::config::Durability;
 use generation_proto::{Operation, Status};
 use generation_sim::{Bandwidth, Bottleneck, ClientIdentity, DiskImage, Host, NodeSetup};
 
@@ -76,7 +76,8 @@ impl Trial {
     }
 
     fn limit_link(&mut self, mbit: u64) {
-        let (from, to) = (vec![Host::Node(self.leader)], vec![Host::Node(self.follower)]);
+        let from = vec![Host::Node(self.leader)];
+        let to = vec![Host::Node(self.follower)];
         let bandwidth = Bandwidth::mbit(mbit, 20 * MS);
         self.cluster
             .sim
@@ -96,7 +97,8 @@ impl Trial {
     fn catch_up(&mut self, mbit: u64) -> bool {
         self.limit_link(mbit);
         self.cluster.sim.start(self.follower);
-        let (until, mut has_snapshot) = (self.cluster.sim.now() + 25_000 * MS, false);
+        let until = self.cluster.sim.now() + 25_000 * MS;
+        let mut has_snapshot = false;
         loop {
             self.write(10);
             let snapshots = self.progress("snapshots");
@@ -182,7 +184,8 @@ fn a_follower_that_is_merely_slow_is_reported_and_slows_nobody() {
 #[test]
 fn writers_are_not_slowed_for_good_by_a_follower_that_cannot_catch_up() {
     let mut trial = Trial::with_absence(TIGHT, Durability::Sync);
-    let (from, to) = (vec![Host::Node(trial.leader)], vec![Host::Node(trial.follower)]);
+    let from = vec![Host::Node(trial.leader)];
+    let to = vec![Host::Node(trial.follower)];
     let bandwidth = Bandwidth {
         bits_per_second: 300_000,
         queue_bytes: 8_000,
@@ -248,19 +251,19 @@ fn a_snapshot_that_the_majority_waits_for_is_not_paced() {
         }
         cluster.sim.start(follower);
         cluster.call(leader, Operation::Get { key: b"wake" });
-        let (lane, name) = (
-            cluster.lane(leader),
-            format!("shard.0.follower.{}.snapshots", follower + 1),
-        );
+        let lane = cluster.lane(leader);
+        let name = format!("shard.0.follower.{}.snapshots", follower + 1);
         while cluster.stat(leader, &name) < Some(1) {
             cluster.sim.run_for(20 * MS);
             assert!(cluster.sim.elapsed() < 20_000 * MS);
         }
-        let (begun, lag) = (cluster.sim.now(), format!("shard.0.follower.{}.lag", follower + 1));
+        let begun = cluster.sim.now();
+        let lag = format!("shard.0.follower.{}.lag", follower + 1);
         eventually(&mut cluster.sim, |sim| (stat(sim, lane, &lag) == 0).then_some(()));
         cluster.sim.now() - begun
     };
-    let (paced, unpaced) = (duration(false), duration(true));
+    let paced = duration(false);
+    let unpaced = duration(true);
     assert!(unpaced < paced * 4 / 5, "{unpaced:?} against {paced:?}");
 }
 
@@ -268,7 +271,8 @@ fn a_snapshot_that_the_majority_waits_for_is_not_paced() {
 fn a_follower_that_catches_up_sends_reads_to_the_leader_and_serves_them_afterwards() {
     let mut trial = Trial::with_absence(ROOMY, Durability::Sync);
     trial.limit_link(2);
-    let (cluster, follower) = (&mut trial.cluster, trial.follower);
+    let cluster = &mut trial.cluster;
+    let follower = trial.follower;
     cluster.sim.start(follower);
     let key = &0_usize.to_le_bytes();
     let is_redirected =

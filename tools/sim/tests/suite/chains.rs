@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use generation_node::format;
+use generation_proto::format;
 use generation_sim::{Dice, Host, NodeSetup, OldRelease, Resp, RespConnection, Sim, Weather};
 
 use crate::common::{Cluster, Mutant, guards_against, replication};
@@ -65,8 +65,7 @@ pub(crate) fn call(sim: &mut Sim, connection: RespConnection, commands: &[String
 }
 
 /// Random commands of every form that a request can have, on few keys of changing types and lengths.
-fn mixed_commands(dice: &mut Dice) -> Vec<String> {
-    const KEYS: [&str; 4] = ["{a}1", "{a}2", "{a}3", "b"];
+pub(crate) fn mixed_commands(dice: &mut Dice, keys: &[&str]) -> Vec<String> {
     const COMMANDS: [&str; 26] = [
         "SET K V",
         "SET K 7 EX 100000",
@@ -98,7 +97,7 @@ fn mixed_commands(dice: &mut Dice) -> Vec<String> {
     let mut commands = Vec::new();
     for _ in 0..300 {
         let template = COMMANDS[dice.below(COMMANDS.len() as u64) as usize];
-        let [key, other] = [(); 2].map(|()| KEYS[dice.below(KEYS.len() as u64) as usize]);
+        let [key, other] = [(); 2].map(|()| keys[dice.below(keys.len() as u64) as usize]);
         let value = "1".repeat([1, 2, 3, 3_000, 5_000][dice.below(5) as usize]);
         let word = |word| match word {
             "K" => key,
@@ -111,17 +110,20 @@ fn mixed_commands(dice: &mut Dice) -> Vec<String> {
             .map(|command| command.split(' ').map(word).collect::<Vec<_>>().join(" "));
         commands.extend(filled);
     }
-    commands.push(format!("DEL {}", KEYS.join(" ")));
+    commands.push(format!("DEL {}", keys.join(" ")));
     commands
 }
 
 #[test]
 fn a_pipeline_gets_the_replies_of_separate_commands() {
-    for format in [format::QUEUES, format::NEWEST] {
-        let ((mut cluster, leader), mut dice) = (cluster(format), Dice::new(format.into()));
+    const KEYS: [&str; 4] = ["{a}1", "{a}2", "{a}3", "b"];
+    for format in [format::PINS, format::NEWEST] {
+        let (mut cluster, leader) = cluster(format);
+        let mut dice = Dice::new(format.into());
         let sim = &mut cluster.sim;
         for (node, database) in [(leader, 0), (leader, 1), ((leader + 1) % 3, 0), ((leader + 1) % 3, 1)] {
-            let (connection, commands) = (connect(sim, node, database), mixed_commands(&mut dice));
+            let connection = connect(sim, node, database);
+            let commands = mixed_commands(&mut dice, &KEYS);
             let separate = commands.chunks(1).flat_map(|command| call(sim, connection, command));
             let separate: Vec<_> = separate.collect();
             let pipelined = call(sim, connection, &commands);
@@ -138,8 +140,10 @@ fn a_pipeline_gets_the_replies_of_separate_commands() {
 #[test]
 fn long_replies_stay_out_of_the_log() {
     let (mut cluster, leader) = cluster(format::NEWEST);
-    let (sim, value) = (&mut cluster.sim, "v".repeat(500_000));
-    let (connection, before) = (connect(sim, leader, 1), sim.sent());
+    let sim = &mut cluster.sim;
+    let value = "v".repeat(500_000);
+    let connection = connect(sim, leader, 1);
+    let before = sim.sent();
     call(sim, connection, &[format!("SET string {value}")]);
     let datagrams_of_value = sim.sent() - before;
     call(sim, connection, &[format!("RPUSH list {value}")]);
@@ -171,9 +175,11 @@ fn long_replies_stay_out_of_the_log() {
 /// Sends increments and reads through a follower that hears nothing of their commit, and then has `recover` end that.
 fn a_chain_in_doubt_runs_once(recover: fn(&mut Cluster, usize)) {
     let (mut cluster, leader) = cluster(format::NEWEST);
-    let (follower, witness) = ((leader + 1) % 3, (leader + 2) % 3);
+    let follower = (leader + 1) % 3;
+    let witness = (leader + 2) % 3;
     let sim = &mut cluster.sim;
-    let (connection, other) = (connect(sim, follower, 1), connect(sim, witness, 1));
+    let connection = connect(sim, follower, 1);
+    let other = connect(sim, witness, 1);
     sim.cut(&[Host::Node(leader), Host::Node(witness)], &[Host::Node(follower)]);
     let commands: Vec<_> = ["GET n", "INCR n"].repeat(20).into_iter().map(str::to_owned).collect();
     send(sim, connection, &commands);

@@ -79,7 +79,8 @@ fn a_cache_on_a_replica_that_has_stopped_applying_is_dropped_within_two_seconds(
                 .any(|(_, replica)| replica.leads())
         };
         let follower = (0..3).find(|node| !leads(*node)).unwrap();
-        let ([reader, target], writer) = (tracking(sim, follower, &[]), connect(sim, (follower + 1) % 3));
+        let [reader, target] = tracking(sim, follower, &[]);
+        let writer = connect(sim, (follower + 1) % 3);
         run(sim, reader, "GET price");
         sim.set_disk_weather(follower, |disk| disk.is_hung = true);
         assert_eq!(messages(sim, target, 500), [""; 0], "nothing has changed");
@@ -97,7 +98,8 @@ fn a_cache_on_a_replica_that_has_stopped_applying_is_dropped_within_two_seconds(
 fn a_write_that_a_read_has_seen_neither_invalidates_it_nor_ends_its_tracking() {
     guards_against(Mutant::ChangePostdated, || {
         let sim = &mut cluster(&setup());
-        let ([reader, target], writer) = (tracking(sim, 1, &[]), connect(sim, 0));
+        let [reader, target] = tracking(sim, 1, &[]);
+        let writer = connect(sim, 0);
         let mut keys: Vec<_> = (0..20).map(|number| format!("price:{number}")).collect();
         for key in &keys {
             run(sim, writer, &format!("SET {key} old"));
@@ -118,7 +120,8 @@ fn a_write_that_a_read_has_seen_neither_invalidates_it_nor_ends_its_tracking() {
 fn a_key_that_a_script_reads_without_declaring_it_is_tracked() {
     guards_against(Mutant::ScriptReadsUnreported, || {
         let sim = &mut cluster(&setup());
-        let ([reader, target], writer) = (tracking(sim, 1, &[]), connect(sim, 0));
+        let [reader, target] = tracking(sim, 1, &[]);
+        let writer = connect(sim, 0);
         run(sim, writer, "MSET {p}current {p}7 {p}7 10");
         sim.run_for(Duration::from_millis(500));
         run(
@@ -154,7 +157,8 @@ fn the_keys_of_one_command_share_a_message_for_each_prefix() {
 fn an_expiry_is_announced_once_whichever_write_meets_it() {
     guards_against(Mutant::OverwrittenExpiryUntold, || {
         let (mut sim, [writer, subscriber]) = notifying("EA", "__keyevent@0__:*");
-        let (sim, script) = (&mut sim, long("redis.call('set', KEYS[1], 1)"));
+        let sim = &mut sim;
+        let script = long("redis.call('set', KEYS[1], 1)");
         for (words, events) in [
             (&["SET", "k", "1", "NX"][..], &["set k"][..]),
             (&["APPEND", "k", "1"], &["append k"]),
@@ -211,7 +215,8 @@ fn a_new_key_is_announced_before_the_event_of_its_command() {
 fn a_long_script_announces_each_change_once() {
     guards_against(Mutant::UnitEndUnnamed, || {
         let (mut sim, [writer, subscriber]) = notifying("EA", "__keyevent@0__:*");
-        let (sim, script) = (&mut sim, long("redis.call('incr', KEYS[1]) redis.call('del', KEYS[2])"));
+        let sim = &mut sim;
+        let script = long("redis.call('incr', KEYS[1]) redis.call('del', KEYS[2])");
         run(sim, writer, "SET {k}old 1");
         assert_eq!(messages(sim, subscriber, 100), ["set {k}old"]);
         let other = connect(sim, 0);

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use generation_client::core::command::{Command, Exchange, Step, Value};
-use generation_engine::mutants::Mutant;
+use generation_mutants::mutants::Mutant;
 use generation_proto::retry::Attempt;
 use generation_proto::splitmix::mix;
 use generation_proto::{Operation, RequestOptions, Session, ShardSession};
@@ -43,7 +43,8 @@ struct Caller {
 impl Caller {
     fn new(cluster: &mut Cluster, node: usize, line: &str) -> Self {
         let client = cluster.sim.client(generation_quic::Limits::default());
-        let (id, leader) = (client as u128 + 1, cluster.leader());
+        let id = client as u128 + 1;
+        let leader = cluster.leader();
         cluster.call(leader, Operation::OpenSession(ShardSession { id, shard: 0 }));
         let mut caller = Self {
             client,
@@ -84,7 +85,8 @@ impl Caller {
 
     /// Sends the next request, or takes its reply.
     fn step(&mut self, sim: &mut Sim) -> Option<Step> {
-        let (now, addr) = (sim.now(), sim.addr(self.node));
+        let now = sim.now();
+        let addr = sim.addr(self.node);
         let client = &mut sim.clients[self.client];
         match (self.link, self.asked) {
             (None, _) => (self.link, self.since) = (Some((client.connect(now, addr, 0), None)), now),
@@ -95,7 +97,8 @@ impl Caller {
                     .map(|stream| (key, Some(stream)));
             }
             (Some((key, Some(stream))), None) if client.closed(key).is_none() => {
-                let (session, mut buffer) = (self.exchange.needs_number().then_some(self.session), Vec::new());
+                let session = self.exchange.needs_number().then_some(self.session);
+                let mut buffer = Vec::new();
                 let operation = self.exchange.request(client.next_id(), Duration::ZERO, &mut buffer);
                 let options = RequestOptions {
                     session,
@@ -199,10 +202,8 @@ fn a_request_that_arrives_after_its_repetition_executes_nothing() {
 fn a_repetition_publishes_nothing_even_if_its_script_has_not_written() {
     guards_against(Mutant::RepeatPublishes, || {
         let mut cluster = cluster(1);
-        let (mut subscriber, mut caller) = (
-            Caller::new(&mut cluster, 2, "SUBSCRIBE c"),
-            Caller::new(&mut cluster, 0, "PING"),
-        );
+        let mut subscriber = Caller::new(&mut cluster, 2, "SUBSCRIBE c");
+        let mut caller = Caller::new(&mut cluster, 0, "PING");
         subscriber.until(&mut cluster.sim, &Step::Listening);
         for write in ["", "redis.call('incr',KEYS[1])"] {
             let script = format!("EVAL {write}return(redis.call('publish','c','!'..string.rep('x',300))) 1 k");
@@ -234,7 +235,8 @@ fn a_wait_that_its_client_has_left_takes_nothing() {
 
 fn disturb(cluster: &mut Cluster, round: u64, clients: &[Host]) {
     let victim = (mix(round) % 3) as usize;
-    let (own, others) = ([Host::Node(victim)], [1, 2].map(|step| Host::Node((victim + step) % 3)));
+    let own = [Host::Node(victim)];
+    let others = [1, 2].map(|step| Host::Node((victim + step) % 3));
     match round % 4 {
         0 => cluster.cut_power(victim),
         1 => cluster.sim.partition(&own, &others),
@@ -258,7 +260,8 @@ fn ten_thousand_jobs_arrive_once_through_kills_and_cut_links() {
         .chain(&poppers)
         .map(|caller| Host::Client(caller.client))
         .collect();
-    let (mut jobs, mut popped) = (pushers.len() as u64..JOBS, Vec::new());
+    let mut jobs = pushers.len() as u64..JOBS;
+    let mut popped = Vec::new();
     for tick in 0..20_000_u64 {
         let sim = &mut cluster.sim;
         sim.run_for(20 * MS);

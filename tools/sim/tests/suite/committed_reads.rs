@@ -23,7 +23,8 @@ fn slow_down(sim: &mut Sim, nodes: &[usize]) {
 /// Returns the cluster, the leader and the writes' connections. The key `{a}` starts as `old`.
 fn while_writing(setup: &[&[&str]], pending: &[&[&str]]) -> (Cluster, usize, Vec<RespConnection>) {
     let (mut cluster, nodes) = cluster_with(|_| ());
-    let (sim, leader) = (&mut cluster.sim, nodes[0]);
+    let sim = &mut cluster.sim;
+    let leader = nodes[0];
     for command in setup {
         assert!(!matches!(ask(sim, leader, command), Resp::Error(_)));
     }
@@ -79,7 +80,8 @@ fn a_read_gets_the_committed_lifetime_and_all_of_a_large_value() {
 fn a_read_sees_the_write_before_it_in_its_pipeline() {
     guards_against(Mutant::ReadPassesOwnWrite, || {
         let (mut cluster, _, writers) = while_writing(&[], &[&["SET", "{a}", "new"]]);
-        let (sim, writer) = (&mut cluster.sim, writers[0]);
+        let sim = &mut cluster.sim;
+        let writer = writers[0];
         writer.send(sim, &["GET", "{a}"]);
         sim.until(|sim| writer.reply(sim));
         assert_eq!(sim.until(|sim| writer.reply(sim)), bulk("new"));
@@ -122,7 +124,8 @@ fn a_follower_shows_no_write_that_the_next_read_at_the_leader_lacks() {
     guards_against(Mutant::FollowerAheadOfCommit, || {
         let (mut cluster, [leader, follower, other]) = cluster_with(|_| ());
         let lanes = [follower, leader].map(|node| cluster.lane(node));
-        let (sim, key) = (&mut cluster.sim, b"{a}");
+        let sim = &mut cluster.sim;
+        let key = b"{a}";
         sim.run_for(20 * MS);
         slow_down(sim, &[leader, other]);
         let write = send(

@@ -8,8 +8,8 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use generation_node::env::Environment as _;
-use generation_node::env::disk::{BLOCK_BYTES, Disk, Open};
+use generation_env::Environment as _;
+use generation_env::disk::{BLOCK_BYTES, Disk, Open};
 use generation_sim::{Dice, DiskImage, Kill, Sim, SimEnv, Weather};
 
 const SECTOR_BYTES: usize = 512;
@@ -17,7 +17,8 @@ const SECTOR_BYTES: usize = 512;
 /// Runs a task on a machine of its own and gives its result.
 fn on_disk<T: 'static, F: Future<Output = T> + 'static>(sim: &mut Sim, node: usize, task: impl FnOnce(Disk) -> F) -> T {
     let result = Rc::new(RefCell::new(None));
-    let (disk, sink) = (sim.env(node, 0).disk(), Rc::clone(&result));
+    let disk = sim.env(node, 0).disk();
+    let sink = Rc::clone(&result);
     let task = task(disk);
     sim.spawn(node, async move {
         let value = task.await;
@@ -112,7 +113,8 @@ async fn churn(env: SimEnv, model: Rc<RefCell<Model>>, mut dice: Dice) {
 }
 
 fn compare(image: &DiskImage, model: &Model) -> (u64, u64) {
-    let (mut lost, mut torn) = (0, 0);
+    let mut lost = 0;
+    let mut torn = 0;
     let found: BTreeSet<_> = image.paths().into_iter().collect();
     for (path, file) in &model.files {
         let Some(bytes) = image.read(&format!("core-0/{path}")) else {
@@ -144,7 +146,9 @@ fn compare(image: &DiskImage, model: &Model) -> (u64, u64) {
 
 #[test]
 fn whatever_was_synced_survives_a_power_cut_and_the_rest_may_not() {
-    let (mut lost, mut torn, mut synced) = (0, 0, 0);
+    let mut lost = 0;
+    let mut torn = 0;
+    let mut synced = 0;
     for seed in 0..150 {
         let (mut sim, node) = machine(seed);
         let model = Rc::new(RefCell::new(Model::default()));
@@ -224,7 +228,8 @@ fn writes_under_way_complete_in_any_order() {
             disk.open("f", Open::CreateNew).await.unwrap()
         }));
         for number in 0..3_u64 {
-            let (file, order) = (Rc::clone(&file), Rc::clone(&order));
+            let file = Rc::clone(&file);
+            let order = Rc::clone(&order);
             env.spawn(async move {
                 file.write_at(number * BLOCK_BYTES as u64, &block(1)).await.unwrap();
                 order.borrow_mut().push(number);
@@ -238,7 +243,8 @@ fn writes_under_way_complete_in_any_order() {
 
 #[test]
 fn a_sync_that_failed_lies_from_then_on() {
-    let (mut kept, mut lost) = (0, 0);
+    let mut kept = 0;
+    let mut lost = 0;
     for seed in 0..60 {
         let (mut sim, node) = machine(seed);
         sim.fail_syncs(node, 1);

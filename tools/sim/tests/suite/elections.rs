@@ -46,7 +46,8 @@ fn fail_over(seed: u64, nodes: usize, rtt: Duration, sync: Duration) -> (Duratio
             (disk.sync, disk.jitter_percent) = (sync, 10);
         });
     }
-    let (before, node) = (led_terms(&cluster), seed as usize % nodes);
+    let before = led_terms(&cluster);
+    let node = seed as usize % nodes;
     if seed.is_multiple_of(2) {
         cluster.kill(node);
     } else {

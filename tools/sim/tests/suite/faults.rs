@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use generation_node::env::Environment as _;
+use generation_env::Environment as _;
 use generation_proto::{Operation, RequestOptions};
 use generation_sim::{Ambush, Host, Kill, NodeSetup, Sim, Strike, Weather};
 
@@ -53,7 +53,8 @@ fn a_frozen_machines_clock_stands_still_only_where_asked() {
         assert_eq!(env.now() - begin, if stops { Duration::ZERO } else { 500 * MS });
         // A deadline is on the node's clock.
         let woken = Rc::new(RefCell::new(None));
-        let (sink, of_task) = (Rc::clone(&woken), env.clone());
+        let sink = Rc::clone(&woken);
+        let of_task = env.clone();
         sim.spawn(node, async move {
             of_task.sleep_until(begin + 600 * MS).await;
             *sink.borrow_mut() = Some(of_task.now());
@@ -71,9 +72,12 @@ fn a_frozen_machines_clock_stands_still_only_where_asked() {
 #[test]
 fn drift_and_jumps_are_one_nodes_own() {
     let mut sim = Sim::new(1, Weather::default());
-    let (one, other) = (sim.bare_node(1), sim.bare_node(1));
-    let (one_env, other_env) = (sim.env(one, 0), sim.env(other, 0));
-    let (begin, wall) = (one_env.now(), one_env.unix_ms());
+    let one = sim.bare_node(1);
+    let other = sim.bare_node(1);
+    let one_env = sim.env(one, 0);
+    let other_env = sim.env(other, 0);
+    let begin = one_env.now();
+    let wall = one_env.unix_ms();
     sim.set_drift(one, 50_000);
     sim.step_clock(other, -5_000);
     sim.run_for(1_000 * MS);
@@ -86,7 +90,8 @@ fn drift_and_jumps_are_one_nodes_own() {
 #[test]
 fn a_cut_link_carries_nothing_in_its_direction_until_it_is_mended() {
     let (mut sim, lane) = one_node(1, &NodeSetup::default());
-    let (node, client) = ([Host::Node(0)], [Host::Client(lane.client)]);
+    let node = [Host::Node(0)];
+    let client = [Host::Client(lane.client)];
     for requests_are_cut in [true, false] {
         // Acknowledgements of what was before are not on their way any more.
         sim.run_for(500 * MS);
@@ -119,12 +124,13 @@ fn a_cut_link_carries_nothing_in_its_direction_until_it_is_mended() {
 /// Passes `before`, then `after`, and notes each.
 fn spawn_passer(sim: &mut Sim, node: usize) -> Rc<RefCell<Vec<&'static str>>> {
     let passed = Rc::new(RefCell::new(Vec::new()));
-    let (env, log) = (sim.env(node, 0), Rc::clone(&passed));
+    let env = sim.env(node, 0);
+    let log = Rc::clone(&passed);
     sim.spawn(node, async move {
         for point in ["before", "after"] {
             env.point(point);
             log.borrow_mut().push(point);
-            generation_node::env::defer().await;
+            generation_env::defer().await;
         }
     });
     passed

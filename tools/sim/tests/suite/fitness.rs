@@ -18,12 +18,16 @@ const fn ms(millis: u64) -> Duration {
 
 /// Three nodes of two cores that forward requests, each leading one shard. A few hundred writes fill their journals.
 fn cluster(seed: u64) -> Cluster {
+    cluster_with_segments(seed, 160 << 10)
+}
+
+fn cluster_with_segments(seed: u64, segment_bytes: u64) -> Cluster {
     let setup = NodeSetup {
         cores: 2,
         shards: SHARDS,
         nodes: 3,
         forwards: true,
-        replication: Some(replication(160 << 10, 5, 256 << 10)),
+        replication: Some(replication(segment_bytes, 5, 256 << 10)),
         ..NodeSetup::default()
     };
     let mut cluster = Cluster::new(seed, setup);
@@ -98,13 +102,15 @@ impl Load {
 
     /// Runs for a while, and returns the longest time that a request has taken or is taking.
     fn run(&mut self, cluster: &mut Cluster, time: Duration) -> Duration {
-        let (sim, mut longest) = (&mut cluster.sim, Duration::ZERO);
+        let sim = &mut cluster.sim;
+        let mut longest = Duration::ZERO;
         let until = sim.now() + time;
         while sim.now() < until {
             let now = sim.now();
             for user in &mut self.users {
                 longest = longest.max(now.saturating_duration_since(user.since));
-                let (lane, key) = (user.lane, &user.key[..]);
+                let lane = user.lane;
+                let key = &user.key[..];
                 if let Some(reply) = user.sent.and_then(|id| sim.clients[lane.client].response(lane.key, id)) {
                     user.sent = None;
                     user.due = now + ms(reply.retry_after_ms.unwrap_or(1).into());
@@ -114,7 +120,8 @@ impl Load {
                     }
                 }
                 if user.sent.is_none() && user.due <= now {
-                    let (put, get) = (Operation::Put { key, value: b"v" }, Operation::Get { key });
+                    let put = Operation::Put { key, value: b"v" };
+                    let get = Operation::Get { key };
                     let operation = if user.writes { put } else { get };
                     user.sent = Some(send(sim, lane, operation, RequestOptions::default()));
                 }
@@ -237,7 +244,8 @@ fn a_starved_node_hands_over_and_says_why_unless_all_are_starved() {
         assert!(reasons(&mut cluster, 1, Topic::Serving).contains(&Reason::CpuStarved));
         cluster.eventually("it leads again", |cluster| (led(cluster, 1) == 1).then_some(()));
 
-        let (terms, mut load) = (cluster.terms(), Load::new(&mut cluster, &[0], ms(300)));
+        let terms = cluster.terms();
+        let mut load = Load::new(&mut cluster, &[0], ms(300));
         starve(&mut cluster, &mut load, &[0, 1, 2], 16);
         assert_eq!((starved(&mut cluster), cluster.terms()), ([0; 3], terms));
     });
@@ -259,7 +267,9 @@ fn a_stuck_core_loses_its_idle_shards_and_its_node_says_why() {
     guards_against(Mutant::StuckCoreKeepsShards, || {
         // Shard 0 is led by core 0 of the first node, and shard 1 by core 1 of the second.
         for (node, core) in [(1, 1), (0, 0)] {
-            let (mut cluster, others) = (cluster(14), [(node + 1) % 3, (node + 2) % 3]);
+            // Leaders hold their logs for the stuck follower for 10 s, which must not fill the journals.
+            let mut cluster = cluster_with_segments(14, 4 << 20);
+            let others = [(node + 1) % 3, (node + 2) % 3];
             cluster.pass(3);
             assert_eq!(cluster.stat(node, &format!("shard.{core}.leads")), Some(1));
             assert_eq!(cluster.stat(node, &format!("shard.{core}.quiesced")), Some(1));
@@ -358,14 +368,17 @@ fn no_node_is_unfit_if_all_links_lose_packets_or_only_one_does() {
 fn a_saturated_link_makes_no_node_unfit() {
     for (mbit, queue) in [(2, ms(20)), (4, ms(10))] {
         let mut cluster = cluster(12);
-        let (leader, terms, key) = (cluster.leader(), cluster.terms(), cluster.key(0, 0));
+        let leader = cluster.leader();
+        let terms = cluster.terms();
+        let key = cluster.key(0, 0);
         let link = Bottleneck {
             from: vec![Host::Node(leader)],
             to: (0..3).map(Host::Node).collect(),
             bandwidth: Bandwidth::mbit(mbit, queue),
         };
         cluster.sim.set_weather(|weather| weather.bottlenecks.push(link));
-        let (lane, until) = (cluster.lane(leader), cluster.sim.now() + Duration::from_secs(15));
+        let lane = cluster.lane(leader);
+        let until = cluster.sim.now() + Duration::from_secs(15);
         while cluster.sim.now() < until {
             call(
                 &mut cluster.sim,

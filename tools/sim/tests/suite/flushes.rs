@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use generation_node::format;
-use generation_sim::{NodeSetup, OldRelease, Resp, RespConnection, Sim};
+use generation_sim::{NodeSetup, Resp, RespConnection, Sim};
 
 use crate::common::*;
 use crate::redis::{call, cluster, connect, ok, setup};
@@ -39,7 +38,8 @@ fn a_flush_is_one_log_entry_and_keeps_what_is_written_after_it() {
     guards_against(Mutant::FlushInSteps, || {
         let sim = &mut cluster(&one_shard());
         let [flusher, other] = [(0, "1"), (1, "2")].map(|(node, database)| filled(sim, node, database, KEYS));
-        let (writer, before) = (filled(sim, 2, "1", 0), last_index(sim));
+        let writer = filled(sim, 2, "1", 0);
+        let before = last_index(sim);
         flusher.send(sim, &["FLUSHDB"]);
         while call(sim, writer, &["DBSIZE"]) == Resp::Integer(KEYS.into()) {}
         sim.run_for(Duration::from_millis(5));
@@ -57,23 +57,4 @@ fn a_flush_is_one_log_entry_and_keeps_what_is_written_after_it() {
             assert_eq!(call(sim, connection, &["DBSIZE"]), Resp::Integer(0));
         }
     });
-}
-
-#[test]
-fn a_cluster_below_format_8_flushes_in_steps() {
-    let sim = &mut cluster(&NodeSetup {
-        old_release: Some(OldRelease {
-            format: format::QUEUES,
-            until: Duration::from_secs(1_000),
-        }),
-        ..one_shard()
-    });
-    let connections = ["0", "3", "5"].map(|database| filled(sim, 0, database, 500));
-    let before = last_index(sim);
-    assert_eq!(call(sim, connections[1], &["FLUSHDB"]), ok());
-    assert!(last_index(sim) > before + 3);
-    let sizes = |sim: &mut Sim| connections.map(|connection| call(sim, connection, &["DBSIZE"]));
-    assert_eq!(sizes(sim), [500, 0, 500].map(Resp::Integer));
-    assert_eq!(call(sim, connections[1], &["FLUSHALL"]), ok());
-    assert_eq!(sizes(sim), [0; 3].map(Resp::Integer));
 }

@@ -4,8 +4,8 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use generation_node::env::Environment as _;
-use generation_node::peers::PeerId;
+use generation_env::Environment as _;
+use generation_env::types::ids::PeerId;
 use generation_proto::{Operation, Status};
 use generation_sim::Host;
 
@@ -43,7 +43,8 @@ fn a_read_takes_one_call_to_the_leader_and_nothing_of_the_other_follower() {
 #[test]
 fn a_read_sees_the_last_write_without_waiting_for_what_is_held_back() {
     let (mut cluster, [leader, followers @ ..]) = cluster::<3>();
-    let (writer, readers) = (cluster.lane(leader), followers.map(|node| cluster.lane(node)));
+    let writer = cluster.lane(leader);
+    let readers = followers.map(|node| cluster.lane(node));
     let sim = &mut cluster.sim;
     let timed = |sim: &mut generation_sim::Sim, lane, value: &[u8]| {
         let begun = sim.now();
@@ -71,7 +72,8 @@ fn read_beside_a_deposed_leader<const N: usize>(suspended: usize) {
     for node in old {
         sim.freeze(*node, true);
     }
-    let (key, value) = (b"k", b"new");
+    let key = b"k";
+    let value = b"new";
     eventually(sim, |sim| {
         let is_written = |lane: &Lane| status(&call(sim, *lane, Operation::Put { key, value })) == Status::Ok;
         others.iter().any(is_written).then_some(())
@@ -101,8 +103,10 @@ fn a_leader_gives_a_read_index_only_to_a_voter_that_has_its_vote() {
     const FOLLOWER_KIND: u8 = 122;
     let (mut cluster, [leader, follower, other]) = cluster();
     let mut of = |node, name: &str| cluster.stat(node, &format!("shard.0.{name}")).unwrap();
-    let (term, index) = (of(leader, "term"), of(leader, "index"));
-    let (led_by, asking) = (of(leader, "replica"), of(follower, "replica"));
+    let term = of(leader, "term");
+    let index = of(leader, "index");
+    let led_by = of(leader, "replica");
+    let asking = of(follower, "replica");
     let rounds = [
         (0_u16, [asking, term, led_by]),
         (0, [asking, term + 1, led_by]),
@@ -124,7 +128,9 @@ fn a_leader_gives_a_read_index_only_to_a_voter_that_has_its_vote() {
             core: 0,
         };
         let deadline = sim.env(follower, 0).now() + Duration::from_secs(1);
-        let (peers, reply, request) = (sim.peers(follower, 0), Rc::new(Cell::new(None)), request.clone());
+        let peers = sim.peers(follower, 0);
+        let reply = Rc::new(Cell::new(None));
+        let request = request.clone();
         let sink = Rc::clone(&reply);
         sim.spawn(follower, async move {
             sink.set(Some(peers.call(to, 0, FOLLOWER_KIND, request.into(), deadline).await));

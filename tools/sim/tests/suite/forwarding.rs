@@ -19,7 +19,7 @@ fn cluster(seed: u64) -> (Sim, Lane, u16, usize) {
     (replication.segment_bytes, replication.snapshot_bytes) = (32 << 20, 32 << 20);
     setup.shard.budget_bytes = 64 << 20;
     let (mut sim, lane) = complete_with(seed, &setup);
-    eventually(&mut sim, |sim| (stat(sim, lane, "node.format") >= 4).then_some(()));
+    await_newest_format(&mut sim, lane);
     let map = generation_proto::Map::decode(&call(&mut sim, lane, Operation::Map).body).unwrap();
     let shard = map.shards.iter().position(|shard| shard.leader != 1).unwrap();
     let leader = map.shards[shard].leader as usize - 1;
@@ -46,7 +46,6 @@ fn any_node_writes_any_key_and_a_turns_requests_share_datagrams() {
 #[test]
 fn thousands_of_writes_leave_in_a_few_calls() {
     let (mut sim, lane, shard, leader) = cluster(6);
-    eventually(&mut sim, |sim| (stat(sim, lane, "node.format") >= 6).then_some(()));
     let keys: Vec<_> = keys_of(shard).take(1_500).collect();
     let items: Vec<_> = keys.iter().map(|key| (&key[..], &[7; 100][..])).collect();
     let calls = |sim: &Sim| sim.peers(0, 0).stats(leader as u64 + 1).unwrap().calls;
@@ -63,7 +62,8 @@ fn a_multi_key_write_spans_leaders_and_keeps_the_order_of_a_repeated_key() {
     let (mut sim, lane, shard, _) = cluster(2);
     let keys: Vec<_> = (0..SHARDS).map(key_of).collect();
     // A short message overtakes a long one on a peer link.
-    let (repeated, long) = (&keys[usize::from(shard)][..], vec![7; 500_000]);
+    let repeated = &keys[usize::from(shard)][..];
+    let long = vec![7; 500_000];
     let mut items = vec![(repeated, &long[..])];
     items.extend(keys.iter().map(|key| (&key[..], &b"last"[..])));
     let written = multi_put(&mut sim, lane, &items);
@@ -138,7 +138,8 @@ fn large_values_cross_a_slow_link_without_an_election_and_a_queued_write_keeps_i
             bandwidth: Bandwidth::mbit(20, Duration::from_millis(50)),
         });
     });
-    let (keys, value) = (keys_of(shard).take(2).collect::<Vec<_>>(), &vec![7; 5 << 20]);
+    let keys = keys_of(shard).take(2).collect::<Vec<_>>();
+    let value = &vec![7; 5 << 20];
     let key = &keys[0];
     let large = send(&mut sim, lane, Operation::Put { key, value }, RequestOptions::default());
     let options = RequestOptions {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use chitchat::transport::ChannelTransport;
 use chitchat::{ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, spawn_chitchat};
-use generation_node::gossip::{Fact, Place};
+use generation_env::types::gossip::{Fact, Place};
 use generation_sim::{GossipModel, GossipSetup};
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -63,7 +63,9 @@ async fn figures(cluster: &mut impl Cluster, nodes: usize) -> Figures {
     cluster.pass(COUNTED * INTERVAL).await;
     let bytes = (cluster.bytes() - before) as f64 / f64::from(COUNTED) / nodes as f64;
     cluster.notify().await;
-    let (mut time, mut sum, mut known) = (Duration::ZERO, 0.0, 0);
+    let mut time = Duration::ZERO;
+    let mut sum = 0.0;
+    let mut known = 0;
     while known < nodes {
         assert!(time < 100 * INTERVAL, "the news of {known} of {nodes} nodes spreads");
         cluster.pass(LOOK).await;

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use bytes::BytesMut;
-use generation_engine::{ShardConfig, format};
+use generation_engine::ShardConfig;
 use generation_proto::txn::{Program, Step};
-use generation_proto::{Idempotency, Limits, Operation, RequestOptions, Session, ShardSession, Status};
+use generation_proto::{Idempotency, Limits, Operation, RequestOptions, Session, ShardSession, Status, format};
 use generation_sim::{ClientIdentity, Host, NodeSetup, OldRelease, Response};
 
 use crate::common::*;
@@ -28,7 +28,7 @@ fn setup() -> NodeSetup {
 }
 
 fn id(key: u64) -> u128 {
-    u128::from(ShardSession::LOW_PRIORITY) << 96 | u128::from(key)
+    u128::from(ShardSession::KEY_PREFIX) << 96 | u128::from(key)
 }
 
 fn keyed(key: u64) -> RequestOptions {
@@ -38,7 +38,11 @@ fn keyed(key: u64) -> RequestOptions {
             seq: 1,
             first_unacked: 1,
         }),
-        idempotency: Some(Idempotency { owner: 1, request: 0 }),
+        idempotency: Some(Idempotency {
+            owner: 1,
+            request: 0,
+            claimed_at_s: 0,
+        }),
         ..RequestOptions::default()
     }
 }
@@ -61,12 +65,32 @@ fn execute(cluster: &mut Cluster, operation: Operation<'_>, options: RequestOpti
 }
 
 fn claim(cluster: &mut Cluster, key: u64, request: u64) -> Status {
+    status(&send_claim(cluster, key, request))
+}
+
+fn send_claim(cluster: &mut Cluster, key: u64, request: u64) -> Response {
     let options = RequestOptions {
-        idempotency: Some(Idempotency { owner: 1, request }),
+        idempotency: Some(Idempotency {
+            owner: 1,
+            request,
+            claimed_at_s: 0,
+        }),
         ..RequestOptions::default()
     };
     let claim = Operation::OpenSession(ShardSession { id: id(key), shard: 0 });
-    status(&execute(cluster, claim, options))
+    execute(cluster, claim, options)
+}
+
+/// Claims a key, and returns the options of its write.
+fn claimed(cluster: &mut Cluster, key: u64) -> RequestOptions {
+    let date = send_claim(cluster, !key, 0).body;
+    let mut options = keyed(key);
+    options.idempotency.as_mut().unwrap().claimed_at_s = date[..].try_into().map_or(0, u32::from_le_bytes);
+    options
+}
+
+fn is_dated(options: RequestOptions) -> bool {
+    options.idempotency.unwrap().claimed_at_s != 0
 }
 
 fn counter(cluster: &mut Cluster, options: RequestOptions) -> i64 {
@@ -98,10 +122,12 @@ fn a_write_whose_leader_dies_at_any_moment_counts_once() {
 #[test]
 fn claims_and_whole_replies_survive_snapshots_and_restarts_and_then_expire() {
     let mut cluster = Cluster::new(2, setup());
-    let (plain, value) = (RequestOptions::default(), &vec![7; 70_000][..]);
+    let plain = RequestOptions::default();
+    let value = &vec![7; 70_000][..];
     let put = execute(&mut cluster, Operation::Put { key: b"k", value }, plain);
     assert_eq!(status(&put), Status::Ok, "{:?}", put.message);
-    let (then, mut buffer) = (&[Step::put(b"k", b"new").returning_value()], BytesMut::new());
+    let then = &[Step::put(b"k", b"new").returning_value()];
+    let mut buffer = BytesMut::new();
     let program = Program {
         then,
         ..Program::default()
@@ -139,13 +165,57 @@ fn claims_and_whole_replies_survive_snapshots_and_restarts_and_then_expire() {
 }
 
 #[test]
-fn a_key_from_before_the_upgrade_holds_after_it() {
+fn an_outage_of_all_nodes_does_not_count_towards_the_retention() {
+    let mut cluster = Cluster::new(5, setup());
+    cluster.pass(2);
+    let first = claimed(&mut cluster, 1);
+    assert_eq!(counter(&mut cluster, first), 1);
+    // The write of this one is not sent yet.
+    claimed(&mut cluster, 2);
+    for is_in_snapshots in [false, true] {
+        for node in (0..3).filter(|_| is_in_snapshots) {
+            let lane = admin(&mut cluster, node);
+            let taken = call(&mut cluster.sim, lane, Operation::TakeSnapshot { shard: 0 });
+            assert_eq!(status(&taken), Status::Ok);
+        }
+        (0..3).for_each(|node| cluster.cut_power(node));
+        cluster.pass(330);
+        cluster.pass(330);
+        (0..3).for_each(|node| cluster.sim.start(node));
+        cluster.pass(10);
+        for key in [1, 2] {
+            let repeated = claimed(&mut cluster, key);
+            assert_eq!(counter(&mut cluster, repeated), key.cast_signed());
+        }
+    }
+}
+
+#[test]
+fn claims_get_dates_once_all_nodes_have_format_12() {
     let old_release = Some(OldRelease {
-        format: format::ATOMIC,
+        format: format::PINS,
         until: Duration::from_secs(1),
     });
     let mut cluster = Cluster::new(3, NodeSetup { old_release, ..setup() });
-    assert_eq!(claim(&mut cluster, 9, 100), Status::UnsupportedOption);
+    cluster.pass(2);
+    for node in 0..3 {
+        let options = claimed(&mut cluster, 1);
+        assert!(!is_dated(options));
+        assert_eq!(counter(&mut cluster, options), 1);
+        cluster.restart_with(node, |_| ());
+        cluster.pass(2);
+    }
+    let mut keys = 2..;
+    cluster.eventually("a date", |cluster| {
+        is_dated(claimed(cluster, keys.next()?)).then_some(())
+    });
+    let options = claimed(&mut cluster, 1);
+    assert_eq!(counter(&mut cluster, options), 1);
+}
+
+#[test]
+fn a_key_holds_that_an_earlier_release_has_stored_as_a_session() {
+    let mut cluster = Cluster::new(3, setup());
     let open = Operation::OpenSession(ShardSession { id: id(1), shard: 0 });
     execute(&mut cluster, open, RequestOptions::default());
     let in_session = RequestOptions {
@@ -157,7 +227,7 @@ fn a_key_from_before_the_upgrade_holds_after_it() {
         cluster.restart_with(node, |_| ());
         cluster.pass(2);
     }
-    cluster.eventually("the upgrade", |cluster| {
+    cluster.eventually("a claim", |cluster| {
         (claim(cluster, 9, 100) == Status::Ok).then_some(())
     });
     assert_eq!(counter(&mut cluster, keyed(1)), 1);
@@ -167,10 +237,8 @@ fn a_key_from_before_the_upgrade_holds_after_it() {
 #[test]
 fn a_forwarded_transaction_is_counted_by_its_outcome_where_its_client_is() {
     let mut cluster = Cluster::new(4, setup());
-    let (then, mut buffer) = (
-        &[Step::new(b"absent", generation_proto::txn::Action::Delete)],
-        BytesMut::new(),
-    );
+    let then = &[Step::new(b"absent", generation_proto::txn::Action::Delete)];
+    let mut buffer = BytesMut::new();
     let program = Program {
         then,
         ..Program::default()
@@ -182,31 +250,4 @@ fn a_forwarded_transaction_is_counted_by_its_outcome_where_its_client_is() {
         let count = cluster.stat(node, "node.requests.txn.not_found");
         assert_eq!(count, (node == entry).then_some(1));
     }
-}
-
-/// A node cannot tell an old cluster from one whose format it has yet to learn.
-#[test]
-fn a_write_to_another_database_may_be_repeated_until_the_format_has_databases() {
-    let old_release = Some(OldRelease {
-        format: format::ATOMIC - 1,
-        until: Duration::from_secs(1),
-    });
-    let mut cluster = Cluster::new(3, NodeSetup { old_release, ..setup() });
-    let elsewhere = RequestOptions {
-        database: 1,
-        ..RequestOptions::default()
-    };
-    assert_eq!(counter(&mut cluster, RequestOptions::default()), 1);
-    for node in 0..3 {
-        let lane = admin(&mut cluster, node);
-        assert_eq!(
-            status(&call_with(&mut cluster.sim, lane, INCR, elsewhere)),
-            Status::Busy
-        );
-    }
-    for node in 0..3 {
-        cluster.restart_with(node, |_| ());
-        cluster.pass(2);
-    }
-    assert_eq!(counter(&mut cluster, elsewhere), 1);
 }

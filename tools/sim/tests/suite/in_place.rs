@@ -67,7 +67,8 @@ pub(crate) fn bulk(text: &str) -> Resp {
 
 /// Starts the long script at a node, and returns when it has logged parts.
 fn start_long(sim: &mut Sim, node: usize, turns: &str) -> RespConnection {
-    let (connection, before) = (connect(sim, node), applied(sim, node));
+    let connection = connect(sim, node);
+    let before = applied(sim, node);
     connection.send(sim, &["EVAL", LONG, "2", "{a}", "{a}list", turns]);
     sim.until(|sim| (applied(sim, node) > before + 8).then_some(()));
     connection
@@ -81,7 +82,8 @@ pub(crate) fn applied(sim: &Sim, node: usize) -> u64 {
 /// A leader that has just been cut off executes a write. A stale read there must not see it.
 fn a_stale_read_misses(write: Operation<'_>) {
     let (mut cluster, [leader, one, other]) = cluster();
-    let (lane, get) = (cluster.lane(leader), Operation::Get { key: b"{a}" });
+    let lane = cluster.lane(leader);
+    let get = Operation::Get { key: b"{a}" };
     assert_eq!(cluster.call(leader, get).body, &b"old"[..]);
     let sim = &mut cluster.sim;
     sim.partition(&[Host::Node(leader)], &[Host::Node(one), Host::Node(other)]);
@@ -97,7 +99,8 @@ fn a_stale_read_misses(write: Operation<'_>) {
 
 #[test]
 fn no_read_sees_a_write_that_is_not_committed() {
-    let (key, value) = (b"{a}", b"new");
+    let key = b"{a}";
+    let value = b"new";
     guards_against(Mutant::EarlyReply, || {
         a_stale_read_misses(Operation::Put { key, value });
     });
@@ -114,9 +117,11 @@ fn no_read_sees_a_deletion_that_is_not_committed() {
 fn a_deposed_leader_takes_back_what_it_has_executed() {
     guards_against(Mutant::UndoSkipped, || {
         let (mut cluster, [leader, one, other]) = cluster();
-        let (lane, sim) = (cluster.lane(leader), &mut cluster.sim);
+        let lane = cluster.lane(leader);
+        let sim = &mut cluster.sim;
         sim.partition(&[Host::Node(leader)], &[Host::Node(one), Host::Node(other)]);
-        let (key, value) = (b"{a}", b"new");
+        let key = b"{a}";
+        let value = b"new";
         send(sim, lane, Operation::Put { key, value }, RequestOptions::default());
         sim.run_for(Duration::from_secs(2));
         let state = |node: usize| sim.replicas(node)[0].replicas()[0].1.clone();
@@ -239,18 +244,24 @@ fn the_next_leader_aborts_a_script_whose_leader_has_died() {
 #[test]
 fn a_snapshot_within_a_script_can_take_it_back() {
     guards_against(Mutant::UnitNotInSnapshot, || {
-        let (mut cluster, [leader, ..]) = cluster();
+        let (mut cluster, [leader, one, other]) = cluster();
         let before = applied(&cluster.sim, leader);
-        start_long(&mut cluster.sim, leader, "1e12");
+        let script = start_long(&mut cluster.sim, leader, "1e12");
         let has_snapshot =
             |sim: &Sim, node: usize| sim.replicas(node)[0].replicas()[0].1.status().snapshot > Some(before + 3);
         cluster
             .sim
-            .until(|sim| (0..3).all(|node| has_snapshot(sim, node)).then_some(()));
+            .until(|sim| (has_snapshot(sim, one) && has_snapshot(sim, other)).then_some(()));
+        assert_eq!(script.reply(&mut cluster.sim), None, "the script is still running");
         (0..3).for_each(|node| cluster.cut_power(node));
-        (0..3).for_each(|node| cluster.sim.start(node));
+        // The leader may have no snapshot yet, and would take the script back from its log.
+        cluster.sim.start(one);
+        cluster.sim.start(other);
         cluster.pass(3);
-        assert_eq!(ask(&mut cluster.sim, 0, &["GET", "{a}"]), bulk("old"));
-        assert_eq!(ask(&mut cluster.sim, 0, &["LLEN", "{a}list"]), Resp::Integer(0));
+        assert_eq!(ask(&mut cluster.sim, one, &["GET", "{a}"]), bulk("old"));
+        cluster.sim.start(leader);
+        cluster.pass(3);
+        assert_eq!(ask(&mut cluster.sim, leader, &["GET", "{a}"]), bulk("old"));
+        assert_eq!(ask(&mut cluster.sim, leader, &["LLEN", "{a}list"]), Resp::Integer(0));
     });
 }

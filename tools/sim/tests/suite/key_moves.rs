@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use generation_node::format;
 use generation_proto::txn::{Action, Expiry, Program, Step, TxnReply};
-use generation_proto::{Limits, RequestOptions};
+use generation_proto::{Limits, RequestOptions, format};
 use generation_sim::{NodeSetup, OldRelease, Resp, RespConnection, Sim};
 
 use crate::common::{Cluster, Mutant, guards_against};
@@ -41,7 +40,8 @@ fn no_client_uses_both_copies() {
     guards_against(Mutant::MoveKeepsSource, || {
         let (mut cluster, key) = cluster(|_| ());
         let sim = &mut cluster.sim;
-        let (mover, [here, there]) = (connect(sim, 0), both(sim, 1));
+        let mover = connect(sim, 0);
+        let [here, there] = both(sim, 1);
         // A plain request, a transaction, and a procedure.
         let takers: [&[&str]; 3] = [
             &["DEL", &key],
@@ -68,7 +68,8 @@ fn no_client_uses_both_copies() {
 /// Interrupts a move at ever later moments, until it has been answered before that. `fault` is given the gateway's node
 /// and the leaders of the source and the target, and returns a node that is up.
 fn interrupt(fault: impl Fn(&mut Cluster, [usize; 3]) -> usize) -> BTreeSet<bool> {
-    let ((mut cluster, key), mut outcomes) = (cluster(|_| ()), BTreeSet::new());
+    let (mut cluster, key) = cluster(|_| ());
+    let mut outcomes = BTreeSet::new();
     for delay_ms in (8..).step_by(6) {
         let [from, to] = [0, 1].map(|shard| cluster.leader_of(shard));
         let gateway = (0..3).find(|node| ![from, to].contains(node)).unwrap();
@@ -136,8 +137,10 @@ fn a_move_is_finished_or_undone_after_all_nodes_restart() {
 fn a_gateway_that_stalls_starts_its_cancelled_move_again() {
     let (mut cluster, key) = cluster(|_| ());
     let leaders = [0, 1].map(|shard| cluster.leader_of(shard));
-    let (sim, gateway) = (&mut cluster.sim, (0..3).find(|node| !leaders.contains(node)).unwrap());
-    let (mover, [here, there]) = (connect(sim, gateway), both(sim, leaders[0]));
+    let sim = &mut cluster.sim;
+    let gateway = (0..3).find(|node| !leaders.contains(node)).unwrap();
+    let mover = connect(sim, gateway);
+    let [here, there] = both(sim, leaders[0]);
     for delay_ms in (8..44).step_by(4) {
         call(sim, mover, &["RPUSH", &key, "a"]);
         mover.send(sim, &["MOVE", &key, "1"]);
@@ -156,7 +159,7 @@ fn a_gateway_that_stalls_starts_its_cancelled_move_again() {
 
 #[test]
 fn every_type_arrives_with_its_expiry_also_in_parts_and_before_the_upgrade() {
-    for format in [format::PAGES, format::NEWEST] {
+    for format in [format::PINS, format::NEWEST] {
         let (mut cluster, key) = cluster(|setup| {
             let until = Duration::MAX;
             setup.old_release = Some(OldRelease { format, until });
@@ -195,7 +198,8 @@ fn every_type_arrives_with_its_expiry_also_in_parts_and_before_the_upgrade() {
 fn a_pinned_key_stays_pinned() {
     let (mut cluster, key) = cluster(|_| ());
     let execute = |cluster: &mut Cluster, action| {
-        let (then, mut body) = (&[Step::new(key.as_bytes(), action)], bytes::BytesMut::new());
+        let then = &[Step::new(key.as_bytes(), action)];
+        let mut body = bytes::BytesMut::new();
         let txn = Program {
             then,
             ..Program::default()
@@ -203,7 +207,9 @@ fn a_pinned_key_stays_pinned() {
         .build(&Limits::default(), &mut body);
         cluster.execute(txn.unwrap().operation(), RequestOptions::default())
     };
-    let (value, expiry, pin) = (b"holder", Expiry::After(60_000), true);
+    let value = b"holder";
+    let expiry = Expiry::After(60_000);
+    let pin = true;
     execute(&mut cluster, Action::Put { value, expiry, pin });
     for (connection, target) in both(&mut cluster.sim, 0).into_iter().zip(["1", "0"]) {
         assert_eq!(

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::common::*;
-use generation_node::{Durability, Membership, Replication, Timing};
+use generation_env::types::config::{Durability, Membership, Replication, Timing};
 use generation_proto::options::Moved;
 use generation_proto::{Operation, RequestOptions, ShardLeader, SlotTable, Status};
 use generation_quic::CloseReason;
@@ -39,7 +39,8 @@ fn three(seed: u64) -> (Sim, Lane) {
     let client = sim.client(generation_quic::Limits::default());
     let lane = lane(&mut sim, client, 0);
     // Until leaderships have come to rest.
-    let (mut last, mut quiet) = (Vec::new(), 0);
+    let mut last = Vec::new();
+    let mut quiet = 0;
     while quiet < 10 {
         sim.run_for(Duration::from_secs(1));
         let map = call(&mut sim, lane, Operation::Map);

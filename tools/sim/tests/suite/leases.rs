@@ -5,13 +5,12 @@ use std::time::Duration;
 use generation_engine::databases::{LeaseUse, Retention};
 use generation_engine::slots::{Slots, slot_of};
 use generation_engine::split::Split;
-use generation_node::format;
-use generation_node::raft::replica::Replica;
-use generation_node::raft::runtime::{ambient, within};
-use generation_proto::{Operation, RequestOptions, Status};
+use generation_proto::{Operation, RequestOptions, Status, format};
+use generation_raft::replica::Replica;
+use generation_raft::runtime::{ambient, within};
 use generation_sim::runner::{Omission, replay_line, run};
 use generation_sim::scenario::SCENARIOS;
-use generation_sim::{ClosedPorts, DiskImage, Host, NodeSetup, OldRelease, Resp, Weather};
+use generation_sim::{DiskImage, Host, NodeSetup, OldRelease, Resp, Weather};
 use openraft::ChangeMembers;
 
 use crate::common::*;
@@ -30,16 +29,19 @@ fn setup() -> NodeSetup {
         ..NodeSetup::default()
     };
     setup.replication.as_mut().unwrap().timing.lease_reads = None;
-    setup.databases[1].retention = Retention::NoEvict;
+    setup.databases[0].lease = LeaseUse::On;
+    setup.databases[1].retention = Retention::Evict;
     (setup.databases[2].retention, setup.databases[2].lease) = (Retention::NoEvict, LeaseUse::On);
     setup.databases[3].lease = LeaseUse::Off;
     setup
 }
 
-fn of_format_8() -> NodeSetup {
-    let (format, until) = (format::PAGES, Duration::MAX);
+fn of_format_11() -> NodeSetup {
     NodeSetup {
-        old_release: Some(OldRelease { format, until }),
+        old_release: Some(OldRelease {
+            format: format::PINS,
+            until: Duration::MAX,
+        }),
         ..setup()
     }
 }
@@ -66,13 +68,11 @@ fn leased() -> (Cluster, usize, [usize; 2]) {
 
 /// Has one of some nodes replace the value, and returns how long that took.
 fn overwrite(cluster: &mut Cluster, nodes: [usize; 2]) -> Duration {
-    let (start, write) = (
-        cluster.sim.now(),
-        Operation::Put {
-            key: b"key",
-            value: b"new",
-        },
-    );
+    let start = cluster.sim.now();
+    let write = Operation::Put {
+        key: b"key",
+        value: b"new",
+    };
     while !nodes
         .iter()
         .any(|node| status(&cluster.call(*node, write)) == Status::Ok)
@@ -121,7 +121,8 @@ fn sparse_reads_keep_the_lease_until_a_second_after_the_last() {
         cluster.sim.run_for(900 * MS);
         sent(&cluster) - before
     };
-    let (renewing, idle) = (messages_after(Duration::ZERO), messages_after(1_000 * MS));
+    let renewing = messages_after(Duration::ZERO);
+    let idle = messages_after(1_000 * MS);
     assert!(idle + 15 < renewing, "{renewing} messages, then {idle}");
     cluster.call(leader, GET);
     assert_eq!(counts(&mut cluster, leader), [6, 2]);
@@ -201,7 +202,8 @@ fn a_transfer_ends_the_lease_and_waits_for_no_promise() {
     guards_against(Mutant::LeaseKeptInTransfer, || {
         let (mut cluster, leader, followers) = leased();
         cluster.sim.cut(&followers.map(Host::Node), &[Host::Node(leader)]);
-        let (own, target) = (replica(&cluster, leader), replica(&cluster, followers[0]).config().id);
+        let own = replica(&cluster, leader);
+        let target = replica(&cluster, followers[0]).config().id;
         spawn(
             &mut cluster,
             leader,
@@ -253,14 +255,14 @@ fn promises_that_are_over_when_they_arrive_give_no_lease() {
 }
 
 #[test]
-fn only_a_new_cluster_has_leases_by_default_also_after_restarts_and_on_a_new_disk() {
-    for (setup, expected) in [(setup(), 0b0101), (of_format_8(), 0b0100)] {
+fn a_store_has_leases_only_where_they_are_turned_on_also_after_an_upgrade_and_on_a_new_disk() {
+    for setup in [setup(), of_format_11()] {
         let mut cluster = Cluster::new(1, setup);
         let check = |cluster: &mut Cluster| {
             cluster.pass(12);
             for node in 0..3 {
                 assert_eq!(cluster.stat(node, "node.format"), Some(format::NEWEST.into()));
-                assert_eq!(cluster.stat(node, "node.leased_databases").unwrap() & 0b1111, expected);
+                assert_eq!(cluster.stat(node, "node.leased_databases").unwrap(), 0b0101);
             }
         };
         for _ in 0..2 {
@@ -282,28 +284,13 @@ fn a_lease_does_not_cover_the_keys_that_the_log_has_given_away() {
         let parent = replica(&cluster, leader);
         spawn(&mut cluster, leader, async move {
             assert!(parent.log_split(Split::Seal(1)).await);
-            let (seal, end) = (parent.ownership().seal.unwrap(), slot_of(b"key"));
+            let seal = parent.ownership().seal.unwrap();
+            let end = slot_of(b"key");
             assert!(parent.log_split(Split::Commit(seal, Slots { first: 0, end })).await);
         });
         cluster.sim.run_for(10 * MS);
         assert_eq!(status(&cluster.call(leader, GET)), Status::Busy);
     });
-}
-
-#[test]
-fn below_format_9_followers_wait_for_the_lease_that_an_earlier_release_assumes() {
-    let mut setup = of_format_8();
-    setup.replication.as_mut().unwrap().timing.lease_reads = Some(true);
-    let mut cluster = Cluster::new(1, setup);
-    cluster
-        .sim
-        .set_weather(|weather| weather.closed_ports = ClosedPorts::Reported);
-    cluster.pass(5);
-    let leader = cluster.leader();
-    assert_eq!((cluster.fill("key", 5), cluster.count("key", 5)), (5, 5));
-    assert_eq!(counts(&mut cluster, leader), [0, 5]);
-    cluster.kill(leader);
-    assert!(overwrite(&mut cluster, [1, 2].map(|step| (leader + step) % 3)) > 450 * MS);
 }
 
 #[test]

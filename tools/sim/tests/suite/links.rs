@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::common::*;
 use generation_engine::ShardConfig;
-use generation_node::Timing;
+use generation_env::types::config::Timing;
 use generation_proto::limits::DEFAULT_MAX_VALUE_LEN;
 use generation_proto::{Operation, RequestOptions, Status};
 use generation_sim::{Bandwidth, Bottleneck, ClientIdentity, DiskImage, Host, NodeSetup, Sim, Weather};
@@ -41,7 +41,8 @@ fn distant(setup: NodeSetup, rtt: Duration) -> Cluster {
 }
 
 fn limit(sim: &mut Sim, to: &[Host], bandwidth: Bandwidth) {
-    let (from, to) = (NODES.to_vec(), to.to_vec());
+    let from = NODES.to_vec();
+    let to = to.to_vec();
     sim.set_weather(|weather| weather.bottlenecks.push(Bottleneck { from, to, bandwidth }));
 }
 
@@ -66,10 +67,13 @@ fn burst(cluster: &mut Cluster, leader: usize, count: usize) {
 fn the_largest_value_crosses_20_mbit_once_while_other_shards_serve() {
     for queue in [20 * MS, 5 * SECOND] {
         let mut cluster = distant(setup(4, 17 << 20), Duration::ZERO);
-        let (leader, terms) = (cluster.leader(), cluster.terms());
+        let leader = cluster.leader();
+        let terms = cluster.terms();
         assert_eq!(cluster.leader_of(3), leader, "the two shards share their connections");
         limit(&mut cluster.sim, &NODES, Bandwidth::mbit(20, queue));
-        let (lane, large_key, key) = (cluster.lane(leader), cluster.key(0, 0), cluster.key(3, 0));
+        let lane = cluster.lane(leader);
+        let large_key = cluster.key(0, 0);
+        let key = cluster.key(3, 0);
         let own = sibling(&mut cluster.sim, lane);
         let large = begin_put(&mut cluster.sim, own, &large_key, &vec![7; DEFAULT_MAX_VALUE_LEN]);
         let mut served = 0;
@@ -108,7 +112,9 @@ fn the_default_heartbeat_serves_and_fails_over_at_round_trips_up_to_its_limit() 
     let limit = Timing::default().max_round_trip();
     for rtt in [100 * MS, 300 * MS, limit] {
         let mut cluster = distant(setup(3, 1 << 18), rtt);
-        let (leader, terms, key) = (cluster.leader(), cluster.terms(), cluster.key(0, 0));
+        let leader = cluster.leader();
+        let terms = cluster.terms();
+        let key = cluster.key(0, 0);
         let measured = cluster.stat(0, "core.0.peer.2.rtt_us").unwrap();
         assert!(Duration::from_micros(measured).abs_diff(rtt) < 20 * MS, "{measured}");
         assert_eq!(
@@ -139,7 +145,8 @@ fn late_heartbeat_replies_prolong_no_lease() {
     let mut setup = setup(1, 1 << 18);
     setup.replication.as_mut().unwrap().timing.lease_reads = Some(true);
     let mut cluster = distant(setup, 300 * MS);
-    let (leader, key) = (cluster.leader(), cluster.key(0, 0));
+    let leader = cluster.leader();
+    let key = cluster.key(0, 0);
     let lane = cluster.lane(leader);
     for _ in 0..3 {
         put(&mut cluster.sim, lane, &key, b"v");
@@ -159,7 +166,8 @@ fn writes_logs_and_snapshots_fill_a_long_link() {
     setup.replication.as_mut().unwrap().segments = 32;
     let mut cluster = distant(setup, rtt);
     limit(&mut cluster.sim, &NODES, Bandwidth::mbit(1_000, 20 * MS));
-    let (leader, values) = (cluster.leader(), 256);
+    let leader = cluster.leader();
+    let values = 256;
     let follower = (leader + 1) % 3;
     let restart = |cluster: &mut Cluster| {
         cluster.sim.start(follower);
@@ -194,7 +202,8 @@ fn writes_logs_and_snapshots_fill_a_long_link() {
 fn a_slow_follower_is_sent_a_snapshot_and_no_write_is_refused() {
     let mut cluster = distant(setup(1, 1 << 19), Duration::ZERO);
     let leader = cluster.leader();
-    let (lane, slow) = (cluster.lane(leader), (leader + 1) % 3);
+    let lane = cluster.lane(leader);
+    let slow = (leader + 1) % 3;
     limit(&mut cluster.sim, &[NODES[slow]], Bandwidth::mbit(2, 20 * MS));
     // Three times the journal, at four times the follower's rate.
     for round in 0..1_200 {
@@ -209,7 +218,9 @@ fn a_slow_follower_is_sent_a_snapshot_and_no_write_is_refused() {
 #[test]
 fn no_write_fails_while_the_machine_of_all_nodes_stalls() {
     let mut cluster = distant(setup(1, 1 << 18), Duration::ZERO);
-    let (leader, terms, key) = (cluster.leader(), cluster.terms(), cluster.key(0, 0));
+    let leader = cluster.leader();
+    let terms = cluster.terms();
+    let key = cluster.key(0, 0);
     let lane = cluster.lane(leader);
     for round in 0..40 {
         let write = begin_put(&mut cluster.sim, lane, &key, b"v");
@@ -244,7 +255,8 @@ fn a_distant_follower_that_has_returned_gets_consecutive_entries_at_once() {
         crate::replicated::catch_up_by_snapshot(&mut cluster, leader, absent);
         cluster.sim.run_for(10 * rtt);
         cluster.sim.freeze(other, false);
-        let (lane, begun) = (cluster.lane(leader), cluster.sim.now());
+        let lane = cluster.lane(leader);
+        let begun = cluster.sim.now();
         let writes = [b"x", b"y", b"z"].map(|key| {
             cluster.sim.run_for(rtt / 5);
             begin_put(&mut cluster.sim, lane, key, b"v")

@@ -51,7 +51,8 @@ fn rename_listed_keys(change: impl FnOnce(&mut NodeSetup)) {
         slice_finely(setup);
         change(setup);
     });
-    let (sim, value) = (&mut cluster.sim, "v".repeat(1_000));
+    let sim = &mut cluster.sim;
+    let value = "v".repeat(1_000);
     let client = connect(sim, leader);
     for number in 0..200 {
         let key = format!("{}:{number}", if number % 4 == 0 { "user" } else { "page" });
@@ -134,7 +135,8 @@ fn copy_jobs(change: impl FnOnce(&mut NodeSetup)) {
         slice_finely(setup);
         change(setup);
     });
-    let (sim, job) = (&mut cluster.sim, "j".repeat(3_000));
+    let sim = &mut cluster.sim;
+    let job = "j".repeat(3_000);
     let client = connect(sim, leader);
     for count in 1..=20 {
         assert_eq!(call(sim, client, &["RPUSH", "{a}due", &job]), Resp::Integer(count));
@@ -168,8 +170,10 @@ fn only_what_a_script_leaves_has_to_fit_a_quota_or_a_budget() {
 fn a_script_ends_although_the_replies_behind_it_fill_the_sessions() {
     guards_against(Mutant::EndNeedsRoom, || {
         let (mut cluster, [_, one, _]) = cluster_with(|setup| setup.node_limits.session_bytes = 256 << 10);
-        let (sim, job) = (&mut cluster.sim, "j".repeat(12_000));
-        let (script, workers) = (connect(sim, one), [(); 10].map(|()| connect(sim, one)));
+        let sim = &mut cluster.sim;
+        let job = "j".repeat(12_000);
+        let script = connect(sim, one);
+        let workers = [(); 10].map(|()| connect(sim, one));
         for count in 1..=10 {
             assert_eq!(call(sim, script, &["RPUSH", "jobs", &job]), Resp::Integer(count));
         }
@@ -189,8 +193,10 @@ fn a_script_ends_although_the_replies_behind_it_fill_the_sessions() {
 #[test]
 fn workers_take_long_jobs_beside_a_script_of_their_node() {
     let (mut cluster, [_, one, _]) = cluster_with(|setup| setup.node_limits.session_bytes = 256 << 10);
-    let (sim, job) = (&mut cluster.sim, "j".repeat(30_000));
-    let (script, worker) = (start_endless(sim, one, "1"), connect(sim, one));
+    let sim = &mut cluster.sim;
+    let job = "j".repeat(30_000);
+    let script = start_endless(sim, one, "1");
+    let worker = connect(sim, one);
     for _ in 0..10 {
         assert_eq!(call(sim, worker, &["RPUSH", "jobs", &job]), Resp::Integer(1));
         assert!(call(sim, worker, &["LPOP", "jobs"]) == bulk(&job));
@@ -219,7 +225,9 @@ fn keys_are_counted_and_listed_beside_a_script() {
 fn watchers_of_another_database_get_each_change_at_once_and_once() {
     guards_against(Mutant::WatchersAwaitUnit, || {
         let (mut cluster, [leader, one, _]) = cluster_with(|_| ());
-        let (lane, sim, mut places) = (cluster.lane(one), &mut cluster.sim, BytesMut::new());
+        let lane = cluster.lane(one);
+        let sim = &mut cluster.sim;
+        let mut places = BytesMut::new();
         let place = Place {
             shard: 0,
             epoch: 0,
@@ -267,7 +275,8 @@ fn a_large_block_runs_beside_a_script() {
             setup.replication = Some(replication(4 << 20, 16, 16 << 20));
         });
         let sim = &mut cluster.sim;
-        let (script, client) = (start_endless(sim, leader, "1"), connect(sim, leader));
+        let script = start_endless(sim, leader, "1");
+        let client = connect(sim, leader);
         for words in [
             &["MULTI"][..],
             &["RPUSH", "{b}", &"j".repeat(600_000)],
@@ -285,7 +294,8 @@ fn a_large_block_runs_beside_a_script() {
 fn a_forwarded_write_does_not_wait_with_one_for_the_locked_slot() {
     guards_against(Mutant::BundleAwaitsUnit, || {
         let (mut cluster, [leader, one, _]) = cluster_with(|setup| setup.forwards = true);
-        let (lane, sim) = (cluster.lane(one), &mut cluster.sim);
+        let lane = cluster.lane(one);
+        let sim = &mut cluster.sim;
         let script = start_endless(sim, leader, "0");
         let [locked, free] = [b"{a}", b"{b}"].map(|key| {
             let value = b"new";
@@ -334,7 +344,8 @@ fn scripts_and_blocks_that_only_read_run_on_full_disks() {
             setup.replication = Some(replication(256 << 10, 8, 1 << 20));
             slice_finely(setup);
         });
-        let (sim, value) = (&mut cluster.sim, "v".repeat(30_000));
+        let sim = &mut cluster.sim;
+        let value = "v".repeat(30_000);
         (0..3).for_each(|node| sim.set_disk_weather(node, |disk| disk.capacity_bytes = 0));
         let is_refused = |reply: Resp| matches!(reply, Resp::Error(error) if error.starts_with("MISCONF"));
         assert!((0..200).any(|_| is_refused(ask(sim, leader, &["SET", "page", &value]))));

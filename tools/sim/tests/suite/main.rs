@@ -52,7 +52,9 @@ mod shares;
 mod splits;
 mod transactions;
 mod unconfirmed;
+mod upgrades;
 mod watches;
+mod write_order;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

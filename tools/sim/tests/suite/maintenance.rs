@@ -109,7 +109,8 @@ fn two_cores() -> Sim {
 #[test]
 fn a_subscriber_outlives_a_node_that_has_published_nothing_lately() {
     let sim = &mut two_cores();
-    let (subscriber, [near, far]) = (subscribe(sim, 0, "news"), [0, 2].map(|node| connect(sim, node)));
+    let subscriber = subscribe(sim, 0, "news");
+    let [near, far] = [0, 2].map(|node| connect(sim, node));
     assert_eq!(call(sim, far, &["PUBLISH", "news", "early"]), Resp::Integer(1));
     sim.run_for(Duration::from_secs(4));
     assert_eq!(call(sim, far, &["SET", "plain", "write"]), ok());
@@ -130,7 +131,8 @@ fn a_subscriber_outlives_a_node_that_has_published_nothing_lately() {
 fn a_subscriber_is_closed_with_a_node_whose_script_may_have_published() {
     guards_against(Mutant::WithdrawalIgnored, || {
         let sim = &mut two_cores();
-        let (subscriber, publisher) = (subscribe(sim, 0, "news"), connect(sim, 2));
+        let subscriber = subscribe(sim, 0, "news");
+        let publisher = connect(sim, 2);
         call(
             sim,
             publisher,
@@ -145,7 +147,8 @@ fn a_subscriber_is_closed_with_a_node_whose_script_may_have_published() {
 #[test]
 fn a_subscriber_is_closed_if_a_silent_node_publishes_out_of_its_reach_and_fails() {
     let sim = &mut two_cores();
-    let (subscriber, publisher) = (subscribe(sim, 0, "news"), connect(sim, 2));
+    let subscriber = subscribe(sim, 0, "news");
+    let publisher = connect(sim, 2);
     // No third node could pass the withdrawal on.
     sim.freeze(0, false);
     assert_eq!(call(sim, publisher, &["PUBLISH", "news", "missed"]), Resp::Integer(0));

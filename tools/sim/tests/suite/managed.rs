@@ -21,10 +21,10 @@ use std::time::Duration;
 
 use crate::common::*;
 use bytes::BytesMut;
-use generation_node::peers::PeerId;
-use generation_node::records::Cluster as Records;
-use generation_node::records::records::NodeState;
-use generation_node::{Durability, Membership, Replication, Timing};
+use generation_env::types::config::{Durability, Membership, Replication, Timing};
+use generation_env::types::ids::PeerId;
+use generation_placement::cluster::Cluster as Records;
+use generation_placement::cluster::records::NodeState;
 use generation_proto::cluster::{Founding, NodeInfo, Progress, Verb};
 use generation_proto::{Consistency, Map, Operation, RequestOptions, SlotTable, Status};
 use generation_quic::CloseReason;
@@ -552,7 +552,8 @@ fn a_dead_nodes_replicas_are_made_elsewhere_and_it_finds_its_place_taken() {
 fn refusal_of(sim: &mut Sim, uri: &'static str) -> String {
     let limits = generation_quic::Limits::default();
     let client = sim.client_of(limits, ClientIdentity::Named(uri), generation_proto::ALPN_PEER);
-    let (now, addr) = (sim.now(), sim.addr(0));
+    let now = sim.now();
+    let addr = sim.addr(0);
     let key = sim.clients[client].connect(now, addr, 0);
     match sim.until(|sim| sim.clients[client].closed(key).cloned()) {
         CloseReason::Application { reason, .. } => String::from_utf8(reason.to_vec()).unwrap(),
@@ -846,7 +847,8 @@ fn a_shard_without_a_majority_does_not_stop_the_others() {
         let mut keys = (0..).map(|number| format!("more-{number}").into_bytes());
         keys.find(|key| usize::from(table.shard_of(key)) == shard).unwrap()
     };
-    let (lost, leader) = (0, map.shards[0].leader);
+    let lost = 0;
+    let leader = map.shards[0].leader;
     let others = map.shards[lost].replicas.iter().map(|replica| replica.node);
     let dead: Vec<u64> = others.filter(|node| *node != leader).collect();
     let is_served = |shard: &generation_proto::map::Shard| {

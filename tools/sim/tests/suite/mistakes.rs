@@ -4,7 +4,7 @@ mod clocks;
 pub(crate) mod disks;
 pub(crate) mod settings;
 
-use generation_node::Policy;
+use generation_engine::Policy;
 use generation_proto::{Consistency, Operation, RequestOptions, Status};
 use generation_sim::NodeSetup;
 

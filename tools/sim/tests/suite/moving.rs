@@ -117,7 +117,8 @@ fn commands_about_clients_find_each_moving_connection_once() {
             for worker in &workers {
                 send(&mut sim, *worker, "INCR counter");
             }
-            let (delays, lists) = (seed as usize / 8 % 3, seed < 24);
+            let delays = seed as usize / 8 % 3;
+            let lists = seed < 24;
             for _ in 0..delays {
                 send(&mut sim, administrator, "DBSIZE");
             }

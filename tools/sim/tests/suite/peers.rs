@@ -5,8 +5,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use generation_node::env::CoreId;
-use generation_node::peers::{Call, Handler, Liveness, PeerError, PeerId, PeerLimits, PeerStats, Peers, Request};
+use generation_env::CoreId;
+use generation_env::types::ids::PeerId;
+use generation_env::types::peers::PeerLimits;
+use generation_peers::{Call, Handler, Liveness, PeerError, PeerStats, Peers, Request};
 use generation_proto::Operation;
 use generation_proto::peer::Refusal;
 use generation_sim::{Bandwidth, Bottleneck, Host, Kill, NodeSetup, Sim, Weather};
@@ -255,7 +257,8 @@ fn messages_without_an_answer_arrive_in_order() {
 fn what_is_in_no_hurry_goes_along_with_the_next_or_goes_soon() {
     let mut cluster = Mesh::new(3, 2, 1);
     cluster.settle();
-    let (peers, echo) = (cluster.peers(0, 0), Rc::clone(&cluster.echoes[1][0]));
+    let peers = cluster.peers(0, 0);
+    let echo = Rc::clone(&cluster.echoes[1][0]);
     let arrived = |cluster: &mut Mesh| {
         let before = cluster.sim.now();
         let echo = Rc::clone(&echo);
@@ -669,9 +672,11 @@ fn an_idle_pair_costs_one_exchange_an_interval() {
     let mut cluster = Mesh::new(24, 2, 4);
     cluster.settle();
     cluster.sim.run_for(Duration::from_secs(5));
-    let (sent, messages) = (cluster.sim.sent(), cluster.stats(0, 1).messages_sent);
+    let sent = cluster.sim.sent();
+    let messages = cluster.stats(0, 1).messages_sent;
     cluster.sim.run_for(Duration::from_secs(10));
-    let (sent, messages) = (cluster.sim.sent() - sent, cluster.stats(0, 1).messages_sent - messages);
+    let sent = cluster.sim.sent() - sent;
+    let messages = cluster.stats(0, 1).messages_sent - messages;
     // Besides, the other one asks for the time now and then.
     assert!(
         (95..=107).contains(&messages),
@@ -716,7 +721,8 @@ fn bad_weather_raises_no_suspicion_and_loses_no_call() {
 
 /// Makes an unreliable call from node 0 to node 1, whose timeout is far longer than a stream needs to repair a loss.
 fn call_unreliably(cluster: &mut Mesh, len: usize) -> Result<Bytes, PeerError> {
-    let (payload, deadline) = (Bytes::from(vec![3; len]), cluster.sim.now() + Duration::from_secs(2));
+    let payload = Bytes::from(vec![3; len]);
+    let deadline = cluster.sim.now() + Duration::from_secs(2);
     let call = cluster
         .peers(0, 0)
         .call_unreliably(id(1, 0), 5, ECHO, payload.into(), deadline);

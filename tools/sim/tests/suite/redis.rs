@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use generation_node::{Timing, format};
+use generation_env::types::config::Timing;
+use generation_proto::format;
 use generation_sim::runner::{Omission, replay_line, run};
 use generation_sim::scenario::Scenario;
 use generation_sim::{Kill, NodeSetup, OldRelease, Resp, RespConnection, Sim, Weather};
@@ -85,7 +86,8 @@ fn repeat(sim: &mut Sim, clients: &mut [Repeater], count: u64, fails: bool) {
         client.sent_at = sim.elapsed();
         client.connection.send(sim, client.words);
     }
-    let (mut waiting, mut is_over) = (clients.len(), false);
+    let mut waiting = clients.len();
+    let mut is_over = false;
     sim.until(|sim| {
         for (number, client) in clients.iter_mut().enumerate() {
             assert!(!client.connection.is_closed(sim), "{:?}", client.words);
@@ -269,30 +271,31 @@ fn a_script_that_was_loaded_through_one_node_runs_through_the_others() {
 }
 
 #[test]
-fn scripts_may_use_undeclared_keys_once_the_last_node_is_upgraded() {
+fn scripts_may_use_undeclared_keys_throughout_an_upgrade() {
     let mut sim = cluster(&NodeSetup {
         old_release: Some(OldRelease {
-            format: format::ATOMIC,
+            format: format::PINS,
             until: Duration::from_secs(1),
         }),
         ..setup()
     });
     let derived = ["EVAL", "return redis.call('INCR', KEYS[1] .. ':derived')", "1", "{k}"];
-    for node in 0..3 {
+    for (node, count) in (0..3).zip(1..) {
         let connection = connect(&mut sim, 0);
         assert_eq!(call(&mut sim, connection, &["EVAL", INCREMENT, "1", "{k}"]), ok());
-        assert!(matches!(call(&mut sim, connection, &derived), Resp::Error(_)));
+        assert_eq!(call(&mut sim, connection, &derived), Resp::Integer(count));
         sim.kill(node, Kill::Process);
         sim.start(node);
         sim.run_for(Duration::from_secs(5));
     }
     let connection = connect(&mut sim, 0);
-    assert_eq!(call(&mut sim, connection, &derived), Resp::Integer(1));
+    assert_eq!(call(&mut sim, connection, &derived), Resp::Integer(4));
 }
 
 #[test]
 fn cluster_clients_are_redirected_and_every_promise_holds() {
-    let (scenario, whole) = (Scenario::of_name("redis-discovery").unwrap(), Omission::default());
+    let scenario = Scenario::of_name("redis-discovery").unwrap();
+    let whole = Omission::default();
     let mut is_redirected = false;
     for seed in 1..=2 {
         let run = run(scenario, seed, &whole);

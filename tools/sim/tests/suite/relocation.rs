@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use crate::common::*;
-use generation_node::{Durability, Membership, Replication, Timing};
+use generation_env::types::config::{Durability, Membership, Replication, Timing};
+use generation_env::types::failpoints::ALL;
 use generation_proto::{Operation, SlotTable, Status};
 use generation_sim::{Ambush, ClientIdentity, Kill, NodeSetup, Sim, Strike, Weather};
 
@@ -172,7 +173,7 @@ fn what_one_replica_alone_has_moves_with_it() {
 /// A node that is alone dies at each point of a move: what was acknowledged is there afterwards, once, and its replica is the same.
 #[test]
 fn a_node_that_dies_while_a_shard_moves_finds_it_on_one_core() {
-    let points = generation_node::failpoints::ALL.iter().copied();
+    let points = ALL.iter().copied();
     let points: Vec<&str> = points.filter(|point| point.starts_with("move.")).collect();
     assert!(points.len() >= 5);
     for (number, point) in points.iter().enumerate() {

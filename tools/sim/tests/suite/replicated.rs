@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use generation_node::{Durability, Replication, Timing, failpoints};
+use generation_env::types::config::{Durability, Membership, Replication, Timing};
+use generation_env::types::failpoints;
+use generation_env::types::ids::PeerId;
 use generation_proto::reply::Page;
 use generation_proto::request::Scan;
 use generation_proto::{Consistency, Operation, RequestOptions, Session, ShardSession, SlotTable, Status};
@@ -26,7 +28,7 @@ pub(crate) fn setup() -> NodeSetup {
             segments: 5,
             snapshot_bytes: 4_096 * 20,
             timing: Timing::default(),
-            membership: generation_node::Membership::Fixed,
+            membership: Membership::Fixed,
         }),
         ..NodeSetup::default()
     }
@@ -174,7 +176,7 @@ fn a_page_of_a_follower_leaves_out_nothing_that_there_is() {
 fn an_entry_that_only_followers_serve_is_not_evicted_for_that() {
     const RECORDS: u64 = 50;
     let mut setup = setup();
-    setup.shard.policy = generation_node::Policy::Lru;
+    setup.shard.policy = generation_engine::Policy::Lru;
     setup.shard.max_records = Some(RECORDS);
     let (mut sim, lane) = complete_with(7, &setup);
     let shard = (0..SHARDS)
@@ -183,7 +185,8 @@ fn an_entry_that_only_followers_serve_is_not_evicted_for_that() {
     let client = sim.client(generation_quic::Limits::default());
     let follower = lane_of(&mut sim, client, 1);
     let mut keys = keys_of(shard);
-    let (read_there, read_nowhere) = (keys.next().unwrap(), keys.next().unwrap());
+    let read_there = keys.next().unwrap();
+    let read_nowhere = keys.next().unwrap();
     for key in [&read_there, &read_nowhere] {
         put(&mut sim, lane, key, b"value");
     }
@@ -569,7 +572,8 @@ fn leaders(sim: &mut Sim, lane: Lane) -> Option<Vec<(u64, u64)>> {
 fn are_even(led: &[(u64, u64)], nodes: &[u64]) -> bool {
     let count = |node: &u64| led.iter().filter(|(leader, _)| leader == node).count();
     let counts: Vec<usize> = nodes.iter().map(count).collect();
-    let (least, most) = (counts.iter().min().unwrap(), counts.iter().max().unwrap());
+    let least = counts.iter().min().unwrap();
+    let most = counts.iter().max().unwrap();
     counts.iter().sum::<usize>() == led.len() && most - least <= 1
 }
 
@@ -712,7 +716,8 @@ fn lead_with_a_wrong_clock(off_ms: i64) {
 fn a_group_takes_no_writes_before_a_majority_votes() {
     let (mut sim, lane) = nodes(3, &setup(), 1);
     let answer = |sim: &mut Sim| {
-        let (key, value) = (key_of(0), b"value");
+        let key = key_of(0);
+        let value = b"value";
         status(&call(sim, lane, Operation::Put { key: &key, value }))
     };
     for _ in 0..200 {
@@ -726,7 +731,8 @@ fn a_group_takes_no_writes_before_a_majority_votes() {
 fn a_node_that_is_alone_leads_as_soon_as_it_is_back() {
     let alone = NodeSetup { nodes: 1, ..setup() };
     let (mut sim, lane) = nodes(1, &alone, 1);
-    let (key, value) = (key_of(0), b"value");
+    let key = key_of(0);
+    let value = b"value";
     eventually(&mut sim, |sim| {
         let written = call(sim, lane, Operation::Put { key: &key, value });
         (status(&written) == Status::Ok).then_some(())
@@ -853,7 +859,7 @@ fn peer_messages(sim: &Sim) -> [u64; 2] {
     [2, 3].map(|node| sim.peers(0, 0).stats(node).unwrap().messages_sent)
 }
 
-/// A cluster at format 4, and the shards that its first node leads.
+/// A cluster of the newest format, and the shards that its first node leads.
 fn led_by_first(seed: u64, shards: u16) -> (Sim, Lane, Vec<u16>) {
     led_by_first_with(seed, shards, None)
 }
@@ -865,7 +871,7 @@ fn led_by_first_with(seed: u64, shards: u16, lease_reads: Option<bool>) -> (Sim,
     (replication.segment_bytes, replication.snapshot_bytes) = (32 << 20, 32 << 20);
     replication.timing.lease_reads = lease_reads;
     let (mut sim, lane) = complete_with(seed, &setup);
-    eventually(&mut sim, |sim| (stat(sim, lane, "node.format") >= 4).then_some(()));
+    await_newest_format(&mut sim, lane);
     sim.run_for(Duration::from_secs(3));
     let led = (0..shards).filter(|shard| stat(&mut sim, lane, &format!("shard.{shard}.leads")) == 1);
     let led = led.collect();
@@ -919,7 +925,7 @@ fn one_message_to_one_follower_confirms_the_reads_of_all_shards() {
 #[test]
 fn one_message_to_one_follower_renews_the_leases_of_all_shards() {
     const SECOND: Duration = Duration::from_secs(1);
-    let (mut sim, lane, keys) = four_led_shards(None);
+    let (mut sim, lane, keys) = four_led_shards(Some(true));
     let keys: Vec<_> = keys.iter().map(String::as_bytes).collect();
     let sent_since = |sim: &Sim, before: [u64; 2]| {
         let after = peer_messages(sim);
@@ -927,7 +933,8 @@ fn one_message_to_one_follower_renews_the_leases_of_all_shards() {
     };
     // Reads for a second, and returns the time of the slowest read.
     let read = |sim: &mut Sim| {
-        let (end, mut slowest) = (sim.elapsed() + SECOND, Duration::ZERO);
+        let end = sim.elapsed() + SECOND;
+        let mut slowest = Duration::ZERO;
         while sim.elapsed() < end {
             let start = sim.elapsed();
             multi_get(sim, lane, &keys);
@@ -942,7 +949,8 @@ fn one_message_to_one_follower_renews_the_leases_of_all_shards() {
 
     // The first read earns the leases.
     multi_get(&mut sim, lane, &keys);
-    let (rounds, before) = (stat(&mut sim, lane, "node.reads_by_round"), peer_messages(&sim));
+    let rounds = stat(&mut sim, lane, "node.reads_by_round");
+    let before = peer_messages(&sim);
     read(&mut sim);
     let sent = sent_since(&sim, before);
     assert_eq!(stat(&mut sim, lane, "node.reads_by_round"), rounds);
@@ -1001,7 +1009,8 @@ fn a_leader_that_has_exited_is_replaced_before_its_lease_ends() {
         sim.set_weather(|weather| weather.closed_ports = closed_ports);
         sim.run_for(Duration::from_secs(8));
         let shard = (0..SHARDS).find(|shard| stat(&mut sim, lane, &format!("shard.{shard}.leads")) == 1);
-        let (shard, followers) = (shard.unwrap(), [1, 2].map(|node| lane_of(&mut sim, lane.client, node)));
+        let shard = shard.unwrap();
+        let followers = [1, 2].map(|node| lane_of(&mut sim, lane.client, node));
         for _ in 0..20 {
             put(&mut sim, lane, &key_of(shard), b"v");
             get(&mut sim, lane, &key_of(shard));
@@ -1048,7 +1057,8 @@ fn heartbeats_are_skipped_while_appends_flow() {
         calls(&sim) - before - 2 * (10_000 / period_ms)
     };
     // Each of two followers is due 100 heartbeats.
-    let (rare, frequent) = (calls_in_10_s(500), calls_in_10_s(20));
+    let rare = calls_in_10_s(500);
+    let frequent = calls_in_10_s(20);
     assert!(
         frequent + 100 < rare,
         "{frequent} other calls among frequent appends, {rare} among rare ones"
@@ -1058,7 +1068,8 @@ fn heartbeats_are_skipped_while_appends_flow() {
 #[test]
 fn a_follower_confirms_only_the_replica_and_the_vote_that_it_follows() {
     let (mut sim, lane, led) = led_by_first(33, SHARDS);
-    let (shard, follower) = (led[0], lane_of(&mut sim, lane.client, 1));
+    let shard = led[0];
+    let follower = lane_of(&mut sim, lane.client, 1);
     let [term, leader] = ["term", "replica"].map(|name| stat(&mut sim, lane, &format!("shard.{shard}.{name}")));
     let replica = stat(&mut sim, follower, &format!("shard.{shard}.replica"));
     let rounds = [
@@ -1074,9 +1085,11 @@ fn a_follower_confirms_only_the_replica_and_the_vote_that_it_follows() {
         request.extend(shard.to_le_bytes());
         request.extend(numbers.iter().flat_map(|number| number.to_le_bytes()));
     }
-    let (to, deadline) = (generation_node::peers::PeerId { node: 2, core: 0 }, sim.env(0, 0));
-    let deadline = generation_node::env::Environment::now(&deadline) + Duration::from_secs(1);
-    let (peers, reply) = (sim.peers(0, 0), std::rc::Rc::new(std::cell::Cell::new(None)));
+    let to = PeerId { node: 2, core: 0 };
+    let deadline = sim.env(0, 0);
+    let deadline = generation_env::Environment::now(&deadline) + Duration::from_secs(1);
+    let peers = sim.peers(0, 0);
+    let reply = std::rc::Rc::new(std::cell::Cell::new(None));
     let sink = reply.clone();
     sim.spawn(0, async move {
         sink.set(Some(peers.call(to, 0, 91, request.into(), deadline).await));
@@ -1124,7 +1137,8 @@ fn a_node_that_loses_power_while_it_recycles_a_segment_keeps_what_was_acknowledg
         strike: generation_sim::Strike::Kill(Kill::Power),
     });
     let shard = (0..SHARDS).find(|shard| leader(&mut sim, lane, *shard) == Some(0));
-    let (key, mut value) = (&key_of(shard.unwrap()), vec![0_u8; 20_000]);
+    let key = &key_of(shard.unwrap());
+    let mut value = vec![0_u8; 20_000];
     let lanes = [lane, lane_of(&mut sim, lane.client, 1)];
     eventually(&mut sim, |sim| {
         value[0] = value[0].wrapping_add(1);

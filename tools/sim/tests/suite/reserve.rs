@@ -80,7 +80,8 @@ fn the_text_of_a_job_does_not_matter() {
 
 #[test]
 fn a_connection_puts_back_the_job_that_it_has_taken_whatever_producers_do_meanwhile() {
-    let (mut queue, job) = (Queue::new(), job(""));
+    let mut queue = Queue::new();
+    let job = job("");
     let [producer, scheduler] = [0, 1].map(|host| queue.connect(host));
     let due: Vec<_> = (0..20).map(|number| format!("{number}{job}")).collect();
     assert!(
@@ -101,7 +102,8 @@ fn a_connection_puts_back_the_job_that_it_has_taken_whatever_producers_do_meanwh
 #[test]
 fn a_worker_retries_on_another_connection_beside_a_producer_that_keeps_pushing() {
     guards_against(Mutant::ProducerBorrows, || {
-        let (mut queue, job) = (Queue::new(), job(""));
+        let mut queue = Queue::new();
+        let job = job("");
         let [producer, consumer, child] = [0, 1, 2].map(|host| queue.connect(host));
         queue.fill(producer, "queue", &job);
         queue.exceed(consumer);

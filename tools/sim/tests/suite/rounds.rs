@@ -179,9 +179,11 @@ impl Stage {
         let mut cluster = Cluster::start_in(1, setup, weather);
         cluster.wait_until_whole();
         cluster.pass(3);
-        let (leader, mut sim) = (cluster.leader(), cluster.sim);
+        let leader = cluster.leader();
+        let mut sim = cluster.sim;
         // The followers do not answer at the same instant.
-        let (near, far) = ([Host::Node(leader)], [Host::Node((leader + 2) % 3)]);
+        let near = [Host::Node(leader)];
+        let far = [Host::Node((leader + 2) % 3)];
         sim.slow_link(&near, &far, Duration::from_micros(50));
         let clients = [leader, leader, (leader + 1) % 3].map(|node| (RespConnection::open(&mut sim, 0, node, 0), 1));
         let started = sim.elapsed();
@@ -279,7 +281,8 @@ fn shown(reply: &Resp) -> String {
 
 #[test]
 fn no_pattern_waits_for_more_round_trips_or_syncs_than_its_row_says() {
-    let (mut stage, mut failures) = (Stage::new(), Vec::new());
+    let mut stage = Stage::new();
+    let mut failures = Vec::new();
     for &(name, (most_trips, most_syncs), pattern) in PATTERNS {
         let without = stage.time(pattern, Duration::ZERO);
         let trips = without.div_duration_f64(ROUND_TRIP);

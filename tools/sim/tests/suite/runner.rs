@@ -1,6 +1,6 @@
 //! The simulator's own machinery. As unit tests these would compile the whole node a second time.
 
-use generation_node::{Durability, Membership, Replication, Timing};
+use generation_env::types::config::{Durability, Membership, Replication, Timing};
 use generation_sim::runner::{Omission, run, shrink};
 use generation_sim::scenario::{Incident, IncidentKind, Plan, Scenario};
 use generation_sim::{NodeSetup, Sim, Weather};

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use generation_node::failpoints;
+use generation_env::types::failpoints;
 use generation_sim::check::{PROPERTIES, check};
 use generation_sim::history::{Cause, Event, Outcome};
 use generation_sim::runner::{Omission, replay_line, run};
@@ -35,7 +35,8 @@ fn the_same_seed_twice_is_the_same_history() {
 #[test]
 fn fixed_seeds_hold_and_do_something() {
     for scenario in singles() {
-        let (mut done, mut incidents) = (0, 0);
+        let mut done = 0;
+        let mut incidents = 0;
         for seed in 100..106 {
             let run = run(scenario, seed, &Omission::default());
             assert_eq!(

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::common::*;
 use generation_engine::ShardConfig;
-use generation_node::NodeLimits;
+use generation_env::types::config::NodeLimits;
 use generation_proto::reply::{MultiResult, Page};
 use generation_proto::request::{Hello, Scan};
 use generation_proto::{Condition, Consistency, Map, Operation, RequestOptions, SlotTable, Status};
@@ -97,6 +97,26 @@ fn the_same_seed_is_the_same_run() {
 }
 
 #[test]
+fn hello_refuses_a_client_that_would_miss_splits() {
+    let mut sim = Sim::new(1, Weather::default());
+    sim.node(&NodeSetup::default());
+    let client = sim.client(generation_quic::Limits::default());
+    let lane = silent_lane(&mut sim, client, 0);
+    let hello = Hello {
+        major: 1,
+        minor: 10,
+        name: "old",
+    };
+    let response = call(&mut sim, lane, Operation::Hello(hello));
+    assert_eq!(status(&response), Status::UnsupportedVersion);
+    assert!(response.message.unwrap().contains("upgrade the client"));
+    assert_eq!(
+        close_code(&mut sim, client, lane.key),
+        u64::from(generation_proto::close_code::VERSION)
+    );
+}
+
+#[test]
 fn hello_tells_who_and_what_and_refuses_another_major() {
     let mut sim = Sim::new(1, Weather::default());
     sim.node(&NodeSetup::default());
@@ -136,7 +156,7 @@ fn hello_tells_who_and_what_and_refuses_another_major() {
     assert!(response.message.unwrap().contains("2.0"));
     assert_eq!(
         close_code(&mut sim, client, lane.key),
-        u64::from(generation_node::close_code::VERSION)
+        u64::from(generation_proto::close_code::VERSION)
     );
 }
 
@@ -538,7 +558,7 @@ fn without_steering_datagrams_find_their_core() {
             lane,
             Operation::Hello(Hello {
                 major: 1,
-                minor: 0,
+                minor: generation_proto::MINOR,
                 name: "",
             }),
         );
@@ -627,7 +647,7 @@ fn a_stop_answers_what_is_under_way_and_refuses_what_comes() {
     }
     assert_eq!(done, 20, "what had arrived is answered");
     let code = close_code(&mut sim, lane.client, lane.key);
-    assert_eq!(code, u64::from(generation_node::close_code::SHUTTING_DOWN));
+    assert_eq!(code, u64::from(generation_proto::close_code::SHUTTING_DOWN));
     if let Some(response) = sim.clients[lane.client].response(lane.key, overdue) {
         assert_eq!(status(&response), Status::ShuttingDown);
     }

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use crate::common::*;
 use bytes::BytesMut;
-use generation_engine::ShardConfig;
 use generation_engine::session::SessionLimits;
-use generation_node::Policy;
+use generation_engine::{Policy, ShardConfig};
 use generation_proto::reply::MultiResult;
 use generation_proto::request::KeyList;
 use generation_proto::{Operation, RequestOptions, Session, ShardSession, Status};

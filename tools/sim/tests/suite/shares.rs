@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::common::*;
 use bytes::BytesMut;
-use generation_node::NodeLimits;
+use generation_env::types::config::NodeLimits;
 use generation_proto::{Notice, Operation, Place, PlaceList, Request, RequestOptions, ShardSession, Status, Watch};
 use generation_sim::{ClientIdentity, NodeSetup, Sim};
 
@@ -30,7 +30,8 @@ fn scene(cores: u16, node_limits: NodeLimits) -> (Sim, Lane, Lane) {
 
 /// Watches every key on a new stream.
 fn watch(sim: &mut Sim, lane: Lane, shards: u16) -> (Lane, u64) {
-    let (lane, mut buffer) = (sibling(sim, lane), BytesMut::new());
+    let lane = sibling(sim, lane);
+    let mut buffer = BytesMut::new();
     let places = (0..shards).map(|shard| Place {
         shard,
         epoch: 0,
@@ -78,8 +79,11 @@ fn unfinished_requests() {
         ..NodeLimits::default()
     };
     let (mut sim, greedy, other) = scene(1, limits);
-    let (key, value, mut whole) = (b"k", &vec![7; MIB / 5], BytesMut::new());
-    let (options, operation) = (RequestOptions::default(), Operation::Put { key, value });
+    let key = b"k";
+    let value = &vec![7; MIB / 5];
+    let mut whole = BytesMut::new();
+    let options = RequestOptions::default();
+    let operation = Operation::Put { key, value };
     Request {
         id: 1,
         options,

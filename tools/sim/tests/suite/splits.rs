@@ -1,6 +1,6 @@
 //! Shards are split under faults.
 
-use generation_node::failpoints::SPLIT_PUBLISHED;
+use generation_env::types::failpoints::SPLIT_PUBLISHED;
 use generation_sim::runner::{Omission, replay_line, run};
 use generation_sim::scenario::SCENARIOS;
 

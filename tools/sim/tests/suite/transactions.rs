@@ -42,7 +42,7 @@ fn cluster(seed: u64) -> (Sim, Lane, u16, usize) {
             ..setup()
         },
     );
-    eventually(&mut sim, |sim| (stat(sim, lane, "node.format") >= 5).then_some(()));
+    await_newest_format(&mut sim, lane);
     let map = Map::decode(&call(&mut sim, lane, Operation::Map).body).unwrap();
     let (shard, led) = (0..).zip(&map.shards).find(|(_, shard)| shard.leader != 1).unwrap();
     insist(
@@ -94,7 +94,9 @@ fn a_read_only_transaction_writes_nothing_and_serves_nothing_late() {
             database: 3,
             ..RequestOptions::default()
         };
-        let (value, expiry, pin) = (&b"v"[..], Expiry::After(3_000), true);
+        let value = &b"v"[..];
+        let expiry = Expiry::After(3_000);
+        let pin = true;
         let written = insist(
             &mut sim,
             lane,
@@ -127,8 +129,11 @@ fn a_prefix_deletion_goes_on_under_the_next_leader_with_an_exact_count() {
         lane,
         &keys.iter().map(|key| (&key[..], &b"v"[..])).collect::<Vec<_>>(),
     );
-    let (prefix, limit) = (&b"key-1"[..], 40);
-    let (mut count, mut next, mut seq) = (0, Some(0), 0);
+    let prefix = &b"key-1"[..];
+    let limit = 40;
+    let mut count = 0;
+    let mut next = Some(0);
+    let mut seq = 0;
     while let Some(cursor) = next {
         seq += 1;
         let step = Operation::DeletePrefix(DeletePrefix {
@@ -184,17 +189,6 @@ fn the_oldest_key_survives_a_transaction_that_compares_it_and_needs_room() {
     call(&mut sim, lane, guarded);
     let held = [&b"{t}old"[..], b"{t}new", b"second"].map(|key| get(&mut sim, lane, key).is_some());
     assert_eq!(held, [true, true, false]);
-}
-
-#[test]
-fn transactions_wait_until_every_node_is_known_to_support_them() {
-    let mut sim = Sim::new(5, generation_sim::Weather::default());
-    sim.node(&setup());
-    let client = sim.client(generation_quic::Limits::default());
-    let lane = lane(&mut sim, client, 0);
-    let response = call(&mut sim, lane, txn(&[Step::put(b"k", b"v")]));
-    assert_eq!(status(&response), Status::Busy);
-    assert!(response.message.unwrap().contains("every node runs this release"));
 }
 
 #[test]

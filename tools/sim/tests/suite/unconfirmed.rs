@@ -2,19 +2,13 @@
 
 use std::time::Duration;
 
-use generation_engine::format;
-use generation_sim::{Host, NodeSetup, OldRelease, Resp, RespConnection, Sim};
+use generation_sim::{Host, NodeSetup, Resp, RespConnection, Sim};
 
 use crate::common::{Cluster, Mutant, guards_against, replication};
 
 /// Three nodes with one shard, and the one that leads it.
 fn cluster() -> (Sim, usize) {
-    cluster_of(None)
-}
-
-fn cluster_of(old_release: Option<OldRelease>) -> (Sim, usize) {
     let setup = NodeSetup {
-        old_release,
         cores: 1,
         shards: 1,
         nodes: 3,
@@ -99,8 +93,8 @@ fn a_waiter_that_an_uncommitted_push_has_woken_gets_its_element_once_and_after_t
 
 #[test]
 fn a_block_is_aborted_if_a_deposed_leader_has_watched_its_key() {
-    let script = |old_release| {
-        let (mut sim, leader) = cluster_of(old_release);
+    let script = |is_written: bool| {
+        let (mut sim, leader) = cluster();
         let [watcher, other] = [leader, (leader + 1) % 3].map(|node| connect(&mut sim, node));
         assert_eq!(call(&mut sim, watcher, "WATCH key"), status("OK"));
         assert_eq!(execute(&mut sim, watcher), Resp::Array(vec![status("OK")]));
@@ -108,21 +102,25 @@ fn a_block_is_aborted_if_a_deposed_leader_has_watched_its_key() {
         // It sleeps through the election.
         isolate(&mut sim, leader);
         sim.freeze(leader, true);
-        assert_eq!(call(&mut sim, other, "SET key 1"), status("OK"));
+        let write = if is_written { "SET key 1" } else { "SET other 1" };
+        assert_eq!(call(&mut sim, other, write), status("OK"));
         sim.thaw(leader);
         assert_eq!(call(&mut sim, watcher, "WATCH key"), status("OK"));
         sim.heal();
-        assert_eq!(call(&mut sim, watcher, "GET key"), Resp::BulkString("1".into()));
-        assert_eq!(call(&mut sim, other, "DEL key"), Resp::Integer(1));
+        if is_written {
+            assert_eq!(call(&mut sim, watcher, "GET key"), Resp::BulkString("1".into()));
+            assert_eq!(call(&mut sim, other, "DEL key"), Resp::Integer(1));
+        } else {
+            assert_eq!(call(&mut sim, watcher, "GET other"), Resp::BulkString("1".into()));
+        }
         assert_eq!(execute(&mut sim, watcher), Resp::Null);
 
         assert_eq!(call(&mut sim, watcher, "WATCH key"), status("OK"));
         assert_eq!(execute(&mut sim, watcher), Resp::Array(vec![status("OK")]));
     };
-    script(None);
-    // Later leaders also remember the key's removal.
-    let (format, until) = (format::PAGES, Duration::MAX);
-    guards_against(Mutant::WatchOutlivesTerm, || script(Some(OldRelease { format, until })));
+    script(true);
+    // The new leader remembers the key's removal. Only without one does the abort rest on the term alone.
+    guards_against(Mutant::WatchOutlivesTerm, || script(false));
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::common::*;
 use bytes::BytesMut;
-use generation_node::{Durability, Membership, NodeLimits, Replication, Timing};
+use generation_env::types::config::{Durability, Membership, NodeLimits, Replication, Timing};
 use generation_proto::prefix::DeletePrefix;
 use generation_proto::{Notice, NoticeKind, Operation, Place, PlaceList, RequestOptions, Status, Watch};
 use generation_sim::history::{Event, Told as What};
@@ -46,7 +46,8 @@ impl Watching {
 
     /// What has arrived, and the status of the last reply.
     pub(crate) fn take(&self, sim: &mut Sim) -> (Vec<Told>, Option<Status>) {
-        let (mut reported, mut last) = (Vec::new(), None);
+        let mut reported = Vec::new();
+        let mut last = None;
         for reply in sim.clients[self.lane.client].reported(self.lane.key, self.id) {
             last = Some(status(&reply));
             for notice in Notice::decode_all(&reply.body) {
@@ -434,7 +435,8 @@ fn an_isolated_replica_sends_its_watchers_away() {
 #[test]
 fn watchers_miss_nothing_unsaid_whatever_goes_wrong() {
     let scenario = Scenario::of_name("cluster-watched").unwrap();
-    let (mut changes, mut missing) = (0, 0);
+    let mut changes = 0;
+    let mut missing = 0;
     // In the second a read that waited for an expiry said that a key was gone as of an entry of the log that had written it anew.
     for seed in 1..=4 {
         let run = run(scenario, seed, &Omission::default());
@@ -460,13 +462,15 @@ fn watchers_miss_nothing_unsaid_whatever_goes_wrong() {
 fn a_watch_shows_no_write_that_the_next_read_at_the_leader_lacks() {
     guards_against(Mutant::WatchAheadOfCommit, || {
         let (mut cluster, nodes) = crate::in_place::cluster_with(|_| ());
-        let (lane, sim) = (cluster.lane(nodes[0]), &mut cluster.sim);
+        let lane = cluster.lane(nodes[0]);
+        let sim = &mut cluster.sim;
         let watching = Watching::begin(sim, lane, b"", [place(0)]);
         watching.until(sim, |reported| !reported.is_empty());
         for node in nodes {
             sim.set_disk_weather(node, |disk| disk.sync = Duration::from_millis(80));
         }
-        let (key, value) = (b"{a}", b"new");
+        let key = b"{a}";
+        let value = b"new";
         send(sim, lane, Operation::Put { key, value }, RequestOptions::default());
         watching.until(sim, |reported| reported.iter().any(|change| change.value == value));
         assert_eq!(get(sim, lane, key).unwrap(), value);

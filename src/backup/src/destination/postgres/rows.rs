@@ -32,10 +32,8 @@ const READ_TYPES: &[Type] = &[
 ];
 /// What [`read`] expects.
 pub(super) const READ_COLUMNS: &str = "position, version, expires_at_ms::text, key, value";
-/// The rest of what it expects. The columns are null in rows that a release without them wrote.
+/// The rest of what it expects. The columns are null in rows from before they were [added](crate::old_formats::add_columns).
 pub(super) const READ_EXTENSION: &str = "coalesce(database, 0::smallint), coalesce(pinned, false)";
-/// The same, from a schema that lacks these columns.
-pub(super) const NO_EXTENSION: &str = "0::smallint, false";
 
 /// The longest key and value together. Postgres builds a row in one allocation of less than a gibibyte.
 const MAX_ENTRY_LEN: u64 = 1_000_000_000;
@@ -64,7 +62,8 @@ pub(super) fn piece_of(mut entry: Entry) -> Option<Bytes> {
 pub(super) async fn write(session: &Session, table: &str, shard: u16, mut entries: Items<'_>) -> Result<i64, Error> {
     let copy = format!("COPY {table} ({WRITE_COLUMNS}) FROM STDIN (FORMAT binary)");
     let mut sink = pin!(session.wait(session.client().copy_in::<_, Bytes>(&copy)).await?);
-    let (mut out, mut position) = (BytesMut::from(COPY_HEADER), 0_i64);
+    let mut out = BytesMut::from(COPY_HEADER);
+    let mut position = 0_i64;
     while let Some(item) = entries.try_next().await? {
         for entry in item.heads() {
             check(entry)?;
@@ -123,7 +122,8 @@ pub(super) fn read(
         let Some((session, mut rows, part, mut count)) = state else {
             return Ok(None);
         };
-        let (mut batch, mut len) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut len = 0;
         while let Some(row) = session.wait(rows.try_next()).await? {
             let entry = match parse(&row) {
                 Some((position, entry)) if position == count => entry,

@@ -5,11 +5,12 @@
 
 use std::fmt;
 
+use generation_health::BackupId;
 use generation_proto::collection::Kind;
 use tokio_postgres::types::Type;
 
 use super::session::Session;
-use crate::{BackupId, Entry, Error};
+use crate::{Entry, Error, old_formats};
 
 const VERSION: i32 = 1;
 /// Postgres truncates longer names.
@@ -132,7 +133,7 @@ impl Schema {
             session.execute(&self.definition()).await?;
         }
         if !self.is_extended(session).await? {
-            session.execute(&self.extension()).await?;
+            session.execute(&old_formats::add_columns(self)).await?;
         }
         if !self.has_column(session, "latest_all", "type").await? {
             self.create_views(session).await?;
@@ -186,20 +187,17 @@ impl Schema {
                 version bigint NOT NULL,
                 expires_at_ms numeric(20),
                 key bytea NOT NULL,
-                value bytea NOT NULL
+                value bytea NOT NULL,
+                database smallint,
+                pinned boolean
             ) PARTITION BY LIST (backup)"#
         )
     }
 
-    /// Adds the columns for databases and pins. They may be null and the version stays, so that a release without them can still use the
-    /// schema during an upgrade.
-    fn extension(&self) -> String {
-        format!("ALTER TABLE {self}.entries ADD database smallint, ADD pinned boolean")
-    }
-
-    /// Creates the views, or adds what an older release's lack. A collection has one row, that of its [first part](crate::Entry).
+    /// Creates or replaces the views. A collection has one row, that of its [first part](crate::Entry).
     async fn create_views(&self, session: &Session) -> Result<(), Error> {
-        let (part, kinds) = (Entry::PART, Kind::ALL.map(Kind::name).join(","));
+        let part = Entry::PART;
+        let kinds = Kind::ALL.map(Kind::name).join(",");
         let unencrypted = if self.has_table(session, "encrypted").await? {
             format!("id NOT IN (SELECT backup FROM {self}.encrypted)")
         } else {

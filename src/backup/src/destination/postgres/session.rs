@@ -29,6 +29,10 @@ const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED;
     SET LOCAL lock_timeout = '60s';
     SELECT set_config('synchronous_commit', 'local', true) WHERE current_setting('synchronous_commit') = 'off'";
 
+/// The remedy for a server that fails the default check of another host.
+const UNVERIFIED: &str = "another host needs TLS with a certificate for its name. Name its certificate authority with \
+    ?sslrootcert=FILE, or accept the risk with ?sslmode=require (no verification) or ?sslmode=disable (no encryption)";
+
 type Parameters<'a> = &'a [(&'a (dyn ToSql + Sync), Type)];
 
 /// A connection. Dropping it rolls back its transaction. It displays as the destination.
@@ -107,12 +111,7 @@ impl Session {
 
     async fn connect_to(settings: &Arc<Settings>, index: usize) -> Result<Self, Error> {
         let server = &settings.servers[index];
-        // As in libpq, a Unix socket is never encrypted.
-        let mode = if server.is_socket() {
-            SslMode::Disable
-        } else {
-            settings.tls.mode
-        };
+        let mode = server.ssl_mode(settings.tls.mode);
         // The files are read for each connection, so that a long-running node follows their rotation.
         let shared = Arc::clone(settings);
         let (tls, password) = blocking(move || {
@@ -141,7 +140,13 @@ impl Session {
             },
             (result, _) => result,
         };
-        result.map_err(|error| classify(settings, &error))
+        result.map_err(|error| {
+            if is_tls(&error) && mode == SslMode::VerifyFull && settings.tls.mode.is_none() {
+                Error::Refused(format!("{settings}: {}; {UNVERIFIED}", with_causes(&error)))
+            } else {
+                classify(settings, &error)
+            }
+        })
     }
 
     async fn attempt(

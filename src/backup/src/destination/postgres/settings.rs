@@ -14,7 +14,7 @@ use tokio_postgres::config::{ChannelBinding, TargetSessionAttrs};
 
 use super::tls::{Roots, SslMode, TlsSettings};
 use crate::Error;
-use crate::destination::common::Env;
+use crate::destination::common::{Env, is_loopback};
 
 /// How long the server may take to answer, or to accept or send the next piece of a `COPY`.
 pub(super) const PROGRESS_TIMEOUT: Duration = Duration::from_mins(2);
@@ -81,6 +81,18 @@ impl Server {
     pub(super) fn is_socket(&self) -> bool {
         self.host.starts_with('/')
     }
+
+    /// The mode of a connection, given the one that was `asked` for.
+    pub(super) fn ssl_mode(&self, asked: Option<SslMode>) -> SslMode {
+        match asked {
+            // As in libpq, a Unix socket is never encrypted.
+            _ if self.is_socket() => SslMode::Disable,
+            Some(mode) => mode,
+            None if is_loopback(&self.host) => SslMode::Prefer,
+            // libpq's `prefer` would give the password and every entry to whoever answers.
+            None => SslMode::VerifyFull,
+        }
+    }
 }
 
 impl Settings {
@@ -118,7 +130,8 @@ impl Settings {
                 mode: values.ssl_mode(system_roots)?,
                 roots: match file("sslrootcert", ".postgresql/root.crt") {
                     _ if system_roots => Some(Roots::System),
-                    path => path.map(Roots::File),
+                    path if values.get("sslmode").or(values.get("sslrootcert")).is_some() => path.map(Roots::File),
+                    path => Some(Roots::Usual(path)),
                 },
                 certificate: file("sslcert", ".postgresql/postgresql.crt"),
                 key: file("sslkey", ".postgresql/postgresql.key"),
@@ -177,7 +190,8 @@ impl Values {
             .unzip();
 
         let mut values = Self(BTreeMap::new());
-        let (hosts, ports) = (hosts.join(","), ports.join(","));
+        let hosts = hosts.join(",");
+        let ports = ports.join(",");
         for (name, value) in [
             ("user", user),
             ("password", password),
@@ -228,7 +242,8 @@ impl Values {
 
     fn servers(&self) -> Result<Vec<Server>, Error> {
         let list = |name| self.get(name).unwrap_or_default().split(',').collect::<Vec<_>>();
-        let (hosts, ports) = (list("host"), list("port"));
+        let hosts = list("host");
+        let ports = list("port");
         if ports.len() != 1 && ports.len() != hosts.len() {
             return Err(invalid("port", "one port, or one for each host"));
         }
@@ -251,15 +266,16 @@ impl Values {
         hosts.into_iter().zip(ports.into_iter().cycle()).map(server).collect()
     }
 
-    fn ssl_mode(&self, system_roots: bool) -> Result<SslMode, Error> {
-        Ok(match self.get("sslmode") {
+    fn ssl_mode(&self, system_roots: bool) -> Result<Option<SslMode>, Error> {
+        Ok(Some(match self.get("sslmode") {
             None if system_roots => SslMode::VerifyFull,
+            None => return Ok(None),
             Some("verify-full") => SslMode::VerifyFull,
             // Anyone can get a certificate from a public authority, so only the name proves something.
             Some(_) if system_roots => return Err(invalid("sslmode", "verify-full with sslrootcert=system")),
             Some("disable") => SslMode::Disable,
             Some("allow") => SslMode::Allow,
-            None | Some("prefer") => SslMode::Prefer,
+            Some("prefer") => SslMode::Prefer,
             Some("require") => SslMode::Require,
             Some("verify-ca") => SslMode::VerifyCa,
             Some(_) => {
@@ -268,7 +284,7 @@ impl Values {
                     "disable, allow, prefer, require, verify-ca or verify-full",
                 ));
             }
-        })
+        }))
     }
 
     fn connect_timeout(&self) -> Result<Duration, Error> {

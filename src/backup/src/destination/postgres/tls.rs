@@ -1,13 +1,14 @@
 //! The meaning that libpq gives to `sslmode`, `sslrootcert`, `sslcert` and `sslkey`, as a rustls configuration.
 //!
 //! The server's chain is verified whenever there are root certificates, and the `verify-` modes insist that there are. Only
-//! `verify-full` checks the name.
+//! `verify-full` checks the name. Unlike in libpq, that is the default for another host.
 
 use std::fmt::Display;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use generation_client::secret::shown_path;
 use generation_proto::text_file::without_byte_order_marks;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
@@ -32,11 +33,14 @@ pub(super) enum SslMode {
 pub(super) enum Roots {
     System,
     File(PathBuf),
+    /// Neither `sslmode` nor `sslrootcert` is set: libpq's usual file if it exists, or else the system's if the mode needs any.
+    Usual(Option<PathBuf>),
 }
 
 /// The files need not exist.
 pub(super) struct TlsSettings {
-    pub(super) mode: SslMode,
+    /// `None`: it depends on the server.
+    pub(super) mode: Option<SslMode>,
     pub(super) roots: Option<Roots>,
     pub(super) certificate: Option<PathBuf>,
     pub(super) key: Option<PathBuf>,
@@ -77,9 +81,11 @@ fn root_certificates(settings: &TlsSettings, mode: SslMode) -> Result<Option<Vec
     let required = matches!(mode, SslMode::VerifyCa | SslMode::VerifyFull);
     match &settings.roots {
         _ if mode == SslMode::Disable => Ok(None),
-        Some(Roots::System) => Ok(Some(rustls_native_certs::load_native_certs().certs)),
-        Some(Roots::File(path)) if path.exists() => read_certificates("sslrootcert", path).map(Some),
+        Some(Roots::File(path) | Roots::Usual(Some(path))) if path.exists() => {
+            read_certificates("sslrootcert", path).map(Some)
+        }
         _ if !required => Ok(None),
+        Some(Roots::System | Roots::Usual(_)) => Ok(Some(rustls_native_certs::load_native_certs().certs)),
         Some(Roots::File(path)) => Err(unusable(
             "sslrootcert",
             path,
@@ -96,7 +102,8 @@ fn read_certificates(name: &str, path: &Path) -> Result<Vec<CertificateDer<'stat
     let certificates = CertificateDer::pem_slice_iter(&without_byte_order_marks(&pem)).collect::<Result<Vec<_>, _>>();
     match certificates {
         Ok(certificates) if certificates.is_empty() => Err(unusable(name, path, "it holds no PEM certificate")),
-        result => result.map_err(|error| unusable(name, path, error)),
+        // The parser's error can quote the file, which may hold the key too.
+        result => result.map_err(|_| unusable(name, path, "it is not valid PEM")),
     }
 }
 
@@ -117,7 +124,10 @@ fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, Error> {
 }
 
 fn unusable(name: &str, path: &Path, problem: impl Display) -> Error {
-    Error::Usage(format!("cannot use {} as {name}: {problem}", path.display()))
+    Error::Usage(format!(
+        "cannot use {} as {name}: {problem}",
+        shown_path(path).display()
+    ))
 }
 
 #[derive(Debug)]

@@ -8,7 +8,7 @@ use object_store::{BackoffConfig, Certificate, ClientOptions, RetryConfig};
 
 use super::transport::Connector;
 use crate::Error;
-use crate::destination::common::{Env, with_causes};
+use crate::destination::common::{Env, is_loopback, with_causes};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// For one request, which carries at most one part, one range or the manifest.
@@ -201,12 +201,20 @@ fn endpoint(env: Env<'_>) -> Result<Option<reqwest::Url>, Error> {
     let Some((name, value)) = ENDPOINT_VARIABLES.iter().find_map(|name| Some((name, env(name)?))) else {
         return Ok(None);
     };
-    match reqwest::Url::parse(&value) {
-        Ok(url) if matches!(url.scheme(), "http" | "https") && !value.contains(['@', '?', '#']) => Ok(Some(url)),
-        _ => Err(Error::Usage(format!(
+    let is_valid = |url: &reqwest::Url| matches!(url.scheme(), "http" | "https") && !value.contains(['@', '?', '#']);
+    let Some(url) = reqwest::Url::parse(&value).ok().filter(is_valid) else {
+        return Err(Error::Usage(format!(
             "{name} must be https://HOST[:PORT] or http://HOST[:PORT], without credentials"
-        ))),
+        )));
+    };
+    let is_exposed = url.scheme() == "http" && !url.host_str().is_some_and(is_loopback);
+    if is_exposed && !env("AWS_ALLOW_HTTP").is_some_and(|allowed| allowed.eq_ignore_ascii_case("true")) {
+        return Err(Error::Usage(format!(
+            "{name} names another host without TLS, so backups would be readable on the network; use https://, or accept that \
+             with AWS_ALLOW_HTTP=true"
+        )));
     }
+    Ok(Some(url))
 }
 
 fn extra_roots(env: Env<'_>) -> Result<Vec<Certificate>, Error> {

@@ -23,7 +23,8 @@ const _: () = assert!(PART_LEN >= 5 << 20);
 
 /// Returns the object's length.
 pub(super) async fn write(place: &S3, path: &Path, mut chunks: Chunks<'_>) -> Result<u64, Error> {
-    let (mut first, mut len) = (Vec::new(), 0);
+    let mut first = Vec::new();
+    let mut len = 0;
     while len < PART_LEN {
         let Some(chunk) = chunks.try_next().await? else {
             return place.put(path, first.into_iter().collect()).await.map(|()| len as u64);

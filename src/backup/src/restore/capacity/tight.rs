@@ -30,7 +30,8 @@ impl<'a> Projection<'a> {
         quota_parts: &'a QuotaParts,
         freed: &Loads,
     ) -> Self {
-        let (mut shards, mut parts) = (freed.rest_of(target), BTreeMap::new());
+        let mut shards = freed.rest_of(target);
+        let mut parts = BTreeMap::new();
         for (shard, load) in (0..).zip(&mut shards) {
             for database in 0..DATABASES {
                 let held = |name| {

@@ -22,7 +22,6 @@ use crate::Error;
 use crate::cluster::persist;
 use crate::progress::{Limiter, wait_for};
 use crate::restore::RestoreOptions;
-use crate::restore::databases::is_unsupported;
 
 /// Shards of the cluster that get their order at once.
 const CONCURRENT_SHARDS: usize = 4;
@@ -136,7 +135,6 @@ impl<'a> Handover<'a> {
                 Ok(OrderReply::Adopted) => return Ok(true),
                 Ok(OrderReply::Declined) => return Ok(false),
                 Ok(OrderReply::Behind) => "its replica has not applied the writes yet".to_owned(),
-                Err(error) if is_unsupported(&error) => return Ok(false),
                 Err(error) => error.to_string(),
             };
             if start.elapsed() >= TIMEOUT {

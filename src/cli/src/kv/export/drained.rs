@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use generation_backup::databases::Report;
 use generation_client::Client;
+use generation_health::databases::Report;
 
 use super::Args;
 use crate::kv::output::warn;

@@ -34,9 +34,12 @@ pub(super) async fn write(
 ) -> Result<Summary, Stop> {
     let failed = |error: io::Error| Stop::from(spool_failed(&error));
     let mut spool = BufWriter::with_capacity(BUFFER_BYTES, spool);
-    let (mut version, mut selected, mut start) = (OLDEST_WRITTEN, None, Vec::new());
+    let mut version = OLDEST_WRITTEN;
+    let mut selected = None;
+    let mut start = Vec::new();
     // A scan may return a key twice, and a server refuses a file that has one twice.
-    let (mut written, hashers) = (HashSet::new(), [RandomState::new(), RandomState::new()]);
+    let mut written = HashSet::new();
+    let hashers = [RandomState::new(), RandomState::new()];
     let newest = args.rdb_version.unwrap_or(REDIS_FIELD_EXPIRY);
     let ours = super::libraries::read(client, args, newest, json).await?;
     super::libraries::check_loadable(&ours, newest, json);

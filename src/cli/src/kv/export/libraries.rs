@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use generation_client::Client;
-use generation_redis::libraries::Libraries;
+use generation_commands::libraries::Libraries;
 use redis::{FromRedisValue as _, Value};
 
 use super::Args;

@@ -36,7 +36,9 @@ pub(super) async fn write(client: &Client, args: &Args, server: &Server, json: b
     let targets: BTreeSet<u32> = databases.iter().copied().map(target_of).collect();
     let takes_all = args.database.is_none() && server.database.is_none();
     let (slots, addresses) = server.primaries()?;
-    let (mut primaries, mut newest, mut are_recent) = (BTreeMap::new(), VALKEY, true);
+    let mut primaries = BTreeMap::new();
+    let mut newest = VALKEY;
+    let mut are_recent = true;
     // The server's databases with keys that are empty here, as a queue is whose jobs are done.
     let mut drained = BTreeSet::new();
     for address in addresses {
@@ -45,7 +47,8 @@ pub(super) async fn write(client: &Client, args: &Args, server: &Server, json: b
             link.check_settled()?;
         }
         let info: String = link.ask(&["INFO", "server"])?;
-        let (redis, valkey) = (release(&info, "redis_version"), release(&info, "valkey_version"));
+        let redis = release(&info, "redis_version");
+        let valkey = release(&info, "valkey_version");
         newest = newest.min(match redis {
             _ if valkey >= Some((9, 0)) => VALKEY,
             Some((7, 4..) | (8.., _)) => REDIS_FIELD_EXPIRY,
@@ -109,7 +112,7 @@ pub(super) async fn write(client: &Client, args: &Args, server: &Server, json: b
     })?;
     primaries
         .values_mut()
-        .try_for_each(|primary| primary.check_evictions(args.merge, json))?;
+        .try_for_each(|primary| primary.check_evictions(args.allow_eviction, json))?;
     Ok(summary)
 }
 
@@ -193,18 +196,19 @@ impl<'a> Primary<'a> {
         })
     }
 
-    /// Fails if the server has evicted keys since. One whose keys are merged with may evict its own, so that is a warning.
-    fn check_evictions(&mut self, is_merge: bool, json: bool) -> Result<(), Failure> {
+    /// Fails if the server has evicted keys since. If that `is_allowed`, it is a warning.
+    fn check_evictions(&mut self, is_allowed: bool, json: bool) -> Result<(), Failure> {
         let count @ 1.. = evicted_keys(&mut self.link)?.saturating_sub(self.evicted) else {
             return Ok(());
         };
         let problem = format!(
-            "it evicted {count} keys during the export, so it may lack exported ones: raise its `maxmemory`, and export again"
+            "it evicted {count} keys during the export, so it may lack exported ones: raise its `maxmemory` and export again, \
+             or pass --allow-eviction"
         );
         let failure = refusal(Exit::Rejected, &self.address, &problem)
             .with_code("evicted")
             .with_state(State::InDoubt);
-        if is_merge {
+        if is_allowed {
             warn(failure.code, &failure.message, json);
             return Ok(());
         }
@@ -242,14 +246,16 @@ impl<'a> Primary<'a> {
 
     /// Sends `RESTORE` with the payload in a file, on a connection of its own: the crate `redis` would hold it twice.
     fn stream(&self, pending: &Pending, mut file: File) -> RedisResult<()> {
-        let (mut socket, mut parser) = (self.server.dial(&self.address)?, redis::Parser::new());
+        let mut socket = self.server.dial(&self.address)?;
+        let mut parser = redis::Parser::new();
         let select = redis::cmd("SELECT").arg(pending.database).clone();
         for command in self.server.authentication().into_iter().chain([select]) {
             socket.write_all(&command.get_packed_command())?;
             socket.flush()?;
             parser.parse_value(&mut socket)?.extract_error()?;
         }
-        let (len_bytes, ttl_ms) = (file.metadata()?.len(), pending.left_ms().to_string());
+        let len_bytes = file.metadata()?.len();
+        let ttl_ms = pending.left_ms().to_string();
         let mut out = BufWriter::with_capacity(PIPELINE_BYTES, &mut socket);
         write!(out, "*5\r\n$7\r\nRESTORE\r\n${}\r\n", pending.key.len())?;
         out.write_all(&pending.key)?;

@@ -87,7 +87,9 @@ pub(super) async fn read(
     json: bool,
 ) -> Result<Summary, Stop> {
     let mut has_warned = false;
-    let (consistency, mut summary, mut progress) = (args.read.consistency()?, Summary::default(), Progress::new(None));
+    let consistency = args.read.consistency()?;
+    let mut summary = Summary::default();
+    let mut progress = Progress::new(None);
     for &database in databases {
         let client = client.in_database(database);
         let scan = client.entries().prefix(args.prefix.bytes()).page_size(PAGE_ENTRIES);
@@ -124,7 +126,8 @@ pub(super) async fn read(
                 Ok::<_, Stop>(())
             };
             for entry in &page.strings {
-                let (head, body) = (Head::of_string(&entry.value), Body::String(&entry.value));
+                let head = Head::of_string(&entry.value);
+                let body = Body::String(&entry.value);
                 add(&entry.key, head, body, (entry.expires_at_ms, &page.meta))?;
             }
             let mut collections = pin!(printer.read_all(&page.collections));
@@ -145,7 +148,8 @@ pub(super) async fn read(
                         entry: Some(entry),
                         meta,
                     }) => {
-                        let (head, body) = (Head::of_string(&entry.value), Body::String(&entry.value));
+                        let head = Head::of_string(&entry.value);
+                        let body = Body::String(&entry.value);
                         add(key, head, body, (entry.expires_at_ms, &meta))?;
                     }
                     Found::Other(_) => {}

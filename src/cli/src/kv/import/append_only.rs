@@ -9,8 +9,8 @@ use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 
+use generation_commands::parser::{ParseLimits, Parser};
 use generation_rdb::{HEADER_LEN, is_dump};
-use generation_redis::{ParseLimits, Parser};
 
 use super::dump::{Checked, are_commands};
 use crate::{Exit, Failure};
@@ -103,7 +103,8 @@ impl Log {
 
     /// The log in `files`, the first of which begins with `base` if there is one.
     pub(super) fn new(name: String, base: Option<Checked>, files: Vec<PathBuf>) -> Result<Self, Failure> {
-        let (mut parts, mut start) = (Vec::new(), base.as_ref().map_or(0, |base| base.survey.len_bytes));
+        let mut parts = Vec::new();
+        let mut start = base.as_ref().map_or(0, |base| base.survey.len_bytes);
         for path in files {
             let end = path.metadata().map_err(|error| unreadable(&path, &error))?.len();
             let start = std::mem::take(&mut start);
@@ -126,7 +127,8 @@ impl Log {
 
 /// The first bytes of a file from an offset on.
 fn start_of(path: &Path, offset: u64) -> Result<Vec<u8>, Failure> {
-    let (mut start, failed) = (Vec::new(), |error| unreadable(path, &error));
+    let mut start = Vec::new();
+    let failed = |error| unreadable(path, &error);
     let mut file = File::open(path).map_err(failed)?;
     file.seek(SeekFrom::Start(offset)).map_err(failed)?;
     file.take(2 * HEADER_LEN as u64)
@@ -145,7 +147,8 @@ fn listed_in(manifest: &Path) -> Result<Vec<PathBuf>, Failure> {
         arguments: 64,
         bytes: MAX_MANIFEST_BYTES,
     };
-    let (mut files, mut parser) = (Vec::new(), Parser::default());
+    let mut files = Vec::new();
+    let mut parser = Parser::default();
     for line in text
         .split_inclusive(|byte| *byte == b'\n')
         .filter(|line| !line.starts_with(b"#"))

@@ -11,9 +11,9 @@ use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use generation_client::CollectionItem;
+use generation_commands::libraries::Libraries;
 use generation_proto::limits::MAX_LONG_VALUE_LEN;
 use generation_rdb::{HEADER_LEN, Loss, Problem, Reader, Shape, is_dump};
-use generation_redis::libraries::Libraries;
 use indicatif::HumanCount;
 
 use super::keys::{Chunk, Mapping, Sender};
@@ -134,10 +134,8 @@ impl Unchecked {
             Checked::spool(&mut self.input, name, None)?
         };
         // This also makes a decompressor check its own sum.
-        let (mut rest, is_plain_file) = (
-            Vec::new(),
-            file_bytes.is_some() && self.compression == Compression::None,
-        );
+        let mut rest = Vec::new();
+        let is_plain_file = file_bytes.is_some() && self.compression == Compression::None;
         let problem = match self.input.take(MARK_BYTES as u64 + 1).read_to_end(&mut rest) {
             Ok(0) => None,
             Ok(MARK_BYTES) if rest.iter().all(u8::is_ascii_hexdigit) => None,
@@ -192,7 +190,8 @@ impl Survey {
     fn take(input: impl Read, name: &str, len_bytes: Option<u64>) -> Result<Self, Failure> {
         let failure = |error| unreadable(name, &error);
         let mut reader = Reader::new(input, MAX_STRING_BYTES, now_ms()).map_err(failure)?;
-        let (mut survey, mut key) = (Self::default(), Vec::new());
+        let mut survey = Self::default();
+        let mut key = Vec::new();
         let mut progress = Progress::new(len_bytes).labelled("checking");
         for count in 0.. {
             let found = reader.next_key(&mut key).map_err(failure)?;
@@ -202,10 +201,8 @@ impl Survey {
             survey.add_losses(Some(found.database), reader.take_losses());
             survey.databases.insert(found.database);
             if survey.databases.len().max(survey.losses.len()) > MAX_DATABASES {
-                let (offset, problem) = (
-                    reader.offset(),
-                    Problem::Damaged("it has too many databases or modules"),
-                );
+                let offset = reader.offset();
+                let problem = Problem::Damaged("it has too many databases or modules");
                 return Err(failure(generation_rdb::Error { offset, problem }));
             }
             if count % PROGRESS_KEYS == 0 {
@@ -271,7 +268,8 @@ impl Checked {
                 .map(buffered)
                 .map_err(|error| Failure::usage(format!("{name}: {error}")))
         };
-        let (survey, input) = (Survey::take(open()?, &name, None)?, open()?);
+        let survey = Survey::take(open()?, &name, None)?;
+        let input = open()?;
         Ok(Self { name, input, survey })
     }
 
@@ -391,7 +389,10 @@ impl Dump {
         let failure = |error| unreadable(&self.checked.name, &error);
         let now_ms = if self.keeps_expired { 0 } else { now_ms() };
         let mut reader = Reader::new(self.checked.input, MAX_STRING_BYTES, now_ms).map_err(failure)?;
-        let (mut chunk, mut name, mut arena, read_at) = (Chunk::new(0), Vec::new(), Arena::default(), Instant::now());
+        let mut chunk = Chunk::new(0);
+        let mut name = Vec::new();
+        let mut arena = Arena::default();
+        let read_at = Instant::now();
         while let Some(key) = reader.next_key(&mut name).map_err(failure)? {
             let Some(database) = self.mapping.destination(key.database)? else {
                 continue;
@@ -399,10 +400,16 @@ impl Dump {
             if database != chunk.database {
                 sender.send(std::mem::replace(&mut chunk, Chunk::new(database)))?;
             }
-            let (mut string, mut longest, mut spooled) = (Bytes::new(), 0, Ok(()));
+            let mut string = Bytes::new();
+            let mut longest = 0;
+            let mut spooled = Ok(());
             let mut items = match key.shape {
                 Shape::String => None,
-                Shape::Foreign => continue,
+                Shape::Foreign => {
+                    chunk.other_types.push("unsupported".to_owned());
+                    sender.send_if_full(&mut chunk)?;
+                    continue;
+                }
                 Shape::Collection(kind) if self.skips_collections => {
                     chunk.other_types.push(kind.name().to_owned());
                     sender.send_if_full(&mut chunk)?;

@@ -80,9 +80,6 @@ pub(super) struct Options {
     /// Redis: attach as a replica, and apply every later write until the import is ended.
     #[arg(long, conflicts_with_all = ["ttl", "if_absent", "skip_collections"])]
     follow: bool,
-    /// Ignored. Earlier releases need the URL of a Redis listener for --follow.
-    #[arg(id = "via", long = "via", value_name = "URL", requires = "follow")]
-    _via: Option<String>,
     /// With --follow or an append-only log: delete the keys of the destination's databases, and start anew.
     #[arg(long)]
     replace: bool,
@@ -199,8 +196,10 @@ struct Follower<'a> {
 impl Follower<'_> {
     /// Follows the source, from a new snapshot whenever a write calls for one.
     async fn run(&mut self) -> Result<Exit, Failure> {
-        let (source, target) = (self.source.clone(), self.target);
-        let (mut is_anew, mut new_snapshots) = (false, 0);
+        let source = self.source.clone();
+        let target = self.target;
+        let mut is_anew = false;
+        let mut new_snapshots = 0;
         loop {
             let (survey, mut replica) = tokio::select! {
                 started = start(&source, target, is_anew) => started?,
@@ -218,7 +217,7 @@ impl Follower<'_> {
                         .map(|()| Exit::Ok);
                 }
                 Err(failure) if failure.code == NEEDS_SNAPSHOT => failure,
-                Err(failure) => return Err(failure),
+                Err(failure) => return Err(replica.abort(failure).await),
             };
             new_snapshots = if started_at.elapsed() < CALM {
                 new_snapshots + 1
@@ -243,7 +242,8 @@ impl Follower<'_> {
 
     /// Shows the lag until a signal comes. If the source is then idle, or becomes so within `--timeout`, the copy is complete.
     async fn watch(&mut self, survey: Survey, replica: &mut Replica<'_>) -> Result<Monitor, Failure> {
-        let ((sender, mut samples), source) = (mpsc::channel(1), self.source.clone());
+        let (sender, mut samples) = mpsc::channel(1);
+        let source = self.source.clone();
         let addresses: Vec<Address> = survey.primaries.into_iter().map(|primary| primary.address).collect();
         spawn_blocking(move || lag::sample(&source, survey.slots.as_ref(), &addresses, &sender));
         let mut monitor = Monitor::new(replica.gauges.clone(), self.target.json);
@@ -277,7 +277,8 @@ impl Follower<'_> {
 /// Resumes from the checkpoints, or stores the snapshots. If it `is_anew`, it replaces what this import has copied.
 async fn start<'a>(source: &Server, target: &'a Target<'a>, is_anew: bool) -> Result<(Survey, Replica<'a>), Failure> {
     source.require_other_cluster(&target.client).await?;
-    let (surveyed, mapping) = (source.clone(), target.mapping);
+    let surveyed = source.clone();
+    let mapping = target.mapping;
     let survey = blocking(move || Survey::take(&surveyed, mapping)).await?;
     let name = format!("{}:{}", source.address.0, source.address.1);
     let mut earlier = target.store.load().await?;
@@ -324,7 +325,9 @@ async fn synchronise(
 ) -> Result<(Link, (String, Position), Checked), Failure> {
     let mut pauses = SNAPSHOT_PAUSES_S.into_iter();
     loop {
-        let (server, address, run_id) = (source.clone(), primary.address.clone(), primary.run_id.clone());
+        let server = source.clone();
+        let address = primary.address.clone();
+        let run_id = primary.run_id.clone();
         let attempt = blocking(move || {
             let info: String = server.connect(&address, 0)?.ask(&["INFO", "server"])?;
             // It may have come back empty, and its snapshot would replace the copy.
@@ -374,12 +377,10 @@ async fn resume<'a>(
                 "the source has taken over from a primary whose last writes it lacks, and the copy has them",
             ));
         }
-        let (server, address, history, position) = (
-            source.clone(),
-            primary.address.clone(),
-            checkpoint.history.clone(),
-            checkpoint.position,
-        );
+        let server = source.clone();
+        let address = primary.address.clone();
+        let history = checkpoint.history.clone();
+        let position = checkpoint.position;
         let (link, history) = blocking(move || Link::resume(server, address, (&history, position.offset))).await?;
         if history != primary.history {
             return Err(Failure::new(
@@ -404,15 +405,16 @@ fn feed(
 ) -> Result<Feed, Failure> {
     let spool = Arc::new(Spool::new(target.args.follow.max_buffer.unwrap_or(BUFFER_BYTES))?);
     let gauge = Arc::new(Gauge::new(history, position.offset));
-    let (filled, shared, json) = (Arc::clone(&spool), Arc::clone(&gauge), target.json);
+    let filled = Arc::clone(&spool);
+    let shared = Arc::clone(&gauge);
+    let json = target.json;
     spawn_blocking(move || link.run(position.offset, &filled, &shared, json));
     let (sender, batches) = std::sync::mpsc::sync_channel(QUEUED_BATCHES);
-    let (mut translator, ending) = (
-        Translator::new(target.rules(primary.is_before_redis_7), position),
-        Arc::clone(&gauge),
-    );
+    let mut translator = Translator::new(target.rules(primary.is_before_redis_7), position);
+    let ending = Arc::clone(&gauge);
     spawn_blocking(move || {
-        let (mut piece, mut send) = (Vec::new(), |batch| sender.send(Ok(batch)).map_err(|_| stopped()));
+        let mut piece = Vec::new();
+        let mut send = |batch| sender.send(Ok(batch)).map_err(|_| stopped());
         let failure = loop {
             if let Err(failure) = spool.take(&mut piece).and_then(|()| translator.feed(&piece, &mut send)) {
                 break failure;
@@ -461,7 +463,8 @@ impl Survey {
     /// Looks at the source. It blocks.
     fn take(source: &Server, mapping: Mapping) -> Result<Self, Failure> {
         let (slots, addresses) = source.primaries()?;
-        let (mut primaries, mut used) = (Vec::new(), BTreeSet::new());
+        let mut primaries = Vec::new();
+        let mut used = BTreeSet::new();
         if let Mapping::One { into, .. } = mapping {
             used.insert(into);
         }

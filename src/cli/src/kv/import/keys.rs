@@ -11,8 +11,8 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use generation_client::{Client, Error, Rejected};
+use generation_commands::libraries::{Libraries, Refusal};
 use generation_proto::keyspace::DATABASES;
-use generation_redis::libraries::{Libraries, Refusal};
 use indicatif::{HumanBytes, HumanCount};
 use serde::Serialize;
 use tokio::sync::mpsc;
@@ -239,10 +239,11 @@ pub(super) async fn store(
     client: &Client,
     (receiver, progress): (Receiver, Progress),
     expired: Expired,
+    evictions: &Evictions,
     args: &Args,
     json: bool,
 ) -> (Summary, Option<Failure>) {
-    let (evictions, start) = (Evictions::before(client).await, Instant::now());
+    let start = Instant::now();
     let mut import = Import {
         args,
         json,
@@ -252,14 +253,13 @@ pub(super) async fn store(
         summary: Summary::default(),
         failure: None,
     };
-    import.pump(client, receiver).await;
+    import.pump(client, receiver, evictions).await;
     import.progress.finish();
     let Import {
         mut summary, failure, ..
     } = import;
     summary.elapsed_ms = millis(start.elapsed());
     summary.per_second = per_second(summary.imported + summary.kept, start.elapsed());
-    evictions.report(client, json).await;
     (summary, failure)
 }
 
@@ -276,10 +276,11 @@ struct Import<'a> {
 
 impl Import<'_> {
     /// Sends until the source ends or something fails, then waits for the requests in flight.
-    async fn pump(&mut self, client: &Client, mut receiver: Receiver) {
+    async fn pump(&mut self, client: &Client, mut receiver: Receiver, evictions: &Evictions) {
         let store = &Store::new(client, self.args);
         let mut in_flight = FuturesUnordered::new();
-        let (mut open, mut interrupted) = (true, false);
+        let mut open = true;
+        let mut interrupted = false;
         let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
         while open || !in_flight.is_empty() {
             tokio::select! {
@@ -290,6 +291,7 @@ impl Import<'_> {
                     let text = signal.map_or_else(|error| format!("cannot install signal handlers: {error}"), |()| "interrupted".to_owned());
                     self.fail(Failure::new(Exit::Rejected, text).with_code("interrupted"));
                 }
+                failure = evictions.occurred(), if self.failure.is_none() => self.fail(failure),
                 Some((writes, outcomes)) = in_flight.next() => self.complete(writes, outcomes),
                 read = receiver.next(), if open && in_flight.len() < WINDOW => match read {
                     Ok(Some(Chunk { libraries: Some(found), .. })) => {
@@ -404,7 +406,7 @@ impl Summary {
     }
 
     /// How the command ends.
-    pub(super) fn outcome(&self, failure: Option<Failure>) -> Result<Exit, Failure> {
+    pub(super) fn outcome(&self, failure: Option<Failure>, args: &Args) -> Result<Exit, Failure> {
         match failure {
             Some(mut failure) => {
                 if self.imported + self.in_doubt > 0 {
@@ -417,15 +419,17 @@ impl Summary {
                 let message = format!("{} of the keys could not be imported; all others were", self.bad_keys);
                 Err(bad_key(message).with_code("bad_keys"))
             }
-            None => Ok(Exit::Ok),
+            None => args.check_skipped(self.skipped.values().sum()).map(|()| Exit::Ok),
         }
     }
 }
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (imported, bytes) = (HumanCount(self.imported), HumanBytes(self.bytes));
-        let (seconds, rate) = (self.elapsed_ms as f64 / 1000.0, HumanCount(self.per_second));
+        let imported = HumanCount(self.imported);
+        let bytes = HumanBytes(self.bytes);
+        let seconds = self.elapsed_ms as f64 / 1000.0;
+        let rate = HumanCount(self.per_second);
         write!(f, "imported {imported} entries ({bytes}) in {seconds:.2} s, {rate}/s")?;
         for (what, count) in [
             ("kept, because they existed", self.kept),

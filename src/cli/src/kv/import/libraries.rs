@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use generation_backup::Error;
 use generation_client::Client;
-use generation_redis::libraries::{Change, Libraries, Policy, Refusal};
+use generation_commands::libraries::{Change, Libraries, Policy, Refusal};
 
 use super::Args;
 use crate::kv::output::warn;

@@ -37,7 +37,7 @@ use serde::Serialize;
 use tokio::sync::mpsc;
 
 use self::append_only::Log;
-use self::evictions::Evictions;
+use self::evictions::{EVICTED, Evictions};
 use self::keys::Expired;
 use self::queue::{Queue, Write};
 use self::store::{Outcome, Store};
@@ -101,9 +101,12 @@ pub(crate) struct Args {
     /// Redis: copy only strings, and count the keys of other types.
     #[arg(long)]
     skip_collections: bool,
-    /// Redis: import a dump or later writes without what Generation cannot hold, such as modules' keys.
+    /// Redis: leave out what Generation cannot hold, such as modules' keys.
     #[arg(long)]
     allow_loss: bool,
+    /// Go on and exit with 0 although the cluster evicts entries, imported ones or others.
+    #[arg(long, conflicts_with = "verify")]
+    allow_eviction: bool,
     /// Redis: copy nothing, but compare both sides and list the keys that differ.
     #[arg(long, conflicts_with_all = ["follow", "ttl", "if_absent"])]
     verify: bool,
@@ -131,6 +134,20 @@ impl Args {
         }
     }
 
+    /// Fails if `count` keys of the source were left out because of their type, and no option has asked for that.
+    fn check_skipped(&self, count: u64) -> Result<(), Failure> {
+        if count == 0 || self.skip_collections || self.allow_loss {
+            return Ok(());
+        }
+        let message = format!(
+            "{count} of the source's keys are not in the cluster, because Generation cannot hold their types: pass --allow-loss to do \
+             without them"
+        );
+        Err(Failure::new(Exit::Rejected, message)
+            .with_code("unsupported")
+            .with_state(State::Rejected))
+    }
+
     fn refuse_text_options(&self) -> Result<(), Failure> {
         if self.format.is_some() || self.encoding.is_some() || !self.ignore.is_empty() || self.resume_from != 1 {
             return Err(Failure::usage(
@@ -156,15 +173,17 @@ are skipped. If a key is repeated, its last line wins (with --if-absent, its fir
 
 Lines that cannot be stored are reported by line number and skipped, and the exit code is 1. Lines
 whose reply is lost in a node failure are sent again; --exactly-once ensures that they are applied
-only once. While the cluster is busy, each batch is retried for up to --timeout.
+only once. While the cluster is busy, each batch is retried for up to --timeout. If the cluster
+evicts entries, the import stops with exit code 1, unless --allow-eviction is given.
 
 A failed import prints the line to resume from (--resume-from); every earlier line was stored or
 reported. Importing a line twice is safe unless another client wrote the key in between.
 
 From redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], or rediss:// for TLS, the strings, hashes,
-sets, sorted sets, lists and streams of a running Redis or Valkey are copied with their expiry, and
-keys of other types are counted. The server may be any node of a cluster. Without /DATABASE every
-database is copied. REDISCLI_AUTH can hold the password. A listener of this cluster is refused.
+sets, sorted sets, lists and streams of a running Redis or Valkey are copied with their expiry.
+Keys of other types make the exit code 1, unless --allow-loss is given. The server may be any node
+of a cluster. Without /DATABASE every database is copied. REDISCLI_AUTH can hold the password. A
+listener of this cluster is refused.
 
 With --follow, the import attaches as a replica, and applies the server's later writes in order.
 Stop the application, then end the import with Ctrl-C or SIGTERM: exit code 0 means that it is safe
@@ -255,7 +274,8 @@ pub(crate) async fn run(args: &Args, connection: &Connection, globals: &Globals)
             ..
         } if parts.is_empty() && !args.follow.needs_writes() => {
             let dump = base.route(args, globals.json)?;
-            let (databases, len_bytes) = (dump.destinations(), dump.len_bytes());
+            let databases = dump.destinations();
+            let len_bytes = dump.len_bytes();
             let read = move |sender: &keys::Sender| dump.read(sender);
             let client = args.bulk.connect(connection).await?;
             run_from_keys((read, Some(len_bytes)), &databases, args, client, globals.json).await
@@ -302,13 +322,17 @@ async fn run_from_keys(
     json: bool,
 ) -> Result<Exit, Failure> {
     let client = args.write.of(client);
-    let (receiver, progress) = (keys::spawn(read), Progress::new(len_bytes));
+    let receiver = keys::spawn(read);
+    let progress = Progress::new(len_bytes);
     let result = if args.verify {
         verify::run(&client, receiver, databases, progress, args, json).await
     } else {
-        let (summary, failure) = keys::store(&client, (receiver, progress), Expired::Skipped, args, json).await;
+        let evictions = Evictions::start(&client, databases, args, json).await;
+        let (summary, failure) =
+            keys::store(&client, (receiver, progress), Expired::Skipped, &evictions, args, json).await;
+        let failure = evictions.conclude(failure).await;
         let printed = summary.print(failure.as_ref(), json);
-        printed.and_then(|()| summary.outcome(failure))
+        printed.and_then(|()| summary.outcome(failure, args))
     };
     client.close().await;
     result
@@ -334,7 +358,7 @@ async fn run_from_text(
         first_line: args.resume_from,
     };
     let client = args.write.of(args.bulk.connect(connection).await?);
-    let evictions = Evictions::before(&client).await;
+    let evictions = Evictions::start(&client, &[client.database()], args, globals.json).await;
     let read_bytes = Arc::new(AtomicU64::new(0));
     let input = Counted {
         input,
@@ -359,9 +383,13 @@ async fn run_from_text(
         read_error: None,
         failure: None,
     };
-    import.pump(&Store::new(&client, args), receiver).await;
-    let (summary, failure) = import.finish();
-    evictions.report(&client, globals.json).await;
+    import.pump(&Store::new(&client, args), receiver, &evictions).await;
+    let (mut summary, failure) = import.finish();
+    let failure = evictions.conclude(failure).await;
+    if failure.as_ref().is_some_and(|failure| failure.code == EVICTED) {
+        // Any earlier line may be gone.
+        summary.resume_from = None;
+    }
     client.close().await;
     report(args, &summary, failure, globals)
 }
@@ -436,7 +464,8 @@ fn read_chunks(input: Counted, options: &Options, sender: &mpsc::Sender<Chunk>) 
     };
     let mut more = true;
     while more {
-        let (mut chunk, mut bad_bytes) = (empty(), 0);
+        let mut chunk = empty();
+        let mut bad_bytes = 0;
         while more
             && chunk.batch.len() + chunk.bad.len() < BATCH_ENTRIES
             && chunk.batch.len_bytes() + bad_bytes < BATCH_BYTES
@@ -481,9 +510,10 @@ struct Import<'a> {
 
 impl Import<'_> {
     /// Sends until the input ends or something fails, then waits for the requests in flight.
-    async fn pump(&mut self, store: &Store<'_>, mut receiver: mpsc::Receiver<Chunk>) {
+    async fn pump(&mut self, store: &Store<'_>, mut receiver: mpsc::Receiver<Chunk>, evictions: &Evictions) {
         let mut in_flight = FuturesUnordered::new();
-        let (mut open, mut interrupted) = (true, false);
+        let mut open = true;
+        let mut interrupted = false;
         let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
         loop {
             while self.failure.is_none()
@@ -507,6 +537,7 @@ impl Import<'_> {
                     };
                     self.fail(Failure::new(Exit::Rejected, text).with_code("interrupted"));
                 }
+                failure = evictions.occurred(), if self.failure.is_none() => self.fail(failure),
                 Some((writes, outcomes)) = in_flight.next() => self.complete(writes, outcomes),
                 chunk = receiver.recv(), if open && self.queue.has_room() => match chunk {
                     Some(chunk) => self.accept(store, chunk).await,

@@ -201,7 +201,9 @@ mod tests {
                     *line = entry.line;
                 }
             };
-            let (mut expected, mut stored, mut lines) = (BTreeMap::new(), BTreeMap::new(), 0);
+            let mut expected = BTreeMap::new();
+            let mut stored = BTreeMap::new();
+            let mut lines = 0;
             let mut complete = |queue: &mut Queue, writes: Vec<Write>| {
                 for write in writes {
                     store(&mut stored, &write.entry);
@@ -209,7 +211,8 @@ mod tests {
                     queue.release(&write.entry.key);
                 }
             };
-            let (mut queue, mut in_flight) = (Queue::new(first_wins), Vec::new());
+            let mut queue = Queue::new(first_wins);
+            let mut in_flight = Vec::new();
             for (line, &(key, send, reply)) in (1..).zip(&steps) {
                 store(&mut expected, &entry(line, key));
                 queue.push(entry(line, key));

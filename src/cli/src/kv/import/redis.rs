@@ -10,8 +10,8 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use generation_client::CollectionKind;
+use generation_commands::libraries::Libraries;
 use generation_proto::limits::MAX_LONG_VALUE_LEN;
-use generation_redis::libraries::Libraries;
 use redis::{FromRedisValue as _, RedisError, Value};
 
 use self::collections::Fetched;
@@ -145,7 +145,9 @@ impl Reader<'_> {
 
     fn read_keys(&self, link: &mut Link, database: u8, keys: Vec<Vec<u8>>) -> Result<(), Failure> {
         let lengths = link.ask_all::<usize>("STRLEN", &mut for_each(&["STRLEN"], &keys))?;
-        let (mut strings, mut others, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut strings = Vec::new();
+        let mut others = Vec::new();
+        let mut bytes = 0;
         let mut chunk = Chunk::new(database);
         for (key, len) in keys.into_iter().zip(lengths) {
             match len {

@@ -116,7 +116,8 @@ impl<'a> Store<'a> {
             self.put(database, strings, timeout),
             stream::iter(loads).buffered(LOADS_IN_FLIGHT).collect::<Vec<_>>()
         );
-        let (mut puts, mut loads) = (puts.into_iter(), loads.into_iter());
+        let mut puts = puts.into_iter();
+        let mut loads = loads.into_iter();
         let next = |entry: &Entry| {
             if entry.collection.is_some() {
                 loads.next()
@@ -146,7 +147,8 @@ impl<'a> Store<'a> {
             }
             return request.await.map(drop);
         }
-        let (_alone, client) = (self.loading.lock().await, self.ordered.in_database(database));
+        let _alone = self.loading.lock().await;
+        let client = self.ordered.in_database(database);
         // A key that stays needs no room for a second collection.
         if self.args.if_absent && is_present(&client, &entry.key).await {
             return Err(Rejected::Present.into());
@@ -213,7 +215,8 @@ impl<'a> Store<'a> {
 
     /// Writes a string that no request holds, unless the cluster has a limit.
     async fn put_long(&self, database: u8, entry: &Entry, timeout: Duration) -> Option<Outcome> {
-        let (_alone, client) = (self.loading.lock().await, self.ordered.in_database(database));
+        let _alone = self.loading.lock().await;
+        let client = self.ordered.in_database(database);
         let put = async {
             if !takes_long_values(&client, &entry.key).await? {
                 return Ok(None);

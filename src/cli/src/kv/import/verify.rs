@@ -137,7 +137,7 @@ pub(super) async fn run(
     verifier.progress.finish();
     print(&verifier.summary, json)?;
     if verifier.summary.different == 0 {
-        return Ok(Exit::Ok);
+        return args.check_skipped(verifier.summary.skipped).map(|()| Exit::Ok);
     }
     let message = "the two sides differ; a key that was written during the comparison may differ only because of that";
     Err(Failure::new(Exit::Rejected, message)
@@ -195,7 +195,10 @@ impl Verifier {
                 None => Found::Nothing(reply.meta),
                 Some(here)
                     if here.value == entry.value
-                        || generation_redis::is_same_hyperloglog(&here.value, &entry.value) =>
+                        || generation_commands::collections::hyperloglog::is_same_hyperloglog(
+                            &here.value,
+                            &entry.value,
+                        ) =>
                 {
                     Found::Same(reply.meta, here.expires_at_ms)
                 }
@@ -232,20 +235,19 @@ impl Verifier {
 
     fn list(&mut self, database: u8, key: &[u8], difference: Difference) -> Result<(), Failure> {
         self.summary.different += 1;
-        let (line, mut printed) = (
-            Differing {
-                database,
-                key,
-                difference,
-            },
-            Ok(()),
-        );
+        let line = Differing {
+            database,
+            key,
+            difference,
+        };
+        let mut printed = Ok(());
         self.progress.suspend(|| printed = print(&line, self.json));
         printed
     }
 
     async fn find_extra(&mut self, client: &Client, skips_collections: bool) -> Result<(), Failure> {
-        let (scan, database) = (client.keys().page_size(PAGE_KEYS), client.database());
+        let scan = client.keys().page_size(PAGE_KEYS);
+        let database = client.database();
         let mut cursor = Some(scan.first());
         while let Some(at) = cursor {
             let page = scan.listing(at).await?;
@@ -324,7 +326,8 @@ async fn look_up(
 }
 
 fn digest_of(hasher: &RandomState, collection: &Collected) -> Result<HashSet<u64>, Failure> {
-    let (mut digests, mut places) = (HashSet::new(), 0..);
+    let mut digests = HashSet::new();
+    let mut places = 0..;
     for part in collection.parts() {
         let items = part?.into_iter().zip(&mut places);
         digests.extend(items.filter_map(|(item, place)| digest(hasher, collection.kind, place, &item)));

@@ -34,9 +34,11 @@ impl<'a> CsvReader<'a> {
     /// Reads up to and including the header.
     pub(super) fn new(text: Text<'a>, options: &Options) -> io::Result<Self> {
         let mut rows = Rows::new(text.input);
-        let (mut header, mut first_text) = (None, None);
+        let mut header = None;
+        let mut first_text = None;
         for _ in 0..HEADER_LINES {
-            let (line, len) = (rows.line(), rows.line_len()?);
+            let line = rows.line();
+            let len = rows.line_len()?;
             let text = &rows.window()[..len];
             header = Header::recognize(text, &options.ignored)
                 .map_err(|reason| invalid_data(format!("line {line}: {reason}")))?;
@@ -111,7 +113,9 @@ impl<'a> CsvReader<'a> {
 
     /// Appends the row that was just parsed from the first `len` bytes of the window.
     fn push(&self, header: &Header, len: usize, batch: &mut Batch) -> Result<(), String> {
-        let (row, columns, line) = (&self.row, &header.columns, self.rows.line());
+        let row = &self.row;
+        let columns = &header.columns;
+        let line = self.rows.line();
         if !header.fits(row) {
             let advice = if row.width > header.width {
                 "; enclose a cell that contains the separator in quotes"

@@ -1,6 +1,6 @@
 //! The character encoding of an imported file: detection, and streaming conversion to UTF-8.
 //!
-//! A byte-order mark or the NUL pattern of UTF-16 decides; otherwise `--encoding` does. Legacy encodings are never guessed.
+//! A byte-order mark or the NUL pattern of UTF-16 decides; otherwise `--encoding` does. Other encodings are never guessed.
 
 use std::io::{self, BufRead, BufReader, Read};
 
@@ -43,12 +43,10 @@ impl<'a> Text<'a> {
             [0x28, 0xb5, 0x2f, 0xfd] => {
                 return refuse("the file is compressed; pipe it through `zstdcat` and import `-`");
             }
-            [0xef, 0xbb, 0xbf, ..] => (Some(UTF_8), 3),
-            [0xff, 0xfe, ..] => (Some(UTF_16LE), 2),
-            [0xfe, 0xff, ..] => (Some(UTF_16BE), 2),
+            // The manual promises that UTF-16 is detected, and some exports have no mark.
             [1..=0xff, 0, 1..=0xff, 0] => (Some(UTF_16LE), 0),
             [0, 1..=0xff, 0, 1..=0xff] => (Some(UTF_16BE), 0),
-            _ => (named, 0),
+            _ => Encoding::for_bom(&head).map_or((named, 0), |(marked, len)| (Some(marked), len)),
         };
         let input = io::Cursor::new(head.split_off(mark_len)).chain(input);
         let input: Box<dyn BufRead + 'a> = match encoding.filter(|&encoding| encoding != UTF_8) {
@@ -74,7 +72,9 @@ pub(super) fn malformed(encoding: Option<&'static Encoding>) -> String {
     )
 }
 
-/// Converts to UTF-8. Only read through a [`BufReader`], whose buffer always has room for a character and [`MALFORMED`].
+/// Converts to UTF-8, and marks malformed input instead of replacing it, so that no altered value is stored.
+///
+/// Only read through a [`BufReader`], whose buffer always has room for a character and [`MALFORMED`].
 struct Converter<R> {
     input: R,
     decoder: Decoder,

@@ -64,7 +64,8 @@ impl Header {
 
     fn new(dialect: Dialect, row: &Row, names: &[String], ignored: &[String]) -> Result<Self, String> {
         let ignored: Vec<String> = ignored.iter().map(|name| normalize(name.as_bytes())).collect();
-        let (mut columns, mut unnamed) = (Columns::default(), Vec::new());
+        let mut columns = Columns::default();
+        let mut unnamed = Vec::new();
         for (at, name) in names.iter().enumerate() {
             let column = match name.as_str() {
                 _ if ignored.contains(name) => continue,

@@ -152,7 +152,8 @@ impl Batch {
 
     /// Appends an entry unless no node would accept it. The client checks a node's lower limit when it sends the entry.
     fn push(&mut self, line: u64, key: &[u8], value: &[u8], expiry: Option<Expiry>) -> Result<(), String> {
-        let (key_len, value_len) = (key.len(), value.len());
+        let key_len = key.len();
+        let value_len = value.len();
         if key_len == 0 {
             return Err(format!("the key is empty; keys must be 1 to {MAX_KEY_LEN} bytes"));
         }

@@ -27,7 +27,8 @@ impl Outcome {
 }
 
 fn read_from(input: impl BufRead, options: &Options) -> Outcome {
-    let (mut outcome, mut batch) = (Outcome::default(), Batch::default());
+    let mut outcome = Outcome::default();
+    let mut batch = Batch::default();
     match Reader::new(input, options) {
         Err(error) => outcome.error = Some((0, error.to_string())),
         Ok(mut reader) => loop {
@@ -400,6 +401,31 @@ fn utf_16_is_detected_with_or_without_a_mark() {
 }
 
 #[test]
+fn a_byte_order_mark_is_dropped_and_overrides_the_named_encoding() {
+    for (format, lines) in [
+        (Format::Csv, &["key,value", "müller,東京🙂", ""][..]),
+        (Format::Ndjson, &["{\"key\":\"müller\",\"value\":\"東京🙂\"}", ""]),
+    ] {
+        for line_end in ["\n", "\r\n"] {
+            let text = format!("\u{feff}{}", lines.join(line_end));
+            let utf16 = |unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect::<Vec<u8>>();
+            for file in [text.as_bytes(), &utf16(u16::to_le_bytes), &utf16(u16::to_be_bytes)] {
+                for encoding in [None, Some(encoding_rs::WINDOWS_1252)] {
+                    let outcome = read(
+                        file,
+                        &Options {
+                            encoding,
+                            ..Options::new(format)
+                        },
+                    );
+                    assert_eq!((outcome.pairs(), outcome.bad.len()), (vec![("müller", "東京🙂")], 0));
+                }
+            }
+        }
+    }
+}
+
+#[test]
 fn malformed_utf_16_is_a_bad_line() {
     let mut units: Vec<u16> = "\u{feff}key,value\na,".encode_utf16().collect();
     units.push(0xd800);
@@ -481,7 +507,8 @@ fn the_lines_of_a_collection_are_one_entry() {
 
 #[test]
 fn a_collection_with_a_missing_or_bad_line_is_not_stored() {
-    let (first, string) = (list_line("a", 0, 2, true), "{\"key\":\"s\",\"value\":\"1\"}\n");
+    let first = list_line("a", 0, 2, true);
+    let string = "{\"key\":\"s\",\"value\":\"1\"}\n";
     for (text, stored, reported) in [
         (first.clone(), vec![], vec![1]),
         (first.clone() + string, vec![2], vec![1]),

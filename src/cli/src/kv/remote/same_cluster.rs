@@ -176,7 +176,8 @@ impl Check {
         let mut link = self.server.connect(address, database)?;
         let nonce =
             getrandom::u64().map_err(|error| Failure::new(Exit::Rejected, format!("no random numbers: {error}")))?;
-        let (client, key) = (self.client.in_database(own), format!("generation:probe:{nonce:016x}"));
+        let client = self.client.in_database(own);
+        let key = format!("generation:probe:{nonce:016x}");
         self.runtime
             .block_on(client.put(&key, "").ttl(PROBE_TTL).into_future())?;
         let is_found = has_key(&mut link, &key);
@@ -224,7 +225,8 @@ mod tests {
 
     #[test]
     fn only_a_reading_between_the_nodes_own_is_of_that_node() {
-        let (before, after) = (Traffic([100, 500, 7, 2]), Traffic([140, 900, 8, 2]));
+        let before = Traffic([100, 500, 7, 2]);
+        let after = Traffic([140, 900, 8, 2]);
         assert_eq!(Traffic([140, 500, 8, 2]).compare(before, after), Verdict::Same);
         for other in [[141, 500, 8, 2], [140, 499, 8, 2], [140, 500, 9, 2], [140, 500, 8, 1]] {
             assert_eq!(Traffic(other).compare(before, after), Verdict::Other, "{other:?}");

@@ -66,7 +66,8 @@ impl Tls {
         if options.ca.is_none() {
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         }
-        let (roots, provider) = (Arc::new(roots), Arc::new(generation_client::crypto_provider()));
+        let roots = Arc::new(roots);
+        let provider = Arc::new(generation_client::crypto_provider());
         let builder = rustls::ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .expect("invariant: the provider supports the default versions");

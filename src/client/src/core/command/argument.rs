@@ -56,7 +56,9 @@ pub struct Command {
 impl Command {
     /// Begins a command with its name, such as `HSET`. A subcommand is an argument.
     pub fn new(name: impl ToArg) -> Self {
-        let (words, count, key) = (Vec::with_capacity(128), 0, None);
+        let words = Vec::with_capacity(128);
+        let count = 0;
+        let key = None;
         Self { words, count, key }.arg(name)
     }
 

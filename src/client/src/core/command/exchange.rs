@@ -252,7 +252,8 @@ mod tests {
             (&long[..], 0, Some(Outcome::Next), true, false),
             (&long[..], Program::PIPELINE, Some(Outcome::Next), false, true),
         ] {
-            let (mut exchange, buffer) = (Exchange::new(commands, flags, 0, 0), &mut Vec::new());
+            let mut exchange = Exchange::new(commands, flags, 0, 0);
+            let buffer = &mut Vec::new();
             exchange.request(1, Duration::ZERO, buffer);
             if let Some(outcome) = before {
                 exchange.replied(&[outcome as u8, 0, 0, 0, 0]).unwrap();

@@ -28,7 +28,8 @@ impl<'c> StreamEnds<'c> {
                 .step_by(2)
                 .find(|at| words[*at].eq_ignore_ascii_case(name))
         };
-        let (block, streams) = (option(b"block")?, option(b"streams")?);
+        let block = option(b"block")?;
+        let streams = option(b"streams")?;
         let count = (words.len() - streams - 1) / 2;
         let ids = (words.len() - count..words.len()).filter(|at| words[*at] == b"$");
         let ends: Vec<_> = ids.map(|at| (at, words[at - count])).collect();

@@ -134,13 +134,17 @@ impl World {
 
 /// The percentages of reads that sent no request, and that an ideal cache would have served.
 fn hit_percentages(per_second: u32, writes_per_thousand: u64) -> (f64, f64) {
-    let (mut keys, mut total) = (BTreeMap::new(), 0);
+    let mut keys = BTreeMap::new();
+    let mut total = 0;
     for key in 0..KEYS {
         keys.insert(total, key);
         total += 1_000_000 / (key as u64 + 1);
     }
-    let (mut world, mut random) = (World::new(), u64::from(per_second));
-    let (mut is_cached, mut reads, mut ideal_hits) = (vec![false; KEYS], 0_u32, 0);
+    let mut world = World::new();
+    let mut random = u64::from(per_second);
+    let mut is_cached = vec![false; KEYS];
+    let mut reads = 0_u32;
+    let mut ideal_hits = 0;
     for operation in 0..OPERATIONS {
         world.advance(Duration::from_secs(operation.into()) / per_second);
         let (_, &key) = keys.range(..=splitmix::next(&mut random) % total).next_back().unwrap();

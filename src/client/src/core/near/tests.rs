@@ -202,8 +202,10 @@ fn the_least_recently_read_make_room() {
 
 #[test]
 fn an_entry_does_not_keep_its_receive_buffer() {
-    let (mut cache, buffer) = (cache(10_000), Bytes::from(vec![b'v'; 4_096]));
-    let (read, mut received) = (load(&mut cache, b"k", 0), reply(5, "one", 0));
+    let mut cache = cache(10_000);
+    let buffer = Bytes::from(vec![b'v'; 4_096]);
+    let read = load(&mut cache, b"k", 0);
+    let mut received = reply(5, "one", 0);
     received.entry.as_mut().unwrap().value = buffer.slice(..3);
     cache.loaded(read, b"k", Some(&received), ms(0));
     drop(received);
@@ -225,14 +227,16 @@ fn nothing_is_served_past_its_time() {
     assert_eq!(value(&mut cache, BOUND, 60), None);
 
     // A reply that has waited for its caller does not live longer for that.
-    let (read, lenient) = (load(&mut cache, b"k", 100), Consistency::Stale { max_age_ms: 10_000 });
+    let read = load(&mut cache, b"k", 100);
+    let lenient = Consistency::Stale { max_age_ms: 10_000 };
     cache.loaded(read, b"k", Some(&expiring), ms(5_000));
     assert_eq!(value(&mut cache, lenient, 5_001), None);
 }
 
 #[test]
 fn keys_that_only_hit_are_read_at_a_node_now_and_then() {
-    let (mut cache, mut reports) = (cache(100_000), [0; 10]);
+    let mut cache = cache(100_000);
+    let mut reports = [0; 10];
     let level = Consistency::Stale { max_age_ms: 3_600_000 };
     for key in 0..10 {
         let first = load(&mut cache, &[key], 0);

@@ -7,10 +7,10 @@ use super::{Background, Client, Request};
 use crate::core::error::Error;
 use crate::core::reply::Entry;
 use crate::core::transaction::{Op, Transaction, TransactionReply};
-use crate::front::lease::{self, LockLost};
-use crate::front::lock::{self, Holder};
-use crate::front::prefix::{DeletePrefix, DeletePrefixError};
-use crate::front::transaction::{Transact, Update};
+use crate::front::locks::lease::{self, LockLost};
+use crate::front::locks::lock::{self, Holder};
+use crate::front::operations::prefix::{DeletePrefix, DeletePrefixError};
+use crate::front::operations::transaction::{Transact, Update};
 
 impl Client {
     /// Executes a transaction; see [`crate::Client::transaction`].

@@ -10,7 +10,7 @@ use crate::core::consistency::Consistency;
 use crate::core::error::Error;
 use crate::core::reply::WriteReply;
 use crate::core::session::SessionToken;
-use crate::front::collection::{LoadCollection, ReadCollection};
+use crate::front::operations::collection::{LoadCollection, ReadCollection};
 
 impl Client {
     /// Reads a collection; see [`crate::Client::collection`].

@@ -137,7 +137,8 @@ impl<C: Codec> Worker<C> {
     /// The same, for at most `timeout`.
     pub fn recv_timeout(&mut self, timeout: Duration) -> Result<Option<Job<C::Value>>, QueueError> {
         let receiving = async { tokio::time::timeout(timeout, self.jobs.recv()).await.ok().transpose() };
-        let (job, background) = (self.background.work(receiving)?, Arc::clone(&self.background));
+        let job = self.background.work(receiving)?;
+        let background = Arc::clone(&self.background);
         Ok(job.map(|job| Job { job, background }))
     }
 }

@@ -9,12 +9,12 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::core::error::Error;
 use crate::core::routing::Target;
 use crate::core::transaction::{Condition, Op};
+use crate::front::connections::health::NodeHealth;
 use crate::front::handle::Client;
-use crate::front::health::NodeHealth;
-use crate::front::lease::is_transient;
-use crate::front::outages::{Access, Probe, Scope};
+use crate::front::locks::lease::is_transient;
+use crate::front::operations::transaction::execute_alone;
 use crate::front::state::Inner;
-use crate::front::transaction::execute_alone;
+use crate::front::state::outages::{Access, Probe, Scope};
 
 /// The delay between two probes of an outage.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
@@ -50,7 +50,8 @@ pub(super) async fn unless_known_to_fail<T>(
     (access, timeout): (Access, Duration),
     request: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
-    let (inner, name) = (&client.inner, (client.database, key));
+    let inner = &client.inner;
+    let name = (client.database, key);
     let scope = || Scope {
         shard: inner.route(client.database, key).shard,
         access: access.clone(),

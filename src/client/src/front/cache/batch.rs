@@ -110,7 +110,8 @@ impl<C: Codec> Batch<C> {
     }
 
     async fn claim_refreshes(&mut self) {
-        let (mut due, mut attempts) = (std::mem::take(&mut self.due), Vec::new());
+        let mut due = std::mem::take(&mut self.due);
+        let mut attempts = Vec::new();
         for (_, miss) in &mut due {
             attempts.push(miss.try_refresh());
         }
@@ -126,13 +127,16 @@ impl<C: Codec> Batch<C> {
 
     /// Waits until all keys have results, or some may be loaded.
     async fn wait<E: Send + Sync + 'static>(&mut self) -> Vec<Progress<C::Value, E>> {
-        let (limit, codec) = (self.store.load_timeout, &*self.codec);
-        let (mut progress, mut waits) = (Vec::new(), FuturesUnordered::new());
+        let limit = self.store.load_timeout;
+        let codec = &*self.codec;
+        let mut progress = Vec::new();
+        let mut waits = FuturesUnordered::new();
         for (place, (_, miss)) in self.waiting.iter_mut().enumerate() {
             progress.push(Ok(None));
             waits.push(async move { (place, miss.resolve(codec).await) });
         }
-        let (mut deadline, mut has_load) = (Instant::now() + limit, false);
+        let mut deadline = Instant::now() + limit;
+        let mut has_load = false;
         while let Ok(Some((place, resolved))) = timeout_at(deadline, waits.next()).await {
             if matches!(resolved, Ok(Resolved::Load(_))) {
                 (deadline, has_load) = (deadline.min(Instant::now() + LINGER), true);
@@ -147,7 +151,8 @@ impl<C: Codec> Batch<C> {
 
     /// Records how far each of the waiting keys has got.
     async fn advance<E>(&mut self, progress: Vec<Progress<C::Value, E>>) -> Result<(), LoadError<E>> {
-        let (mut failed, mut first_error) = (Vec::new(), None);
+        let mut failed = Vec::new();
+        let mut first_error = None;
         for (mut pending, progress) in std::mem::take(&mut self.waiting).into_iter().zip(progress) {
             if matches!(progress, Ok(Some(Resolved::Found(_))) | Err(_)) {
                 pending.1.end_wait();
@@ -208,14 +213,16 @@ impl<C: Codec> Batch<C> {
         &mut self,
         loaded: Loaded<impl Into<Option<C::Value>>, E>,
     ) -> Result<(), LoadError<E>> {
-        let (mut claimed, loads) = (std::mem::take(&mut self.claimed), std::mem::take(&mut self.loads));
+        let mut claimed = std::mem::take(&mut self.claimed);
+        let loads = std::mem::take(&mut self.loads);
         for (_, miss) in &mut claimed {
             miss.end_wait();
         }
         let mut endings = Vec::new();
         let error = match loaded {
             Some(Ok(values)) if values.len() != loads.len() => {
-                let (keys, values) = (loads.len(), values.len());
+                let keys = loads.len();
+                let values = values.len();
                 return Err(CacheError::ValueCount { keys, values }.into());
             }
             Some(Ok(values)) => {

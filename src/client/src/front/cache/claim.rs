@@ -22,9 +22,9 @@ use super::store::Store;
 use super::stored::{refresh_key, unescape};
 use crate::core::error::{Error, Rejected};
 use crate::core::reply::GetReply;
-use crate::front::flight::{Shared, Turn};
-use crate::front::hints::LockState;
-use crate::front::lease::LockGuard;
+use crate::front::locks::lease::LockGuard;
+use crate::front::waiters::flight::{Shared, Turn};
+use crate::front::waiters::hints::LockState;
 
 /// The delays between the first reads of another client's placeholder. Most loads end within them, and need no watch.
 const POLL_DELAYS_MS: [u64; 5] = [1, 2, 4, 8, 16];
@@ -105,7 +105,8 @@ impl Site {
     /// Asks the cluster for all waiters, until there is a result, one of them may load, or none is left.
     pub(super) async fn act(self, mut known: Known, turn: Turn) {
         let flight = &self.state.flight;
-        let (mut polls, mut hints) = (POLL_DELAYS_MS.into_iter(), None);
+        let mut polls = POLL_DELAYS_MS.into_iter();
+        let mut hints = None;
         while flight.has_waiters() {
             let step = match known {
                 Known::Loading(ttl) => {

@@ -249,7 +249,8 @@ mod tests {
     #[test]
     fn every_value_comes_back_as_it_was() {
         let codec = Zstd::new(Raw);
-        let (frame, long) = (zstd::bulk::compress(b"a file", 1).unwrap(), vec![7; 100_000]);
+        let frame = zstd::bulk::compress(b"a file", 1).unwrap();
+        let long = vec![7; 100_000];
         for value in [&b""[..], b"short", MARKER, b"\xffGZ1 and more", &frame, &long].map(Bytes::copy_from_slice) {
             let stored = Bytes::from(codec.encode(&value).unwrap());
             assert_eq!(codec.decode(&stored).unwrap(), value);
@@ -284,7 +285,8 @@ mod tests {
     #[test]
     fn a_damaged_dictionary_gives_no_other_value() {
         let whole = trained("tea");
-        let (writer, bytes) = (Zstd::new(Raw).dictionary(whole.clone()), whole.as_bytes());
+        let writer = Zstd::new(Raw).dictionary(whole.clone());
+        let bytes = whole.as_bytes();
         for damaged in [[bytes, b"\n"].concat(), bytes[..bytes.len() - 1].to_vec()] {
             let reader = Zstd::new(Raw).dictionary(Dictionary::new(damaged).unwrap());
             let stored = writer.encode(&record("tea", 7_777)).unwrap();
@@ -303,7 +305,8 @@ mod tests {
 
     #[test]
     fn the_decoded_size_is_bounded() {
-        let (small, value) = (Zstd::new(Raw).max_decoded_bytes(1_000), Bytes::from(vec![7; 1_001]));
+        let small = Zstd::new(Raw).max_decoded_bytes(1_000);
+        let value = Bytes::from(vec![7; 1_001]);
         let stored = Zstd::new(Raw).encode(&value).unwrap();
         assert!(matches!(small.decompress(&stored), Err(ZstdError::TooLong(1_000))));
         assert_eq!(small.encode(&value).unwrap(), value);

@@ -176,7 +176,8 @@ pub(super) struct Refreshes(Mutex<HashMap<Vec<u8>, Attempt>>);
 impl Refreshes {
     /// Records the start of a refresh, unless the last one was within `interval`.
     pub(super) fn try_begin(&self, key: &[u8], interval: Duration) -> bool {
-        let (mut attempts, now) = (self.lock(), Instant::now());
+        let mut attempts = self.lock();
+        let now = Instant::now();
         match attempts.get_mut(key) {
             Some(last) if now < last.at + interval => return false,
             Some(last) => last.at = now,
@@ -267,7 +268,8 @@ mod tests {
 
     #[test]
     fn only_a_time_that_no_clone_has_given_is_of_a_longer_grace() {
-        let (seconds, longest) = (Duration::from_secs, LongestTtl::default());
+        let seconds = Duration::from_secs;
+        let longest = LongestTtl::default();
         let expiry = Expiry {
             ttl: Some(seconds(10)),
             grace: seconds(100),
@@ -306,7 +308,8 @@ mod tests {
 
     #[test]
     fn waits_that_overlap_count_once_towards_a_failure() {
-        let (refreshes, start) = (Refreshes::default(), Instant::now());
+        let refreshes = Refreshes::default();
+        let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         for _ in 0..10 {
             refreshes.record_abandoned(b"k", 7, at(0)..at(2));
@@ -320,7 +323,8 @@ mod tests {
 
     #[test]
     fn refreshes_are_spaced_and_their_record_is_bounded() {
-        let (refreshes, hour) = (Refreshes::default(), Duration::from_hours(1));
+        let refreshes = Refreshes::default();
+        let hour = Duration::from_hours(1);
         assert!(refreshes.try_begin(b"k", hour) && !refreshes.try_begin(b"k", hour));
         refreshes.record_failure(b"k", 7);
         assert!(refreshes.try_begin(b"k", Duration::ZERO));

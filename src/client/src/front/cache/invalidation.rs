@@ -1,5 +1,5 @@
-//! Deletes a cache's keys, and delivers the [invalidations that were kept](crate::front::invalidations) because the cluster did not confirm
-//! them. To *deliver* an invalidation is to retry its deletion.
+//! Deletes a cache's keys, and delivers the [invalidations that were kept](crate::front::state::invalidations) because the cluster did not
+//! confirm them. To *deliver* an invalidation is to retry its deletion.
 //!
 //! # Invariants
 //! - Before this client reads or writes a key that a kept invalidation covers, it deletes that key.
@@ -21,10 +21,10 @@ use tokio::time::sleep;
 use crate::core::error::{Error, NotSent, Rejected};
 use crate::core::reply::Meta;
 use crate::front::handle::Client;
-use crate::front::invalidations::{Extent, Invalidation};
-use crate::front::lease::is_transient;
-use crate::front::lifetime::OnDrop;
+use crate::front::locks::lease::is_transient;
+use crate::front::runtime::lifetime::OnDrop;
 use crate::front::state::Inner;
+use crate::front::state::invalidations::{Extent, Invalidation};
 
 /// Pause after a round of deliveries in which one has failed.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -130,7 +130,7 @@ pub(super) fn deliver_in_background(inner: &Arc<Inner>) {
 /// Delivers the kept invalidations in rounds, until none is left or the client is closed. It holds a strong reference to the client only
 /// during a round, so that an outage does not keep a dropped client alive.
 async fn deliver_all(inner: Weak<Inner>) {
-    while let Some(inner) = inner.upgrade().filter(|inner| !inner.pool.closed.is_raised()) {
+    while let Some(inner) = inner.upgrade().filter(|inner| !inner.connections.closed.is_raised()) {
         // Keys are grouped by shard, so that a failure in one shard does not stop the deliveries to others. Prefixes span all shards, and
         // form the group `None`.
         let mut groups: BTreeMap<Option<u16>, Vec<Invalidation>> = BTreeMap::new();

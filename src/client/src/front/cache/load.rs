@@ -20,8 +20,8 @@ use super::activity::Activity;
 use super::claim::{Claim, Site, Target};
 use super::store::Expected;
 use crate::core::error::{Error, Rejected};
-use crate::front::flight::{Shared, Turn};
-use crate::front::lease::LockLost;
+use crate::front::locks::lease::LockLost;
+use crate::front::waiters::flight::{Shared, Turn};
 
 /// What a loader has returned.
 pub(super) enum Outcome {
@@ -41,7 +41,8 @@ pub(super) struct Load {
 impl Load {
     pub(super) fn start(site: Site, claim: Claim) -> Self {
         let (outcome, receiver) = oneshot::channel();
-        let (activity, started) = (Arc::<Activity>::default(), Instant::now());
+        let activity = Arc::<Activity>::default();
+        let started = Instant::now();
         let deadline = tokio::time::Instant::now() + site.store.load_timeout;
         let supervisor = Supervisor {
             site,

@@ -12,7 +12,7 @@ use super::expiry::{Age, TtlOf};
 use super::load::Load;
 use super::store::Store;
 use super::stored::unescape;
-use crate::front::flight::{Event, Shared};
+use crate::front::waiters::flight::{Event, Shared};
 
 /// How long a hit waits for the right to refresh its value.
 const REFRESH_CLAIM_TIMEOUT: Duration = Duration::from_secs(1);
@@ -38,7 +38,8 @@ pub(super) async fn look_up<C: Codec>(
     ttl_of: Option<&dyn TtlOf<C>>,
     key: Vec<u8>,
 ) -> Lookup<C::Value> {
-    let (since, mut expired) = (Instant::now(), None);
+    let since = Instant::now();
+    let mut expired = None;
     let known = match store.read_for_load(&key).await {
         Err(error) => Known::Refused(error),
         Ok(reply) => match reply
@@ -163,7 +164,8 @@ impl Miss {
 
     async fn try_claim(&mut self) -> Option<Load> {
         let turn = self.site.state.flight.try_turn()?;
-        let (site, known) = (self.site.clone(), self.take_known());
+        let site = self.site.clone();
+        let known = self.take_known();
         let claim = tokio::spawn(async move {
             let known = match known {
                 // A batch may have waited for another key since it read this one.

@@ -17,14 +17,14 @@ use crate::core::error::{Error, Rejected};
 use crate::core::reply::{GetReply, Meta};
 use crate::core::transaction::{Condition, Op};
 use crate::front::handle::Client;
-use crate::front::hints::LockState;
-use crate::front::invalidations::Extent;
-use crate::front::lease::{Lease, LockGuard, is_transient};
-use crate::front::lifetime::OnDrop;
-use crate::front::ops::Put;
-use crate::front::outages::Access;
-use crate::front::own_changes::OwnChanges;
-use crate::front::transaction::execute_alone;
+use crate::front::locks::lease::{Lease, LockGuard, is_transient};
+use crate::front::operations::ops::Put;
+use crate::front::operations::transaction::execute_alone;
+use crate::front::runtime::lifetime::OnDrop;
+use crate::front::state::invalidations::Extent;
+use crate::front::state::outages::Access;
+use crate::front::state::own_changes::OwnChanges;
+use crate::front::waiters::hints::LockState;
 
 const DEFAULT_LEASE: Duration = Duration::from_secs(5);
 const DEFAULT_LOAD_TIMEOUT: Duration = Duration::from_mins(1);
@@ -118,10 +118,8 @@ impl Store {
             sessions: None,
             ..self.client.clone()
         };
-        let (touch, timeout) = (
-            Op::touch(key).ttl(ttl).only_if(Condition::version(version)),
-            self.timeout,
-        );
+        let touch = Op::touch(key).ttl(ttl).only_if(Condition::version(version));
+        let timeout = self.timeout;
         let renewing = async move { drop(execute_alone(&client, &touch, Some(timeout)).await) };
         tokio::spawn(self.client.inner.cleanups.track(renewing));
     }
@@ -187,7 +185,8 @@ impl Store {
     }
 
     fn find_near(&self, key: &[u8]) -> Option<GetReply> {
-        let (inner, near) = (&self.client.inner, self.client.near.as_ref()?);
+        let inner = &self.client.inner;
+        let near = self.client.near.as_ref()?;
         near.find(inner, (inner.route(self.client.database, key), key), &self.consistency)
     }
 
@@ -314,7 +313,7 @@ impl Store {
     /// Only tasks call it, because a cancelled call would leave a placeholder without its guard.
     pub(super) async fn put_placeholder(&self, key: &[u8], version: u64) -> Result<Option<LockGuard>, Error> {
         let mut token = [0; 16];
-        self.client.inner.pool.fill_random(&mut token)?;
+        self.client.inner.connections.fill_random(&mut token)?;
         let lease = Lease {
             client: self.client.clone(),
             key: key.to_vec(),

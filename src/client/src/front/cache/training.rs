@@ -21,9 +21,12 @@ impl<C> Cache<Zstd<C>> {
     /// It scans the database until it has read a hundred times as many bytes, and trains on a thread for blocking work. The cache itself
     /// does not change: keep the dictionary, and pass it to [`Zstd::dictionary`] in all programs.
     pub async fn train_dictionary(&self, max_bytes: usize) -> Result<Dictionary, CacheError> {
-        let (store, max_bytes) = (&self.store, max_bytes.min(MAX_DICTIONARY_BYTES));
+        let store = &self.store;
+        let max_bytes = max_bytes.min(MAX_DICTIONARY_BYTES);
         let scan = store.client.entries().prefix(&store.prefix).timeout(store.timeout);
-        let (mut samples, mut bytes_left, mut next) = (Vec::new(), max_bytes * SAMPLE_RATIO, Some(scan.first()));
+        let mut samples = Vec::new();
+        let mut bytes_left = max_bytes * SAMPLE_RATIO;
+        let mut next = Some(scan.first());
         while let Some(cursor) = next.filter(|_| bytes_left > 0) {
             let page = scan.page(cursor).await?;
             for stored in page.entries.iter().filter_map(|entry| unescape(&entry.value)) {

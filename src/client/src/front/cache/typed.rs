@@ -22,8 +22,8 @@ use super::stored::unescape;
 use crate::core::consistency::Consistency;
 use crate::core::error::{Error, NotSent, Rejected};
 use crate::front::handle::Client;
-use crate::front::near::Near;
 use crate::front::state::FOREVER;
+use crate::front::watches::near::Near;
 
 const MIN_LEASE: Duration = Duration::from_millis(100);
 
@@ -299,7 +299,8 @@ impl<C: Codec> Cache<C> {
         let mut keys = Keys::new(keys)?;
         let mut batch = self.look_up_all(&keys).await;
         while let Some(positions) = batch.next().await? {
-            let (missing, loader) = (keys.take(&positions), &mut loader);
+            let missing = keys.take(&positions);
+            let loader = &mut loader;
             batch.load(async move { loader(missing).await }).await?;
         }
         Ok(batch.into_values())
@@ -323,7 +324,8 @@ impl<C: Codec> Cache<C> {
         let keys = Keys::distinct(keys)?;
         let mut batch = self.look_up_all(&keys).await;
         while let Some(positions) = batch.next().await? {
-            let (keys, loader) = (&keys, &mut loader);
+            let keys = &keys;
+            let loader = &mut loader;
             let load = async move {
                 let rows = loader(keys.copy(&positions)).await?;
                 Ok::<_, E>(keys.arrange(&positions, rows))
@@ -361,7 +363,8 @@ impl<C: Codec> Cache<C> {
 
     /// Returns the cached value. It does not wait for one that is being loaded, and returns none that has expired.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<C::Value>, CacheError> {
-        let (store, key) = (&self.store, self.store.full_key(key.as_ref()));
+        let store = &self.store;
+        let key = self.store.full_key(key.as_ref());
         let read = store.read(&key).await;
         let found = read.map_err(CacheError::from).and_then(|reply| {
             let stored = reply.value().filter(|_| store.expiry.age(reply.ttl()) != Age::Expired);

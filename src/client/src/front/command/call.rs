@@ -20,15 +20,15 @@ use crate::core::command::{Exchange, Step};
 use crate::core::error::{Error, InDoubt, NotSent, Rejected, State};
 use crate::core::retry::{Attempts, Causes, jittered};
 use crate::core::routing::Target;
-use crate::front::answer::{Answer, Failure, lost};
-use crate::front::attempt::{To, deadline_ms, encode, request_len};
-use crate::front::connection::{Connection, LARGE_REQUEST_BYTES};
+use crate::front::connections::answer::{Answer, Failure, lost};
+use crate::front::connections::connection::{Connection, LARGE_REQUEST_BYTES};
+use crate::front::connections::manager::Key;
 use crate::front::handle::Client;
-use crate::front::once::{RESEND_TIMEOUT, Write};
-use crate::front::placement::is_misrouted;
-use crate::front::pool::Key;
-use crate::front::sessions::Number;
-use crate::front::tasks::{Caller, GRACE};
+use crate::front::requests::attempt::{To, deadline_ms, encode, request_len};
+use crate::front::requests::once::{RESEND_TIMEOUT, Write};
+use crate::front::routing::placement::is_misrouted;
+use crate::front::runtime::tasks::{Caller, GRACE};
+use crate::front::state::sessions::Number;
 
 /// The retries since a command's last progress, which share one timeout.
 struct Retries {
@@ -48,7 +48,7 @@ pub(super) struct Call<'c> {
     /// The shard of its slot when it got its number, or else when its exchange began.
     shard: u16,
     number: Option<Number>,
-    /// Held while it is [running](crate::front::running).
+    /// Held while it is [running](crate::front::state::running).
     permit: Option<OwnedSemaphorePermit>,
     /// The end of its own timeout, once it has waited. Until then no outage ends it.
     waits_until: Option<Instant>,
@@ -72,7 +72,8 @@ impl<'c> Call<'c> {
         key: Option<&[u8]>,
         timeout: Option<Duration>,
     ) -> Result<Self, Error> {
-        let (inner, database) = (&client.inner, client.database);
+        let inner = &client.inner;
+        let database = client.database;
         if database >= DATABASES {
             return Err(Rejected::InvalidArgument(format!("there is no database {database}; they are 0 to 15")).into());
         }
@@ -111,7 +112,8 @@ impl<'c> Call<'c> {
     /// As [`Call::advance`], but fails as [`NotSent::Closed`] if a blocking command is waiting once `cancel` has completed. Unlike
     /// dropping the call, that never happens while the command may be taking an element.
     pub(super) async fn advance_until(&mut self, cancel: impl Future<Output = ()>) -> Result<Step, Error> {
-        let (mut retries, mut cancel) = (self.retries(), pin!(cancel));
+        let mut retries = self.retries();
+        let mut cancel = pin!(cancel);
         loop {
             if let Some(caller) = self.caller.filter(|_| self.exchange.is_ready()) {
                 if let Either::Left(_) = select(cancel.as_mut(), pin!(self.confirm(caller))).await {
@@ -122,7 +124,8 @@ impl<'c> Call<'c> {
             if self.permit.is_none() && !self.exchange.is_waiting() {
                 self.take_permit(&mut retries).await?;
             }
-            let (was_waiting, deadline) = (self.exchange.is_waiting(), retries.start + self.allowed);
+            let was_waiting = self.exchange.is_waiting();
+            let deadline = retries.start + self.allowed;
             let cancelled = poll_fn(|cx| {
                 if was_waiting {
                     cancel.as_mut().poll(cx)
@@ -196,7 +199,8 @@ impl<'c> Call<'c> {
         let shard = inner.read_routes().shard_of_slot(self.exchange.slot());
         let until = (retries.start + self.allowed / 2).max(self.waits_until.unwrap_or(retries.start));
         let Ok(permit) = timeout_at(until, inner.running.of_shard(shard).acquire_owned()).await else {
-            let (peer, retry_after) = (format!("shard {shard}"), self.allowed / 2);
+            let peer = format!("shard {shard}");
+            let retry_after = self.allowed / 2;
             return Err(NotSent::Busy { peer, retry_after }.into());
         };
         self.permit = permit.ok();
@@ -243,7 +247,8 @@ impl<'c> Call<'c> {
 
     /// Waits until the next exchange is due, or returns the command's error.
     async fn prepare_retry(&mut self, mut failure: Failure, retries: &mut Retries) -> Result<(), Error> {
-        let (inner, elapsed) = (&self.client.inner, retries.start.elapsed());
+        let inner = &self.client.inner;
+        let elapsed = retries.start.elapsed();
         let is_expired = failure.error == Rejected::SessionExpired.into();
         if let Some(number) = self.number.as_ref().filter(|_| is_expired) {
             number.expired();
@@ -268,7 +273,8 @@ impl<'c> Call<'c> {
         }
         retries.attempts.set_in_doubt(retries.doubt.is_some());
         let Failure { error, redirected } = failure;
-        let (policy, random) = (&inner.settings.retry, inner.random());
+        let policy = &inner.settings.retry;
+        let random = inner.random();
         // Only the node knows whether the command writes. It reports a lasting outage to one that does not.
         let has_ended = inner.ends_in_outage(&error, true) && retries.doubt.is_none();
         let Some(delay) = retries
@@ -302,14 +308,16 @@ impl<'c> Call<'c> {
 
     /// Sends the next request. A failure has ended the exchange.
     async fn send(&mut self, attempts: Attempts, deadline: Instant) -> Result<Answer, Failure> {
-        let (inner, allowed) = (&self.client.inner, self.allowed);
+        let inner = &self.client.inner;
+        let allowed = self.allowed;
         let mut options = RequestOptions::default();
         if self.number.is_none() {
             self.shard = inner.read_routes().shard_of_slot(self.exchange.slot());
         }
         if let Some(sessions) = self.client.sessions.as_ref().filter(|_| self.exchange.needs_number()) {
             if self.number.is_none() {
-                let (shard, count) = (self.shard, 1);
+                let shard = self.shard;
+                let count = 1;
                 let write = Write {
                     shard,
                     count,
@@ -354,8 +362,11 @@ impl<'c> Call<'c> {
         mut options: RequestOptions,
         (deadline, until): (Instant, Instant),
     ) -> Result<Answer, Failure> {
-        let (inner, allowed, now) = (&self.client.inner, self.allowed, Instant::now());
-        let (to, is_waiting) = (To::Shard(self.shard), self.exchange.is_waiting());
+        let inner = &self.client.inner;
+        let allowed = self.allowed;
+        let now = Instant::now();
+        let to = To::Shard(self.shard);
+        let is_waiting = self.exchange.is_waiting();
         options.deadline_ms = Some(deadline_ms(deadline.saturating_duration_since(now)));
         let operation = self.exchange.request(0, Duration::ZERO, &mut self.buffer);
         let len = request_len(&operation);
@@ -365,10 +376,10 @@ impl<'c> Call<'c> {
                 .wait(now + WAITING_HOLD + allowed.max(RESEND_TIMEOUT), write)
                 .await
         } else if len >= LARGE_REQUEST_BYTES {
-            match connection.room(len, deadline).await {
-                Ok(room) => {
+            match connection.reserve(len, deadline).await {
+                Ok(permit) => {
                     connection
-                        .request_alone((room, len), (deadline, deadline), || false, write)
+                        .request_alone((permit, len), (deadline, deadline), || false, write)
                         .await
                         .reply
                 }

@@ -10,9 +10,9 @@ use tracing::Instrument as _;
 use super::call::Call;
 use crate::core::command::{Command, Step, StreamEnds, Value, name_of};
 use crate::core::error::{Error, Rejected};
-use crate::front::answer::protocol_error;
+use crate::front::connections::answer::protocol_error;
 use crate::front::handle::Client;
-use crate::front::tasks::{Caller, drive};
+use crate::front::runtime::tasks::{Caller, drive};
 
 /// The most bytes of a command's name that its span shows.
 const MAX_NAME_BYTES: usize = 32;
@@ -38,7 +38,9 @@ pub(super) async fn execute(
         name = label(&commands, options.flags),
         database = client.database
     );
-    let (client, key, caller) = (client.clone(), key.map(<[u8]>::to_vec), Arc::new(Caller::default()));
+    let client = client.clone();
+    let key = key.map(<[u8]>::to_vec);
+    let caller = Arc::new(Caller::default());
     let shared = Arc::clone(&caller);
     let work = async move {
         let mut resolved = None;

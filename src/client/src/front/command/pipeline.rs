@@ -17,9 +17,9 @@ use generation_proto::reply::ReplyError;
 use super::execution::{Options, execute, malformed};
 use crate::core::command::{Command, FromValue as _, Value, take_head, take_words};
 use crate::core::error::{Error, InDoubt, Rejected};
-use crate::front::answer::Failure;
-use crate::front::command_keys::Keys;
+use crate::front::connections::answer::Failure;
 use crate::front::handle::Client;
+use crate::front::state::command_keys::Keys;
 
 /// The most commands of a block, and its most bytes unless it has only one.
 const BLOCK_COMMANDS: usize = 1_024;
@@ -64,7 +64,8 @@ pub(super) async fn run(client: &Client, mut commands: &[u8], options: Options) 
                 ))
             })?;
         Command::new(words[0]).check_for_pipeline()?;
-        let (bytes, place) = (&before[..before.len() - commands.len()], None);
+        let bytes = &before[..before.len() - commands.len()];
+        let place = None;
         members.push(Member { bytes, words, place });
     }
     let mut pipeline = Pipeline {
@@ -82,7 +83,8 @@ pub(super) async fn run(client: &Client, mut commands: &[u8], options: Options) 
 impl Pipeline<'_> {
     /// Finds the slot of each member. It asks the nodes about names that are new to the client, and about keys that names do not locate.
     async fn place_members(&mut self) -> Result<(), Error> {
-        let (client, known) = (self.client, &self.client.inner.command_keys);
+        let client = self.client;
+        let known = &self.client.inner.command_keys;
         let names = self.members.iter().map(|member| member.words[0]);
         let new: BTreeSet<_> = names.filter(|name| known.get(name).is_none()).collect();
         if !new.is_empty() {
@@ -145,7 +147,8 @@ impl Pipeline<'_> {
     }
 
     async fn run(&self) -> Result<Vec<u8>, Error> {
-        let (mut replies, mut failure) = (Replies::new(), None::<Error>);
+        let mut replies = Replies::new();
+        let mut failure = None::<Error>;
         while failure.is_none() && replies.len() < self.members.len() {
             let sent: Vec<_> = self
                 .next_stage(replies.len())
@@ -167,7 +170,8 @@ impl Pipeline<'_> {
             }
             Some(error) if replies.is_empty() => Err(error),
             Some(error) => {
-                let (done, all) = (replies.len(), self.members.len());
+                let done = replies.len();
+                let all = self.members.len();
                 let message =
                     format!("{done} of the pipeline's {all} commands were executed, and another failed: {error}");
                 let peer = "the client".to_owned();
@@ -192,9 +196,11 @@ impl Pipeline<'_> {
 
     /// Runs members of one slot in their order, until a request fails.
     async fn run_slot(&self, positions: Vec<usize>) -> (Replies, Option<Error>) {
-        let (mut replies, mut most) = (Replies::new(), BLOCK_COMMANDS);
+        let mut replies = Replies::new();
+        let mut most = BLOCK_COMMANDS;
         while replies.len() < positions.len() && !self.has_failed.load(Ordering::Relaxed) {
-            let (rest, mut bytes) = (&positions[replies.len()..], 0);
+            let rest = &positions[replies.len()..];
+            let mut bytes = 0;
             let fitting = rest.iter().take(most).take_while(|position| {
                 bytes += self.members[**position].bytes.len();
                 bytes <= BLOCK_BYTES

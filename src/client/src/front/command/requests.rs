@@ -136,7 +136,8 @@ impl Batch<'_> {
     /// Sends it, and converts the array of its replies, for example to a tuple. A command that fails does not undo the others.
     /// `Vec<Value>` shows each one's reply or error.
     pub async fn fetch<T: FromValue>(mut self) -> Result<T, CommandError> {
-        let (client, count) = (self.client, self.commands.len());
+        let client = self.client;
+        let count = self.commands.len();
         self.commands
             .iter()
             .filter(|_| !self.is_block)
@@ -147,7 +148,8 @@ impl Batch<'_> {
             self.commands.push(Command::new("EXEC"));
             reply = send(client, &self.commands, 0, self.timeout).await?;
         } else if client.is_exactly_once() {
-            let (flags, timeout) = (0, self.timeout);
+            let flags = 0;
+            let timeout = self.timeout;
             reply.extend(
                 Box::pin(pipeline::run(
                     client,
@@ -196,7 +198,8 @@ impl Encoded<'_> {
 
     /// Sends them, and returns the reply in RESP, which may be an error.
     pub async fn send(self) -> Result<Vec<u8>, Error> {
-        let (flags, timeout) = (self.flags, self.timeout);
+        let flags = self.flags;
+        let timeout = self.timeout;
         execute(
             self.client,
             self.commands.to_vec(),
@@ -211,7 +214,8 @@ impl Encoded<'_> {
         if !self.client.is_exactly_once() {
             return self.pipeline().send().await;
         }
-        let (flags, timeout) = (self.flags & !Program::PIPELINE, self.timeout);
+        let flags = self.flags & !Program::PIPELINE;
+        let timeout = self.timeout;
         Box::pin(pipeline::run(self.client, self.commands, Options { flags, timeout })).await
     }
 }

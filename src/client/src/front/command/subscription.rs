@@ -15,7 +15,7 @@ use crate::core::error::{Error, NotSent, Rejected};
 use crate::core::retry::jittered;
 use crate::core::retryable::Retryable as _;
 use crate::front::handle::Client;
-use crate::front::lifetime::AbortOnDrop;
+use crate::front::runtime::lifetime::AbortOnDrop;
 
 /// Replies of the node that wait for the consumer. Each has up to 256 KiB of messages, or ends a longer message.
 const QUEUED_REPLIES: usize = 16;
@@ -85,7 +85,8 @@ impl Client {
             let message = "`subscribe_with` takes SUBSCRIBE, PSUBSCRIBE or SSUBSCRIBE".to_owned();
             return Err(Error::from(Rejected::InvalidArgument(message)).into());
         }
-        let ((sender, mut queue), (confirm, confirmed)) = (mpsc::channel(QUEUED_REPLIES), oneshot::channel());
+        let (sender, mut queue) = mpsc::channel(QUEUED_REPLIES);
+        let (confirm, confirmed) = oneshot::channel();
         let listener = Listener {
             client: self.without_sessions(),
             command,
@@ -144,7 +145,8 @@ struct Listener {
 
 impl Listener {
     async fn run(mut self) {
-        let (mut commands, closed) = (Vec::new(), self.client.inner.closing.raised());
+        let mut commands = Vec::new();
+        let closed = self.client.inner.closing.raised();
         self.command.encode(&mut commands);
         let listening = async {
             loop {
@@ -168,8 +170,10 @@ impl Listener {
         let mut is_confirmed = false;
         loop {
             call.advance().await?;
-            let (is_open, reply) = (call.exchange.is_open(), call.exchange.reply());
-            let (mut rest, mut events) = (&reply[..], Vec::new());
+            let is_open = call.exchange.is_open();
+            let reply = call.exchange.reply();
+            let mut rest = &reply[..];
+            let mut events = Vec::new();
             while let Some(value) = Value::take(&mut rest).map_err(malformed)? {
                 match value.convert()? {
                     Value::Array(items) if is_open => events.extend(message(&items)),

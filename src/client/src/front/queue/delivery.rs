@@ -11,7 +11,7 @@ use super::owner::{Owner, spawn_on};
 use super::stream::{Ending, Stream, Taken};
 use crate::core::command::CommandError;
 use crate::core::error::{Error, NotSent};
-use crate::front::lifetime::AbortOnDrop;
+use crate::front::runtime::lifetime::AbortOnDrop;
 
 /// The part of a lease, as a divisor, by which the holder's count is shorter. It covers rounding, and clocks that run at different rates.
 const MARGIN: u32 = 50;

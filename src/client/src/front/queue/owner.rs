@@ -18,7 +18,7 @@ use crate::core::command::CommandError;
 use crate::core::error::{Error, NotSent};
 use crate::core::retry::jittered;
 use crate::front::command::is_transient;
-use crate::front::tasks;
+use crate::front::runtime::tasks;
 
 /// The longest pause after a request that has failed.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -93,7 +93,8 @@ pub(super) fn spawn_on(runtime: &Handle, work: impl Future<Output = ()> + Send +
 }
 
 async fn deliver(stream: Stream, owner: String, ending: Ending, report: oneshot::Sender<Result<bool, CommandError>>) {
-    let (inner, mut report) = (&stream.client.inner, Some(report));
+    let inner = &stream.client.inner;
+    let mut report = Some(report);
     let deadline = Instant::now()
         + match ending {
             Ending::Acknowledged(_) => stream.options.lease + LATE_ACKNOWLEDGEMENTS,

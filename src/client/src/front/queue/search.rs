@@ -19,8 +19,8 @@ use crate::core::command::CommandError;
 use crate::core::error::{Error, NotSent, State};
 use crate::core::retry::jittered;
 use crate::front::command::is_transient;
-use crate::front::lifetime::Signal;
-use crate::front::tasks::{Caller, GRACE};
+use crate::front::runtime::lifetime::Signal;
+use crate::front::runtime::tasks::{Caller, GRACE};
 
 /// Maximum time between two checks for jobs whose lease has expired. It is also the maximum of `Search::grace`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -83,8 +83,10 @@ impl Search {
 
     pub(super) fn start(self) -> Running {
         let (report, ended) = oneshot::channel();
-        let (caller, dropped) = (Arc::<Caller>::default(), Signal::default());
-        let (runtime, inner) = (self.owner.runtime.clone(), Arc::clone(&self.owner.stream.client.inner));
+        let caller = Arc::<Caller>::default();
+        let dropped = Signal::default();
+        let runtime = self.owner.runtime.clone();
+        let inner = Arc::clone(&self.owner.stream.client.inner);
         let work = self.run(Arc::clone(&caller), dropped.raised(), report);
         spawn_on(&runtime, inner.cleanups.track(work));
         Running {
@@ -110,7 +112,8 @@ impl Search {
         dropped: impl Future<Output = ()> + Send,
         report: oneshot::Sender<(Self, Found)>,
     ) {
-        let (inner, grace) = (Arc::clone(&self.owner.stream.client.inner), self.grace);
+        let inner = Arc::clone(&self.owner.stream.client.inner);
+        let grace = self.grace;
         let stop = async {
             tokio::select! {
                 () = dropped => {}
@@ -189,7 +192,9 @@ impl Search {
         caller: &Caller,
         stop: impl Future<Output = ()> + Clone,
     ) -> Result<Option<Taken>, CommandError> {
-        let (stream, owner, now) = (&self.owner.stream, &self.owner.name, Instant::now());
+        let stream = &self.owner.stream;
+        let owner = &self.owner.name;
+        let now = Instant::now();
         let wait = match self.next {
             Next::NewUntil(until) if now < until && !stream.due_times().take() => until - now,
             Next::New => {

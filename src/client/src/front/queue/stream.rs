@@ -28,11 +28,11 @@ use crate::core::command::{Command, CommandError, Value};
 use crate::core::error::{Error, Rejected};
 use crate::core::retry::jittered;
 use crate::front::command::take_until;
-use crate::front::due_times::DueTimes;
 use crate::front::handle::Client;
-use crate::front::queue_state::KnownQueue;
+use crate::front::runtime::tasks::Caller;
 use crate::front::state::FOREVER;
-use crate::front::tasks::Caller;
+use crate::front::state::due_times::DueTimes;
+use crate::front::state::queue_state::KnownQueue;
 
 const GROUP: &str = "workers";
 const FIELD: &str = "job";
@@ -42,6 +42,10 @@ const MAX_DELAYED_BYTES: usize = 1 << 20;
 
 /// Part of the error for a script that has exceeded one of the server's limits.
 const STOPPED: &str = "was stopped and has changed nothing";
+
+/// Why a cache takes no jobs, and the remedy.
+const IS_CACHE: &str =
+    "the cluster is a cache, which evicts jobs and loses them with a node: keep the queue in a store";
 
 /// An entry's id and fields.
 type Entry = (String, BTreeMap<Vec<u8>, Bytes>);
@@ -154,6 +158,10 @@ impl Stream {
         // Workers of 0.7.0 cannot create the group once the queue is full.
         let create = (!self.known.has_group.load(Ordering::Relaxed)).then(|| self.create());
         let pins = self.pins().await?;
+        if !pins && !self.options.accepts_loss {
+            let reason = format!("{IS_CACHE}, or call `Queue::accept_loss`");
+            return Err(Error::from(Rejected::InvalidArgument(reason)).into());
+        }
         let commands = [Some(command), create, pins.then(|| self.pin())];
         let replies = self.client.block(commands.into_iter().flatten()).fetch::<Vec<Value>>();
         let sent = replies.await.and_then(|replies| {
@@ -162,7 +170,6 @@ impl Stream {
                 reply => reply.cloned().unwrap_or(Value::Nil),
             };
             self.known.has_group.store(true, Ordering::Relaxed);
-            self.warn_unless_pinned(replies.last().filter(|_| pins));
             Ok(reply)
         });
         if pins && matches!(&sent, Err(CommandError::Server(error)) if error.code() == "OOM") {
@@ -204,7 +211,9 @@ impl Stream {
         let mut last = || replies.pop().unwrap_or(Value::Nil);
         let job = Taken::of_reply(last(), 1)?;
         let (deliveries, wait_ms): (u64, i64) = last().convert()?;
-        self.warn_unless_pinned(replies.last().filter(|_| pins));
+        if !pins {
+            self.warn_of_loss();
+        }
         Ok(Checked {
             job: job.map(|job| Taken { deliveries, ..job }),
             next_in: u64::try_from(wait_ms).ok().map(Duration::from_millis),
@@ -258,7 +267,8 @@ impl Stream {
     }
 
     async fn end_once(&self, owner: &str, ending: &Ending) -> Result<bool, CommandError> {
-        let (client, release) = (self.worker_client(), || self.script_of(scripts::RELEASE, owner));
+        let client = self.worker_client();
+        let release = || self.script_of(scripts::RELEASE, owner);
         let (release, pause) = match ending {
             Ending::Acknowledged(id) => {
                 let forget = Command::new("XGROUP")
@@ -330,21 +340,14 @@ impl Stream {
         if !inner.first_map.is_known() {
             Box::pin(inner.wait_for_map(None)).await?;
         }
-        Ok(!inner.pool.is_cache())
+        Ok(!inner.connections.is_cache())
     }
 
-    /// `pinned` is the reply to [`Stream::pin`], unless the cluster is a cache.
-    fn warn_unless_pinned(&self, pinned: Option<&Value>) {
-        let reason = match pinned {
-            None => "the cluster is a cache, which evicts jobs and loses them with a node: keep the queue in a store",
-            Some(Value::Error(_)) => {
-                "the cluster cannot pin queues until every node is upgraded: until then keep the queue in a database that does not evict"
-            }
-            Some(_) => return,
-        };
+    /// Logs, once for each queue, that a cache can lose its jobs.
+    fn warn_of_loss(&self) {
         if !self.options.accepts_loss && self.known.begin_warning() {
             let queue = String::from_utf8_lossy(&self.key);
-            tracing::warn!(%queue, "jobs can be lost, because {reason}, or call `Queue::accept_loss`");
+            tracing::warn!(%queue, "jobs can be lost, because {IS_CACHE}, or call `Queue::accept_loss`");
         }
     }
 
@@ -354,7 +357,6 @@ impl Stream {
         create.args([GROUP, "0", "MKSTREAM"])
     }
 
-    /// Its error says that the cluster's format has no such pins.
     fn pin(&self) -> Command {
         Command::new("XGROUP").arg("PIN").key(&*self.key)
     }
@@ -376,7 +378,7 @@ impl Stream {
     fn script_of(&self, source: &str, owner: &str) -> Command {
         let limit = self.options.max_deliveries;
         let dead_key: &[u8] = if limit == 0 { &[] } else { self.dead_key() };
-        let pins = u8::from(!self.client.inner.pool.is_cache());
+        let pins = u8::from(!self.client.inner.connections.is_cache());
         self.script(source).arg(owner).arg(pins).arg(limit).arg(dead_key)
     }
 
@@ -387,7 +389,8 @@ impl Stream {
 
 /// The name of a further key of a queue. It has the queue's slot, and begins with the queue's key, so that a grant for a prefix covers it.
 fn key_beside(key: &[u8], role: &str) -> Vec<u8> {
-    let (slot, name) = (slot_of(key), [key, b":", role.as_bytes()].concat());
+    let slot = slot_of(key);
+    let name = [key, b":", role.as_bytes()].concat();
     let tagged = [&name[..], b":{", key, b"}"].concat();
     // Only a key with stray braces needs a number.
     let numbered = (0..u64::MAX).map(|number| [&name[..], format!(":{number}").as_bytes()].concat());

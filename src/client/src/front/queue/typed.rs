@@ -64,8 +64,8 @@ impl<C: Codec> Queue<C> {
         self
     }
 
-    /// Declares that the program knows that jobs can be lost where a queue cannot be protected: in a cache, and in a cluster that has not
-    /// been upgraded. Otherwise the first use of the queue there logs a warning.
+    /// Declares that the program knows that jobs can be lost in a cache. Without it, sending to a cache fails
+    /// with [`Rejected::InvalidArgument`](crate::Rejected::InvalidArgument). A worker in a cache logs a warning.
     pub const fn accept_loss(mut self) -> Self {
         self.stream.options.accepts_loss = true;
         self
@@ -84,6 +84,7 @@ impl<C: Codec> Queue<C> {
     }
 
     /// Adds a job, and returns its id. If there is no room, it fails with a [server error](crate::command::ServerError) `OOM`.
+    /// A cache takes jobs only after [`Queue::accept_loss`].
     pub async fn send(&self, job: &C::Value) -> Result<String, QueueError> {
         let bytes = self.codec.encode(job).map_err(QueueError::Encode)?;
         Ok(self.stream.add(&bytes).await?)

@@ -82,7 +82,8 @@ impl Place {
 
     /// By the haversine formula, in metres.
     pub(super) fn distance_m(self, other: Self) -> f64 {
-        let (from, to) = (self.latitude.to_radians(), other.latitude.to_radians());
+        let from = self.latitude.to_radians();
+        let to = other.latitude.to_radians();
         let across = ((other.longitude.to_radians() - self.longitude.to_radians()) / 2.0).sin();
         if across == 0.0 {
             return RADIUS_M * (to - from).abs();
@@ -134,7 +135,8 @@ impl Area {
         let cells = |middle: f64, reach: f64, max: f64| -> Option<RangeInclusive<u32>> {
             // The margin is for rounding.
             let reach = reach + 1e-6;
-            let (low, high) = ((middle - reach).max(-max), (middle + reach).min(max));
+            let low = (middle - reach).max(-max);
+            let high = (middle + reach).min(max);
             (low <= high).then(|| cell(low, max).saturating_sub(1)..=cell(high, max) + 1)
         };
         let rows = cells(centre.latitude, along, MAX_LATITUDE).unwrap_or(0..=0);

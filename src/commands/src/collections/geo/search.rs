@@ -27,7 +27,8 @@ pub(crate) enum Form {
 
 /// The position of the key that a command of the first two forms stores in.
 pub(crate) fn destination(args: Args<'_>) -> Option<usize> {
-    let (mut found, mut at) = (None, 5);
+    let mut found = None;
+    let mut at = 5;
     while at + 1 < args.len() {
         if matches!(Word::new(args.at(at)).as_str(), "store" | "storedist") {
             at += 1;
@@ -82,7 +83,8 @@ impl Search {
         while at < call.args.len() {
             at += 1 + search.option(call, form, at)?;
         }
-        let (is_general, name) = (matches!(form, Form::Search | Form::Store), call.name.to_uppercase());
+        let is_general = matches!(form, Form::Search | Form::Store);
+        let name = call.name.to_uppercase();
         Err(match &search {
             Self {
                 target: Some(_),
@@ -115,7 +117,8 @@ impl Search {
     fn option(&mut self, call: &Call<'_>, form: Form, at: usize) -> Result<usize, Error> {
         let is_general = matches!(form, Form::Search | Form::Store);
         let may_store = matches!(form, Form::AroundPlace(true) | Form::AroundMember(true));
-        let (centre, area) = (self.centre, self.area);
+        let centre = self.centre;
+        let area = self.area;
         match (call.word(at).as_str(), call.args.len() - at - 1) {
             ("withdist", _) => self.details[0] = true,
             ("withhash", _) => self.details[1] = true,
@@ -155,7 +158,8 @@ impl Search {
 
     /// An absent key has any member, and nothing near it.
     fn centre_on_member(&mut self, call: &Call<'_>, at: usize) -> Result<(), Error> {
-        let (member, is_absent) = (call.args.at(at), len_of(call, self.source)? == 0);
+        let member = call.args.at(at);
+        let is_absent = len_of(call, self.source)? == 0;
         let place = place_of(call, self.source, member).or(is_absent.then(Place::default));
         self.centre = Some(place.ok_or_else(|| format!("ERR member {} does not exist", shown(member)))?);
         Ok(())
@@ -232,7 +236,8 @@ impl Search {
 pub(crate) fn search(call: &mut Call<'_>, form: Form) -> Outcome {
     let search = Search::new(call, form)?;
     let found = search.find(call)?;
-    let (mut rows, mut members) = (call.rows(), Members::new());
+    let mut rows = call.rows();
+    let mut members = Members::new();
     for (member, &(score, distance)) in found.iter().take(search.count.unwrap_or(usize::MAX)) {
         call.pace()?;
         if search.target.is_some() {
@@ -243,7 +248,8 @@ pub(crate) fn search(call: &mut Call<'_>, form: Form) -> Outcome {
             )?;
             continue;
         }
-        let ([with_distance, with_score, with_place], mut row) = (search.details, vec![Value::Bulk(member.into())]);
+        let [with_distance, with_score, with_place] = search.details;
+        let mut row = vec![Value::Bulk(member.into())];
         row.extend(with_distance.then(|| shown_distance(distance)));
         row.extend(with_score.then_some(Value::Integer(score as i64)));
         row.extend(with_place.then(|| shown_place(call, Place::of_score(score))));

@@ -48,7 +48,8 @@ impl Time {
 
     /// The shard time that an argument names.
     fn parse(self, call: &Call<'_>, at: usize) -> Result<u64, Error> {
-        let ((unit_ms, from_ms), number) = (self.scale(call), integer(call.args.at(at))?);
+        let (unit_ms, from_ms) = self.scale(call);
+        let number = integer(call.args.at(at))?;
         let unix_ms = u64::try_from(number)
             .ok()
             .and_then(|number| number.checked_mul(unit_ms));
@@ -96,7 +97,7 @@ impl Layout {
     /// Checks that all fields may be given an expiry.
     fn check_expirable(&self, call: &Call<'_>) -> Result<(), Error> {
         let mut fields = self.fields.clone();
-        fields.try_for_each(|at| Fields::check_expirable(call, call.args.at(at)))
+        fields.try_for_each(|at| Fields::check_expirable(call.args.at(at)))
     }
 
     /// The reply with a number for each field of the first key.
@@ -105,7 +106,9 @@ impl Layout {
         call: &mut Call<'_>,
         mut each: impl FnMut(&mut Call<'_>, &mut Fields, &[u8]) -> Result<i64, Error>,
     ) -> Outcome {
-        let (args, mut fields, mut rows) = (call.args, Fields::of(call, 0)?, call.rows());
+        let args = call.args;
+        let mut fields = Fields::of(call, 0)?;
+        let mut rows = call.rows();
         for at in self.fields {
             call.pace()?;
             let number = each(call, &mut fields, args.at(at))?;
@@ -121,7 +124,9 @@ impl Layout {
         call: &mut Call<'_>,
         mut change: impl FnMut(&mut Call<'_>, &mut Fields, &[u8], Option<u64>) -> Result<(), Error>,
     ) -> Outcome {
-        let (args, mut fields, mut rows) = (call.args, Fields::of(call, 0)?, call.rows());
+        let args = call.args;
+        let mut fields = Fields::of(call, 0)?;
+        let mut rows = call.rows();
         // A long value can be left to a fiber only before the first edit.
         for at in self.fields.clone().skip(1) {
             call.pace()?;
@@ -157,7 +162,8 @@ impl Options {
     }
 
     fn new(call: &Call<'_>, layout: &Layout, is_set: bool) -> Result<Self, Error> {
-        let (mut options, mut places) = (Self::default(), layout.options.iter().copied());
+        let mut options = Self::default();
+        let mut places = layout.options.iter().copied();
         while let Some(at) = places.next() {
             let is_repeated = match call.word(at).as_str() {
                 "persist" if !is_set => options.lifetime.replace(Lifetime::Endless).is_some(),
@@ -202,7 +208,8 @@ fn expire_field(call: &mut Call<'_>, fields: &mut Fields, field: &[u8], at_ms: u
 /// `HEXPIRE`, `HPEXPIRE`, `HEXPIREAT` and `HPEXPIREAT`.
 pub(crate) fn expire(call: &mut Call<'_>, time: Time) -> Outcome {
     const CONDITIONS: [&str; 4] = ["nx", "xx", "gt", "lt"];
-    let (layout, mut given) = (Layout::new(call, 3, 1, |word| CONDITIONS.contains(&word))?, [false; 4]);
+    let layout = Layout::new(call, 3, 1, |word| CONDITIONS.contains(&word))?;
+    let mut given = [false; 4];
     for &at in &layout.options {
         let known = CONDITIONS.iter().position(|name| *name == call.word(at).as_str());
         given[known.ok_or_else(|| format!("ERR Unsupported option {}", shown(call.args.at(at))))?] = true;
@@ -265,8 +272,10 @@ pub(crate) fn get(call: &mut Call<'_>) -> Outcome {
 
 /// `HSETEX`.
 pub(crate) fn set(call: &mut Call<'_>) -> Outcome {
-    let (args, layout) = (call.args, Layout::new(call, 2, 2, Options::is_option)?);
-    let (options, mut fields) = (Options::new(call, &layout, true)?, Fields::of(call, 0)?);
+    let args = call.args;
+    let layout = Layout::new(call, 2, 2, Options::is_option)?;
+    let options = Options::new(call, &layout, true)?;
+    let mut fields = Fields::of(call, 0)?;
     let pairs = || layout.fields.clone().map(|at| (args.at(at), args.at(at + 1)));
     pairs().try_for_each(|(field, value)| call.check_len(field.len() + value.len()))?;
     if let Some(wants_key) = options.wants_key

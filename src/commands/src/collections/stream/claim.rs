@@ -25,7 +25,8 @@ fn group_of<'a>(call: &Call<'a>) -> GroupOf<'a> {
 
 /// `XPENDING`.
 pub(crate) fn pending(call: &mut Call<'_>) -> Outcome {
-    let (args, group) = (call.args, group_of(call));
+    let args = call.args;
+    let group = group_of(call);
     if args.len() == 3 {
         return summary(call, group);
     }
@@ -42,7 +43,9 @@ pub(crate) fn pending(call: &mut Call<'_>) -> Outcome {
     let bounds = (parse_bound(args.at(at), false)?, parse_bound(args.at(at + 1), true)?);
     let consumer = args.get(at + 3).map(checked).transpose()?;
     group.require(call)?;
-    let (ranks, mut rows, mut left) = (group.pending_ranks(call, consumer, bounds), call.rows(), most);
+    let ranks = group.pending_ranks(call, consumer, bounds);
+    let mut rows = call.rows();
+    let mut left = most;
     call.walk(0, if most == 0 { 0..0 } else { ranks }, false, |call, (name, _)| {
         let id = Id::ending(name);
         let (owner, delivered_at_ms, deliveries) = group.pending(call, id).unwrap_or_default();
@@ -86,7 +89,8 @@ fn summary(call: &mut Call<'_>, group: GroupOf<'_>) -> Outcome {
         Ok(true)
     })?;
     let id = |rank| shown(Id::ending(call.element(0, rank).0));
-    let (first, last) = (id(ranks.start), id(ranks.end - 1));
+    let first = id(ranks.start);
+    let last = id(ranks.end - 1);
     reply(Value::Array(vec![
         Value::count(ranks.end - ranks.start),
         first,
@@ -164,8 +168,11 @@ impl<'a> Claim<'a> {
 
 /// `XCLAIM`.
 pub(crate) fn claim(call: &mut Call<'_>) -> Outcome {
-    let (args, progress) = (call.args, group_of(call).require(call)?);
-    let (mut claim, now_ms, mut last_id) = (Claim::new(call)?, call.setting.unix_ms, Id(0));
+    let args = call.args;
+    let progress = group_of(call).require(call)?;
+    let mut claim = Claim::new(call)?;
+    let now_ms = call.setting.unix_ms;
+    let mut last_id = Id(0);
     let ids: Vec<_> = args
         .from(5)
         .inspect(|_| call.proceed(ID_WORK))
@@ -173,7 +180,8 @@ pub(crate) fn claim(call: &mut Call<'_>) -> Outcome {
         .collect();
     let mut at = 5 + ids.len();
     while at < args.len() {
-        let (option, value) = (call.word(at), args.get(at + 1));
+        let option = call.word(at);
+        let value = args.get(at + 1);
         let number = |value| {
             parse_i64(value).ok_or_else(|| {
                 format!(
@@ -213,8 +221,11 @@ pub(crate) fn claim(call: &mut Call<'_>) -> Outcome {
 
 /// `XAUTOCLAIM`.
 pub(crate) fn claim_idle(call: &mut Call<'_>) -> Outcome {
-    let (args, mut claim) = (call.args, Claim::new(call)?);
-    let (first, mut most, mut at) = (parse_bound(args.at(5), false)?, 100, 6);
+    let args = call.args;
+    let mut claim = Claim::new(call)?;
+    let first = parse_bound(args.at(5), false)?;
+    let mut most = 100;
+    let mut at = 6;
     while at < args.len() {
         match (call.word(at).as_str(), args.get(at + 1)) {
             ("count", Some(value)) => {
@@ -233,10 +244,13 @@ pub(crate) fn claim_idle(call: &mut Call<'_>) -> Outcome {
         let rank = claim.group.pending_ranks(call, None, (id, LAST_ID)).next();
         rank.map(|rank| claim.group.id_at(call, rank))
     };
-    let (mut taken, mut gone, mut next) = (call.rows(), call.rows(), next_from(call, first));
+    let mut taken = call.rows();
+    let mut gone = call.rows();
+    let mut next = next_from(call, first);
     let mut attempts = most.saturating_mul(ATTEMPTS);
     // The cursor lets a call end early.
-    let (most_bytes, mut left) = (call.setting.limits.max_txn_len() / 2, most.min(MOST_ENTRIES));
+    let most_bytes = call.setting.limits.max_txn_len() / 2;
+    let mut left = most.min(MOST_ENTRIES);
     while let Some(id) = next.filter(|_| attempts > 0 && left > 0) {
         let bytes = taken.len_bytes() + gone.len_bytes();
         if bytes > 0 && bytes + find(call, 0, id).map_or(0, <[u8]>::len) > most_bytes {

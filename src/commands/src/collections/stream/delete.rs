@@ -24,7 +24,8 @@ enum References {
 
 /// Reads the arguments from `at` on. Returns the places of the ids too.
 fn options(call: &Call<'_>, mut at: usize) -> Result<(References, std::ops::Range<usize>), Error> {
-    let (mut references, mut ids) = (None, None);
+    let mut references = None;
+    let mut ids = None;
     while at < call.args.len() {
         references = Some(match (call.word(at).as_str(), references, call.args.get(at + 1)) {
             ("keepref", None, _) => References::Keep,
@@ -74,15 +75,14 @@ fn release(call: &mut Call<'_>, id: Id, references: References) -> Result<bool, 
 
 /// `XDELEX`, or with a group `XACKDEL`.
 pub(crate) fn delete(call: &mut Call<'_>, has_group: bool) -> Outcome {
-    let (args, (references, places)) = (call.args, options(call, 2 + usize::from(has_group))?);
+    let args = call.args;
+    let (references, places) = options(call, 2 + usize::from(has_group))?;
     let group = has_group.then(|| GroupOf {
         key: 0,
         name: args.at(2),
     });
-    let (mut rows, lacks_group) = (
-        call.rows(),
-        group.map(|group| group.progress(call)).transpose()? == Some(None),
-    );
+    let mut rows = call.rows();
+    let lacks_group = group.map(|group| group.progress(call)).transpose()? == Some(None);
     let Some(Head { mut state, .. }) = Head::of(call, 0)?.filter(|_| !lacks_group) else {
         for _ in places {
             call.pace()?;

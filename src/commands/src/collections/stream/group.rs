@@ -6,7 +6,6 @@ use generation_proto::collection::Kind::{SortedSet, Stream};
 use generation_proto::collection::stream::{
     BY_CONSUMER, CONSUMER, Consumer, GROUP, Group, Id, MAX_NAME_LEN, PENDING, Pending, Record, name_in_group,
 };
-use generation_proto::format::{Feature, supports};
 
 use super::{Head, parse_bound, parse_id, parse_ids, put};
 use crate::collections::{Call, Held, Outcome, count, reply};
@@ -39,7 +38,8 @@ impl GroupOf<'_> {
 
     /// How far it is. The error names the key that is the first argument.
     pub(super) fn require(self, call: &Call<'_>) -> Result<Group, Error> {
-        let (key, name) = (shown(call.args.at(1)), shown(self.name));
+        let key = shown(call.args.at(1));
+        let name = shown(self.name);
         let absent = || format!("NOGROUP No such key '{key}' or consumer group '{name}'").into();
         self.progress(call)?.ok_or_else(absent)
     }
@@ -128,7 +128,8 @@ impl GroupOf<'_> {
         consumer: &[u8],
         has_got_entries: bool,
     ) -> Result<(), Error> {
-        let (earlier, now_ms) = (self.consumer(call, consumer), call.setting.unix_ms);
+        let earlier = self.consumer(call, consumer);
+        let now_ms = call.setting.unix_ms;
         call.noted.extend(earlier.is_none().then_some(self.key));
         let earlier = earlier.unwrap_or_default();
         let times = Consumer {
@@ -153,7 +154,9 @@ impl Head {
 
     /// How many entries the stream has had up to an id, where that can be told. `first` is the id of its first entry.
     pub(super) fn entries_up_to(self, id: Id, first: Id) -> Option<u64> {
-        let (added, last, deleted) = (self.state.entries_added, self.state.last_id, self.state.max_deleted_id);
+        let added = self.state.entries_added;
+        let last = self.state.last_id;
+        let deleted = self.state.max_deleted_id;
         match id {
             _ if added == 0 => Some(0),
             _ if id == last || (self.len == 0 && id < last) => Some(added),
@@ -181,7 +184,9 @@ pub(crate) fn acknowledge(call: &mut Call<'_>) -> Outcome {
 
 /// The options of `XGROUP CREATE` and `SETID`: whether to make the stream, and the entries read.
 fn options(call: &Call<'_>, may_make: bool) -> Result<(bool, Option<u64>), Error> {
-    let (mut makes, mut read, mut at) = (false, None, 5);
+    let mut makes = false;
+    let mut read = None;
+    let mut at = 5;
     while at < call.args.len() {
         match (call.word(at).as_str(), call.args.get(at + 1)) {
             ("mkstream", _) if may_make => (makes, at) = (true, at + 1),
@@ -197,10 +202,11 @@ fn options(call: &Call<'_>, may_make: bool) -> Result<(bool, Option<u64>), Error
 
 /// `XGROUP`.
 pub(crate) fn manage(call: &mut Call<'_>) -> Outcome {
-    let (args, word) = (call.args, call.word(1));
+    let args = call.args;
+    let word = call.word(1);
     let verb = word.as_str();
     let (makes, entries_read) = match (verb, args.len()) {
-        ("pin", 3) if supports(call.setting.format, Feature::PinnedCollections) => return pin(call),
+        ("pin", 3) => return pin(call),
         ("create" | "setid", 5..) => options(call, verb == "create")?,
         ("destroy", 4) | ("createconsumer" | "delconsumer", 5) => (false, None),
         ("create" | "setid" | "destroy" | "createconsumer" | "delconsumer", _) => {
@@ -247,7 +253,7 @@ pub(crate) fn manage(call: &mut Call<'_>) -> Outcome {
 }
 
 /// `XGROUP PIN key`, by which the typed queue of the native client exempts its stream, or its sorted set of delayed jobs, from eviction.
-/// Replies whether the key exists. Below its format it is an unknown subcommand, as it is to earlier releases.
+/// Replies whether the key exists.
 fn pin(call: &mut Call<'_>) -> Outcome {
     match call.held(0) {
         Held::Absent => count(0),
@@ -273,7 +279,8 @@ fn destroy(call: &mut Call<'_>, group: GroupOf<'_>) -> Outcome {
 }
 
 fn remove_consumer(call: &mut Call<'_>, group: GroupOf<'_>, consumer: &[u8]) -> Outcome {
-    let (prefix, mut removed) = (group.pending_prefix(Some(consumer)), 0_u64);
+    let prefix = group.pending_prefix(Some(consumer));
+    let mut removed = 0_u64;
     while let Some(rank) = call.prefixed(0, &prefix).next()
         && group.acknowledge(call, group.id_at(call, rank))?
     {

@@ -22,7 +22,8 @@ fn map(fields: Fields) -> Value<'static> {
 }
 
 pub(crate) fn info(call: &mut Call<'_>) -> Outcome {
-    let (args, word) = (call.args, call.word(1));
+    let args = call.args;
+    let word = call.word(1);
     match (word.as_str(), args.len()) {
         ("stream", 3..) | ("groups", 3) | ("consumers", 4) => {}
         (verb @ ("stream" | "groups" | "consumers"), _) => return Err(Error::arity(&format!("xinfo|{verb}"))),
@@ -56,7 +57,8 @@ fn records(
     for rank in ranks {
         call.pace()?;
         let (name, value) = call.element(0, rank);
-        let (name, value) = (name.to_vec(), value.to_vec());
+        let name = name.to_vec();
+        let value = value.to_vec();
         if let Some(record) = Record::decode(&name, &value)
             && let Some(value) = show(call, record)?
         {
@@ -101,7 +103,8 @@ fn state(call: &Call<'_>, head: Head) -> Fields {
 }
 
 fn progress(call: &Call<'_>, head: Head, group: Group) -> Fields {
-    let (first, added) = (head.first_id(call, 0), head.state.entries_added);
+    let first = head.first_id(call, 0);
+    let added = head.state.entries_added;
     let read = match group.entries_read {
         _ if head.len == 0 => Some(added),
         _ if group.last_id < first && head.state.max_deleted_id < first => Some(added.saturating_sub(head.len)),

@@ -36,7 +36,11 @@ impl<'a> Reading<'a> {
     }
 
     fn parse(args: Args<'a>, is_grouped: bool) -> Result<Self, Error> {
-        let (mut at, mut reader, mut block, mut count, mut is_unacknowledged) = (1, None, None, 0, false);
+        let mut at = 1;
+        let mut reader = None;
+        let mut block = None;
+        let mut count = 0;
+        let mut is_unacknowledged = false;
         let only_grouped =
             |name| format!("ERR The {name} option is only supported by XREADGROUP. You called XREAD instead.");
         loop {
@@ -98,11 +102,13 @@ impl<'a> Reading<'a> {
 
     /// Where a key is read from; `None`: after what its group has been given.
     fn start(&self, call: &Call<'_>, key: usize) -> Result<Option<Id>, Error> {
-        let (head, id) = (Head::of(call, key)?, call.args.at(self.keys.end + key));
+        let head = Head::of(call, key)?;
+        let id = call.args.at(self.keys.end + key);
         if let Some((name, _)) = self.reader
             && (GroupOf { key, name }).progress(call)?.is_none()
         {
-            let (key, name) = (value::shown(call.args.at(self.keys.start + key)), value::shown(name));
+            let key = value::shown(call.args.at(self.keys.start + key));
+            let name = value::shown(name);
             return Err(format!(
                 "NOGROUP No such key '{key}' or consumer group '{name}' in XREADGROUP with GROUP option"
             )
@@ -184,10 +190,8 @@ fn deliver(
     taken: &mut Taken,
 ) -> Result<(), Error> {
     let head = Head::of(call, group.key)?.unwrap_or_default();
-    let (mut progress, first) = (
-        group.progress(call)?.unwrap_or_default(),
-        head.first_id(call, group.key),
-    );
+    let mut progress = group.progress(call)?.unwrap_or_default();
+    let first = head.first_id(call, group.key);
     for rank in after(call, (group.key, progress.last_id), share, taken)? {
         call.pace()?;
         let id = Id::ending(call.element(group.key, rank).0);
@@ -257,7 +261,9 @@ pub(crate) fn read(call: &mut Call<'_>, is_grouped: bool) -> Outcome {
     if is_grouped && reading.reader.is_none() {
         return Err(Error::new("ERR Missing GROUP option for XREADGROUP"));
     }
-    let (mut starts, mut ready, mut first_bytes) = (Vec::new(), 0, 0);
+    let mut starts = Vec::new();
+    let mut ready = 0;
+    let mut first_bytes = 0;
     for key in 0..reading.keys.len() {
         call.open(key)?;
         let start = reading.start(call, key)?;
@@ -269,13 +275,15 @@ pub(crate) fn read(call: &mut Call<'_>, is_grouped: bool) -> Outcome {
         }
         starts.push(start);
     }
-    let (limit, ready) = (call.setting.limits.max_txn_len() / 2, ready.max(1));
+    let limit = call.setting.limits.max_txn_len() / 2;
+    let ready = ready.max(1);
     let first = if first_bytes > limit {
         call.draw(starts.len() as u64) as usize
     } else {
         0
     };
-    let (mut streams, mut bytes) = (Vec::new(), 0);
+    let mut streams = Vec::new();
+    let mut bytes = 0;
     for key in (first..starts.len()).chain(0..first) {
         call.open(key)?;
         let share = Share {
@@ -287,13 +295,11 @@ pub(crate) fn read(call: &mut Call<'_>, is_grouped: bool) -> Outcome {
                 limit.saturating_sub(bytes)
             },
         };
-        let (mut taken, start) = (
-            Taken {
-                rows: call.rows(),
-                count: 0,
-            },
-            starts[key],
-        );
+        let mut taken = Taken {
+            rows: call.rows(),
+            count: 0,
+        };
+        let start = starts[key];
         match (
             reading.reader.map(|(name, consumer)| (GroupOf { key, name }, consumer)),
             start,

@@ -27,7 +27,9 @@ struct Options {
 
 impl Options {
     fn new(call: &mut Call<'_>, operation: Operation, output: Output) -> Result<Self, Error> {
-        let (args, name, first) = (call.args, call.name, usize::from(output == Output::Stored));
+        let args = call.args;
+        let name = call.name;
+        let first = usize::from(output == Output::Stored);
         let keys = usize::try_from(integer(args.at(1 + first))?)
             .ok()
             .filter(|keys| *keys > 0);
@@ -40,10 +42,8 @@ impl Options {
             with_scores: false,
             limit: 0,
         };
-        let (is_counted, is_weighted) = (
-            output == Output::Count,
-            output != Output::Count && operation != Operation::Difference,
-        );
+        let is_counted = output == Output::Count;
+        let is_weighted = output != Output::Count && operation != Operation::Difference;
         while at < args.len() {
             at += match call.word(at).as_str() {
                 "weights" if is_weighted && at + keys < args.len() => {

@@ -126,7 +126,9 @@ fn select(
 ) -> Result<(Range<u64>, bool, bool), Error> {
     let is_general = form.is_none();
     let (mut by, mut is_backwards) = form.map_or((By::Rank, false), |(by, from)| (by, from == End::Back));
-    let (mut with_scores, mut limit, mut next) = (false, (0, -1), at + 2);
+    let mut with_scores = false;
+    let mut limit = (0, -1);
+    let mut next = at + 2;
     while next < call.args.len() {
         match call.word(next).as_str() {
             "withscores" if key == 0 => with_scores = true,
@@ -169,7 +171,8 @@ pub(crate) fn read(call: &mut Call<'_>, form: Option<(By, End)>) -> Outcome {
 }
 
 pub(crate) fn copy(call: &mut Call<'_>) -> Outcome {
-    let (ranks, mut members) = (select(call, (1, 3), None)?.0, Members::new());
+    let ranks = select(call, (1, 3), None)?.0;
+    let mut members = Members::new();
     call.walk(1, ranks, false, |call, (name, _)| {
         collect(call, &mut members, ranked(name)).map(|()| true)
     })?;

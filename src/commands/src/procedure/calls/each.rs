@@ -6,6 +6,7 @@
 //! A conditional command such as `MSETNX` makes two passes. The first checks the condition on every key. If any key fails, the reply is 0
 //! and nothing is written. Otherwise the second pass runs the steps.
 
+use generation_proto::limits::MAX_LONG_VALUE_LEN;
 use generation_proto::txn::{Outcome, Test};
 
 use super::pieces::Origin;
@@ -65,7 +66,7 @@ impl Calls<'_> {
         let limit = if self.is_in_script {
             ROOM_BYTES
         } else {
-            MAX_REPLY_BYTES + self.context.max_parcel_bytes()
+            MAX_REPLY_BYTES + MAX_LONG_VALUE_LEN
         };
         if len_bytes > limit {
             return Err(Halt::Failed(Error::reply_too_long(limit)));
@@ -75,7 +76,8 @@ impl Calls<'_> {
 
     /// Runs steps until the command ends or the slice is used up. Returns the reply, or `None` if the command must continue later.
     pub(super) fn run_steps(&mut self, steps: &mut Steps, args: Args<'_>) -> Started {
-        let (each, end) = (steps.each, self.end_of_slice());
+        let each = steps.each;
+        let end = self.end_of_slice();
         while steps.executed < each.len {
             if self.work >= end {
                 return Ok(None);

@@ -129,14 +129,15 @@ impl Calls<'_> {
                 && !spans_slots(self.program)
             {
                 return Ok(Some(Error::OTHER_PLACEMENT.into()));
-            } else if !self.draft.covers(database)? {
+            } else if !self.draft.covers(database) {
                 return Err(Halt::NeedsFullProcedure);
             }
         }
         self.work += CALL_WORK;
         let setting = self.context.setting(self.database, self.draw_seed());
         if let Some(budget) = function.budget(args) {
-            let (mut ended, mut edits) = (None, self.asks.wants_events.then(Edits::default));
+            let mut ended = None;
+            let mut edits = self.asks.wants_events.then(Edits::default);
             let mut run = |keys: &mut dyn Keyspace| {
                 let mut call = Call::new(
                     Keys::Whole(keys),
@@ -174,7 +175,8 @@ impl Calls<'_> {
             .asks
             .wants_events
             .then(|| (Edits::default(), args.kept_in(self.source)));
-        let (args, keys) = (args.kept_in(self.source), window(keys, 0));
+        let args = args.kept_in(self.source);
+        let keys = window(keys, 0);
         let fiber = Fiber::new(self.stack, move |lease, budget| {
             let (args, keys) = (args.args(), function.keys(args.args(), setting.database));
             let mut call = Call::new(
@@ -208,7 +210,8 @@ impl Calls<'_> {
                 .iter()
                 .map(|(_, key, _)| KEY_WORK + key.len() / BYTES_PER_WORK)
                 .sum::<usize>();
-            let (budget, mut turn) = (end.saturating_sub(self.work).max(SHORT_WORK), None);
+            let budget = end.saturating_sub(self.work).max(SHORT_WORK);
+            let mut turn = None;
             let edits = sliced.events.as_mut().map(|(edits, _)| edits);
             self.with_keys(&keys, edits, &mut |keys| turn = Some(sliced.fiber.resume(keys, budget)))?;
             let pause = match turn.ok_or_else(Halt::malformed)? {

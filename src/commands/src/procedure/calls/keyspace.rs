@@ -49,7 +49,8 @@ pub(in crate::procedure) struct Walk {
 impl Calls<'_> {
     /// Starts a [keyspace](Command::is_keyspace) command. Its own errors are its reply.
     pub(in crate::procedure) fn keyspace(&mut self, command: Command, args: Args<'_>, protocol: Protocol) -> Started {
-        let (database, name) = (self.database, command.spec().name);
+        let database = self.database;
+        let name = command.spec().name;
         let scans_shard = command == Command::Scan && self.slot.is_some() && self.draft.is_follower();
         if self.context.routing.placement.home(database).is_none() && !scans_shard {
             let error = format!(

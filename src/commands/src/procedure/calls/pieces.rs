@@ -1,6 +1,7 @@
 //! The steps of a command that meets a long string. One that it writes goes into the store a piece in each slice, and so into as many log
 //! entries. One that it returns is shared with the store.
 
+use generation_lua::MEMORY_BYTES;
 use generation_proto::Limits;
 use generation_proto::txn::{Action, Outcome, Step, StepResult, Test, Txn};
 
@@ -12,7 +13,6 @@ use crate::parser::OwnedArgs;
 use crate::plan::{Plan, Shape, error_of};
 use crate::procedure::stopped;
 use crate::rope::{Insert, PADDING_BYTES, PIECE_BYTES};
-use crate::script::MEMORY_BYTES;
 use crate::value::{ErrorKind, Protocol, Value, put_length};
 
 /// The longest string that is copied into a reply, in bytes. Sharing one without pages would copy it too, uncounted.
@@ -127,7 +127,8 @@ impl Calls<'_> {
 
     /// Runs a step with the first piece of what it writes, unless some zeros have to come first. Returns the bytes that it has written.
     fn first_piece(&mut self, whole: Step<'_>, shape: Shape, pieces: &mut Pieces) -> Result<usize, Halt> {
-        let (mut step, bytes) = (whole, payload(&whole));
+        let mut step = whole;
+        let bytes = payload(&whole);
         if step.returns_value && !step.key.is_empty() && self.share(step.key, shape, pieces)? {
             step.returns_value = false;
         }
@@ -150,7 +151,8 @@ impl Calls<'_> {
         }
         check_budget(start + bytes.len(), self.context.budget_bytes).map_err(Halt::Failed)?;
         if let Some(padded) = held.map(|held| held + PADDING_BYTES).filter(|padded| *padded < start) {
-            let (offset, value) = (padded as u32 - 1, &[0]);
+            let offset = padded as u32 - 1;
+            let value = &[0];
             return match self.quiet_step(Step::new(step.key, Action::SetRange { offset, value }), |result| {
                 result.outcome
             })? {
@@ -173,7 +175,8 @@ impl Calls<'_> {
             }
             without_value(&result)
         })?;
-        let (is_done, len) = (result.outcome == Outcome::Done, payload(&step).len());
+        let is_done = result.outcome == Outcome::Done;
+        let len = payload(&step).len();
         if is_done && self.asks.wants_events {
             let database = self.database;
             self.log().add_step(database, &whole);

@@ -4,20 +4,21 @@ use super::{Bench, shown, words};
 
 /// Members of every length, many of which begin alike.
 fn member(number: u64) -> String {
-    let (shared, rest) = (
-        [0, 31, 32, 40, 200][number as usize % 5],
-        [0, 90, 300][number as usize / 5 % 3],
-    );
+    let shared = [0, 31, 32, 40, 200][number as usize % 5];
+    let rest = [0, 90, 300][number as usize / 5 % 3];
     format!("{}{}{}", "x".repeat(shared), number / 15, "y".repeat(rest))
 }
 
 #[test]
 fn every_reply_is_the_same_with_abridged_members() {
-    let (mut old, mut new, mut seed) = (Bench::new(), Bench::new(), 7);
-    old.model.lacks_page_edits = true;
+    let mut whole = Bench::new();
+    let mut new = Bench::new();
+    let mut seed = 7;
     for number in 0..1_500 {
         let mut draw = |bound| generation_proto::splitmix::next(&mut seed) % bound;
-        let (key, member, score) = (["a", "b"][draw(2) as usize], member(draw(180)), draw(3));
+        let key = ["a", "b"][draw(2) as usize];
+        let member = member(draw(180));
+        let score = draw(3);
         let line = match draw(24) {
             0 | 1 => format!("zrem {key} {member}"),
             2 => format!("zpopmin {key}"),
@@ -29,14 +30,17 @@ fn every_reply_is_the_same_with_abridged_members() {
             8 if score == 0 => format!("zunionstore {key} 2 a b aggregate min"),
             _ => format!("zadd {key} ch {score} {member}"),
         };
-        // A cluster changes its format while it holds members.
-        new.model.lacks_page_edits = number % 500 < 50;
+        // A set that was stored in format 7 gets abridged members beside its whole ones.
+        if number % 500 == 50 {
+            new.model.store_members_whole();
+        }
         for line in [line, format!("zscan {key} 0 count 999")] {
-            let [old, new] = [&mut old, &mut new].map(|bench| bench.run(&words(&line)));
+            let [old, new] = [&mut whole, &mut new].map(|bench| bench.run(&words(&line)));
             assert!(old == new, "{number}: {line}: {} and {}", shown(&old), shown(&new));
+            whole.model.store_members_whole();
         }
     }
-    assert!(new.model.len_bytes(b"a") < old.model.len_bytes(b"a"));
+    assert!(new.model.len_bytes(b"a") < whole.model.len_bytes(b"a"));
 }
 
 #[test]

@@ -7,10 +7,12 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use bytes::BytesMut;
-use generation_proto::collection::Kind;
-use generation_proto::txn::{Action, Outcome, StepResult, Txn, TxnReply};
+use generation_proto::collection::{BY_MEMBER, BY_SCORE, Kind};
+use generation_proto::txn::{Action, Outcome, Step, StepResult, Txn, TxnReply};
+use siphasher::sip::SipHasher13;
 
-use crate::procedure::{Access, Draft, Element, Held, Keyspace, Listing};
+use crate::procedure::moves::MoveStep;
+use crate::procedure::{Access, Draft, Element, Held, Keyspace, Listing, LongString};
 
 /// The most that one edit may add, unless it is one element or a stream's entry with its state.
 const EDIT_BYTES: usize = 256 << 10;
@@ -31,7 +33,6 @@ pub(super) struct Model {
     /// The keys as a listing found them at its first page.
     listed: Vec<Vec<u8>>,
     reply: BytesMut,
-    pub(super) lacks_page_edits: bool,
     /// In Lua instructions.
     pub(super) work: Cell<usize>,
 }
@@ -44,6 +45,24 @@ impl Model {
                 elements.iter().map(|(name, value)| name.len() + value.len()).sum()
             }
             _ => 0,
+        }
+    }
+
+    /// Rewrites all sorted sets as format 7 stored them, with every member whole in the index.
+    pub(super) fn store_members_whole(&mut self) {
+        for stored in self.entries.values_mut() {
+            let Stored::Collection(Kind::SortedSet, elements) = Rc::make_mut(stored) else {
+                continue;
+            };
+            elements.retain(|(name, _)| name[0] == BY_SCORE);
+            let indexed = |(name, _): &Pair| -> Pair {
+                let (score, member) = name[1..].split_at(8);
+                let position = (SipHasher13::new().hash(member) as u32).to_be_bytes();
+                ([&[BY_MEMBER][..], &position, member].concat().into(), score.into())
+            };
+            let mut index: Vec<_> = elements.iter().map(indexed).collect();
+            index.sort();
+            elements.extend(index);
         }
     }
 
@@ -89,6 +108,14 @@ impl Draft for Model {
         Ok(&self.reply)
     }
 
+    fn continue_step(&mut self, _: u8, _: &Step<'_>) -> Result<StepResult<'static>, String> {
+        unreachable!("no value is long")
+    }
+
+    fn share(&mut self, _: u8, _: &[u8]) -> Result<Option<Rc<dyn LongString>>, String> {
+        unreachable!("no value is long")
+    }
+
     fn with_keys(
         &mut self,
         keys: &[(u8, &[u8], Access)],
@@ -115,12 +142,20 @@ impl Draft for Model {
         true
     }
 
-    fn covers(&self, _: u8) -> Result<bool, String> {
-        Ok(true)
+    fn covers(&self, _: u8) -> bool {
+        true
+    }
+
+    fn check_publish(&mut self, _: u8, _: &[u8]) -> Result<(), String> {
+        unreachable!("no procedure publishes")
     }
 
     fn admit_flush(&mut self, _: u8) -> Result<(), String> {
         Ok(())
+    }
+
+    fn move_step(&mut self, _: u8, _: MoveStep<'_>) -> Result<i64, String> {
+        unreachable!("no key leaves the shard")
     }
 
     fn keep(&mut self) -> Result<(), String> {
@@ -151,10 +186,6 @@ impl Keyspace for Model {
                 .into(),
             _ => Cow::default(),
         }
-    }
-
-    fn has_page_edits(&self) -> bool {
-        !self.lacks_page_edits
     }
 
     fn footprint(&self, _: usize) -> (u64, bool) {
@@ -220,7 +251,7 @@ impl Keyspace for Model {
         let paged = string.len().min(4 << 10) + at.saturating_sub(string.len()) + bytes.len();
         string.resize(string.len().max(at + bytes.len()), 0);
         string[at..at + bytes.len()].copy_from_slice(bytes);
-        self.spend(100, if self.lacks_page_edits { string.len() } else { paged });
+        self.spend(100, paged);
         self.entries
             .insert(self.open[key].clone(), Rc::new(Stored::String(string)));
         Ok(())

@@ -7,8 +7,10 @@ impl Tree {
     /// The extent of the leaves that `other` lacks. Both trees are unfolded level by level, without the nodes that they share, so the work
     /// grows with their difference. It is added to `work`. A level of more than `most_nodes` ends the search, and counts as not shared.
     pub(in crate::collection) fn apart_from(&self, other: &Self, most_nodes: usize, work: &mut usize) -> Size {
-        let (mut own, mut others) = (vec![self], vec![other]);
-        let (mut height, mut other_height) = (self.height(), other.height());
+        let mut own = vec![self];
+        let mut others = vec![other];
+        let mut height = self.height();
+        let mut other_height = other.height();
         loop {
             *work += own.len() + others.len();
             if height == other_height {
@@ -17,7 +19,8 @@ impl Tree {
                     addresses.sort_unstable();
                     addresses
                 };
-                let (own_addresses, other_addresses) = (addresses(&own), addresses(&others));
+                let own_addresses = addresses(&own);
+                let other_addresses = addresses(&others);
                 own.retain(|node| other_addresses.binary_search(&node.address()).is_err());
                 others.retain(|node| own_addresses.binary_search(&node.address()).is_err());
             }
@@ -70,7 +73,8 @@ mod tests {
             run
         };
         let old = Tree::new(&run(100_000), Order::Position);
-        let (mut new, scrap) = (old.clone(), &mut Scrap::default());
+        let mut new = old.clone();
+        let scrap = &mut Scrap::default();
         let cut = &mut Cut {
             bookmark: crate::collection::element::Bookmark::default(),
             order: Order::Position,

@@ -164,7 +164,8 @@ mod tests {
     fn an_element_that_has_come_in_pieces_is_like_one_that_has_come_whole() {
         for (len, piece_bytes) in [(100_000, 999), (MAX_WHOLE_BYTES + 100, 700_001)] {
             let run = encoded(len);
-            let (mut pieced, mut whole) = (Tree::new(&[], Order::Position), Tree::new(&[], Order::Position));
+            let mut pieced = Tree::new(&[], Order::Position);
+            let mut whole = Tree::new(&[], Order::Position);
             pieced.insert_long(0, arrived(&run, piece_bytes), Order::Position);
             cut(&mut whole, 0..0, &run);
             assert_eq!(pieced.sum, whole.sum);
@@ -175,10 +176,13 @@ mod tests {
 
     #[test]
     fn long_elements_go_between_any_others_and_are_shared() {
-        let (run, short) = (encoded(70_000), encoded(50).repeat(700));
-        let (mut pieced, mut whole) = (Tree::new(&short, Order::Position), Tree::new(&short, Order::Position));
+        let run = encoded(70_000);
+        let short = encoded(50).repeat(700);
+        let mut pieced = Tree::new(&short, Order::Position);
+        let mut whole = Tree::new(&short, Order::Position);
         for rank in [0, 0, 2, 703, 704, 30, 31, 30].into_iter().chain((40..700).step_by(17)) {
-            let (before, sum) = (pieced.clone(), pieced.sum);
+            let before = pieced.clone();
+            let sum = pieced.sum;
             pieced.insert_long(rank, arrived(&run, 9_000), Order::Position);
             cut(&mut whole, rank..rank, &run);
             assert_eq!((pieced.sum, before.sum), (whole.sum, sum));

@@ -68,7 +68,8 @@ mod tests {
     #[test]
     fn a_round_moves_each_sparse_leaf_in_bounded_steps_unless_it_has_clones() {
         let mut tree = Tree::of_values(vec![7; 100_000].chunks(100)).hashed();
-        let (before, sum) = (addresses(&tree), tree.sum);
+        let before = addresses(&tree);
+        let sum = tree.sum;
         assert!((20..100).contains(&round(&mut tree, |_| false)));
         let clone = tree.clone();
         round(&mut tree, |_| true);

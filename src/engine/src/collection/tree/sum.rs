@@ -128,7 +128,8 @@ pub(super) struct Exchange {
 impl Exchange {
     #[inline]
     pub(super) fn new(removed: &[u8], added: &[u8], order: Order) -> Self {
-        let (removed, added) = (Sum::of(removed, order), Sum::of(added, order));
+        let removed = Sum::of(removed, order);
+        let added = Sum::of(added, order);
         let back = match order {
             Order::Name => 1,
             Order::Position => INVERSE.wrapping_pow(removed.count as u32),

@@ -115,7 +115,8 @@ fn placements(harness: &Harness) -> Vec<(usize, Placement)> {
             if frame.generation() != header.generation {
                 break;
             }
-            let (sequence, len) = (frame.sequence(), frame.len_bytes() as u64);
+            let sequence = frame.sequence();
+            let len = frame.len_bytes() as u64;
             frames.push((
                 file,
                 Placement {
@@ -255,7 +256,8 @@ fn a_segment_cut_short_is_found() {
     harness.complete_all();
     let last = harness.write(&[]).unwrap();
     harness.complete_all();
-    let (frames, full) = (placements(&harness), harness.files[0].clone());
+    let frames = placements(&harness);
+    let full = harness.files[0].clone();
     for blocks in 1..10 {
         let files = vec![full[..blocks * BLOCK_BYTES].to_vec()];
         let whole = |frame: &&(usize, Placement)| (frame.1.offset + frame.1.len) as usize <= blocks * BLOCK_BYTES;
@@ -403,6 +405,6 @@ fn a_value_cannot_pass_for_frames() {
     }
 }
 
-crate::planted! {
+generation_mutants::planted! {
     a_flipped_bit_in_every_byte_is_found: ChecksumIgnored,
 }

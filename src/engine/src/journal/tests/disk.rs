@@ -159,7 +159,8 @@ impl Harness {
                         sequence,
                         ..
                     } = sealed.placement;
-                    let (file, bytes) = (self.placed[&generation], sealed.bytes.to_vec());
+                    let file = self.placed[&generation];
+                    let bytes = sealed.bytes.to_vec();
                     self.pending.push(Pending {
                         file,
                         offset: offset as usize,
@@ -235,7 +236,8 @@ impl Harness {
         self.free.clone_from(&recovered.free);
         let (again, _) = recover(&self.files).expect("recovery changes nothing");
         let segment_bytes = self.segment_bytes as u64;
-        let (sequence, generation) = (recovered.next_sequence, recovered.next_generation);
+        let sequence = recovered.next_sequence;
+        let generation = recovered.next_generation;
         self.writer = Writer::resume(JOURNAL, segment_bytes, again.index, sequence, generation);
         recovered
     }
@@ -250,7 +252,8 @@ fn feed(
     const PARTS: [usize; 5] = [BLOCK_BYTES, 1 << 30, 3 * BLOCK_BYTES, 3_000, 2 * BLOCK_BYTES + 8];
     thread_local!(static CALLS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) });
     let part_bytes = PARTS[CALLS.replace(CALLS.get() + 1) % PARTS.len()];
-    let (mut begin, mut end) = (0, part_bytes);
+    let mut begin = 0;
+    let mut end = part_bytes;
     while end < file.len() {
         begin += recovery.feed_part(&file[begin..end], false, &mut each)?;
         end += part_bytes;
@@ -344,7 +347,9 @@ pub(super) fn compare(files: &[Vec<u8>], recovered: &Recovered, model: &Model) {
             let record = frame.records().map(|record| record.expect("readable")).filter(|record| {
                 matches!(record, Record::Entry { shard: s, log_id, .. } if s == shard && log_id.index == *entry)
             }).last();
-            let (shard, log_id, kind) = (*shard, *log_id, *kind);
+            let shard = *shard;
+            let log_id = *log_id;
+            let kind = *kind;
             assert_eq!(
                 record,
                 Some(Record::Entry {

@@ -13,7 +13,11 @@ const fn at(now_ms: u64) -> Retention {
 }
 
 const fn share(owner: u32) -> KeyShare {
-    KeyShare { owner, limit_kib: 256 }
+    KeyShare {
+        owner,
+        limit_kib: 256,
+        claimed_at_s: 0,
+    }
 }
 
 /// Spread like a hash.
@@ -22,8 +26,9 @@ const fn hashed(key: u64) -> u128 {
 }
 
 fn claim(table: &mut KeyTable, now_ms: u64, owner: u32, key: u64, request: u64) -> Claimed {
-    let (key, share) = (hashed(key), share(owner));
-    table.claim(at(now_ms), &Claim { key, request, share })
+    let key = hashed(key);
+    let share = share(owner);
+    table.claim(at(now_ms), &Claim { key, request, share }, now_ms)
 }
 
 const fn write(key: u64) -> SessionWrite {
@@ -37,7 +42,8 @@ const fn write(key: u64) -> SessionWrite {
 
 /// Every kind of receipt, in turn.
 fn receipt(number: u64) -> Receipt {
-    let (index, version) = (number + 1, Version::new(number + 1, 3));
+    let index = number + 1;
+    let version = Version::new(number + 1, 3);
     let outcome = match number % 5 {
         0 => Outcome::Applied { version },
         1 => Outcome::Counter { version, value: -7 },
@@ -68,7 +74,7 @@ fn a_key_stands_for_one_request_until_it_has_been_idle() {
     let table = &mut KeyTable::default();
     assert_eq!(claim(table, 0, 1, 1, 100), Claimed::Granted);
     assert_eq!(claim(table, 1, 1, 1, 101), Claimed::Taken);
-    assert_eq!(claim(table, IDLE_MS, 1, 1, 100), Claimed::Granted);
+    assert_eq!(claim(table, IDLE_MS, 1, 1, 100), Claimed::Renewed(0));
     table.expire(at(2 * IDLE_MS));
     assert_eq!(claim(table, 2 * IDLE_MS, 1, 1, 101), Claimed::Taken);
     let later = 2 * IDLE_MS + ACTIVITY_STEP_MS;
@@ -98,21 +104,27 @@ fn an_owner_that_takes_all_it_can_leaves_room_and_then_shares_evenly() {
     let mut next = |table: &mut KeyTable, now_ms, owner| claim(table, now_ms, owner, keys.next().unwrap(), 0);
     while next(table, 0, 1) == Claimed::Granted {}
     assert_eq!(table.used_bytes(), share(1).limit_bytes() / 8 * 7);
-    assert_eq!(claim(table, 0, 1, 0, 0), Claimed::Granted, "a repetition needs no room");
+    assert_eq!(
+        claim(table, 0, 1, 0, 0),
+        Claimed::Renewed(0),
+        "a repetition needs no room"
+    );
     assert!(table.has_room(at(0), share(1), None), "what is claimed can be executed");
     assert!((0..500).all(|_| next(table, 0, 2) == Claimed::Granted));
     for now_ms in 0..3 * IDLE_MS {
         next(table, now_ms, 1);
         next(table, now_ms, 2);
     }
-    let (first, second) = (table.owners[&1], table.owners[&2]);
+    let first = table.owners[&1];
+    let second = table.owners[&2];
     assert!(first.abs_diff(second) < first / 10, "{first} and {second}");
     assert_eq!(next(table, 3 * IDLE_MS, 3), Claimed::Granted);
 }
 
 #[test]
 fn an_answer_is_kept_whole_while_it_leaves_half_of_the_free_room() {
-    let (table, long) = (&mut KeyTable::default(), answer(1, 100 << 10));
+    let table = &mut KeyTable::default();
+    let long = answer(1, 100 << 10);
     for (key, is_whole) in [(1, true), (2, false)] {
         table.keep(at(0), &write(key), share(1), &long);
         assert_eq!(table.replay(at(0), &write(key)).unwrap() == long, is_whole);
@@ -130,7 +142,7 @@ fn a_damaged_image_is_refused() {
         KeyTable::default().load(&bytes.repeat(2)),
         Err(KeyImageError { offset })
     );
-    bytes[16] = CLAIM + 1;
+    bytes[16] = CLOCK + 1;
     assert!(KeyTable::default().load(&bytes).is_err());
 }
 
@@ -138,7 +150,8 @@ fn a_damaged_image_is_refused() {
 #[test]
 fn the_image_is_frozen() {
     let table = &mut KeyTable::default();
-    let (key, share) = (0x0c0b_0a09_0807_0605_0403_0201, share(13));
+    let key = 0x0c0b_0a09_0807_0605_0403_0201;
+    let share = share(13);
     table.claim(
         at(2048),
         &Claim {
@@ -146,6 +159,7 @@ fn the_image_is_frozen() {
             request: 14,
             share,
         },
+        2048,
     );
     let fields: [&[u8]; 3] = [
         &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 0, 0, 0],
@@ -153,6 +167,31 @@ fn the_image_is_frozen() {
         &[0; 15],
     ];
     assert_eq!(image(table), fields.concat());
+}
+
+#[test]
+fn the_clock_is_part_of_images_and_copies_and_is_taken_back() {
+    let table = &mut KeyTable::default();
+    table.read_clock(7, IDLE_MS, false);
+    assert_eq!((table.digest(), image(table)), (0, Vec::new()));
+    table.read_clock(1_000, IDLE_MS, true);
+    table.read_clock(9_000, IDLE_MS, false);
+    let bytes = image(table);
+    assert_eq!(
+        bytes,
+        [9_000_u64, 6_750, 10, 2_250, 9_000].map(u64::to_le_bytes).concat()
+    );
+    let mut loaded = KeyTable::default();
+    loaded.load(&bytes).unwrap();
+    assert!(loaded.load(&bytes).is_err());
+    assert_eq!([loaded.digest(), table.duplicate().digest()], [table.digest(); 2]);
+
+    table.record();
+    table.read_clock(9_001, IDLE_MS, false);
+    assert_ne!(table.digest(), loaded.digest());
+    let mut undo = table.take_undo();
+    table.take_back(&mut undo);
+    assert_eq!(table.digest(), loaded.digest());
 }
 
 /// Repeats a write, or executes it.
@@ -173,8 +212,12 @@ proptest! {
         steps in vec((0..400_u64, 0..60_u64, any::<bool>()), 1..1500),
         image_at in any::<proptest::sample::Index>(),
     ) {
-        let (mut table, mut model, mut now_ms) = (KeyTable::default(), BTreeMap::new(), 0);
-        let (image_at, mut slices, mut log) = (image_at.index(steps.len()), Vec::new(), Vec::new());
+        let mut table = KeyTable::default();
+        let mut model = BTreeMap::new();
+        let mut now_ms = 0;
+        let image_at = image_at.index(steps.len());
+        let mut slices = Vec::new();
+        let mut log = Vec::new();
         for (number, (key, pause_ms, sweeps)) in steps.into_iter().enumerate() {
             if number == image_at {
                 table.image_begin();

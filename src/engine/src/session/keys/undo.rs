@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{CHUNK_RECORDS, Chunk, KeyTable, Record};
+use super::{CHUNK_RECORDS, Chunk, KeyClock, KeyTable, Record};
 use crate::atomic::Answer;
 
 /// One change, with what it has replaced.
@@ -17,6 +17,7 @@ enum Step {
     Replaced(u32, Record, Option<Answer>),
     /// The front record.
     Removed(Record, Option<Answer>),
+    Clock(KeyClock),
 }
 
 impl KeyTable {
@@ -30,6 +31,13 @@ impl KeyTable {
 
     pub(super) fn note_push(&mut self) {
         self.undo.iter_mut().for_each(|undo| undo.push(KeyChange(Step::Pushed)));
+    }
+
+    /// Notes the clock, which is about to be read.
+    pub(super) fn note_clock(&mut self) {
+        if let Some(undo) = &mut self.undo {
+            undo.push(KeyChange(Step::Clock(self.clock)));
+        }
     }
 
     /// Notes a record that is about to be replaced, or to be removed from the front.
@@ -47,6 +55,7 @@ impl KeyTable {
     pub(in crate::session) fn take_back(&mut self, undo: &mut Vec<KeyChange>) {
         while let Some(KeyChange(step)) = undo.pop() {
             match step {
+                Step::Clock(clock) => self.clock = clock,
                 Step::Pushed => {
                     let serial = self.queue.back.wrapping_sub(1);
                     let (record, _) = self.take(serial);

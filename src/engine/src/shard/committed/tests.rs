@@ -41,15 +41,19 @@ fn get(machine: &mut Machine, key: &[u8]) -> Found {
 /// A follower executes each entry when the leader commits it. Logs have up to 40 records, so that some get an index.
 #[test]
 fn a_lookup_gets_what_a_follower_has() {
-    let (mut leader, mut follower, mut seed) = (machine(), machine(), 1);
+    let mut leader = machine();
+    let mut follower = machine();
+    let mut seed = 1;
     let mut below = |bound: u64| splitmix::next(&mut seed) % bound;
     let keys: Vec<[u8; 1]> = (0..24).map(|key| [key]).collect();
     let values = [vec![b'7'], vec![1; 100], vec![2; 20_000], vec![3; 30_000]];
-    let (mut uncommitted, mut from_undo) = (std::collections::VecDeque::new(), 0);
+    let mut uncommitted = std::collections::VecDeque::new();
+    let mut from_undo = 0;
     for time_ms in 1..400 {
         let mut commands = Vec::new();
         for _ in 0..below(40) {
-            let (key, condition) = (&keys[below(24) as usize][..], Condition::None);
+            let key = &keys[below(24) as usize][..];
+            let condition = Condition::None;
             let expires_at_ms = below(2) * (time_ms + below(6));
             commands.push(match below(5) {
                 0 => Command::Delete { key, condition },
@@ -96,7 +100,8 @@ fn a_lookup_counts_as_a_hit_or_a_miss_of_the_committed_state() {
     let mut machine = machine();
     execute(&mut machine, 1, &[put(b"removed", b"1", 0)]);
     machine.commit_entry();
-    let (key, condition) = (b"removed", Condition::None);
+    let key = b"removed";
+    let condition = Condition::None;
     execute(
         &mut machine,
         1,
@@ -107,6 +112,6 @@ fn a_lookup_counts_as_a_hit_or_a_miss_of_the_committed_state() {
     assert_eq!((found, stats.hits, stats.misses), ([true, true, false], 2, 1));
 }
 
-crate::planted! {
+generation_mutants::planted! {
     a_lookup_gets_what_a_follower_has: NewestUndoRead | EarlyReply,
 }

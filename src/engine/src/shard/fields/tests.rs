@@ -19,13 +19,15 @@ fn shard_with(expiries: &[Option<u64>]) -> Shard {
         elements.extend(expiry.map(|at_ms| Indexed::ByField(at_ms, &name).encode()));
     }
     elements.sort();
-    let (mut run, mut shard) = (Vec::new(), Shard::new(ShardConfig::default()));
+    let mut run = Vec::new();
+    let mut shard = Shard::new(ShardConfig::default());
     for (name, value) in &elements {
         element::put(&mut run, (name, value));
     }
     shard.begin(1, 1);
     let fill = |hash: &mut Collection, scrap: &mut Scrap| hash.append(&run, scrap);
-    let (place, lifetime) = ((shard.hash(KEY), KEY, None), crate::store::Lifetime::default());
+    let place = (shard.hash(KEY), KEY, None);
+    let lifetime = crate::store::Lifetime::default();
     shard.store_collection(place, (Some(Collection::new(HASH)), fill), Version::new(1, 0), lifetime);
     shard
 }
@@ -80,7 +82,8 @@ fn the_key_goes_with_its_last_field_and_an_uncommitted_expiry_is_taken_back() {
         let mut shard = shard_with(&[vec![Some(5_000); count], vec![Some(9_000)]].concat());
         let before = shard.state_hash();
         for (now_ms, left) in [(5_000, Some((1, true))), (9_000, None)] {
-            let (expiry, ahead) = (sweep(&mut shard, now_ms)[0], shard.begin_ahead(now_ms, Undo::default()));
+            let expiry = sweep(&mut shard, now_ms)[0];
+            let ahead = shard.begin_ahead(now_ms, Undo::default());
             shard.apply(&expiry);
             assert_eq!(fields(&shard), left);
             shard.close_ahead();
@@ -140,7 +143,8 @@ fn a_large_hash_loses_fields_in_every_tick_however_long_a_round_takes() {
     let mut shard = shard_with(&expiries);
     shard.begin(2, 1);
     for key in 0..3_000_u32 {
-        let (key, condition) = (&key.to_be_bytes(), crate::Condition::None);
+        let key = &key.to_be_bytes();
+        let condition = crate::Condition::None;
         shard.apply(&Command::Put {
             key,
             value: &[7; 50],

@@ -67,7 +67,9 @@ fn log(
     for operation in operations {
         writer.push(operation).unwrap();
     }
-    let (bytes, mut last, mut reported) = (writer.finish(time_ms), None, Vec::new());
+    let bytes = writer.finish(time_ms);
+    let mut last = None;
+    let mut reported = Vec::new();
     machine.apply_notifying(
         machine.log_index() + 1,
         &Batch::parse(&bytes).unwrap(),
@@ -112,7 +114,8 @@ fn reclaim_all(machine: &mut Machine) -> usize {
 fn finish_snapshot(machine: &mut Machine, head: &SnapshotHead, mut bytes: Vec<u8>) {
     let shard = machine.shard_mut();
     while shard.snapshot_slice(500, |entry| encode_entry(&entry, &mut bytes)) == Progress::More {}
-    let (mut restore, mut rest) = (Shard::restore(*shard.config(), head.clone()), &bytes[..]);
+    let mut restore = Shard::restore(*shard.config(), head.clone());
+    let mut rest = &bytes[..];
     while let Some((entry, after)) = decode_entry(rest) {
         restore.push(&[entry]).unwrap();
         rest = after;
@@ -209,7 +212,8 @@ fn only_entries_that_are_present_are_evicted_or_expire() {
         log(&mut machine, 1, &puts(1, &keys(0..500), b"brief", 5));
         fill(&mut machine, 0, 0..10);
         execute(&mut machine, &[flush(1)]);
-        let (shard, mut victims) = (machine.shard_mut(), Vec::new());
+        let shard = machine.shard_mut();
+        let mut victims = Vec::new();
         shard.propose_expired(10_000, usize::MAX, &mut victims);
         shard.propose_victims(u64::MAX, 0, &mut victims);
         assert_eq!(victims.len(), 10);
@@ -241,15 +245,19 @@ proptest! {
         steps in prop::collection::vec((0..12_u8, 0..3_u8, 0..1_500_u32), 20..60),
     ) {
         let policy = if is_lru { Policy::Lru } else { Policy::S3Fifo };
-        let (mut leader, mut follower, all) = (machine(policy, mask), machine(policy, mask), keys(0..3_000));
-        let (mut pending, mut snapshot) = (std::collections::VecDeque::new(), None);
+        let mut leader = machine(policy, mask);
+        let mut follower = machine(policy, mask);
+        let all = keys(0..3_000);
+        let mut pending = std::collections::VecDeque::new();
+        let mut snapshot = None;
         for (kind, database, size) in steps {
             let value = &[7; 300][..size as usize % 300];
             let entry = match kind {
                 0..=2 => puts(database, &all[size as usize / 2..][..size as usize], value, u64::from(size % 2) * 9),
                 3 | 4 => vec![flush(database)],
                 5 => {
-                    let (shard, mut victims) = (leader.shard_mut(), Vec::new());
+                    let shard = leader.shard_mut();
+                    let mut victims = Vec::new();
                     shard.propose_victims(u64::MAX, 0, &mut victims);
                     shard.forget_proposals();
                     let evict = |Victim { hash, version }| Command::Evict { hash, version }.into();
@@ -285,7 +293,8 @@ proptest! {
                 finish_snapshot(&mut leader, &head, bytes);
             } else if kind >= 10 && snapshot.is_none() && mask == u64::MAX {
                 // A restored shard has no mask.
-                let (head, mut bytes) = (leader.shard_mut().snapshot_begin().unwrap(), Vec::new());
+                let head = leader.shard_mut().snapshot_begin().unwrap();
+                let mut bytes = Vec::new();
                 let is_over = leader.shard_mut().snapshot_slice(1, |entry| encode_entry(&entry, &mut bytes));
                 snapshot = (is_over == Progress::More).then_some((head, bytes));
             }
@@ -296,7 +305,7 @@ proptest! {
     }
 }
 
-crate::planted! {
+generation_mutants::planted! {
     a_flush_takes_effect_at_once_and_its_memory_returns_in_steps: FlushInSteps | FlushUntold,
     a_walk_examines_only_its_own_database: WalkUnconfined,
     an_uncommitted_flush_is_not_read_and_can_be_taken_back: FlushSeenEarly,
@@ -323,7 +332,8 @@ fn a_step_of_freeing_counts_the_pages_of_long_values() {
 fn a_step_of_a_deletion_by_prefix_moves_no_more_entries_than_one_write() {
     let mut machine = machine(Policy::Lru, u64::MAX);
     log(&mut machine, 1, &puts(0, &keys(0..3_000), &[7; 1_000], 0));
-    let (mut places, mut moved) = (machine.shard().owned_entries(), 0);
+    let mut places = machine.shard().owned_entries();
+    let mut moved = 0;
     while !places.is_empty() {
         log(&mut machine, 1, &[deletion(0, &[0], true)]);
         let before = std::mem::replace(&mut places, machine.shard().owned_entries());

@@ -37,7 +37,8 @@ fn apply(shard: &mut Shard, command: &Command<'_>) -> Outcome {
 
 fn pin(shard: &mut Shard, key: &[u8], value: &[u8], expires_at_ms: u64) -> Outcome {
     shard.begin(shard.applied_index() + 1, 0);
-    let (version, hash) = (Version::new(shard.applied_index(), 0), shard.hash(key));
+    let version = Version::new(shard.applied_index(), 0);
+    let hash = shard.hash(key);
     let found = shard.find_for_write(hash, key);
     shard.write_pinned(version, hash, found, key, value, expires_at_ms, true)
 }
@@ -53,11 +54,13 @@ fn evict_all(shard: &mut Shard) {
 
 /// A copy through the encoding of a snapshot. `meanwhile` runs after the snapshot has begun.
 fn copy(shard: &mut Shard, meanwhile: impl FnOnce(&mut Shard)) -> Shard {
-    let (config, head) = (*shard.config(), shard.snapshot_begin().unwrap());
+    let config = *shard.config();
+    let head = shard.snapshot_begin().unwrap();
     meanwhile(shard);
     let mut bytes = Vec::new();
     while shard.snapshot_slice(8, |entry| encode_entry(&entry, &mut bytes)) == Progress::More {}
-    let (mut restore, mut rest) = (Shard::restore(config, head), &bytes[..]);
+    let mut restore = Shard::restore(config, head);
+    let mut rest = &bytes[..];
     while let Some((entry, after)) = decode_entry(rest) {
         restore.push(&[entry]).unwrap();
         rest = after;
@@ -91,8 +94,10 @@ fn assert_holds(shard: &mut Shard, model: &Model) {
 fn step(shard: &mut Shard, model: &mut Model, (kind, database, key, len): (u8, u8, usize, usize)) {
     // Both sides of the longest key and the longest entry that a slot holds.
     let key = vec![b'k'; [1, 2, 40, 2_047, 2_048][key]];
-    let (value, name) = (vec![b'7'; [1, 5, 100, 8_170, 9_000][len]], (database, key.clone()));
-    let (key, expires_at_ms) = (&key[..], 1_000 * (len as u64 % 2));
+    let value = vec![b'7'; [1, 5, 100, 8_170, 9_000][len]];
+    let name = (database, key.clone());
+    let key = &key[..];
+    let expires_at_ms = 1_000 * (len as u64 % 2);
     shard.in_database(database, |shard| match kind {
         0 | 1 => {
             apply(shard, &put(key, &value, expires_at_ms));
@@ -138,7 +143,8 @@ proptest! {
         steps in prop::collection::vec((0..12_u8, prop::sample::select(&[0_u8, 1, 15][..]), 0..5_usize, 0..5_usize), 2..120),
         mask in prop::sample::select(&[u64::MAX, 1 << 63][..]),
     ) {
-        let (mut shard, mut model) = (Shard::with_hash_mask(config(Policy::Lru, 64 << 20), mask), Model::new());
+        let mut shard = Shard::with_hash_mask(config(Policy::Lru, 64 << 20), mask);
+        let mut model = Model::new();
         let (first, second) = steps.split_at(steps.len() / 2);
         for &next in first {
             step(&mut shard, &mut model, next);
@@ -146,7 +152,8 @@ proptest! {
         }
         // A restored shard has the real hash function.
         if mask == u64::MAX {
-            let (mut old_model, state_hash) = (model.clone(), shard.state_hash());
+            let mut old_model = model.clone();
+            let state_hash = shard.state_hash();
             let mut copied = copy(&mut shard, |shard| second.iter().for_each(|&next| step(shard, &mut model, next)));
             assert_eq!(copied.state_hash(), state_hash);
             assert_holds(&mut copied, &old_model);
@@ -218,10 +225,13 @@ fn the_log_carries_the_database_and_so_do_changes() {
         Ok(writer.finish(1))
     };
     assert_eq!(entry(&[in_database(16)]), Err(PushError::Database(16)));
-    assert_eq!(entry(&[in_database(0)]).unwrap()[0], crate::format::FIRST);
+    assert_eq!(entry(&[in_database(0)]).unwrap()[0], generation_proto::format::FIRST);
     let operations = [in_database(3), in_database(0), in_database(15)];
     let bytes = entry(&operations).unwrap();
-    assert_eq!((bytes[0], &bytes[16..19]), (crate::format::ATOMIC, &[64, 3, 1][..]));
+    assert_eq!(
+        (bytes[0], &bytes[16..19]),
+        (generation_proto::format::ATOMIC, &[64, 3, 1][..])
+    );
     let batch = Batch::parse(&bytes).unwrap();
     assert!(batch.operations().eq(operations));
     for (at, byte) in [(17, 0), (17, 16), (18, 64)] {
@@ -231,21 +241,25 @@ fn the_log_carries_the_database_and_so_do_changes() {
     }
 
     let machine = || Machine::new(ShardConfig::default(), SessionLimits::default(), 2);
-    let (mut watched, mut plain, mut reported) = (machine(), machine(), Vec::new());
+    let mut watched = machine();
+    let mut plain = machine();
+    let mut reported = Vec::new();
     watched.apply_notifying(1, &batch, |_, _| (), |change| reported.push(change.database));
     plain.apply(1, &batch, |_, _| ());
     assert_eq!(
         (watched.state_hash(), plain.shard().stats().records),
         (plain.state_hash(), 3)
     );
-    let (hash, version) = (watched.shard().hash_in(3, b"k"), Version::new(1, 0));
+    let hash = watched.shard().hash_in(3, b"k");
+    let version = Version::new(1, 0);
     watched.apply_operation_notifying(&Command::Evict { hash, version }.into(), |change| {
         reported.push(change.database);
     });
     assert_eq!((reported, watched.shard().stats().records), (vec![3, 0, 15, 3], 2));
 
     // A release without databases reads the marker as the version of the state.
-    let (head, mut state) = (plain.shard_mut().snapshot_begin().unwrap(), Vec::new());
+    let head = plain.shard_mut().snapshot_begin().unwrap();
+    let mut state = Vec::new();
     encode_state(&head, &plain.head(), &mut state);
     assert!(crate::machine::Head::decode(&state[48..]).is_err());
     assert_eq!(decode_state(&state), Ok((head, plain.head())));
@@ -254,7 +268,8 @@ fn the_log_carries_the_database_and_so_do_changes() {
 #[test]
 fn overwriting_in_another_database_needs_no_room() {
     let mut shard = Shard::new(config(Policy::Lru, cost(1, 1)));
-    let (command, mut victims) = (put(b"k", b"v", 0), Vec::new());
+    let command = put(b"k", b"v", 0);
+    let mut victims = Vec::new();
     shard.in_database(1, |shard| apply(shard, &command));
     shard.make_room([(1, &command)].into_iter(), (0, 0), &mut victims);
     assert_eq!(victims, []);
@@ -270,7 +285,9 @@ fn a_coarse_scan_advances_through_keys_that_share_a_position() {
     for key in &keys[..2_000] {
         apply(&mut shard, &put(key.as_bytes(), b"", 0));
     }
-    let (mut seen, mut position, mut later) = (BTreeSet::new(), Some(0), keys[2_000..].chunks(8));
+    let mut seen = BTreeSet::new();
+    let mut position = Some(0);
+    let mut later = keys[2_000..].chunks(8);
     while let Some(at) = position {
         let cursor = Cursor::from(at << Cursor::COARSE_BITS);
         let next = shard.scan_coarsely(Cursor::COARSE_BITS, cursor, &[], (1, 1, 1), |key, _| {
@@ -295,7 +312,8 @@ fn a_scan_sees_the_changes_since_the_last_one() {
         });
         Vec::from_iter(found)
     };
-    let (key, condition) = (b"a", Condition::None);
+    let key = b"a";
+    let condition = Condition::None;
     for (command, expected) in [
         (put(key, b"1", 0), &[1][..]),
         (put(b"b", b"22", 0), &[1, 2]),

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use generation_mutants::mutants::{Mutant, active};
+
 use super::{Long, MAX_NOTIFIED_KEYS};
 use crate::census::KeyCount;
 use crate::config::DATABASES;
-use crate::mutants::{Mutant, active};
 use crate::shard::Shard;
 use crate::shard::undo::{Earlier, Old, Stamp, Undo};
 
@@ -28,7 +29,9 @@ impl Added {
     /// Recomputes the change for a unit that was loaded from a snapshot, by comparing its saved keys with their current
     /// entries.
     pub(super) fn of(long: &Long, shard: &Shard) -> Self {
-        let (mut before, mut after, mut seen) = (Counts::default(), Counts::default(), BTreeSet::new());
+        let mut before = Counts::default();
+        let mut after = Counts::default();
+        let mut seen = BTreeSet::new();
         let count = |counts: &mut Counts, database: u8, expires_at_ms: u64| {
             counts[usize::from(database)].keys += 1;
             counts[usize::from(database)].expiring += u64::from(expires_at_ms != 0);
@@ -91,7 +94,9 @@ impl Shard {
     /// If the shard has uncommitted changes.
     pub fn before_long<T>(&mut self, wanted: impl Fn(u8, &[u8]) -> bool, read: impl FnOnce(&mut Self) -> T) -> T {
         assert!(!self.ahead.is_recording(), "the shard has uncommitted entries");
-        let (long, mut undo, counts) = (self.long.take(), Undo::default(), *self.key_counts());
+        let long = self.long.take();
+        let mut undo = Undo::default();
+        let counts = *self.key_counts();
         let records = long.iter().flat_map(Long::records).rev();
         for earlier in records.filter(|saved| wanted(saved.database, saved.key) && !active(Mutant::UnitReadInOutage)) {
             let Earlier { database, key, .. } = earlier;

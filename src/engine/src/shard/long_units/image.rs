@@ -23,13 +23,14 @@
 
 use std::sync::Arc;
 
+use generation_mutants::mutants::{Mutant, active};
+
 use super::{Added, Long, Saved};
 use crate::atomic::Scope;
 use crate::codec::Reader;
 use crate::collection::pages::{FLAT_BYTES, Pages, StringLoader};
 use crate::collection::{Collection, Elements, LAST_KIND, STRING, Scrap};
 use crate::entry::Form;
-use crate::mutants::{Mutant, active};
 use crate::progress::Progress;
 use crate::shard::undo::{Old, Stamp};
 use crate::shard::{Shard, valid_key};
@@ -144,7 +145,8 @@ impl LongImage {
     /// has an entry with version 0. A key that the unit deleted and wrote again in a later part has a further entry
     /// with version 0. `is_first` must be set for the slice that has the header.
     pub(crate) fn saved_entries(slice: &[u8], is_first: bool) -> Result<Vec<SnapshotEntry<'_>>, LongImageError> {
-        let (mut reader, mut entries) = (Reader::new(slice), Vec::new());
+        let mut reader = Reader::new(slice);
+        let mut entries = Vec::new();
         if is_first {
             decode_head(&mut reader).ok_or(LongImageError)?;
         }
@@ -159,7 +161,9 @@ impl LongImage {
     /// Appends the next slice to `out`: whole records, until they reach `max_bytes`. Returns [`Progress::Done`] after
     /// the last record.
     pub fn slice(&mut self, max_bytes: usize, out: &mut Vec<u8>) -> Progress {
-        let (long, enough, mut run) = (&self.long, out.len() + max_bytes, Vec::new());
+        let long = &self.long;
+        let enough = out.len() + max_bytes;
+        let mut run = Vec::new();
         if !std::mem::replace(&mut self.has_begun, true) {
             long.scope.encode(out);
             out.extend(long.first.get().to_le_bytes());
@@ -255,7 +259,9 @@ impl LongLoader {
         let is_in_order = Part::may_follow(entry.part, self.partial.is_some(), &self.string);
         let is_possible = valid_key(entry.key) && entry.has_possible_pin();
         let saved = self.parts.last_mut().filter(|_| is_in_order && is_possible)?;
-        let (name, expires_at_ms, is_pinned) = ((entry.database, entry.key), entry.expires_at_ms, entry.is_pinned);
+        let name = (entry.database, entry.key);
+        let expires_at_ms = entry.expires_at_ms;
+        let is_pinned = entry.is_pinned;
         let stamp = Stamp {
             version: entry.version,
             lifetime: Lifetime {

@@ -19,7 +19,8 @@ type Values = BTreeMap<Vec<u8>, Vec<u8>>;
 fn machine() -> Machine {
     let mut machine = Machine::new(ShardConfig::default(), SessionLimits::default(), 2);
     machine.open_entry(1_000);
-    let (mut unit, shard) = (Unit::default(), machine.shard_mut());
+    let mut unit = Unit::default();
+    let shard = machine.shard_mut();
     for (key, len, expires_at_ms) in [("long", 3 << 20, 0), ("again", 1, 9_000), ("other", 1, 0)] {
         shard.apply(&Command::Put {
             key: key.as_bytes(),
@@ -55,7 +56,8 @@ fn open_unit(machine: &mut Machine) {
     ];
     for (place, (key, count)) in steps.into_iter().enumerate() {
         machine.open_entry(1_000);
-        let (shard, mut effects) = (machine.shard_mut(), EffectsWriter::default());
+        let shard = machine.shard_mut();
+        let mut effects = EffectsWriter::default();
         let stage = if place == 0 {
             unit.begin(shard);
             Stage::First(SCOPE)
@@ -150,7 +152,8 @@ fn counts_leave_out_a_unit_that_is_open_loaded_or_half_aborted() {
     assert_ne!(shard.key_counts()[0], before);
     while shard.long_since().is_some() {
         assert_eq!(shard.settled_count(0), before);
-        let (mut loader, mut slice) = (LongLoader::default(), Vec::new());
+        let mut loader = LongLoader::default();
+        let mut slice = Vec::new();
         assert_eq!(shard.long_image().unwrap().slice(64 << 20, &mut slice), Progress::Done);
         loader.push(&slice).unwrap();
         shard.load_long(loader).unwrap();
@@ -180,7 +183,7 @@ fn keys_are_read_as_before_a_unit_which_stays_as_it_is() {
     machine.shard().check();
 }
 
-crate::planted! {
+generation_mutants::planted! {
     a_snapshot_within_a_unit_is_read_as_the_state_before_it: UnitRestored,
     counts_leave_out_a_unit_that_is_open_loaded_or_half_aborted: UnitCounted,
     keys_are_read_as_before_a_unit_which_stays_as_it_is: UnitReadInOutage,

@@ -41,7 +41,8 @@ impl Transfer {
     }
 
     fn send(&mut self, records: usize) -> Progress {
-        let (shard, mut bytes) = (self.sender.shard_mut(), Vec::new());
+        let shard = self.sender.shard_mut();
+        let mut bytes = Vec::new();
         let progress = shard.precopy_slice(records, |entry| encode_entry(&entry, &mut bytes));
         self.deliver(&bytes);
         progress
@@ -62,7 +63,8 @@ impl Transfer {
         }
         self.sender.rewind();
         let shard = self.sender.shard_mut();
-        let (head, mut long) = (shard.precopy_cut().unwrap(), LongLoader::default());
+        let head = shard.precopy_cut().unwrap();
+        let mut long = LongLoader::default();
         let expected = (shard.state_hash(), shard.long_digest(), *shard.config());
         self.receiver.cut(*shard.config(), head);
         if let Some(mut image) = shard.long_image() {
@@ -73,7 +75,8 @@ impl Transfer {
         let mut progress = Progress::More;
         while progress == Progress::More {
             meanwhile(&mut self.sender);
-            let (shard, mut bytes) = (self.sender.shard_mut(), Vec::new());
+            let shard = self.sender.shard_mut();
+            let mut bytes = Vec::new();
             progress = shard.snapshot_slice(1_000, |entry| encode_entry(&entry, &mut bytes));
             self.deliver(&bytes);
         }
@@ -120,7 +123,8 @@ fn each_key(
     command: impl for<'k> Fn(&'k [u8], &'k [u8]) -> Command<'k>,
     len: usize,
 ) {
-    let (keys, value): (Vec<_>, _) = (keys.map(u32::to_be_bytes).collect(), vec![len as u8; len]);
+    let keys: Vec<_> = keys.map(u32::to_be_bytes).collect();
+    let value = vec![len as u8; len];
     let operations = keys.iter().map(|key| Operation::Command {
         command: command(key, &value),
         session: None,
@@ -170,7 +174,8 @@ fn flush(database: u8) -> Operation<'static> {
 /// Pushes elements to a list, as a part of a long unit if `is_long`. It calls `paused` while the list is being edited.
 fn push(transfer: &mut Transfer, (list, count): (usize, usize), is_long: bool, paused: impl FnOnce(&mut Transfer)) {
     transfer.sender.open_entry(1_000);
-    let (shard, mut unit) = (transfer.sender.shard_mut(), Unit::default());
+    let shard = transfer.sender.shard_mut();
+    let mut unit = Unit::default();
     let stage = if shard.long_since().is_some() {
         unit.resume(shard);
         Some(Stage::Part(SCOPE))
@@ -208,8 +213,10 @@ fn filled(policy: Policy) -> Machine {
 
 /// One of the things that happen to a shard while it is sent.
 fn disturb(transfer: &mut Transfer, (kind, database, size): (u8, u8, usize)) {
-    let (sender, keys) = (&mut transfer.sender, (database, size as u32..2 * size as u32));
-    let (is_locked, revision) = (sender.shard().has_lock(), sender.shard().current_index());
+    let sender = &mut transfer.sender;
+    let keys = (database, size as u32..2 * size as u32);
+    let is_locked = sender.shard().has_lock();
+    let revision = sender.shard().current_index();
     match kind {
         0..=2 => each_key(sender, keys, put, size % 300),
         3 => each_key(sender, keys, delete, 0),
@@ -233,7 +240,8 @@ fn disturb(transfer: &mut Transfer, (kind, database, size): (u8, u8, usize)) {
             sender.shard_mut().repack(&mut step);
         }
         14 if !is_locked => {
-            let (catalog, index) = (size.to_le_bytes(), sender.shard().current_index());
+            let catalog = size.to_le_bytes();
+            let index = sender.shard().current_index();
             let replacement = Request::Effects(Effects::of_catalog(&catalog, index, None));
             execute(sender, &[atomic(replacement, 0)]);
         }
@@ -390,6 +398,6 @@ fn a_pre_copy_whose_removals_are_not_taken_is_abandoned_and_another_can_follow()
     assert_eq!(Transfer::begin(sender).finish(|_| ()).1.stats().records, 10);
 }
 
-crate::planted! {
+generation_mutants::planted! {
     keys_that_change_after_they_were_sent_are_sent_again_or_removed: ChangeNotResent | RemovalNotSent,
 }

@@ -25,7 +25,8 @@ fn log(machine: &mut Machine, operations: &[Operation<'_>]) -> Option<Reply> {
     for operation in operations {
         writer.push(operation).unwrap();
     }
-    let (bytes, mut last) = (writer.finish(1), None);
+    let bytes = writer.finish(1);
+    let mut last = None;
     machine.apply(machine.log_index() + 1, &Batch::parse(&bytes).unwrap(), |_, reply| {
         last = Some(reply);
     });
@@ -56,7 +57,8 @@ fn put(machine: &mut Machine, database: u8, key: u32, len: usize) -> bool {
 }
 
 fn put_until(machine: &mut Machine, (database, key): (u8, u32), len: usize, expires_at_ms: u64) -> bool {
-    let (key, value) = (key.to_be_bytes(), vec![7; len]);
+    let key = key.to_be_bytes();
+    let value = vec![7; len];
     let command = Command::Put {
         key: &key,
         value: &value,
@@ -69,7 +71,8 @@ fn put_until(machine: &mut Machine, (database, key): (u8, u32), len: usize, expi
         session,
         database,
     };
-    let (shard, mut victims) = (machine.shard_mut(), Vec::new());
+    let shard = machine.shard_mut();
+    let mut victims = Vec::new();
     shard.make_quota_room(&std::iter::once((database, &command)), &mut victims);
     shard.make_room(std::iter::once((database, &command)), (0, 0), &mut victims);
     let evictions = victims
@@ -82,7 +85,8 @@ fn put_until(machine: &mut Machine, (database, key): (u8, u32), len: usize, expi
 const FAR_MS: u64 = 1 << 40;
 
 fn expire(machine: &mut Machine, (database, key): (u8, u32), expires_at_ms: u64) {
-    let (key, session) = (&key.to_be_bytes()[..], None);
+    let key = &key.to_be_bytes()[..];
+    let session = None;
     let command = Command::Touch { key, expires_at_ms };
     let touch = Operation::Command {
         command,
@@ -103,7 +107,8 @@ fn has(machine: &mut Machine, database: u8, key: u32) -> bool {
 
 fn pin(shard: &mut Shard, database: u8, key: u32) -> bool {
     shard.begin(shard.applied_index() + 1, 0);
-    let (key, version) = (key.to_be_bytes(), Version::new(shard.applied_index(), 0));
+    let key = key.to_be_bytes();
+    let version = Version::new(shard.applied_index(), 0);
     let hash = shard.hash_in(database, &key);
     shard.in_database(database, |shard| {
         shard.write_pinned(version, hash, None, &key, &[0; 1_000], 9, true)
@@ -112,14 +117,14 @@ fn pin(shard: &mut Shard, database: u8, key: u32) -> bool {
 
 /// Copies the shard by encoding a snapshot and restoring it.
 fn copy(machine: &mut Machine) -> Shard {
-    let (head, mut state, mut bytes) = (machine.head(), Vec::new(), Vec::new());
+    let head = machine.head();
+    let mut state = Vec::new();
+    let mut bytes = Vec::new();
     let shard = machine.shard_mut();
     encode_state(&shard.snapshot_begin().unwrap(), &head, &mut state);
     while shard.snapshot_slice(64, |entry| encode_entry(&entry, &mut bytes)) == Progress::More {}
-    let (mut restore, mut rest) = (
-        Shard::restore(*shard.config(), decode_state(&state).unwrap().0),
-        &bytes[..],
-    );
+    let mut restore = Shard::restore(*shard.config(), decode_state(&state).unwrap().0);
+    let mut rest = &bytes[..];
     while let Some((entry, after)) = decode_entry(rest) {
         restore.push(&[entry]).unwrap();
         rest = after;
@@ -157,10 +162,8 @@ fn a_volatile_database_evicts_only_what_expires_and_refuses_once_that_is_gone() 
         assert_eq!(machine.shard().unevictable_bytes(1), 100 * cost(4, 1_000));
         copy(&mut machine).check();
 
-        let (stored, room) = (
-            fill(&mut machine, 1, 900) as u64,
-            if quota == 0 { BUDGET } else { quota },
-        );
+        let stored = fill(&mut machine, 1, 900) as u64;
+        let room = if quota == 0 { BUDGET } else { quota };
         assert!(
             (room * 99 / 100..=room * 102 / 100).contains(&(stored * cost(4, 1_000))),
             "{policy:?}: {stored}"
@@ -199,7 +202,8 @@ fn a_refusal_names_the_limit_with_the_least_room() {
 
 #[test]
 fn an_eviction_that_was_planned_before_the_policy_changed_removes_nothing() {
-    let (mut machine, mut victims) = (machine(Policy::Lru), Vec::new());
+    let mut machine = machine(Policy::Lru);
+    let mut victims = Vec::new();
     fill(&mut machine, 1, 1);
     machine.shard_mut().propose_victims(BUDGET, 0, &mut victims);
     set(&mut machine, 1, settings(Retention::NoEvict, 0));
@@ -210,7 +214,8 @@ fn an_eviction_that_was_planned_before_the_policy_changed_removes_nothing() {
 
 #[test]
 fn a_quota_evicts_the_least_recently_used_of_its_own_database_or_refuses() {
-    let (mut machine, quota) = (machine(Policy::Lru), 100 * cost(4, 1_000));
+    let mut machine = machine(Policy::Lru);
+    let quota = 100 * cost(4, 1_000);
     set(&mut machine, 1, settings(Retention::Default, quota));
     set(&mut machine, 2, settings(Retention::NoEvict, quota));
     fill(&mut machine, 0, 50);
@@ -253,7 +258,8 @@ fn only_an_empty_database_is_closed_and_then_takes_no_write() {
     let mut machine = machine(Policy::Lru);
     fill(&mut machine, 1, 1);
     for number in [0, 1] {
-        let (slot, is_changing) = (Some(5), true);
+        let slot = Some(5);
+        let is_changing = true;
         set(
             &mut machine,
             number,
@@ -291,7 +297,8 @@ proptest! {
             }
             let shard = machine.shard();
             for (number, before) in (0..).zip(before) {
-                let (after, database) = (shard.database_stats(number), shard.rules()[usize::from(number)].database);
+                let after = shard.database_stats(number);
+                let database = shard.rules()[usize::from(number)].database;
                 prop_assert!(database.retention.evicts(shard.config().policy) || after.evictions == before.evictions);
                 let most = if database.quota_bytes == 0 { u64::MAX } else { shard.quota_ceiling(number) };
                 prop_assert!(after.used_bytes <= most || before.used_bytes > most);
@@ -310,9 +317,12 @@ fn weighing_counts_each_entry_of_the_named_databases_once_in_its_run() {
     assert!((0..3_000).all(|key| put(&mut machine, 1 + (key % 3 / 2) as u8, key, 10)));
     assert!(pin(machine.shard_mut(), 1, 5_000));
     let runs = [0, 2].map(|shard| crate::slots::Slots::even(shard, 3));
-    let (mut weights, mut next, mut steps) = (crate::Weights::default(), Some(0), 0);
+    let mut weights = crate::Weights::default();
+    let mut next = Some(0);
+    let mut steps = 0;
     while let Some(from) = next {
-        let (mut step, mut bytes) = (crate::Weights::default(), Vec::new());
+        let mut step = crate::Weights::default();
+        let mut bytes = Vec::new();
         next = machine.shard().weigh(1 << 1, &runs, from, &mut step);
         step.encode(&mut bytes);
         weights.add_encoded(&bytes).unwrap();
@@ -338,7 +348,7 @@ fn weighing_counts_each_entry_of_the_named_databases_once_in_its_run() {
     assert!(pins > 0);
 }
 
-crate::planted! {
+generation_mutants::planted! {
     only_an_empty_database_is_closed_and_then_takes_no_write: ClosingIgnored,
 }
 
@@ -349,7 +359,8 @@ fn a_followed_database_keeps_what_has_expired_or_does_not_fit_until_that_ends() 
     set(&mut machine, 0, followed);
     let shard = machine.shard_mut();
     let put = |shard: &mut Shard, key: &[u8], len| {
-        let (value, condition) = (&vec![0; len], Condition::None);
+        let value = &vec![0; len];
+        let condition = Condition::None;
         shard.apply(&Command::Put {
             key,
             value,
@@ -361,7 +372,8 @@ fn a_followed_database_keeps_what_has_expired_or_does_not_fit_until_that_ends() 
     let Outcome::Applied { version } = put(shard, b"key", 300_000) else {
         panic!("it fits")
     };
-    let (mut victims, hash) = (Vec::new(), shard.hash(b"key"));
+    let mut victims = Vec::new();
+    let hash = shard.hash(b"key");
     shard.propose_victims(300_000, 1, &mut victims);
     shard.propose_expired(100_000, usize::MAX, &mut victims);
     assert_eq!(victims, []);

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use generation_proto::txn::Expiry;
+use generation_proto::txn::{Action, Expiry, Step};
 use proptest::prelude::*;
 
-use crate::atomic::{Action, Atomic, Bounds, Effects, EffectsWriter, Request, Scope, Stage, Step, StepContext};
+use crate::atomic::{Atomic, Bounds, Effects, EffectsWriter, Request, Scope, Stage, StepContext};
 use crate::batch::{Batch, BatchWriter, Operation};
 use crate::machine::Machine;
 use crate::session::SessionLimits;
@@ -89,10 +89,14 @@ impl Pair {
     }
 
     fn run(&mut self, (key, edit): (usize, Edit)) {
-        let (unit, shard, model) = (&mut self.unit, self.leader.shard_mut(), &mut self.model);
+        let unit = &mut self.unit;
+        let shard = self.leader.shard_mut();
+        let model = &mut self.model;
         let seed = shard.current_index() as usize;
         let bytes = |len: usize| (0..len).map(|at| (at % 251 + seed) as u8).collect::<Vec<_>>();
-        let (database, bounds, only) = (0, Bounds::NONE, crate::atomic::ExpireIf::Always);
+        let database = 0;
+        let bounds = Bounds::NONE;
+        let only = generation_proto::txn::ExpireIf::Always;
         let mut step = |action: Action<'_>| {
             let step = Step::new(KEYS[key], action);
             unit.step(shard, StepContext { database, bounds }, &step, |_| ())
@@ -101,12 +105,15 @@ impl Pair {
         };
         match edit {
             Edit::Put(len) => {
-                let (value, expiry, pin) = (&bytes(len), Expiry::Never, false);
+                let value = &bytes(len);
+                let expiry = Expiry::Never;
+                let pin = false;
                 step(Action::Put { value, expiry, pin });
                 model.insert(key, value.clone());
             }
             Edit::Write(offset, len) => {
-                let (value, string) = (&bytes(len), model.entry(key).or_default());
+                let value = &bytes(len);
+                let string = model.entry(key).or_default();
                 step(Action::SetRange {
                     offset: offset as u32,
                     value,
@@ -150,15 +157,15 @@ impl Pair {
 
     /// Runs one unit in a new log entry, which stays open.
     fn short(&mut self, is_marked: bool, edits: &[(usize, Edit)]) {
-        let (index, mut effects) = (self.open(is_marked), EffectsWriter::default());
+        let index = self.open(is_marked);
+        let mut effects = EffectsWriter::default();
         self.unit.begin(self.leader.shard_mut());
         for edit in edits {
             self.run(*edit);
         }
         let admission = Admission {
-            loan_bytes: u64::MAX,
+            borrow_above_bytes: u64::MAX,
             claim: Claim::None,
-            is_checked: false,
             max_bytes: usize::MAX,
         };
         self.unit
@@ -172,7 +179,8 @@ impl Pair {
     fn long(&mut self, is_marked: bool, edits: &[(usize, Edit)], is_aborted: bool) {
         let before = self.model.clone();
         for (place, edit) in edits.iter().enumerate() {
-            let (index, mut effects) = (self.open(is_marked), EffectsWriter::default());
+            let index = self.open(is_marked);
+            let mut effects = EffectsWriter::default();
             let stage = if place == 0 {
                 self.unit.begin(self.leader.shard_mut());
                 Stage::First(SCOPE)
@@ -187,7 +195,8 @@ impl Pair {
             self.log(effects.finish(stage, index, None));
             self.commit();
         }
-        let (mut loader, mut image) = (LongLoader::default(), self.follower.shard().long_image());
+        let mut loader = LongLoader::default();
+        let mut image = self.follower.shard().long_image();
         while let Some(long) = &mut image {
             let mut slice = Vec::new();
             let is_done = long.slice(1_000, &mut slice) == Progress::Done;
@@ -209,12 +218,14 @@ impl Pair {
 
     /// Checks that a snapshot sees nothing of what `work` does after its beginning, and that both replicas end as the model.
     fn during_a_snapshot(&mut self, work: impl FnOnce(&mut Self)) {
-        let (head, before) = (self.leader.shard_mut().snapshot_begin().unwrap(), self.model.clone());
+        let head = self.leader.shard_mut().snapshot_begin().unwrap();
+        let before = self.model.clone();
         work(self);
         for shard in [self.leader.shard_mut(), self.follower.shard_mut()] {
             while shard.repack(&mut crate::Repack::new(|_| true, 5)) == Progress::More {}
         }
-        let (mut restore, shard) = (Shard::restore(config(), head), self.leader.shard_mut());
+        let mut restore = Shard::restore(config(), head);
+        let shard = self.leader.shard_mut();
         let mut push = |entry: crate::SnapshotEntry<'_>| {
             let mut bytes = Vec::new();
             encode_entry(&entry, &mut bytes);
@@ -269,7 +280,8 @@ proptest! {
         for (kind, is_marked, edits) in units {
             pair.during_a_snapshot(|pair| match kind {
                 0 => {
-                    let (hash, model) = (pair.leader.state_hash(), pair.model.clone());
+                    let hash = pair.leader.state_hash();
+                    let model = pair.model.clone();
                     pair.short(is_marked, &edits);
                     pair.leader.rewind();
                     pair.model = model;
@@ -337,10 +349,14 @@ fn entries_without_the_mark_give_the_digests_of_earlier_releases() {
 /// The backup tools of earlier releases depend on this to read the snapshot.
 #[test]
 fn a_string_that_was_written_whole_is_a_plain_entry_of_a_snapshot() {
-    let (mut shard, value, mut parts) = (Shard::new(config()), &vec![7; 20_000], Vec::new());
+    let mut shard = Shard::new(config());
+    let value = &vec![7; 20_000];
+    let mut parts = Vec::new();
     shard.set_page_edits(true);
     shard.begin(1, 1);
-    let (key, expires_at_ms, condition) = (KEYS[0], 0, Condition::None);
+    let key = KEYS[0];
+    let expires_at_ms = 0;
+    let condition = Condition::None;
     shard.apply(&Command::Put {
         key,
         value,
@@ -357,9 +373,11 @@ fn a_string_that_was_written_whole_is_a_plain_entry_of_a_snapshot() {
 #[test]
 fn a_long_element_is_staged_through_an_image_and_comes_in_fragments() {
     let element: Vec<u8> = (0..MAX_VALUE_BYTES + 5_000).map(|at| (at % 251) as u8).collect();
-    let (mut pair, half) = (Pair::new(), element.len() / 2);
+    let mut pair = Pair::new();
+    let half = element.len() / 2;
     let part = |pair: &mut Pair, stage, work: &dyn Fn(&mut Unit, &mut Shard)| {
-        let (index, mut effects) = (pair.open(true), EffectsWriter::default());
+        let index = pair.open(true);
+        let mut effects = EffectsWriter::default();
         pair.unit.resume(pair.leader.shard());
         work(&mut pair.unit, pair.leader.shard_mut());
         pair.unit.encode_part(pair.leader.shard(), &mut effects);
@@ -372,7 +390,8 @@ fn a_long_element_is_staged_through_an_image_and_comes_in_fragments() {
     part(&mut pair, Stage::First(SCOPE), &|unit, _| {
         assert!(unit.stage((&[], &element), half));
     });
-    let (mut loader, mut slice) = (LongLoader::default(), Vec::new());
+    let mut loader = LongLoader::default();
+    let mut slice = Vec::new();
     let mut image = pair.follower.shard().long_image().unwrap();
     assert_eq!(image.slice(element.len(), &mut slice), Progress::Done);
     loader.push(&slice).unwrap();

@@ -7,17 +7,20 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
-use generation_proto::txn::{Abort, Compare, ReplyWriter};
+use generation_mutants::mutants::{Mutant, active};
+use generation_proto::txn::{
+    Abort, Action, Body as Program, Compare, ExpireIf, Expiry, Outcome as StepOutcome, Relation, ReplyWriter, Step,
+    StepResult, Test,
+};
 
 use crate::arena::Ref;
 use crate::atomic::answer::bare_len;
-use crate::atomic::effects::{Effect, NewValue, Origin, Rework, Unchanged};
-use crate::atomic::{Action, Answer, Bounds, ExpireIf, Expiry, Program, Relation, Step, StepOutcome, StepResult, Test};
-use crate::collection::Size;
+use crate::atomic::effects::{Origin, Unchanged};
+use crate::atomic::{Answer, Bounds};
 use crate::collection::pages::{FLAT_BYTES, Pages, Text, put_patch};
+use crate::collection::{Elements, Size};
 use crate::command::Victim;
 use crate::config::{MAX_STRING_BYTES, MAX_VALUE_BYTES};
-use crate::mutants::{Mutant, active};
 use crate::shard::closed_undo::Name;
 use crate::shard::committed::Committed;
 use crate::shard::{MAX_EXPIRY_MS, Shard, parse_counter};
@@ -28,7 +31,7 @@ const FEW_ROWS: usize = 32;
 
 /// A key's entry after the steps that have run so far.
 #[derive(Debug)]
-pub(in crate::shard) struct Entry<'a> {
+pub(crate) struct Entry<'a> {
     pub(in crate::shard) value: Value<'a>,
     pub(in crate::shard) version: Version,
     pub(in crate::shard) expires_at_ms: u64,
@@ -77,7 +80,7 @@ impl Entry<'_> {
 
 /// The value of an entry in a draft.
 #[derive(Debug)]
-pub(in crate::shard) enum Value<'a> {
+pub(crate) enum Value<'a> {
     /// The string that the store holds for this key, unchanged.
     Stored,
     /// A new string, with the lengths at its start and end that are unchanged since before the transaction.
@@ -90,7 +93,7 @@ pub(in crate::shard) enum Value<'a> {
 
 /// A long string that was edited page by page, or moved from another key.
 #[derive(Debug)]
-pub(in crate::shard) struct Patched {
+pub(crate) struct Patched {
     /// The resulting string.
     pub(in crate::shard) pages: Pages,
     /// The string to which `patches` apply. Another key is identified by its row.
@@ -100,13 +103,14 @@ pub(in crate::shard) struct Patched {
 }
 
 impl<'a> Value<'a> {
-    fn new(string: impl Into<Cow<'a, [u8]>>) -> Self {
+    pub(crate) fn new(string: impl Into<Cow<'a, [u8]>>) -> Self {
         Self::String(string.into(), Unchanged::default())
     }
 
     /// Returns a reference to the collection that the key had before the transaction.
     fn own(kind: u8, size: Size) -> Self {
-        let (origin, edits) = (Origin::Own, &[][..]);
+        let origin = Origin::Own;
+        let edits = &[][..];
         Self::Collection(Box::new(Contents {
             kind,
             origin,
@@ -118,19 +122,19 @@ impl<'a> Value<'a> {
 
 /// A description of a collection. A draft never copies the elements.
 #[derive(Debug)]
-pub(in crate::shard) struct Contents<'a> {
-    pub(in crate::shard) kind: u8,
+pub(crate) struct Contents<'a> {
+    pub(crate) kind: u8,
     /// The collection to which `edits` apply. Another key is identified by its row.
-    pub(in crate::shard) origin: Origin<usize>,
+    pub(crate) origin: Origin<usize>,
     /// The encoded edits, which are applied when the row is written.
-    pub(in crate::shard) edits: &'a [u8],
+    pub(crate) edits: &'a [u8],
     /// The collection's size after the edits.
-    pub(in crate::shard) size: Size,
+    pub(crate) size: Size,
 }
 
 /// The draft's state of one key that the transaction has used.
 #[derive(Debug)]
-pub(in crate::shard) struct Row<'a> {
+pub(crate) struct Row<'a> {
     pub(in crate::shard) database: u8,
     pub(in crate::shard) key: &'a [u8],
     pub(in crate::shard) hash: u64,
@@ -156,7 +160,7 @@ impl<'a> Row<'a> {
     }
 
     /// Returns the key's string, or `None` if the key is absent or a collection.
-    pub(in crate::shard) fn value<'s>(&'s self, shard: &'s Shard) -> Option<Text<'s>> {
+    pub(crate) fn value<'s>(&'s self, shard: &'s Shard) -> Option<Text<'s>> {
         match &self.entry.as_ref()?.value {
             Value::Stored => self.stored.map(|entry| shard.store.view(entry).value),
             Value::String(string, _) => Some(Text::Flat(string)),
@@ -171,6 +175,12 @@ impl<'a> Row<'a> {
             Value::Collection(contents) => Some(contents),
             Value::Stored | Value::String(..) | Value::Patched(_) => None,
         }
+    }
+
+    /// Returns the kind of the collection that the key had before the transaction, if it had one.
+    pub(crate) fn stored_kind(&self, shard: &Shard) -> Option<u8> {
+        let entry = self.stored.filter(|_| self.was_live)?;
+        shard.store.elements(entry).map(Elements::kind)
     }
 
     /// Returns the row of the other key from which this key's collection or long string comes, if any.
@@ -206,7 +216,7 @@ impl<'a> Row<'a> {
 }
 
 /// The state of a running transaction.
-pub(in crate::shard) struct Draft<'s, 'a> {
+pub(crate) struct Draft<'s, 'a> {
     shard: &'s Shard,
     /// The request's limits on lengths, and the offset between wall-clock time and shard time.
     bounds: Bounds,
@@ -216,13 +226,13 @@ pub(in crate::shard) struct Draft<'s, 'a> {
     /// this.
     pub(in crate::shard) reads_committed: bool,
     /// The database of the keys that the next steps name.
-    pub(in crate::shard) database: u8,
+    pub(crate) database: u8,
     /// The keys used so far, in the order of their first use.
-    pub(in crate::shard) rows: Vec<Row<'a>>,
+    pub(crate) rows: Vec<Row<'a>>,
     /// Key hash and position of each row after the first [`FEW_ROWS`].
     by_hash: BTreeSet<(u64, usize)>,
     /// The position in the log entry that the next write takes.
-    pub(in crate::shard) position: u32,
+    pub(crate) position: u32,
     /// Number of the last step that wrote. An abort for lack of room is attributed to it.
     pub(in crate::shard) last_writer: u16,
     /// An entry that the draft treated as absent, because it has expired by `now_ms` but not by shard time.
@@ -238,7 +248,7 @@ pub(in crate::shard) struct Draft<'s, 'a> {
 }
 
 impl<'s, 'a> Draft<'s, 'a> {
-    pub(in crate::shard) fn new(shard: &'s Shard, bounds: Bounds, now_ms: u64, allowance: usize) -> Self {
+    pub(crate) fn new(shard: &'s Shard, bounds: Bounds, now_ms: u64, allowance: usize) -> Self {
         Self {
             shard,
             bounds,
@@ -257,62 +267,6 @@ impl<'s, 'a> Draft<'s, 'a> {
         }
     }
 
-    /// Sets a key's row to the state that a procedure's logged effect describes.
-    pub(in crate::shard) fn restore(&mut self, effect: &Effect<'a>) -> Result<(), StepOutcome> {
-        self.database = effect.database;
-        let row = self.row(effect.key);
-        let Some(new) = effect.entry else {
-            self.set(row, None);
-            return Ok(());
-        };
-        let value = match new.value {
-            NewValue::Same => self.take_entry(row)?,
-            NewValue::String(Unchanged { front: 0, back: 0 }, whole) => {
-                self.check_len(whole.len())?;
-                Value::new(whole)
-            }
-            NewValue::String(Unchanged { front, back }, middle) => {
-                self.check_len(front + middle.len() + back)?;
-                let old = self.rows[row]
-                    .value(self.shard)
-                    .filter(|old| old.len() >= front.max(back));
-                let old = old.ok_or(StepOutcome::NotFound)?;
-                Value::new([&*old.slice(0..front), middle, &old.slice(old.len() - back..old.len())].concat())
-            }
-            NewValue::Collection(rework) => self.rework(row, rework)?,
-            NewValue::Patched(..) => unreachable!("invariant: checked effects are decoded without patches"),
-        };
-        self.write(row, value, (new.expires_at_ms.min(MAX_EXPIRY_MS), new.pinned));
-        Ok(())
-    }
-
-    /// Returns the value for an effect on a collection. Fails unless its origin is empty or a live collection of the
-    /// same kind.
-    fn rework(&mut self, row: usize, rework: Rework<'a>) -> Result<Value<'a>, StepOutcome> {
-        let (origin, source) = match rework.origin {
-            Origin::Empty => (Origin::Empty, None),
-            Origin::Own => (Origin::Own, Some(row)),
-            Origin::Other((database, key)) => {
-                self.database = database;
-                let source = self.row(key);
-                (Origin::Other(source), Some(source))
-            }
-        };
-        if let Some(source) = source.map(|source| &self.rows[source]) {
-            let stored = source.stored.filter(|_| source.was_live);
-            let elements = stored.and_then(|entry| self.shard.store.elements(entry));
-            elements
-                .filter(|elements| elements.kind() == rework.kind)
-                .ok_or(StepOutcome::NotFound)?;
-        }
-        Ok(Value::Collection(Box::new(Contents {
-            kind: rework.kind,
-            origin,
-            edits: rework.edits,
-            size: rework.size,
-        })))
-    }
-
     /// Evaluates the comparisons, and runs the steps that they select. Returns the results so far, and the abort if a
     /// step caused one.
     pub(in crate::shard) fn run(&mut self, program: Program<'a>) -> (ReplyWriter, Option<Abort>) {
@@ -325,7 +279,8 @@ impl<'s, 'a> Draft<'s, 'a> {
         });
         let mut writer = Answer::txn_writer(succeeded, program.most_steps());
         if is_misapplied {
-            let (step, reason) = (0, StepOutcome::WrongType);
+            let step = 0;
+            let reason = StepOutcome::WrongType;
             return (writer, Some(Abort { step, reason }));
         }
         for (number, step) in (0..).zip(program.steps(succeeded)) {
@@ -485,7 +440,8 @@ impl<'s, 'a> Draft<'s, 'a> {
             return Ok(());
         }
         self.check_len(end)?;
-        let (front, back) = (offset.min(self.len(row)), self.len(row).saturating_sub(end));
+        let front = offset.min(self.len(row));
+        let back = self.len(row).saturating_sub(end);
         let unchanged = match self.rows[row].entry.as_ref().map(|entry| &entry.value) {
             Some(Value::String(_, earlier)) => earlier.and(Unchanged { front, back }),
             _ => Unchanged { front, back },
@@ -497,13 +453,14 @@ impl<'s, 'a> Draft<'s, 'a> {
     }
 
     /// Takes the value out of a row. The caller must write the row next.
-    fn take_entry(&mut self, row: usize) -> Result<Value<'a>, StepOutcome> {
+    pub(crate) fn take_entry(&mut self, row: usize) -> Result<Value<'a>, StepOutcome> {
         Ok(self.rows[row].entry.take().ok_or(StepOutcome::NotFound)?.value)
     }
 
     /// Takes a row's string as pages. The caller must write or remove the row next.
     fn take_pages(&mut self, row: usize) -> Box<Patched> {
-        let (stored, mut patches) = (self.rows[row].stored, Vec::new());
+        let stored = self.rows[row].stored;
+        let mut patches = Vec::new();
         let (pages, origin) = match (self.rows[row].entry.take().map(|entry| entry.value), stored) {
             (Some(Value::Patched(earlier)), _) => return earlier,
             (Some(Value::Stored), Some(entry)) => (self.shard.store.view(entry).value.to_pages(), Origin::Own),
@@ -542,7 +499,8 @@ impl<'s, 'a> Draft<'s, 'a> {
     /// Returns a row's string as an owned buffer, padded with zeros to `min_len`. The caller must write or remove the
     /// row next.
     fn take_value(&mut self, row: usize, min_len: usize) -> Result<Vec<u8>, StepOutcome> {
-        let (old_len, len) = (self.len(row), self.len(row).max(min_len));
+        let old_len = self.len(row);
+        let len = self.len(row).max(min_len);
         if len > MAX_VALUE_BYTES {
             return Err(StepOutcome::TooLarge);
         }
@@ -561,7 +519,8 @@ impl<'s, 'a> Draft<'s, 'a> {
 
     /// Counts bytes that are about to be returned or built, and fails if they exceed a limit.
     fn copy(&mut self, returned: usize, built: usize) -> Result<(), StepOutcome> {
-        let (copied, returned) = (self.copied + returned + built, self.returned + returned);
+        let copied = self.copied + returned + built;
+        let returned = self.returned + returned;
         let max_len = self.bounds.max_len as usize;
         let answer_len = self.bare_len + returned;
         if answer_len > max_len || copied - returned > max_len || copied > self.allowance {
@@ -572,7 +531,7 @@ impl<'s, 'a> Draft<'s, 'a> {
     }
 
     /// Writes a row. If the expiry has already passed, the key is removed instead, unless its database is followed.
-    fn write(&mut self, row: usize, value: Value<'a>, (expires_at_ms, pinned): (u64, bool)) {
+    pub(crate) fn write(&mut self, row: usize, value: Value<'a>, (expires_at_ms, pinned): (u64, bool)) {
         let entry = Entry {
             pinned: pinned
                 && (expires_at_ms != 0 || matches!(value, Value::Collection(_)))
@@ -587,7 +546,7 @@ impl<'s, 'a> Draft<'s, 'a> {
     }
 
     /// Replaces or removes a row's entry, and takes the next position of the log entry.
-    fn set(&mut self, row: usize, entry: Option<Entry<'a>>) {
+    pub(crate) fn set(&mut self, row: usize, entry: Option<Entry<'a>>) {
         self.rows[row].changed = self.next_version();
         self.rows[row].entry = entry;
         self.position += 1;
@@ -599,7 +558,7 @@ impl<'s, 'a> Draft<'s, 'a> {
     }
 
     /// Returns the position of a key's row, which is loaded on first use, and marks the key as used.
-    fn row(&mut self, key: &'a [u8]) -> usize {
+    pub(crate) fn row(&mut self, key: &'a [u8]) -> usize {
         let at = self.find_row(key);
         self.rows[at].is_used = true;
         at
@@ -607,7 +566,8 @@ impl<'s, 'a> Draft<'s, 'a> {
 
     /// Returns the position of a key's row like [`Draft::row`], without marking the key as used.
     fn find_row(&mut self, key: &'a [u8]) -> usize {
-        let (shard, database) = (self.shard, self.database);
+        let shard = self.shard;
+        let database = self.database;
         let hash = shard.hash_in(database, key);
         let is_it = |at: &usize| {
             let row = &self.rows[*at];
@@ -680,7 +640,7 @@ impl<'s, 'a> Draft<'s, 'a> {
     }
 
     /// Checks a string's length against the limits of the shard and the request.
-    fn check_len(&self, len: usize) -> Result<(), StepOutcome> {
+    pub(crate) fn check_len(&self, len: usize) -> Result<(), StepOutcome> {
         let limit = self
             .shard
             .config

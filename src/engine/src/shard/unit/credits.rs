@@ -16,8 +16,9 @@
 
 use std::collections::BTreeMap;
 
+use generation_mutants::mutants::{Mutant, active};
+
 use crate::config::DATABASES;
-use crate::mutants::{Mutant, active};
 
 /// Maximum number of accounts of connections in a shard, and separately of identities. At the limit, a new account
 /// replaces an arbitrary one.

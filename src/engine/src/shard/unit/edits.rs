@@ -10,14 +10,15 @@
 
 use std::ops::Range;
 
+use generation_proto::txn::{Outcome as StepOutcome, Step, StepResult};
+
 use super::{Source, Unit, UnitLimit};
 use crate::arena::Ref;
 use crate::atomic::effects::{Origin, Unchanged};
-use crate::atomic::{Answer, Bounds, Step, StepContext, StepOutcome, StepResult, Txn};
+use crate::atomic::{Answer, Bounds, StepContext, Txn};
 use crate::collection::element::{Element, MAX_WHOLE_BYTES};
 use crate::collection::pages::{Pages, Text, put_patch};
 use crate::collection::{Collection, LIST, STREAM, ZSET, put_edit, put_edit_head};
-use crate::config::MAX_VALUE_BYTES;
 use crate::shard::opened::{Contents, Edited, Held, Opened};
 use crate::shard::txn::draft::{Draft, Patched, Row, Value};
 use crate::shard::undo::{Old, Stamp};
@@ -198,10 +199,12 @@ impl Unit {
         let Contents::Edited(edited) = &mut key.contents else {
             unreachable!("invariant: it has been taken out")
         };
-        let (name, count) = ((key.database, key.key), edited.collection.elements().size().count);
+        let name = (key.database, key.key);
+        let count = edited.collection.elements().size().count;
         let ranks = ranks.start.min(count)..ranks.end.min(count);
         let edits = &mut self.touched[edited.place].edits;
-        let (before, run_at) = (edits.len(), put_edit(edits, &ranks, added));
+        let before = edits.len();
+        let run_at = put_edit(edits, &ranks, added);
         self.len_bytes += edits.len() - before;
         let undo = &mut shard.ahead.undo;
         let tree = edited.collection.tree();
@@ -211,7 +214,8 @@ impl Unit {
             undo.push_collection(name, &edited.collection, edited.stamp);
             None
         } else {
-            let (start, added) = (ranks.start, added.len() as u32);
+            let start = ranks.start;
+            let added = added.len() as u32;
             Some(undo.push(name, Old::Spliced { kind, start, added }, edited.stamp))
         };
         edited.collection.splice_after(
@@ -243,10 +247,8 @@ impl Unit {
         let Contents::Edited(edited) = &mut key.contents else {
             unreachable!("invariant: it has been taken out")
         };
-        let (touched, count) = (
-            &mut self.touched[edited.place],
-            edited.collection.elements().size().count,
-        );
+        let touched = &mut self.touched[edited.place];
+        let count = edited.collection.elements().size().count;
         assert!(
             touched.edits.is_empty(),
             "invariant: a part is logged after each staged piece"
@@ -255,9 +257,11 @@ impl Unit {
         put_edit_head(&mut touched.edits, &ranks, len);
         touched.staged_bytes = len;
         self.len_bytes += touched.edits.len().max(crate::snapshot::SLICE_BYTES);
-        let (undo, name) = (&mut shard.ahead.undo, (key.database, key.key));
+        let undo = &mut shard.ahead.undo;
+        let name = (key.database, key.key);
         if ranks.is_empty() {
-            let (start, added) = (ranks.start, 1);
+            let start = ranks.start;
+            let added = 1;
             undo.push(name, Old::Spliced { kind, start, added }, edited.stamp);
         } else {
             undo.push_collection(name, &edited.collection, edited.stamp);
@@ -282,8 +286,7 @@ impl Unit {
         Ok(())
     }
 
-    /// Pins a key that is a collection, which needs [`crate::format::Feature::PinnedCollections`], or a string with an expiry. Any other
-    /// key, and one that is pinned already, is not written.
+    /// Pins a key that is a collection, or a string with an expiry. Any other key, and one that is pinned already, is not written.
     pub fn pin(&mut self, shard: &mut Shard, key: &mut Opened<'_>) -> Result<(), UnitLimit> {
         self.close(shard, key);
         let Some(entry) = key.live().filter(|entry| !shard.store.is_pinned(*entry)) else {
@@ -329,17 +332,19 @@ impl Unit {
                 Copied::Collection(elements.to_owned(), source, edits)
             }
             Held::String(text @ Text::Paged(_)) if shard.has_page_edits => {
-                let (pages, (source, patches)) = (text.to_pages(), self.string_lineage(from.name(), source, text));
+                let pages = text.to_pages();
+                let (source, patches) = self.string_lineage(from.name(), source, text);
                 Copied::Long(pages, source, patches)
             }
-            Held::String(text) if text.len() > MAX_VALUE_BYTES => return Err(UnitLimit::String),
             Held::Absent | Held::String(_) => Copied::String(shard.store.view(entry).value.to_vec()),
         };
         if is_move {
             self.remove(shard, from)?;
         }
         let (place, version) = self.touch(shard, to.name(), to.hash, to.stored);
-        let (hash, key, found) = (to.hash, to.key, to.stored);
+        let hash = to.hash;
+        let key = to.key;
+        let found = to.stored;
         shard.in_database(to.database, |shard| match value {
             Copied::Collection(collection, source, edits) => {
                 self.replace(place, source, &edits);
@@ -374,10 +379,8 @@ impl Unit {
         let Contents::Edited(edited) = std::mem::replace(&mut key.contents, Contents::InStore) else {
             return;
         };
-        let (kind, count) = (
-            edited.collection.elements().kind(),
-            edited.collection.elements().size().count,
-        );
+        let kind = edited.collection.elements().kind();
+        let count = edited.collection.elements().size().count;
         self.met.has_taken |= matches!(kind, LIST | ZSET) && count < edited.count;
         self.met.has_pushed |= matches!(kind, LIST | STREAM) && count > edited.count;
         self.met.has_produced |= self.met.has_pushed;
@@ -414,7 +417,8 @@ impl Unit {
                 self.touched[place].source = Source::Collection(Origin::Own);
             }
             let view = shard.store.view(entry);
-            let (stamp, cost) = (Stamp::of(&view), view.cost(key.key.len()));
+            let stamp = Stamp::of(&view);
+            let cost = view.cost(key.key.len());
             shard.digests.subtract(key.database, view_digest(key.hash, &view));
             let collection = shard.store.take_collection(entry);
             let count = collection.elements().size().count;

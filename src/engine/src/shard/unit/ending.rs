@@ -4,16 +4,17 @@
 //! The writes are already in the store at this point, so their growth is known exactly. If they do not fit, the caller
 //! discards the unit, and may run it again after making room.
 
+use generation_mutants::mutants::{Mutant, active};
+use generation_proto::txn::Outcome as StepOutcome;
+
 use super::{Name, Source, Touched, Unit};
 use crate::arena::Ref;
 use crate::atomic::effects::{Effect, NewEntry, NewValue, Origin, Rework};
-use crate::atomic::{EffectsWriter, Scope, StepOutcome};
+use crate::atomic::{EffectsWriter, Scope};
 use crate::collection::pages::Text;
 use crate::collection::put_whole;
-use crate::command::Victim;
 use crate::config::DATABASES;
 use crate::entries::{Pin, View};
-use crate::mutants::{Mutant, active};
 use crate::shard::Shard;
 use crate::shard::changes::{Notifier, Was, Written};
 use crate::shard::long_units::Saved;
@@ -33,12 +34,9 @@ const COPIED_QUOTAS: u64 = 4;
 pub struct Admission {
     /// Size in bytes above which the shard should first ask for a larger budget. A unit that grows it beyond this does
     /// not fit.
-    pub loan_bytes: u64,
+    pub borrow_above_bytes: u64,
     /// The unit's right to the reserve above a quota or a budget.
     pub claim: Claim,
-    /// Whether every replica will check the unit's effects, by the rules of [`crate::format::JOBS`]. Those rules allow
-    /// no reserve.
-    pub is_checked: bool,
     /// Maximum size of the unit's effects in the log.
     pub max_bytes: usize,
 }
@@ -213,7 +211,8 @@ impl Unit {
     /// Records the keys that the unlogged writes have left absent, so that `WATCH` notices their removal.
     fn note_removals(&self, shard: &mut Shard) {
         for (place, touched) in self.touched.iter().enumerate() {
-            let (database, key) = (touched.name.0, &self.names[touched.name.1.clone()]);
+            let database = touched.name.0;
+            let key = &self.names[touched.name.1.clone()];
             if shard.store.find_in(database, touched.hash, key).is_none() {
                 let version = touched
                     .before
@@ -227,7 +226,8 @@ impl Unit {
     fn encode(&mut self, shard: &Shard, out: &mut EffectsWriter) {
         let start = out.begin_unit();
         for touched in &mut self.touched {
-            let (database, key) = (touched.name.0, &self.names[touched.name.1.clone()]);
+            let database = touched.name.0;
+            let key = &self.names[touched.name.1.clone()];
             let found = shard.store.find_in(database, touched.hash, key);
             let found = found.map(|entry| (entry, shard.store.view(entry)));
             let mut old = touched.before.map(|(_, cost, pin)| (cost, pin));
@@ -258,15 +258,11 @@ impl Unit {
     /// refusal.
     fn check(&self, shard: &Shard, admission: Admission) -> Result<(), Misfit> {
         let growth = &self.growth;
-        let expired = if admission.is_checked {
-            self.dropped_expired(shard)
-        } else {
-            Vec::new()
-        };
-        if expired.is_empty() && !growth.each().any(|(_, delta)| delta.grows()) {
+        if !growth.each().any(|(_, delta)| delta.grows()) {
             return Ok(());
         }
-        let (bytes, records) = (shard.store.used_bytes(), shard.store.len());
+        let bytes = shard.store.used_bytes();
+        let records = shard.store.len();
         let most_bytes = shard.ceiling(shard.config.budget_bytes, shard.tolerated.bytes);
         let most_records = shard.ceiling(shard.config.max_records.unwrap_or(u64::MAX), shard.tolerated.records);
         let is_over = |most_bytes| growth.total.0 > 0 && bytes > most_bytes && !active(Mutant::BudgetIgnored);
@@ -286,35 +282,21 @@ impl Unit {
             Some(StepOutcome::PinLimit) => Err(Misfit::Pins),
             _ if (is_full && !self.is_in_reserve(shard, admission))
                 || (growth.total.1 > 0 && records > most_records)
-                || is_over(admission.loan_bytes)
-                || !expired.is_empty() =>
+                || is_over(admission.borrow_above_bytes) =>
             {
-                Err(Misfit::Room(Box::new(self.need(shard, admission, expired))))
+                Err(Misfit::Room(Box::new(self.need(shard, admission))))
             }
             _ => Ok(()),
         }
     }
 
-    /// Returns the expired entries whose keys the unit has written and then deleted. Replicas that check effects would
-    /// ignore such a deletion and keep the entry, so it must be expired through the log first.
-    fn dropped_expired(&self, shard: &Shard) -> Vec<Victim> {
-        let dropped = self.touched.iter().filter_map(|touched| {
-            let (version, ..) = touched.before.filter(|_| touched.was == Was::Absent)?;
-            let (hash, key) = (touched.hash, &self.names[touched.name.1.clone()]);
-            let found = shard.store.find_in(touched.name.0, hash, key);
-            found.is_none().then_some(Victim { hash, version })
-        });
-        dropped.collect()
-    }
-
     /// Describes the room that must be made before the unit runs again.
-    fn need(&self, shard: &Shard, admission: Admission, expired: Vec<Victim>) -> Need {
+    fn need(&self, shard: &Shard, admission: Admission) -> Need {
         let positive = |amount: i64| amount.max(0).cast_unsigned();
         let mut need = Need {
             bytes: positive(self.growth.total.0),
             records: positive(self.growth.total.1),
             spared: self.used.clone(),
-            expired,
             ..Need::default()
         };
         for (number, delta) in self.growth.each() {

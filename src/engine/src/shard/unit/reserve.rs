@@ -22,9 +22,10 @@
 //! No other write may use the reserve, except those that restore the backup of a full cluster. In a database that evicts, a unit may use
 //! its share only if all of its growth is in collections that are pinned without an expiry.
 
+use generation_mutants::mutants::{Mutant, active};
+
 use super::credits::{Addition, Claimant, Payer};
 use super::{Admission, Claim, Unit};
-use crate::mutants::{Mutant, active};
 use crate::shard::Shard;
 use crate::shard::rules::Delta;
 
@@ -115,12 +116,12 @@ impl Unit {
     /// Returns whether the unit's growth `delta` in database `number` is allowed by the reserve above the quota, and by
     /// the reserve above the budget.
     ///
-    /// Both are false if the unit has no share, or if other replicas will check the unit's effects. They are also false if the database
-    /// evicts, unless all of the growth is in collections that are pinned without an expiry.
+    /// Both are false if the unit has no share. They are also false if the database evicts, unless all of the growth is in collections that
+    /// are pinned without an expiry.
     pub(super) fn fits_reserves(&self, shard: &Shard, admission: Admission, (number, delta): (u8, Delta)) -> [bool; 2] {
         let parts = self.parts(shard, admission, (number, delta));
         let is_kept = !shard.is_evictable(number) || delta.is_of_lasting_pins();
-        let may_use = !admission.is_checked && is_kept && parts > 0;
+        let may_use = is_kept && parts > 0;
         let fits = |(limit, used): (u64, u64), reserve: u64| {
             may_use && (limit == 0 || used.saturating_sub(limit) <= reserve / PARTS * parts)
         };
@@ -158,14 +159,16 @@ impl Unit {
     /// limits are dropped.
     fn settle_each(&self, shard: &mut Shard, admission: Admission) {
         for (number, delta) in self.growth.each() {
-            let (limits, freed) = (limits(shard, number), delta.bytes.min(0).unsigned_abs());
+            let limits = limits(shard, number);
+            let freed = delta.bytes.min(0).unsigned_abs();
             if limits
                 .iter()
                 .all(|(limit, used)| *limit == 0 || used + freed < limit / 2)
             {
                 shard.credits.close(number);
             } else if let Some(addition) = self.addition(admission) {
-                let (bytes, has_fitted) = (delta.bytes.max(0).unsigned_abs(), !limits.iter().any(is_exceeded));
+                let bytes = delta.bytes.max(0).unsigned_abs();
+                let has_fitted = !limits.iter().any(is_exceeded);
                 shard.credits.spend(number, self.claimant, addition, bytes, has_fitted);
             } else if self.takes(admission) && admission.claim != Claim::Worker && !shard.is_evictable(number) {
                 let was_full = |(limit, used): &(u64, u64)| *limit > 0 && used + freed + margin_of(*limit) > *limit;

@@ -8,7 +8,8 @@ fn every_use_is_sampled_and_no_inspection() {
     for policy in EVICTING {
         let mut cache = Cache::new(policy, 100);
         cache.fill(0, 0..100);
-        let (shard, key) = (&mut cache.shard, 0_u64.to_le_bytes());
+        let shard = &mut cache.shard;
+        let key = 0_u64.to_le_bytes();
         let order = |shard: &mut crate::Shard| shard.export_order(0, 1_000).unwrap();
         let before = order(shard);
         shard.take_samples(64);
@@ -38,7 +39,8 @@ fn the_whole_order_is_handed_over_in_pages_while_entries_are_used_and_written() 
         let mut random = 1;
         let mut draw = || (u8::from(skewed(&mut random, 16) == 0), skewed(&mut random, 3_000));
         (0..9_000).for_each(|_| _ = sender.get(draw()));
-        let (mut next, mut pages) = (0, 0);
+        let mut next = 0;
+        let mut pages = 0;
         while next != 0 || pages == 0 {
             let page = sender.shard.export_order(next, 100).unwrap();
             assert!(page.entries.len() <= 100 && receiver.shard.import_order(&page, next == 0));
@@ -61,7 +63,8 @@ fn the_whole_order_is_handed_over_in_pages_while_entries_are_used_and_written() 
             let page = cache.shard.export_order(0, usize::MAX).unwrap();
             page.entries.into_iter().map(|(hash, _)| hash).collect()
         };
-        let (sent, taken) = (hashes(&mut sender), hashes(&mut receiver));
+        let sent = hashes(&mut sender);
+        let taken = hashes(&mut receiver);
         assert!(
             pages >= 60 && sent.len() == 6_000 && sent == taken,
             "{policy:?}, {quota}"

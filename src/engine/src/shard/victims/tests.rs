@@ -81,7 +81,8 @@ fn hot_keys_stay_beside_the_churn_of_another_database() {
 fn a_quota_costs_no_hits() {
     for policy in EVICTING {
         let hits = |entries, quota_entries| {
-            let (mut cache, mut random) = (Cache::new(policy, entries), 1);
+            let mut cache = Cache::new(policy, entries);
+            let mut random = 1;
             cache.set_quota(1, quota_entries * cost(8, 100));
             let hits = (0..60_000).filter(|_| cache.load((1, skewed(&mut random, 30_000)), 100, 0));
             hits.count()
@@ -103,7 +104,8 @@ fn keys_that_are_loaded_behind_a_pinned_placeholder_come_to_hit() {
                 if cache.get((0, key)) {
                     return false;
                 }
-                let (shard, name) = (&mut cache.shard, key.to_le_bytes());
+                let shard = &mut cache.shard;
+                let name = key.to_le_bytes();
                 shard.begin(shard.current_index() + 1, cache.now_ms);
                 let version = Version::new(shard.current_index(), 0);
                 shard.write_pinned(version, shard.hash(&name), None, &name, b"", cache.now_ms + 9_000, true);
@@ -130,7 +132,9 @@ fn a_put_whose_condition_fails_evicts_nothing() {
             cache.set_quota(0, 1_000 * cost(8, 100));
         }
         cache.fill(0, 0..1_000);
-        let (present, absent, value) = (&999_u64.to_le_bytes()[..], &b"absent"[..], &vec![0; 50_000]);
+        let present = &999_u64.to_le_bytes()[..];
+        let absent = &b"absent"[..];
+        let value = &vec![0; 50_000];
         let put = |key, condition| Command::Put {
             key,
             value,
@@ -161,7 +165,8 @@ fn a_put_whose_condition_fails_evicts_nothing() {
 fn s3_fifo_prefers_small_entries_only_where_bytes_are_the_limit() {
     let is_large = |key: u64| key.is_multiple_of(4);
     let percent_large = |max_records: Option<u64>| {
-        let (mut cache, mut random) = (Cache::new(Policy::S3Fifo, 4_000), 1);
+        let mut cache = Cache::new(Policy::S3Fifo, 4_000);
+        let mut random = 1;
         if max_records.is_some() {
             cache.shard.set_budget(1 << 30, max_records);
         }

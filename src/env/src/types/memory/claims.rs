@@ -131,7 +131,8 @@ impl Claims {
     pub fn claim(&self, holding: Holding) -> Claim {
         let mut table = self.table();
         table.last_id += 1;
-        let (claims, id) = (self.clone(), table.last_id);
+        let claims = self.clone();
+        let id = table.last_id;
         table.set(id, holding);
         Claim { claims, id, holding }
     }

@@ -49,7 +49,8 @@ impl Footprint {
 
     /// The largest budget of whole MiB that fits a limit, or 0.
     pub fn budget_bytes(self, limit_bytes: u64) -> u64 {
-        let (mut fits, mut exceeds) = (0, limit_bytes / MIB + 1);
+        let mut fits = 0;
+        let mut exceeds = limit_bytes / MIB + 1;
         while fits + 1 < exceeds {
             let middle = u64::midpoint(fits, exceeds);
             if self.needed_bytes(middle * MIB) <= limit_bytes {
@@ -111,7 +112,8 @@ impl MemoryBound {
 
     /// The cap of each part within a limit. That of the entries follows the budget in force.
     pub fn caps(&self, budget_bytes: u64) -> impl Iterator<Item = (&'static str, u64)> {
-        let (limit, entries) = (self.limit_bytes(budget_bytes), Self::entries_bytes(budget_bytes));
+        let limit = self.limit_bytes(budget_bytes);
+        let entries = Self::entries_bytes(budget_bytes);
         self.parts.iter().map(move |&(part, cap)| match part {
             "entries" => (part, entries),
             _ => (part, cap.min(limit)),
@@ -139,7 +141,8 @@ mod tests {
     #[test]
     fn most_of_a_machine_holds_data() {
         for (mib, cores, percent) in [(512, 1, 40), (2_048, 2, 55), (16_384, 4, 70), (16_384, 16, 70)] {
-            let (footprint, limit) = (of(cores), mib * MIB);
+            let footprint = of(cores);
+            let limit = mib * MIB;
             let budget = footprint.budget_bytes(limit);
             assert!(budget * 100 >= limit * percent, "{mib} MiB, {cores} cores: {budget}");
             assert!(footprint.needed_bytes(budget) <= limit && footprint.needed_bytes(budget + MIB) > limit);

@@ -198,7 +198,8 @@ impl Lender {
     /// headroom doubles, at most once a second.
     fn raise(&mut self, lines: &Lines, now: Instant) -> bool {
         self.raised.take_if(|raised| raised.until <= now);
-        let (is_short, demand_bytes) = (self.signals.take_shortage(), self.signals.take_demand());
+        let is_short = self.signals.take_shortage();
+        let demand_bytes = self.signals.take_demand();
         if !is_short && demand_bytes == 0 {
             return false;
         }
@@ -411,7 +412,8 @@ mod tests {
         let mut node = Node::new(512, 100);
         node.reserve = Reserve::Small;
         node.write(20);
-        let (full, _split) = (node.used(), node.lender.claims.begin_rearrangement());
+        let full = node.used();
+        let _split = node.lender.claims.begin_rearrangement();
         node.other_bytes = 32 * MIB;
         node.write(5);
         assert_eq!(node.used(), full);
@@ -427,7 +429,8 @@ mod tests {
             let mut node = Node::new(256, 100);
             node.reserve = reserve;
             node.write(20);
-            let (full, lines) = (node.used(), node.lines());
+            let full = node.used();
+            let lines = node.lines();
             node.other_bytes = lines.overdrawn - lines.target;
             node.lender
                 .signals
@@ -442,7 +445,9 @@ mod tests {
         let mut node = Node::new(512, 100);
         node.reserve = Reserve::Small;
         node.write(20);
-        let (full, lines, mut published) = (node.used(), node.lines(), 0);
+        let full = node.used();
+        let lines = node.lines();
+        let mut published = 0;
         let mut take_all = |node: &mut Node| {
             node.other_bytes += lines.critical + MIB - RESIDENT.get();
             let signals = &node.lender.signals;
@@ -501,7 +506,8 @@ mod tests {
         node.write(20);
         node.other_bytes = 50 * MIB;
         node.hold(node.used());
-        let (budget, resident) = (node.lender.budget_bytes, RESIDENT.get());
+        let budget = node.lender.budget_bytes;
+        let resident = RESIDENT.get();
         node.other_bytes += node.used() - budget;
         (0..9).for_each(|_| node.hold(budget));
         assert_eq!((node.lender.budget_bytes, RESIDENT.get()), (budget, resident));
@@ -513,7 +519,8 @@ mod tests {
     fn the_holes_of_expired_entries_can_be_filled_again() {
         let mut node = Node::new(1_024, 100);
         node.write(20);
-        let (budget, expired) = (node.lender.budget_bytes, node.used() / 10);
+        let budget = node.lender.budget_bytes;
+        let expired = node.used() / 10;
         node.other_bytes = expired;
         node.hold(node.used() - expired);
         assert_eq!(node.lender.budget_bytes, budget);

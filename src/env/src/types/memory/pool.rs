@@ -231,7 +231,8 @@ impl Pool {
         buffer_bytes: u64,
         count: impl FnOnce() -> Holdings,
     ) -> Room {
-        let (cores, loan) = (u64::from(self.bound.footprint.cores.max(1)), self.signals.loan_state());
+        let cores = u64::from(self.bound.footprint.cores.max(1));
+        let loan = self.signals.loan_state();
         let limit = self.bound.limit_bytes(budget_bytes);
         let lines = Lines::new(limit, self.bound.footprint.cores, loan.reserve);
         let empty_at = lines.empty;
@@ -241,7 +242,8 @@ impl Pool {
             (self.probe.release)();
             resident = self.probe.charged_bytes();
         }
-        let (peak, part) = (self.buffers.update(buffer_bytes, now), &mut self.published_buffer_bytes);
+        let peak = self.buffers.update(buffer_bytes, now);
+        let part = &mut self.published_buffer_bytes;
         let all_buffer_bytes = self.signals.replace(Sum::Buffers, part, peak);
         let unbuffered = lines.without_buffers(resident, all_buffer_bytes);
         let is_critical = loan.has_loan && lines.critical_excess(resident, all_buffer_bytes).is_some();
@@ -253,10 +255,8 @@ impl Pool {
             let all = self.publish(count());
             // Entries seldom take all that they may.
             let full = budget_bytes.saturating_add(budget_bytes / 8);
-            let (awaited, beyond) = (
-                full.saturating_sub(all.entry_bytes),
-                all.entry_bytes.saturating_sub(full),
-            );
+            let awaited = full.saturating_sub(all.entry_bytes);
+            let beyond = all.entry_bytes.saturating_sub(full);
             let borrowed = if self.bound.lends { beyond } else { 0 };
             let possible = empty_at.saturating_sub(all.entry_bytes - borrowed);
             self.possible_bytes = usize::try_from(possible).unwrap_or(usize::MAX);
@@ -278,7 +278,8 @@ impl Pool {
             let share = (i128::from(line) - i128::from(resident)) / i128::from(cores);
             i64::try_from(share).unwrap_or(i64::MAX)
         };
-        let (mut lasting_bytes, mut writes) = (self.lasting_bytes, WriteRoom::Unchecked);
+        let mut lasting_bytes = self.lasting_bytes;
+        let mut writes = WriteRoom::Unchecked;
         if loan.has_loan && loan.reserve == Reserve::Small {
             // The reserve does not cover what arrives until a cut of the loan has freed memory.
             let left = lines.overdrawn.saturating_sub(unbuffered) / cores;
@@ -311,7 +312,8 @@ impl Pool {
 
     /// Replaces this core's part of the node's sums, and returns those.
     fn publish(&mut self, own: Holdings) -> Holdings {
-        let (signals, parts) = (&self.signals, &mut self.published);
+        let signals = &self.signals;
+        let parts = &mut self.published;
         Holdings {
             entry_bytes: signals.replace(Sum::Entries, &mut parts.entry_bytes, own.entry_bytes),
             passing_bytes: signals.replace(Sum::Passing, &mut parts.passing_bytes, own.passing_bytes),
@@ -364,7 +366,9 @@ mod tests {
         let mut limits = |resident| {
             PROCESS.set((resident, 0));
             let room = pool.read(now, BUDGET, 0, Holdings::default);
-            let (held, least, cap) = (50 << 20, 4 << 20, 128 << 20);
+            let held = 50 << 20;
+            let least = 4 << 20;
+            let cap = 128 << 20;
             (
                 room.admits(held, least, cap) >> 20,
                 room.tolerates(held, least, cap) >> 20,
@@ -423,7 +427,8 @@ mod tests {
             let room = pool.read(now, BUDGET, buffer_mib * MIB, Holdings::default);
             (room.writes, pool.signals.take_shortage())
         };
-        let (free, over) = (WriteRoom::Free(lines.overdrawn - lines.target), lines.overdrawn + MIB);
+        let free = WriteRoom::Free(lines.overdrawn - lines.target);
+        let over = lines.overdrawn + MIB;
         assert_eq!(writes(true, lines.target, 0), (free, false));
         assert_eq!(writes(true, lines.empty + MIB, 0), (WriteRoom::Exhausted, false));
         assert_eq!(writes(true, over, 15), (WriteRoom::Free(0), false));

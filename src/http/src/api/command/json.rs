@@ -89,7 +89,8 @@ impl<'a> Unparsed<'a> {
             words: 0,
             len_bytes: BEGIN_BLOCK.len() + END_BLOCK.len(),
         };
-        let (mut words, mut len_bytes) = (0, 0);
+        let mut words = 0;
+        let mut len_bytes = 0;
         unparsed.for_each_command(|command| {
             let count = for_each_item(command, |_, word| {
                 len_bytes += head_bytes(word.len()) + word.len() + 2;
@@ -109,7 +110,8 @@ impl<'a> Unparsed<'a> {
 
     /// Returns it in RESP, with the word that is likely to be its key.
     pub(super) fn parse(&self) -> Result<(Vec<u8>, Vec<u8>), ApiError> {
-        let (mut out, mut key) = (Vec::with_capacity(self.len_bytes), None);
+        let mut out = Vec::with_capacity(self.len_bytes);
+        let mut key = None;
         if self.is_block {
             out.extend_from_slice(BEGIN_BLOCK);
         }
@@ -172,7 +174,8 @@ fn for_each_item<'a>(json: &'a str, visit: impl FnMut(usize, &'a str) -> Result<
         }
     }
 
-    let (mut reader, mut failure) = (serde_json::Deserializer::from_str(json), None);
+    let mut reader = serde_json::Deserializer::from_str(json);
+    let mut failure = None;
     let count = reader.deserialize_seq(Items(visit, &mut failure));
     let count = count.and_then(|count| reader.end().map(|()| count));
     count.map_err(|error| failure.unwrap_or_else(|| format!("{SHAPE}: {}", brief(&error))))

@@ -97,7 +97,8 @@ impl Relay {
                 }
                 continue;
             }
-            let (source, needed) = (events.source, chunk.long.as_ref().map_or(0, |long| long.bytes.len()));
+            let source = events.source;
+            let needed = chunk.long.as_ref().map_or(0, |long| long.bytes.len());
             drop((chunk, events.changes));
             drop(self.queue.reserve_many(QUEUED_CHUNKS).await);
             while self.budget.try_charge(needed).is_err() {

@@ -50,7 +50,8 @@ impl Decoder<'_> {
         match first {
             Token::String | Token::Scalar(_) => {}
             Token::Mark(b'[' | b'{') if depth >= self.settings.depth(Setting::DecodeDepth) => {
-                let (depth, at) = (depth + 1, self.at);
+                let depth = depth + 1;
+                let at = self.at;
                 self.stack.raise(format!(
                     "Found too many nested data structures ({depth}) at character {at}"
                 ));

@@ -80,7 +80,8 @@ impl Encoder<'_> {
     /// The highest key of the table at the top, or 0 if it is written as an object.
     fn array_len(&self) -> i32 {
         let stack = self.stack;
-        let (mut len, mut items) = (0, 0_usize);
+        let mut len = 0;
+        let mut items = 0_usize;
         stack.push_nil();
         while stack.next(-2) {
             stack.pop(1);
@@ -90,10 +91,8 @@ impl Encoder<'_> {
             };
             (len, items) = (len.max(position), items + 1);
         }
-        let (ratio, safe) = (
-            self.settings.get(Setting::SparseRatio),
-            self.settings.get(Setting::SparseSafe),
-        );
+        let ratio = self.settings.get(Setting::SparseRatio);
+        let safe = self.settings.get(Setting::SparseSafe);
         if ratio == 0 || len.unsigned_abs() as usize <= safe.max(items.saturating_mul(ratio)) {
             return len;
         }
@@ -118,7 +117,8 @@ impl Encoder<'_> {
 
     fn string(&mut self) {
         let is_special = |byte| matches!(byte, 0..0x20 | b'"' | b'\\' | b'/' | 0x7f);
-        let (stack, out) = (self.stack, &mut self.out);
+        let stack = self.stack;
+        let out = &mut self.out;
         stack.with_string(-1, |mut text| {
             out.reserve(text.len() + 2);
             out.push(b'"');

@@ -53,7 +53,8 @@ impl Group {
 
     fn tick(&mut self, load: Load) -> Option<u64> {
         self.now += TICK;
-        let (leader, now) = (&self.nodes[self.leader], self.now);
+        let leader = &self.nodes[self.leader];
+        let now = self.now;
         self.operations += u64::from(load.writes.iter().sum::<u32>() + load.reads[self.leader] + load.direct);
         self.last_index += u64::from(load.writes.iter().sum::<u32>());
         for (node, affinity) in self.nodes.iter().enumerate() {
@@ -73,7 +74,8 @@ impl Group {
             };
             affinity.tick(now, |_| Some(Role::Follower { report_to }), send);
         }
-        let (term, operations) = (self.leader as u64, self.operations);
+        let term = self.leader as u64;
+        let operations = self.operations;
         let role = Role::Leader {
             term,
             operations,
@@ -197,7 +199,8 @@ fn clients_that_follow_the_leader_cost_no_state_and_no_message() {
 #[test]
 fn only_an_eligible_node_attracts_or_retains() {
     for node in [0, 1] {
-        let (mut group, mut load) = (Group::new([true; 3]), Load::default());
+        let mut group = Group::new([true; 3]);
+        let mut load = Load::default();
         load.writes[node] = 10;
         assert_eq!(group.run(50, load)[49], Some(node as u64));
         let preferred = group.nodes[0].preferred_leader(0, group.now, |other| other != node as u64);

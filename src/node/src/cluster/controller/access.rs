@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use generation_access::messages::{self, Current, Source, Versioned, Written};
-use generation_engine::format::Feature;
 use generation_placement::cluster::{ACCESS_POLICY_KEY, Cluster, Step};
 use generation_proto::Status;
 
@@ -62,27 +61,7 @@ pub(super) fn read_policy(cluster: &Cluster) -> Result<Bytes, (Status, String)> 
 
 /// The change that `Write` asks for, and its reply. The node that received the request has validated the policy.
 pub(super) fn write_policy(cluster: &Cluster, body: &[u8]) -> Result<(Vec<Step>, Bytes), (Status, String)> {
-    if !cluster.supports(Feature::AccessPolicy) {
-        return Err(refused(
-            "an access policy needs every node to run this release: start the nodes that are down, and upgrade the older ones",
-        ));
-    }
     let wanted: Versioned = messages::decode(body).map_err(|error| refused(error.0))?;
-    if wanted.policy.names_databases() && !cluster.supports(Feature::Databases) {
-        return Err(refused(
-            "grants on databases need every node to run this release: start the nodes that are down, and upgrade the older ones",
-        ));
-    }
-    if !wanted.policy.limits.is_empty() && !cluster.supports(Feature::RoleLimits) {
-        return Err(refused(
-            "limits of roles need every node to run this release: start the nodes that are down, and upgrade the older ones",
-        ));
-    }
-    if !wanted.policy.deny.is_empty() && !cluster.supports(Feature::Denials) {
-        return Err(refused(
-            "denials need every node to run this release: start the nodes that are down, and upgrade the older ones",
-        ));
-    }
     let reply = |stored, version| Bytes::from(messages::encode(&Written { stored, version }));
     let version = match stored_policy(cluster)? {
         Some(stored) if stored.policy == wanted.policy => return Ok((Vec::new(), reply(true, stored.version))),

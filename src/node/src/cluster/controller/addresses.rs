@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use generation_engine::format::Feature;
 use generation_env::types::host::AddressBook;
 use generation_peers::Peers;
 use generation_placement::cluster::records::NodeState;
@@ -52,7 +51,7 @@ impl Names {
             book.set_names(recorded.collect());
         }
         let is_current = cluster.name_of(own) == book.own_name();
-        if !cluster.supports(Feature::NodeNames) || is_current || !self.storing.begin(now) {
+        if cluster.config().is_none() || is_current || !self.storing.begin(now) {
             return None;
         }
         let mut body = BytesMut::new();

@@ -10,9 +10,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use generation_engine::mutants::{Mutant, active};
+use generation_env::types::ids::PeerId;
 use generation_env::types::view::CONTROLLER;
-use generation_peers::{Kind, PeerError, PeerId};
+use generation_mutants::mutants::{Mutant, active};
+use generation_peers::{Kind, PeerError};
 use generation_placement::cluster::growth;
 use generation_proto::Status;
 use generation_proto::cluster::{Sizing, Survivor, Verb, decode_setting};
@@ -231,7 +232,8 @@ impl Admin {
         payload.put_u8(question.code());
         payload.put_u64_le(known);
         payload.extend_from_slice(body);
-        let (peers, to) = (&self.group.peers, PeerId { node, core: 0 });
+        let peers = &self.group.peers;
+        let to = PeerId { node, core: 0 };
         let call = peers.call(to, CONTROLLER, Kind::Admin.code(), payload.freeze(), until.get());
         call.await.map(|reply| read_answer(&reply))
     }

@@ -21,7 +21,6 @@ use bytes::Bytes;
 use generation_access::messages::{self, Versioned};
 use generation_access::{Policy, TokenHash};
 use generation_engine::codec::Reader;
-use generation_engine::format::Feature;
 use generation_env::types::access::AccessConfig;
 use generation_env::types::config::CoreConfig;
 use generation_placement::cluster::declared::{self, Files};
@@ -100,7 +99,8 @@ impl Declaration {
 
     /// This node's files and policy at present, if they declare the cache.
     pub(super) fn own(&self) -> Option<(Files, Arc<Policy>)> {
-        let (files, (policy, fingerprint)) = (self.own.clone()?, self.policy());
+        let files = self.own.clone()?;
+        let (policy, fingerprint) = self.policy();
         let token = self.access.bootstrap_token.map(TokenHash::to_hex);
         let token = token.and_then(|hex| u64::from_str_radix(hex.get(..8)?, 16).ok());
         let access = token.unwrap_or(0) << 32 | fingerprint;
@@ -129,7 +129,7 @@ impl Declaration {
         self.own.as_ref()?;
         let cluster = self.group.records.get();
         let versions = Some((declared::version(&cluster), self.policy().1));
-        if versions == self.agreed_versions.get() || !cluster.supports(Feature::DeclaredCaches) {
+        if versions == self.agreed_versions.get() || cluster.config().is_none() {
             return None;
         }
         let (files, policy) = self.own()?;
@@ -165,7 +165,8 @@ impl Declaration {
         if !is_member || !cluster.config().is_some_and(Config::is_cache) {
             return Err(refused("only members of a cache declare its settings"));
         }
-        let (recorded, stored) = (declared::files(&cluster), access::stored_policy(&cluster)?);
+        let recorded = declared::files(&cluster);
+        let stored = access::stored_policy(&cluster)?;
         if recorded.as_ref() == Some(&files) {
             return Ok(Default::default());
         }
@@ -194,7 +195,8 @@ impl Declaration {
 
     /// Notes a proposal, and returns the nodes that have yet to make the same one.
     fn awaited(&self, node: u64, files: &Files) -> Vec<u64> {
-        let (now, mut proposals) = (CoreInstant::now().get(), self.proposals.borrow_mut());
+        let now = CoreInstant::now().get();
+        let mut proposals = self.proposals.borrow_mut();
         proposals.retain(|_, (_, at)| now < *at + PROPOSAL_LIFETIME);
         proposals.insert(node, (files.clone(), now));
         let mut needed = files.nodes.clone();
@@ -216,7 +218,8 @@ impl Declaration {
 
 fn decode_proposal(body: &[u8]) -> Option<(u64, Files, Policy)> {
     let mut reader = Reader::new(body);
-    let (node, files) = (reader.u64()?, Files::decode(&mut reader)?);
+    let node = reader.u64()?;
+    let files = Files::decode(&mut reader)?;
     let policy = messages::decode(reader.take(reader.remaining())?).ok()?;
     (!files.nodes.is_empty()).then_some((node, files, policy))
 }

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use generation_access::messages::{self, Current, Versioned};
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 use generation_placement::cluster::Cluster;
 
 use super::{Controller, Question};
@@ -73,7 +73,8 @@ impl Controller {
     }
 
     fn pull_if_stalled(self: &Rc<Self>, now: Instant) {
-        let (state, records) = (&self.enforcement, &self.group.records);
+        let state = &self.enforcement;
+        let records = &self.group.records;
         let is_unsaved = records.version() > records.persisted_version();
         let since = is_unsaved.then(|| state.unsaved_since.get().unwrap_or(now));
         state.unsaved_since.set(since);

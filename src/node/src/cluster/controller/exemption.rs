@@ -5,8 +5,8 @@
 //! member has accepted a change of the members, because it is not renewed.
 
 use generation_engine::batch::Batch;
-use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Command, Version};
+use generation_mutants::mutants::{Mutant, active};
 use generation_placement::cluster::records::{RecordKey, Shard, parse_key};
 use generation_placement::cluster::{Cluster, cache, departures};
 

@@ -13,9 +13,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use generation_access::Policy;
-use generation_engine::format::{self, Feature};
-use generation_engine::mutants::{Mutant, active};
 use generation_engine::settings::{Key, SHARD_BYTES, Settings};
+use generation_mutants::mutants::{Mutant, active};
 use generation_placement::cluster::declared::Files;
 use generation_placement::cluster::growth;
 use generation_placement::cluster::records::{
@@ -33,6 +32,7 @@ use super::group::RecordGroup;
 use super::refusal::{Answer, malformed, refused, write_failure};
 use super::splits::Splitting;
 use super::survey::Survey;
+use crate::cluster::agreement::UPGRADE_STEPS;
 
 /// Timeout for the controller's first election.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -67,13 +67,6 @@ impl Bootstrapper {
                 "this node already belongs to cluster `{}`; add other nodes with `generation cluster join`",
                 config.name
             )));
-        }
-        if self.group.own.cache_lease.is_some()
-            && !format::supports(self.group.agreement.announced_format(), Feature::CacheClusters)
-        {
-            return Err(refused(
-                "a cache needs format 10: raise or remove `cluster.max_format`, and restart the node",
-            ));
         }
         // Only a node that was standalone has its directory's identity as its cluster id.
         if self.group.own.info.cluster_id == self.group.own.info.directory {
@@ -150,14 +143,12 @@ impl Bootstrapper {
 
     /// The changes that make a new cluster of this node alone.
     fn first_changes(&self, founding: Founding) -> Result<Vec<Step>, (Status, String)> {
-        let records = self.first_records(founding, self.group.agreement.file())?;
-        let format = self.group.agreement.announced_format();
-        let splits_by_itself = self.derives_shards && format::supports(format, Feature::SplitsInPlace);
+        let records = self.first_records(founding, self.group.agreement.settings_of_new_cluster())?;
         let mut changes = Vec::from_iter(
-            splits_by_itself
+            self.derives_shards
                 .then(|| growth::auto_at_bootstrap(&self.group.records.get(), self.group.own.cache_lease.is_some())),
         );
-        if self.group.own.cache_lease.is_some() && format::supports(format, Feature::AutomaticJoins) {
+        if self.group.own.cache_lease.is_some() {
             changes.extend(RecordGroup::open_admission(&self.group.records.get()));
         }
         for record in records {
@@ -171,7 +162,8 @@ impl Bootstrapper {
     fn first_records(&self, founding: Founding, settings: Settings) -> Result<Vec<Record>, (Status, String)> {
         let info = self.group.describe();
         if settings.get(Key::Budget).is_some_and(|each| each > *SHARD_BYTES.end()) {
-            let (most, shards) = (Key::Budget.display(*SHARD_BYTES.end(), info.shards), info.shards);
+            let most = Key::Budget.display(*SHARD_BYTES.end(), info.shards);
+            let shards = info.shards;
             return Err(refused(format!(
                 "`memory.budget` of node {} must be at most {most} for {shards} shards; use more shards",
                 info.node
@@ -181,7 +173,6 @@ impl Bootstrapper {
             replace_after_ms: founding.replace_after_ms,
             format: self.group.agreement.announced_format(),
             settings,
-            has_default_leases: self.group.agreement.would_create_with_leases(),
             cache_lease_ms: self.group.own.cache_lease.map(|lease| lease.as_millis() as u32),
             ..Config::new(info.cluster, info.cluster_id, info.shards, founding.replication_factor)
         };
@@ -213,6 +204,12 @@ impl Bootstrapper {
             return Err(refused(
                 "`durability = \"cache\"` must be set on all nodes of a cache, and on no node of another cluster",
             ));
+        }
+        if self.group.agreement.refuses_records(&records) {
+            return Err(refused(format!(
+                "the cluster uses format {}: {UPGRADE_STEPS}",
+                config.format
+            )));
         }
         match records.node(info.node) {
             None => return Err(refused(format!("node {} is not a member of the cluster", info.node))),
@@ -273,7 +270,7 @@ impl Bootstrapper {
 
     /// Bootstraps a cluster from the replicas of a node that was standalone. They are the only ones, so nothing is lost.
     async fn bootstrap_from_replicas(&self, founding: Founding) -> Answer {
-        if let Some(records) = self.recovered_records(founding, self.group.agreement.file())? {
+        if let Some(records) = self.recovered_records(founding, self.group.agreement.settings_of_replicas())? {
             tracing::info!(
                 cluster = self.group.own.info.cluster,
                 "cluster bootstrapped with this node's data"

@@ -11,9 +11,10 @@ use std::sync::Arc;
 use generation_env::CoreId;
 use generation_env::types::cache::peer_identity;
 use generation_env::types::gossip::{Change, Event, Fact, Gossip, LeaderHint, Update};
+use generation_env::types::ids::PeerId;
 use generation_env::types::peers::PeerNode;
 use generation_env::types::view::CONTROLLER;
-use generation_peers::{PeerId, Peers};
+use generation_peers::Peers;
 
 use super::report::Led;
 
@@ -189,7 +190,8 @@ impl Gossiping {
     pub(super) fn hints(&self, hints: &mut Vec<(LeaderHint, PeerId)>) {
         for (node, announced) in self.by_node.borrow().iter() {
             for (core, leads) in &announced.leads {
-                let (node, core) = (*node, *core);
+                let node = *node;
+                let core = *core;
                 hints.extend(leads.iter().map(|hint| (*hint, PeerId { node, core })));
             }
         }
@@ -224,7 +226,8 @@ mod tests {
     fn leaderships_reach_other_nodes_and_are_withdrawn() {
         let hub = GossipHub::default();
         let member = |node| Gossiping::new(Some(Arc::new(hub.join(node, 1))));
-        let (first, second) = (member(1), member(2));
+        let first = member(1);
+        let second = member(2);
         hub.set_alive(1, true);
         first.publish(&[led(0, 3), led(5, 4), led(CONTROLLER, 1)], 2, 7 << 16);
         assert_eq!(second.poll(false), [(1, true)]);

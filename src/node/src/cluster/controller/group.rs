@@ -9,30 +9,32 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use generation_engine::batch::{BatchWriter, Operation};
+use generation_engine::journal::identity::Identity;
 use generation_engine::machine::{Machine, Reply};
-use generation_engine::mutants::{Mutant, active};
+use generation_engine::session::SessionLimits;
 use generation_engine::{Command, Condition, Outcome as Applied, Policy, ShardConfig, Version};
 use generation_env::CoreId;
 use generation_env::types::cache;
-use generation_env::types::config::{CoreConfig, Replication};
+use generation_env::types::config::{CoreConfig, Durability, Replication};
 use generation_env::types::view::{CONTROLLER, View, Views};
+use generation_mutants::mutants::{Mutant, active};
 use generation_peers::Peers;
 use generation_placement::budget::Topology;
 use generation_placement::cluster::{Cluster, Step, admission, survivor};
 use generation_proto::cluster::NodeInfo;
 use generation_proto::reply::Stat;
-use generation_raft::journal::{Identity, JournalConfig};
-use generation_raft::machine::{MachineConfig, SessionLimits};
+use generation_raft::journal::JournalConfig;
+use generation_raft::machine::MachineConfig;
 use generation_raft::replica::{Outcome, Replica};
 use generation_raft::runtime::{CoreInstant, LocalMutex, LocalOneshot, Runtime, current};
-use generation_raft::shards::{Durability, Shards, ShardsConfig};
+use generation_raft::shards::{Shards, ShardsConfig};
 use generation_raft::types::{Place, ReplicaId};
 use openraft_rt::{AsyncRuntime as _, Instant as _, Oneshot as _, OneshotSender as _};
 
-use super::PEER_TIMEOUT;
 use super::records::RecordStore;
 use super::roster::Roster;
-use crate::cluster::agreement::Agreement;
+use super::{PEER_TIMEOUT, upgrade};
+use crate::cluster::agreement::{Agreement, has_old_format};
 use crate::cluster::quiescer::Quiescer;
 
 /// Size and maximum number of its journal's segments.
@@ -154,8 +156,29 @@ impl RecordGroup {
         (self.wake)();
     }
 
-    /// Whether this node leads the controller.
+    /// Whether this node leads the controller, and may decide.
     pub(crate) fn leads(&self) -> bool {
+        self.is_elected() && !has_old_format(&self.records.get())
+    }
+
+    /// On the leader, gives records of an old format the one that this node has started with.
+    pub(super) async fn raise_format(&self) {
+        if !has_old_format(&self.records.get()) || !self.is_elected() {
+            return;
+        }
+        let format = self.agreement.get().format;
+        let Some(step) = upgrade::raise(&self.records.get(), format, "this release runs no format below 11") else {
+            return;
+        };
+        tracing::info!(step = step.text, "controller is updating a record");
+        // The log may hold a later configuration than this node has applied. The next tick then tries again.
+        if self.write_records(vec![step]).await == Ok(1) {
+            self.persist_records().await;
+        }
+    }
+
+    /// Whether this node's replica leads the controller's present group.
+    fn is_elected(&self) -> bool {
         self.replica().is_some_and(|replica| replica.leads())
             && self.pending_restart().is_none()
             && !self.is_comparing.get()

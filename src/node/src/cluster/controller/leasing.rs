@@ -10,7 +10,7 @@
 //! A request of [`Kind::Admin`] that consists of the byte [`LEASE`]. Only a leader that a majority has just confirmed replies, with the
 //! [count of recreations](cache::recoveries) in its records as u64.
 //!
-//! From format 11 on, a follower that forms a majority with its leader may append a [`Pair`], which is that confirmation. If the leader
+//! A follower that forms a majority with its leader may append a [`Pair`], which is that confirmation. If the leader
 //! accepts it, the reply begins with [`LEASE`] too. After any other reply, the follower asks again without it.
 
 use std::cell::{Cell, RefCell};
@@ -19,9 +19,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
-use generation_engine::format::Feature;
+use generation_env::types::ids::PeerId;
 use generation_env::types::view::CONTROLLER;
-use generation_peers::{Kind, PeerId};
+use generation_peers::Kind;
 use generation_placement::cluster::cache;
 use generation_raft::runtime::{CoreInstant, current};
 use generation_raft::types::{LeaderId, LogId, ReplicaId, Vote};
@@ -245,7 +245,8 @@ impl Leasing {
 
     /// Asks another node for a lease, and returns its count of recreations.
     async fn ask(&self, node: u64, lease: Duration) -> Option<u64> {
-        let (to, deadline) = (PeerId { node, core: 0 }, (CoreInstant::now() + lease).get());
+        let to = PeerId { node, core: 0 };
+        let deadline = (CoreInstant::now() + lease).get();
         let peers = &self.group.peers;
         let call = |request| {
             let call = || peers.call(to, CONTROLLER, Kind::Admin.code(), request, deadline);
@@ -264,9 +265,6 @@ impl Leasing {
 
     /// This node's pair with a leader on `node`, while the group is quiesced. An active group needs no such saving.
     fn pair_with(&self, node: u64) -> Option<Pair> {
-        if !self.group.records.get().supports(Feature::PairedLeases) {
-            return None;
-        }
         let replica = self.group.replica().filter(|replica| replica.rest().is_quiesced())?;
         let (leader, _) = replica.leader_to_pair_with().filter(|(_, at)| *at == node)?;
         let follower = replica.config().id;

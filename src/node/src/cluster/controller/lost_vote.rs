@@ -7,8 +7,9 @@
 //! - A member that has handed over its vote is not indispensable, so its records are never taken for the newest.
 //! - The node has the address or the DNS name of its predecessor. That process served without a lease, and must have ended.
 
+use generation_env::types::ids::PeerId;
 use generation_env::types::view::CONTROLLER;
-use generation_peers::{Kind, PeerId};
+use generation_peers::Kind;
 use generation_placement::cluster::{Cluster, departures};
 use generation_raft::joining::Standing;
 use generation_raft::runtime::CoreInstant;
@@ -46,8 +47,10 @@ impl Controller {
 
     /// Whether `node` is an indispensable member, and has no majority without a voter on this node.
     async fn is_needed_by(&self, node: u64) -> bool {
-        let (to, deadline) = (PeerId { node, core: 0 }, (CoreInstant::now() + PEER_TIMEOUT).get());
-        let (peers, request) = (&self.group.peers, Standing::request(self.group.own.info.node));
+        let to = PeerId { node, core: 0 };
+        let deadline = (CoreInstant::now() + PEER_TIMEOUT).get();
+        let peers = &self.group.peers;
+        let request = Standing::request(self.group.own.info.node);
         let reply = peers.call(to, CONTROLLER, Kind::Standing.code(), request, deadline);
         reply.await.is_ok_and(Standing::needs_asker)
     }

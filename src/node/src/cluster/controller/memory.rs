@@ -84,7 +84,7 @@ pub(super) fn unrecorded(cluster: &Cluster, seen: &Observed) -> Vec<String> {
     let nodes = cluster
         .nodes()
         .filter(|node| node.state.keeps_replicas() && seen.is_alive(node.id));
-    let nodes = nodes.filter(|node| memory::is_recorded(cluster) && memory::budget_of(cluster, node.id).is_none());
+    let nodes = nodes.filter(|node| memory::budget_of(cluster, node.id).is_none());
     nodes
         .map(|node| format!("waiting for node {} to report its memory budget", node.id))
         .collect()

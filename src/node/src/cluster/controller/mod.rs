@@ -9,6 +9,7 @@
 //! - A node's copy only moves forward, and is never older than a version that the node has reported, even after a restart. The exception
 //!   is a sole member whose disk was restored ([`rollback`]).
 //! - A node outside a cluster neither bootstraps nor joins one until an administrator asks it to. The exception is a [cache](rejoining).
+//! - A leader raises records of a format below 11 before it decides anything else.
 //! - Only a [recovery](founding) writes records outside the group's log.
 //! - Other nodes' reports are hints. Safety rests on records and Raft groups alone.
 //!
@@ -19,9 +20,10 @@
 //! | [`RecordGroup`] | the replica and this node's copy of the records; writes through the log | `records`, `persisted`, `roster` |
 //! | [`Puller`] | fetches newer records | |
 //! | [`Rollback`] | detects and repairs the restored disk of a sole member | |
+//! | [`PolicyNotices`](policy_notices::PolicyNotices) | tells a node that returns of a newer access policy | |
 //! | [`Survey`] | what nodes know of each other | `report`, `reporting`, `gossiping`, `silence`, `stalls`, `storage`, `memory` |
 //! | [`Splitting`] | begins and ends splits | `quotas` |
-//! | [`Planner`] | the changes that the leader decides on, or is asked for | `settings`, `databases` |
+//! | [`Planner`] | the changes that the leader decides on, or is asked for | `settings`, `databases`, `upgrade` |
 //! | [`Declaration`] | settings and an access policy that come from the nodes' files | `presence`, `starting` |
 //! | [`Bootstrapper`] | bootstrap, join and recovery | |
 //! | [`Admin`] | requests of administrators and nodes | `access`, `sizing`, `addresses`, `refusal` |
@@ -44,6 +46,7 @@ mod lost_vote;
 mod memory;
 pub(crate) mod persisted;
 mod planning;
+mod policy_notices;
 mod presence;
 mod pulling;
 mod quotas;
@@ -66,15 +69,18 @@ mod starting;
 mod storage;
 mod survey;
 mod suspensions;
+mod upgrade;
 
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use generation_engine::mutants::{Mutant, active};
+use generation_env::types::config::{CoreConfig, Durability, Replication};
+use generation_mutants::mutants::{Mutant, active};
 use generation_placement::cluster::Cluster;
 use generation_proto::cluster::Verb;
+use generation_raft::shards::{Shards, ShardsError};
 use openraft_rt::{Instant as _, Mutex as _};
 
 use self::addresses::Names;
@@ -92,14 +98,12 @@ pub(crate) use self::refusal::Answer;
 pub(crate) use self::reporting::led_by;
 use generation_env::CoreId;
 use generation_env::disk::Disk;
-use generation_env::types::config::{CoreConfig, Replication};
 use generation_env::types::paths::CONTROLLER_DIRECTORY;
 use generation_env::types::view::Views;
 use generation_peers::Peers;
 use generation_raft::joining::Placement;
 use generation_raft::replica::Replica;
 use generation_raft::runtime::{Ambient, CoreInstant, LocalMutex};
-use generation_raft::shards::{Durability, Shards, ShardsError};
 use generation_raft::transport::Transport;
 
 use self::retry::Retry;
@@ -172,6 +176,8 @@ pub(crate) struct Opening<'a> {
     pub(crate) cluster: Cluster,
     /// Some core has a replica of a shard.
     pub(crate) has_replicas: bool,
+    /// The format to mark the journal with. On a node that keeps its shards in memory, no other mark keeps an old release out.
+    pub(crate) pending_mark: Option<u8>,
     pub(crate) may_lead: Rc<Cell<bool>>,
     pub(crate) now: Instant,
     pub(crate) wake: Box<dyn Fn()>,
@@ -195,6 +201,7 @@ impl Controller {
             splitter,
             cluster,
             has_replicas,
+            pending_mark,
             may_lead,
             now,
             wake,
@@ -207,6 +214,9 @@ impl Controller {
             shards_config(config, replication, journal),
         )
         .await?;
+        if let Some(mark) = pending_mark {
+            shards.journal().set_mark_at_start(mark).await?;
+        }
         let quiescer = Quiescer::new(
             config.node,
             shards.clone(),
@@ -341,6 +351,7 @@ impl Controller {
         self.group.quiescer.tick(now);
         self.survey.track_silence(now);
         self.group.transfer_if_not_member().await;
+        self.group.raise_format().await;
         if self.group.leads() {
             self.planner.plan(now).await;
             self.splitting.advance();

@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use generation_commands::notifications::KeyspaceEvents;
 use generation_placement::cluster::planner::{Memo, Moving, Plan, Reason, Stuck};
 use generation_placement::cluster::preflight::Membership;
 use generation_placement::cluster::records::{Node, RecordKey, parse_key};
@@ -18,7 +19,6 @@ use generation_proto::cluster::{
 };
 use generation_raft::replica::Replica;
 use generation_raft::runtime::{CoreInstant, yield_now};
-use generation_redis::KeyspaceEvents;
 use openraft_rt::Instant as _;
 
 use super::databases::Placements;
@@ -26,7 +26,7 @@ use super::group::RecordGroup;
 use super::refusal::{malformed, refused};
 use super::splits::Splitting;
 use super::survey::Survey;
-use super::{addresses, databases, memory, settings};
+use super::{addresses, databases, memory, settings, upgrade};
 
 /// Interval between planning rounds.
 const PLAN_INTERVAL: Duration = Duration::from_millis(250);
@@ -74,7 +74,8 @@ impl Planner {
     fn begin_round(&self, now: Instant) -> bool {
         let last = self.planned_at.get();
         // The shards of a cache's lost node serve nothing until a round has recreated them.
-        let (elapsed, suspensions) = (now.saturating_duration_since(last), &self.survey.suspensions);
+        let elapsed = now.saturating_duration_since(last);
+        let suspensions = &self.survey.suspensions;
         let is_due = elapsed >= PLAN_INTERVAL
             || self.survey.has_lost_node(last, now)
             || suspensions.has_just_elapsed(&self.group.records.get(), elapsed);
@@ -105,7 +106,7 @@ impl Planner {
         self.survey
             .budgets
             .note_rebalancing(&self.group.records.get(), &seen, &planned, is_stuck, now);
-        let upgrade = settings::upgrade(
+        let upgrade = upgrade::when_supported(
             &self.group.records.get(),
             &self.group.views.get(),
             &self.group.agreement,
@@ -149,7 +150,8 @@ impl Planner {
 
     /// What the nodes report, by the present records. With those of an earlier version, a shard could be recreated twice.
     async fn observe(&self, now: Instant) -> Observed {
-        let (seen, version) = (self.survey.observe(now), self.group.records.version());
+        let seen = self.survey.observe(now);
+        let version = self.group.records.version();
         self.yield_if_large().await;
         if self.group.records.version() == version {
             seen

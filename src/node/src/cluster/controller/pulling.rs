@@ -4,9 +4,10 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use generation_env::types::ids::PeerId;
 use generation_env::types::peers::PeerNode;
 use generation_env::types::view::{CONTROLLER, Views};
-use generation_peers::{Kind, PeerId, Peers};
+use generation_peers::{Kind, Peers};
 use generation_placement::cluster::Cluster;
 use generation_raft::runtime::{CoreInstant, Runtime};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
@@ -125,7 +126,8 @@ impl Puller {
 
     /// Fetches all records of a node.
     pub(super) async fn fetch_records(&self, node: u64) -> Option<Cluster> {
-        let (to, deadline) = (PeerId { node, core: 0 }, (CoreInstant::now() + PEER_TIMEOUT).get());
+        let to = PeerId { node, core: 0 };
+        let deadline = (CoreInstant::now() + PEER_TIMEOUT).get();
         let call = self
             .peers
             .call(to, CONTROLLER, Kind::Records.code(), Bytes::new(), deadline);
@@ -137,7 +139,8 @@ impl Puller {
     /// Makes a stranger a peer of this core for as long as it takes to fetch its records.
     pub(super) async fn fetch_from_stranger(&self, stranger: PeerNode) -> Option<Cluster> {
         let members = || self.views.with(|view| view.others(self.own));
-        let (node, mut nodes) = (stranger.id, members());
+        let node = stranger.id;
+        let mut nodes = members();
         if nodes.iter().any(|member| member.id == node) {
             return None;
         }

@@ -85,7 +85,8 @@ impl QuotaCheck {
         if let Some(fit) = self.get(&records.get(), wanted) {
             return fit;
         }
-        let (about, mut found) = (about(&records.get(), wanted), None);
+        let about = about(&records.get(), wanted);
+        let mut found = None;
         let fit = match (self.find_shortage(records, wanted, &mut found).await, found) {
             (_, Some(shortage)) => Fit::Short(shortage),
             (Some(silent), None) => return Fit::Unknown(silent),
@@ -103,7 +104,8 @@ impl QuotaCheck {
         }
         let divisions = quotas::divisions(&records.get(), wanted);
         let weigh = async |division| (self.weigh(&division, divided).await, division);
-        let (mut weighed, mut silent) = (stream::iter(divisions).map(weigh).buffer_unordered(AT_ONCE), None);
+        let mut weighed = stream::iter(divisions).map(weigh).buffer_unordered(AT_ONCE);
+        let mut silent = None;
         while let Some((weights, division)) = weighed.next().await {
             match weights {
                 Some(weights) => {
@@ -117,7 +119,8 @@ impl QuotaCheck {
     }
 
     async fn weigh(&self, division: &Division, databases: u16) -> Option<Weights> {
-        let (mut weights, mut next) = (Weights::default(), Some(0));
+        let mut weights = Weights::default();
+        let mut next = Some(0);
         while let Some(from) = next {
             let runs = division.runs.clone();
             let ask = Ask::Weigh { databases, runs, from };

@@ -173,7 +173,8 @@ mod tests {
 
     #[test]
     fn records_are_handed_to_the_cores_only_once_they_are_persisted() {
-        let (bench, disk) = (Bench::new(), MemoryDisk::default());
+        let bench = Bench::new();
+        let disk = MemoryDisk::default();
         let store = RecordStore::new(disk.handle(), at_version(1));
         assert!(!bench.run(store.persist()), "the file is up to date");
         store.replace(at_version(5));
@@ -189,7 +190,8 @@ mod tests {
 
     #[test]
     fn older_records_replace_the_copy_only_if_they_reach_the_disk() {
-        let (bench, disk) = (Bench::new(), MemoryDisk::default());
+        let bench = Bench::new();
+        let disk = MemoryDisk::default();
         let store = RecordStore::new(disk.handle(), at_version(5));
         for (failing, version) in [(Some("records"), 5), (None, 2)] {
             disk.fail_at(failing);

@@ -25,6 +25,7 @@ use openraft_rt::{AsyncRuntime as _, Instant as _};
 use super::gossiping::Contact;
 use super::presence::State;
 use super::{Controller, PEER_TIMEOUT, Question, TICK_INTERVAL};
+use crate::cluster::agreement::has_old_format;
 
 /// The most nodes that are asked for their records. Each node soon has the newest, so asking more would gain little.
 const MOST_ASKED: usize = 5;
@@ -33,7 +34,8 @@ impl Controller {
     /// Runs until the node has records, from its cluster or from an administrator.
     pub(super) async fn rejoin(&self) {
         let group = &self.group;
-        let (mut members, mut last_error) = (Vec::<PeerNode>::new(), String::new());
+        let mut members = Vec::<PeerNode>::new();
+        let mut last_error = String::new();
         let mut emptiness = None;
         group.peers.note_strangers(true);
         while self.awaits_records() {
@@ -91,7 +93,8 @@ impl Controller {
             config.is_some_and(|config| config.is_cache() && config.id == info.cluster_id)
                 && (records.node(info.node).is_some() || admission::is_open(records))
         };
-        let (mut newest, mut asked) = (None::<Cluster>, 0);
+        let mut newest = None::<Cluster>;
+        let mut asked = 0;
         for peer in peers.iter().filter(|peer| self.group.peers.is_alive(peer.id)) {
             // The records of a node without a lease may be those of a cache that is lost.
             if self.admin.declaration.is_own() {
@@ -101,8 +104,15 @@ impl Controller {
                 }
             }
             if let Some(records) = self.puller.fetch_records(peer.id).await.filter(is_own) {
-                newest = newest.into_iter().chain([records]).max_by_key(Cluster::version);
                 asked += 1;
+                if has_old_format(&records) {
+                    // The peer's announcement shows whether it is old too, or whether its controller has yet to raise them.
+                    self.group
+                        .agreement
+                        .ask(peer.id, &self.group.peers, CoreInstant::now().get(), false);
+                } else {
+                    newest = newest.into_iter().chain([records]).max_by_key(Cluster::version);
+                }
             }
             if asked == MOST_ASKED {
                 break;
@@ -113,7 +123,8 @@ impl Controller {
 
     /// Takes the next step towards membership that `records` call for.
     async fn register(&self, records: &Cluster) -> Result<(), String> {
-        let (info, message) = (self.group.describe(), |(_, message)| message);
+        let info = self.group.describe();
+        let message = |(_, message)| message;
         self.admin.resizer.check().map_err(message)?;
         let in_use = records.config().map_or(0, |config| config.format);
         let newest = self.group.agreement.announced_format();
@@ -151,7 +162,8 @@ impl Controller {
             .into_iter()
             .flat_map(|controller| &controller.targets);
         for &node in members.filter(|node| **node != info.node && self.group.peers.is_alive(**node)) {
-            let (join, deadline) = (Question::Cluster(Verb::Join), CoreInstant::now() + PEER_TIMEOUT);
+            let join = Question::Cluster(Verb::Join);
+            let deadline = CoreInstant::now() + PEER_TIMEOUT;
             match self
                 .admin
                 .ask_member(node, (join, &body), records.version(), deadline)

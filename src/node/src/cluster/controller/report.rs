@@ -14,8 +14,8 @@
 //!     u64  for each shard above: version of its record that its core goes by
 //!     u64  the memory budget in its configuration file; 0: not known
 //!          votes on changes of placement, each: u8 0xdb, u16 shard, u8 database, u64 revision, u8 1 if closed
-//!          from format 9, if it has a memory limit: u8 0xce, u64 the largest budget that this allows
-//!          from format 10, if it has spare memory for its entries: u8 0x10, u64 its bytes
+//!          if it has a memory limit: u8 0xce, u64 the largest budget that this allows
+//!          if it has spare memory for its entries: u8 0x10, u64 its bytes
 //! ```
 //! The fields after the shards are optional, and further ones are ignored, so that releases can be mixed.
 

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use generation_env::CoreId;
 use generation_env::types::gossip::LeaderHint;
+use generation_env::types::ids::PeerId;
 use generation_env::types::view::CONTROLLER;
-use generation_peers::PeerId;
 use generation_raft::joining::LAG;
 use generation_raft::replica::Replica;
 use generation_raft::shards::Shards;
@@ -181,7 +181,8 @@ mod tests {
 
     #[test]
     fn an_old_report_announces_records_but_is_not_planned_with() {
-        let (reports, now) = (PeerReports::default(), test_origin());
+        let reports = PeerReports::default();
+        let now = test_origin();
         reports.insert(2, report(9), now);
         reports.insert(3, report(4), now + MAX_AGE);
         let mut recent = Vec::new();

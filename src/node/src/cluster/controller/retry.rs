@@ -45,7 +45,8 @@ mod tests {
 
     #[test]
     fn attempts_are_spaced_and_do_not_overlap() {
-        let (retry, now) = (Retry::default(), test_origin());
+        let retry = Retry::default();
+        let now = test_origin();
         assert!(retry.begin(now));
         assert!(!retry.begin(now + 2 * INTERVAL));
         retry.end();

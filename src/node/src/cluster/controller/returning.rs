@@ -19,7 +19,8 @@ impl Controller {
         };
         let this = Rc::clone(self);
         self.group.shards.spawn(async move {
-            let (own, store) = (this.group.own.info.node, &this.group.records);
+            let own = this.group.own.info.node;
+            let store = &this.group.records;
             let records = this.puller.fetch_from_stranger(stranger).await;
             let is_newer = |records: &Cluster| records.node(own).is_some() && records.version() > store.version();
             if let Some(records) = records.filter(is_newer)
@@ -33,7 +34,8 @@ impl Controller {
 
     /// The unlisted node with the newest records, if this node has no lease and those are newer than its own.
     fn stranger_ahead(&self) -> Option<PeerNode> {
-        let (group, records) = (&self.group, self.group.records.get());
+        let group = &self.group;
+        let records = self.group.records.get();
         if group.is_leased() || !departures::are_followed(&records) {
             return None;
         }

@@ -201,9 +201,7 @@ impl Rollback {
             .shards
             .standings(CONTROLLER, self.group.own.info.node, others.iter().copied())
             .await;
-        let has_no_vote = answers
-            .iter()
-            .filter(|(_, standing)| standing.is_some_and(|standing| !standing.votes));
+        let has_no_vote = answers.iter().filter(|(_, standing)| !standing.votes);
         if has_no_vote.count() < others.len() {
             return;
         }

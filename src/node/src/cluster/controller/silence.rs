@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -70,7 +70,9 @@ mod tests {
 
     #[test]
     fn silence_lasts_until_a_node_answers_or_leaves() {
-        let (silence, now, second) = (Silence::default(), test_origin(), Duration::from_secs(1));
+        let silence = Silence::default();
+        let now = test_origin();
+        let second = Duration::from_secs(1);
         silence.update(now, &[2, 3, 4, 5], |node| node == 5);
         silence.update(now + second, &[2, 3, 5], |node| node == 3);
         let seconds = [2, 3, 4, 5].map(|node| silence.duration(node, now + 3 * second).as_secs());
@@ -82,7 +84,8 @@ mod tests {
 
     #[test]
     fn silence_starts_again_when_a_majority_is_back() {
-        let (silence, start) = (Silence::default(), test_origin());
+        let silence = Silence::default();
+        let start = test_origin();
         let seconds = [(0, 1), (10, 2), (20, 3), (30, 4)].map(|(second, last_alive)| {
             let now = start + Duration::from_secs(second);
             silence.update(now, &[2, 3, 4, 5], |node| node <= last_alive);

@@ -58,7 +58,8 @@ impl Resizer {
     /// Answers a [`Sizing`], and has the node restart if it runs with another layout.
     /// `is_member`: the node has records, or knows a controller.
     pub(super) fn resize(&self, sizing: Sizing, is_member: bool) -> Answer {
-        let (node, current) = (self.node, self.current);
+        let node = self.node;
+        let current = self.current;
         let restarter = self.restarter.as_ref().filter(|_| !is_member);
         let shards = match restarter {
             Some(restarter) if !self.has_replicas => restarter.shards_for(&sizing).map_err(refused)?,

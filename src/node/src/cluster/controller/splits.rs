@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use generation_engine::format::Feature;
 use generation_env::types::failpoints;
 use generation_env::types::view::CONTROLLER;
 use generation_placement::cluster::growth::{self, Request, Wanted, quotas};
@@ -130,7 +129,9 @@ impl Splitting {
 
     /// Lines on the splits that are under way or wanted, for an administrator.
     pub(super) fn progress(&self, cluster: &Cluster) -> Vec<String> {
-        let (splits, progress, stages) = (Splits::of(cluster), self.progress.borrow(), self.stages.borrow());
+        let splits = Splits::of(cluster);
+        let progress = self.progress.borrow();
+        let stages = self.stages.borrow();
         let stage = if progress.is_empty() { "starting" } else { &progress };
         let pending = splits.pending(cluster);
         let pending = pending
@@ -140,7 +141,8 @@ impl Splitting {
             format!("shard/{parent}: splitting: {stage}")
         });
         let mut lines: Vec<String> = pending.into_iter().chain(preparing).collect();
-        let (goal, count) = (splits.goal, cluster.shard_count());
+        let goal = splits.goal;
+        let count = cluster.shard_count();
         if lines.is_empty() && goal > count {
             lines.push(format!("splitting to {goal} shards: {stage}"));
         } else if goal > count + 1 {
@@ -168,24 +170,13 @@ impl Splitting {
         })
     }
 
-    /// Refuses a request for a split that the entries' quotas do not allow, or while clients of earlier releases are connected, unless it
-    /// is forced.
+    /// Refuses a request for a split that the entries' quotas do not allow.
     pub(super) async fn check_request(&self, body: &[u8]) -> Result<(), (Status, String)> {
         let request = decode_setting(body).filter(|(name, _)| *name == growth::REQUEST_SETTING);
         let request = request.and_then(|(_, value)| Request::parse(value));
         let Some(request) = request.filter(|request| request.wanted != Wanted::Cancel) else {
             return Ok(());
         };
-        if !self.group.agreement.get().supports(Feature::Splits) {
-            return Ok(());
-        }
-        if !request.is_forced
-            && let Some(clients) = self.old_clients().await
-        {
-            return Err(refused(format!(
-                "{clients}: upgrade them, or pass --force and restart them afterwards"
-            )));
-        }
         // What is refused for another reason is not worth counting. Each split is checked again before it begins.
         if growth::request(
             &self.group.records.get(),
@@ -199,23 +190,6 @@ impl Splitting {
         self.quotas.forget();
         let shortage = self.quotas.quick_shortage(&self.group.records, request.wanted).await;
         shortage.map_or(Ok(()), |shortage| Err(refused(quotas::refusal(&shortage))))
-    }
-
-    /// Says which nodes have clients that do not follow splits, if any have.
-    async fn old_clients(&self) -> Option<String> {
-        let ask = async |node: u64| {
-            let reply = self.splitter.ask(node, 0, 0, &Ask::OldClients).await;
-            matches!(reply, Some(Reply::Number(1..))).then_some(node)
-        };
-        let nodes: Vec<u64> = self.group.views.with(|view| view.members.keys().copied().collect());
-        let replies = join_all(nodes.into_iter().map(ask)).await;
-        let nodes: Vec<u64> = replies.into_iter().flatten().collect();
-        (!nodes.is_empty()).then(|| {
-            format!(
-                "clients of an earlier release are connected to nodes {nodes:?}, and their watches, scans and prefix deletions would \
-                 miss the new shard"
-            )
-        })
     }
 
     /// Writes the step that `decide` makes of the current records, if any. Returns whether one was written.
@@ -249,7 +223,8 @@ impl Splitting {
                 cluster.shard_count(),
             )
         };
-        let (mut fitting, mut refusal) = (Vec::new(), proposed.clone().err());
+        let mut fitting = Vec::new();
+        let mut refusal = proposed.clone().err();
         for cut in proposed.into_iter().flatten() {
             let shard = cut.parent;
             match self
@@ -294,7 +269,8 @@ impl Splitting {
         let given = known.given(&self.group.records.get());
         let seen = self.survey.observe(CoreInstant::now().get());
         for &cut in &known.preparing {
-            let (parent, wait) = (cut.parent, (Wait::Preparation(cut.parent), 0));
+            let parent = cut.parent;
+            let wait = (Wait::Preparation(cut.parent), 0);
             let targets = self.group.views.with(|view| view.targets(parent).to_vec());
             let stage = self.stages.borrow().get(&parent).cloned().unwrap_or_default();
             if let Some(reason) = self.obstacle(&seen, (parent, &targets), wait, &stage) {
@@ -331,7 +307,8 @@ impl Splitting {
 
     /// Makes a prepared split the pending one, or withdraws it if a quota no longer allows it. The error says what it waits for.
     async fn begin(&self, cut: Cut) -> Result<(), String> {
-        let (shard, count) = (cut.parent, self.group.records.get().shard_count());
+        let shard = cut.parent;
+        let count = self.group.records.get().shard_count();
         let next = Wanted::Shard { shard, count };
         let seen = self.survey.observe(CoreInstant::now().get());
         growth::begin(&self.group.records.get(), &seen, cut)?;
@@ -404,7 +381,8 @@ impl Splitting {
         (wait, about): (Wait, u64),
         stage: &str,
     ) -> Option<String> {
-        let (cluster, now) = (self.group.records.get(), CoreInstant::now().get());
+        let cluster = self.group.records.get();
+        let now = CoreInstant::now().get();
         let is_lost = |node: &&u64| {
             let is_down = seen
                 .nodes

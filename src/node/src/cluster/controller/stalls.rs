@@ -37,7 +37,8 @@ mod tests {
 
     #[test]
     fn progress_or_resolution_starts_the_time_again() {
-        let (stalls, start) = (Stalls::<u16, u32>::default(), test_origin());
+        let stalls = Stalls::<u16, u32>::default();
+        let start = test_origin();
         let observe = |key, state, second| {
             stalls
                 .observe(key, state, start + Duration::from_secs(second))

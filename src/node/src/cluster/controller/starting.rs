@@ -17,11 +17,10 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use generation_engine::mutants::{Mutant, active};
-use generation_env::types::cache::fence;
+use generation_mutants::mutants::{Mutant, active};
 use generation_placement::cluster::cache;
+use generation_placement::cluster::cache::fence;
 use generation_placement::cluster::declared::Files;
-use generation_proto::Status;
 use generation_proto::cluster::Sizing;
 use generation_raft::runtime::CoreInstant;
 use openraft_rt::Instant as _;
@@ -53,7 +52,7 @@ pub(super) struct LossDetector {
 }
 
 impl Controller {
-    /// Asks a live peer whether it is empty. A release without declared caches counts as serving.
+    /// Asks a live peer whether it is empty.
     pub(super) async fn presence_of(&self, node: u64) -> Option<Presence> {
         if node == self.group.own.info.node {
             return Some(self.admin.presence());
@@ -63,20 +62,13 @@ impl Controller {
         }
         let deadline = CoreInstant::now() + PEER_TIMEOUT;
         let asking = self.admin.ask_member(node, (Question::Presence, &[]), 0, deadline);
-        match asking.await.ok()?? {
-            Ok(body) => Presence::decode(&body),
-            Err((status, _)) => (status == Status::UnknownOperation).then_some(Presence {
-                state: State::Serving,
-                process: 0,
-                epoch: 0,
-                files: None,
-            }),
-        }
+        Presence::decode(&asking.await.ok()??.ok()?)
     }
 
     /// Takes the next step towards a bootstrap, on the first bootstrap node. The error says what it waits for.
     pub(super) async fn try_bootstrap(&self, emptiness: &mut Option<Emptiness>) -> Result<(), String> {
-        let (earlier, own) = (emptiness.take(), &self.group.own);
+        let earlier = emptiness.take();
+        let own = &self.group.own;
         let Some((files, policy)) = self.admin.declaration.own() else {
             return Ok(());
         };

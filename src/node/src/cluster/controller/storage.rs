@@ -8,8 +8,8 @@
 
 use std::time::Instant;
 
-use generation_engine::mutants::{Mutant, active};
 use generation_env::types::fitness::{DiskFault, Fitness};
+use generation_mutants::mutants::{Mutant, active};
 use generation_placement::cluster::{NodeSeen, Observed, Storage};
 
 use super::stalls::Stalls;

@@ -6,18 +6,19 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use generation_engine::format::Feature;
 use generation_env::types::config::CoreConfig;
 use generation_env::types::fitness::Fitness;
 use generation_env::types::gossip::LeaderHint;
+use generation_env::types::ids::PeerId;
 use generation_env::types::view::CONTROLLER;
-use generation_peers::{Kind, PeerId};
+use generation_peers::Kind;
 use generation_placement::cluster::{Cluster, GroupSeen, NodeSeen, Observed, ShardReport};
 use generation_raft::replica::Replica;
 
 use super::access::PolicyState;
 use super::gossiping::Gossiping;
 use super::group::RecordGroup;
+use super::policy_notices::PolicyNotices;
 use super::pulling::Puller;
 use super::report::{Led, Report};
 use super::reporting::{PeerReports, Reporter, led_by};
@@ -40,6 +41,7 @@ pub(crate) struct Survey {
     pub(super) gossiping: Gossiping,
     silence: Silence,
     policy: PolicyState,
+    pub(crate) policy_notices: PolicyNotices,
     pub(super) budgets: Rc<CoordinatorCell>,
     spare: SpareMeter,
     fitness: RefCell<Fitness>,
@@ -59,6 +61,7 @@ impl Survey {
         Self {
             budgets: Rc::clone(&group.agreement.coordinator),
             spare: SpareMeter::new(&config.node_limits),
+            policy_notices: PolicyNotices::new(Rc::clone(&group), Rc::clone(&puller)),
             group,
             puller,
             reporter: Reporter::new(now),
@@ -123,14 +126,13 @@ impl Survey {
         }
         // The planner needs a leader's view of its own voters only.
         let voters = led.iter().flat_map(|led| &led.voters);
-        let has_ceilings = self.group.agreement.get().supports(Feature::BudgetCeilings);
         Report {
             records: self.group.records.persisted_version(),
             silent: voters.filter(|node| self.silence.is_silent(**node)).copied().collect(),
             has_failed: self.reporter.has_failed.get(),
             limit_bytes: self.group.agreement.memory_limit(self.group.own.limit_bytes),
             file_budget_bytes: self.group.agreement.file_budget(),
-            ceiling_bytes: self.group.own.ceiling_bytes.filter(|_| has_ceilings),
+            ceiling_bytes: self.group.own.ceiling_bytes,
             spare_bytes: self.spare.spare_bytes(),
             led,
         }
@@ -195,7 +197,8 @@ impl Survey {
 
     /// The newest version of the records that any node has announced.
     pub(super) fn newest_announced(&self) -> u64 {
-        self.gossiping.newest_records().max(self.reports.newest_records())
+        let reported = self.gossiping.newest_records().max(self.reports.newest_records());
+        reported.max(self.policy_notices.awaited())
     }
 
     pub(super) fn gossip(&self) {
@@ -253,7 +256,8 @@ impl Survey {
             };
             seen.nodes.insert(node.id, node_seen);
         }
-        let (mut shards, mut controller_term) = (Vec::with_capacity(cluster.shard_count().into()), (0, 0));
+        let mut shards = Vec::with_capacity(cluster.shard_count().into());
+        let mut controller_term = (0, 0);
         let mut add_report = |node, report: &Report| {
             let silent: BTreeSet<u64> = report.silent.iter().copied().collect();
             if let Some(seen) = seen.nodes.get_mut(&node) {
@@ -264,7 +268,10 @@ impl Survey {
                 seen.records = report.records;
             }
             for led in &report.led {
-                let (shard, epoch, term, group) = (led.shard, led.epoch, led.term, group_seen(node, led, &silent));
+                let shard = led.shard;
+                let epoch = led.epoch;
+                let term = led.term;
+                let group = group_seen(node, led, &silent);
                 if shard != CONTROLLER {
                     shards.push(ShardReport {
                         shard,

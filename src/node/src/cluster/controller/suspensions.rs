@@ -22,7 +22,8 @@ impl SuspensionTimers {
     pub(super) fn observe(&self, cluster: &Cluster, seen: &mut Observed) {
         let before = self.0.take();
         for shard in cluster.shards().filter(|shard| shard.suspension.is_active()) {
-            let (key, now) = ((shard.number, shard.suspension.times), current().since_boot());
+            let key = (shard.number, shard.suspension.times);
+            let now = current().since_boot();
             let since = before.get(&key).copied().unwrap_or(now);
             self.0.borrow_mut().insert(key, since);
             seen.suspended_ms

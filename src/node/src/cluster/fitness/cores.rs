@@ -72,7 +72,8 @@ impl CoreWatch {
         self.ticks.advance(self.core);
         let before = self.observed_at.replace(now).unwrap_or(now);
         let step = now.saturating_duration_since(before).min(MAX_STEP);
-        let (mut wake_ups, mut is_first_running) = (Vec::new(), true);
+        let mut wake_ups = Vec::new();
+        let mut is_first_running = true;
         for (watched, core) in self.watched.iter_mut().zip(0..) {
             let ticks = self.ticks.of(core);
             if ticks.is_some() && ticks == watched.ticks {

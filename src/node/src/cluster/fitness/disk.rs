@@ -9,8 +9,8 @@
 
 use std::time::{Duration, Instant};
 
-use generation_engine::mutants::{Mutant, active};
 use generation_env::types::fitness::{DiskFault, DiskState};
+use generation_mutants::mutants::{Mutant, active};
 use generation_raft::shards::DiskSample;
 
 /// How long a journal may wait for its disk without any write completing.
@@ -97,7 +97,8 @@ pub(super) struct Slowness {
 impl Slowness {
     /// Whether the disk is slow, given the median write times of this node and of the others that write.
     pub(super) fn judge(&mut self, now: Instant, own_ms: u32, others_ms: impl Iterator<Item = u32>) -> bool {
-        let (mut faster, mut all) = (0, 0);
+        let mut faster = 0;
+        let mut all = 0;
         for other_ms in others_ms {
             faster += usize::from(other_ms <= own_ms / SLOW_FACTOR);
             all += 1;
@@ -130,7 +131,8 @@ mod tests {
 
     #[test]
     fn a_write_that_does_not_complete_is_a_fault_that_outlasts_it() {
-        let (mut watch, start) = (DiskWatch::default(), test_origin());
+        let mut watch = DiskWatch::default();
+        let start = test_origin();
         let mut first_with = |ticks: std::ops::Range<u32>, sample, fault| {
             { ticks }.find(|tick| watch.observe(start + TICK * *tick, sample).fault == fault)
         };
@@ -140,7 +142,8 @@ mod tests {
 
     #[test]
     fn neither_a_busy_disk_nor_a_stalled_core_is_a_hung_disk() {
-        let (mut watch, start) = (DiskWatch::default(), test_origin());
+        let mut watch = DiskWatch::default();
+        let start = test_origin();
         for tick in 0..100 {
             assert_eq!(watch.observe(start + TICK * tick, waiting_for(tick.into())).fault, None);
         }
@@ -150,7 +153,8 @@ mod tests {
     #[test]
     fn a_disk_is_slow_only_beside_a_majority_of_much_faster_ones() {
         let slow_after = |own_ms, others_ms: &[u32]| {
-            let (mut slowness, start) = (Slowness::default(), test_origin());
+            let mut slowness = Slowness::default();
+            let start = test_origin();
             (0..99).find(|tick| slowness.judge(start + TICK * *tick, own_ms, others_ms.iter().copied()))
         };
         assert_eq!(slow_after(50, &[0, 10]), Some(20));

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 
 /// For how long a failure counts.
 const MEMORY: Duration = Duration::from_mins(10);
@@ -107,7 +107,8 @@ mod tests {
 
     #[test]
     fn the_hold_doubles_from_the_third_failure_up_to_a_limit_and_is_forgotten() {
-        let (mut flaps, start) = (Flaps::default(), test_origin());
+        let mut flaps = Flaps::default();
+        let start = test_origin();
         flaps.observe(start, [2, 3].into_iter(), |_| false);
         for hold in [0, 0, 15, 30, 60, 120, 240, 240] {
             assert_eq!(flap(&mut flaps, start), Some(hold));
@@ -117,7 +118,8 @@ mod tests {
 
     #[test]
     fn an_announced_stop_is_no_failure() {
-        let (mut flaps, start) = (Flaps::default(), test_origin());
+        let mut flaps = Flaps::default();
+        let start = test_origin();
         for _ in 0..9 {
             flaps.excuse(2);
             assert_eq!(flap(&mut flaps, start), Some(0));

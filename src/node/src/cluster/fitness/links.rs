@@ -141,9 +141,11 @@ impl LinkWatch {
         } else {
             LOSSY_PERCENT
         };
-        let (mut witnesses, mut losses) = (0, BTreeMap::new());
+        let mut witnesses = 0;
+        let mut losses = BTreeMap::new();
         for (&node, meter) in &self.meters {
-            let (report, outbound) = (report_of(node), meter.fault_percent());
+            let report = report_of(node);
+            let outbound = meter.fault_percent();
             let inbound = report.and_then(|report| report.losses.get(&own).copied());
             let loss = outbound.max(inbound.unwrap_or(0));
             let usual = report.map_or(0, |report| report.usual_percent);
@@ -182,12 +184,14 @@ mod tests {
     /// The nodes that are ever lossy in two minutes. `loss` gives the percentage in a second from one node to another.
     fn lossy(nodes: u64, loss: impl Fn(u32, u64, u64) -> u64) -> Vec<u64> {
         let mut watches: Vec<_> = (0..nodes).map(|_| LinkWatch::default()).collect();
-        let (start, mut found) = (test_origin(), BTreeSet::new());
+        let start = test_origin();
+        let mut found = BTreeSet::new();
         for second in 0..120 {
             let reports: Vec<_> = watches.iter().map(|watch| watch.report().clone()).collect();
             for (own, watch) in (0..).zip(&mut watches) {
                 let packets = (0..nodes).filter(|node| *node != own).map(|node| {
-                    let (sent, dropped) = (u64::from(second) * 100, (0..second).map(|at| loss(at, own, node)).sum());
+                    let sent = u64::from(second) * 100;
+                    let dropped = (0..second).map(|at| loss(at, own, node)).sum();
                     (
                         node,
                         PacketCounts {

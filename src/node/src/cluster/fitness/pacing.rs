@@ -74,7 +74,8 @@ mod tests {
 
     #[test]
     fn the_loss_of_a_zone_takes_few_reports_and_the_last_is_not_forgotten() {
-        let (origin, ms) = (test_origin(), Duration::from_millis);
+        let origin = test_origin();
+        let ms = Duration::from_millis;
         let mut pacer = Pacer::new(origin);
         let sent = (1..=250).filter_map(|count| pacer.offer(origin + ms(count), silent(count), 700));
         assert!(sent.count() < 10);

@@ -1,14 +1,13 @@
-//! What a node reports to its peers while anything is wrong, from format 6 on. Numbers are little-endian.
+//! What a node reports to its peers while anything is wrong. Numbers are little-endian.
 //!
 //! ```text
 //! u8 disk fault (0: none), u8 flags, u32 milliseconds of a journal write, [links], { u64 node that it finds silent }
-//! flags  1: it is stopping · 2: `links` is present, from format 9 on
-//!        from format 11 on, 4: its hung disk works again · 8: its waits for a processor are raised · 16: it is starved
+//! flags  1: it is stopping · 2: `links` is present
+//!        4: its hung disk works again · 8: its waits for a processor are raised · 16: it is starved
 //! links  u8 is lossy, u8 usual loss in percent, u8 count, { u64 node, u8 loss in percent }
 //! ```
 //!
-//! A stuck core is reported as a hung disk, because its journal completes no write. The write time is 0 on an idle node. Below format 11 it
-//! is also 0 on a node with a fast disk.
+//! A stuck core is reported as a hung disk, because its journal completes no write. The write time is 0 on an idle node.
 
 use std::collections::BTreeMap;
 
@@ -48,7 +47,8 @@ impl LinkReport {
     }
 
     fn decode(input: &mut &[u8]) -> Option<Self> {
-        let (is_lossy, usual_percent) = (input.try_get_u8().ok()? != 0, input.try_get_u8().ok()?);
+        let is_lossy = input.try_get_u8().ok()? != 0;
+        let usual_percent = input.try_get_u8().ok()?;
         let count = input
             .try_get_u8()
             .ok()
@@ -108,7 +108,8 @@ impl Report {
             4 => Some(DiskFault::Failed),
             _ => return None,
         };
-        let (flags, write_ms) = (input.try_get_u8().ok()?, input.try_get_u32_le().ok()?);
+        let flags = input.try_get_u8().ok()?;
+        let write_ms = input.try_get_u32_le().ok()?;
         let links = if flags & HAS_LINKS == 0 {
             LinkReport::default()
         } else {

@@ -100,7 +100,8 @@ impl Silences {
 
     /// The silent peers, given the live ones. One that was found stays among them for a while after it is down, for those who find it later.
     pub(super) fn find(&mut self, now: Instant, contacts: &[Contact]) -> Vec<u64> {
-        let (usual, outage) = (self.ping_interval * 2, self.ping_interval * OUTAGE_INTERVALS);
+        let usual = self.ping_interval * 2;
+        let outage = self.ping_interval * OUTAGE_INTERVALS;
         let before = std::mem::replace(&mut self.found_at, now);
         let late = now.saturating_duration_since(before + self.period);
         // Start-up is no stall.
@@ -162,7 +163,8 @@ mod tests {
 
     impl Bench {
         fn new(rtt: Duration) -> Self {
-            let (now, node) = (test_origin(), 2);
+            let now = test_origin();
+            let node = 2;
             let last_received_at = now;
             Self {
                 silences: Silences::new(now, ms(100), ms(300), ms(100)),

@@ -12,8 +12,8 @@
 
 use std::time::{Duration, Instant};
 
-use generation_engine::mutants::{Mutant, active};
 use generation_env::types::fitness::CpuWait;
+use generation_mutants::mutants::{Mutant, active};
 
 use super::disk::RECOVERED_FOR;
 
@@ -50,7 +50,8 @@ impl WaitMeter {
         if self.elapsed < WINDOW {
             return None;
         }
-        let (elapsed, waited) = (std::mem::take(&mut self.elapsed), std::mem::take(&mut self.waited));
+        let elapsed = std::mem::take(&mut self.elapsed);
+        let waited = std::mem::take(&mut self.waited);
         let is_high = waited * HIGH_PARTS >= elapsed;
         let level = if std::mem::replace(&mut self.was_high, is_high) && is_high {
             CpuWait::High
@@ -92,7 +93,8 @@ mod tests {
 
     /// The changes of the level if ticks that are due every 100 ms wait for these times.
     fn levels(waits_ms: impl Iterator<Item = u64>) -> Vec<CpuWait> {
-        let (mut meter, mut now) = (WaitMeter::default(), test_origin());
+        let mut meter = WaitMeter::default();
+        let mut now = test_origin();
         let observe = |wait_ms| {
             now += Duration::from_millis(100 + wait_ms);
             meter.observe(now, Duration::from_millis(wait_ms))
@@ -102,7 +104,9 @@ mod tests {
 
     #[test]
     fn only_long_waits_that_recur_are_high() {
-        let (raised, high, low) = (CpuWait::Raised, CpuWait::High, CpuWait::Low);
+        let raised = CpuWait::Raised;
+        let high = CpuWait::High;
+        let low = CpuWait::Low;
         assert_eq!(levels((0..200).map(|_| 10)), []);
         assert_eq!(levels((0..200).map(|_| 30)), [raised]);
         assert_eq!(
@@ -117,7 +121,8 @@ mod tests {
 
     #[test]
     fn a_node_is_starved_only_beside_a_majority_that_waits_less_and_until_it_waits_little() {
-        let (mut starvation, now) = (Starvation::default(), test_origin());
+        let mut starvation = Starvation::default();
+        let now = test_origin();
         let mut judge = |seconds, own, others: [bool; 2]| {
             starvation.judge(now + Duration::from_secs(seconds), own, others.into_iter())
         };

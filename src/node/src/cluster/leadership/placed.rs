@@ -68,7 +68,7 @@ impl PlacedLeaders {
     }
 
     /// Takes a completed result, and begins the next computation if the view has changed. Returns whether a shard's leader has changed.
-    pub(super) fn update(&mut self, view: &View, format: u8, fit: &BTreeSet<u64>) -> bool {
+    pub(super) fn update(&mut self, view: &View, fit: &BTreeSet<u64>) -> bool {
         let completed = self.next.as_ref().and_then(|next| next.take());
         let has_changed = self.replace(completed);
         if self.next.is_some() || self.version.replace(view.version) == Some(view.version) {
@@ -76,7 +76,7 @@ impl PlacedLeaders {
         }
         let immediate = match &view.cluster {
             Some(cluster) => self.compute(LeaderChoice::new(cluster, fit)),
-            None => Some(view.leaders_in(format, fit)),
+            None => Some(view.leaders(fit)),
         };
         self.replace(immediate) || has_changed
     }

@@ -4,9 +4,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use generation_engine::format::Feature;
-use generation_engine::mutants::{Mutant, active};
 use generation_engine::split::Attempt;
+use generation_mutants::mutants::{Mutant, active};
 use generation_raft::history::History;
 use generation_raft::joining::birth::Seed;
 use generation_raft::runtime::{CoreInstant, Runtime};
@@ -35,7 +34,9 @@ struct Entrance {
 impl Splitter {
     /// Runs while a shard of this core waits for its seed.
     pub(super) async fn await_seed(self: &Rc<Self>, shard: u16) {
-        let (shards, mut asked, mut lagging_since) = (&self.parts.shards, None::<CoreInstant>, None);
+        let shards = &self.parts.shards;
+        let mut asked = None::<CoreInstant>;
+        let mut lagging_since = None;
         while !shards.journal().is_stopped() {
             if let Some(seed) = self.take_seed(shard) {
                 return Box::pin(self.start_child(seed)).await;
@@ -75,7 +76,8 @@ impl Splitter {
 
     /// How this node enters a child's group without the seed. `None`: it has to wait, for the seed or for an answer.
     async fn entrance(self: &Rc<Self>, shard: u16, attempt: Attempt, status: SeedStatus) -> Option<Entrance> {
-        let (shards, placement) = (&self.parts.shards, &self.parts.placement);
+        let shards = &self.parts.shards;
+        let placement = &self.parts.placement;
         // A seed that may still come may be the child's last copy, or the one that completes its majority.
         if matches!(status, SeedStatus::Undecided | SeedStatus::Lagging)
             && !active(Mutant::SeedForgoneUnchecked)
@@ -84,8 +86,7 @@ impl Splitter {
             return None;
         }
         let has_own_voter = matches!(status, SeedStatus::Skipped | SeedStatus::Lagging)
-            && shards.awaited_seed(shard) == Some((attempt, false))
-            && self.parts.agreement.get().supports(Feature::LateVoters);
+            && shards.awaited_seed(shard) == Some((attempt, false));
         let mut others = placement.views.with(|view| view.targets(shard).to_vec());
         others.retain(|node| *node != placement.node);
         if !has_own_voter || others.is_empty() || active(Mutant::SeedForgoneUnchecked) {
@@ -132,7 +133,8 @@ impl Splitter {
     }
 
     async fn start_child(&self, seed: Seed) {
-        let (shard, is_first_candidate) = (seed.shard, seed.is_first_candidate);
+        let shard = seed.shard;
+        let is_first_candidate = seed.is_first_candidate;
         let Some((replica, has_run)) = self.parts.shards.start_child(seed).await else {
             return;
         };
@@ -141,7 +143,8 @@ impl Splitter {
             return;
         }
         // The parent's watchers go on here, from the first change on.
-        let (born, histories) = (replica.ownership().born, &self.parts.histories);
+        let born = replica.ownership().born;
+        let histories = &self.parts.histories;
         replica.machine().with_history(|history, _| {
             history.get_or_insert_with(|| History::new(shard, born, histories));
         });

@@ -1,21 +1,22 @@
-//! The messages of a split. They go to a shard's core, under [`Kind::Split`](generation_peers::Kind::Split), from format 6 on.
+//! The messages of a split. They go to a shard's core, under [`Kind::Split`](generation_peers::Kind::Split).
 //!
 //! Little-endian. *Text* is UTF-8 to the end.
 //! ```text
-//! request  u16 attempt, u8 kind:  4 Cancel text · 5 Status · 6 IsSettled · 7 OldClients
+//! request  u16 attempt, u8 kind:  4 Cancel text · 5 Status · 6 IsSettled
 //!                                 8 Weigh u16 databases, u64 hash, (u16 first slot, u16 end)…
-//!                                 9 Prepared u16 first slot, u16 end · 10 Seed, both from format 10 on
-//!                                 11 FirstVoter u64 node · 12 Usage u16 shard, u64 bytes of each database, both from format 11 on
+//!                                 9 Prepared u16 first slot, u16 end · 10 Seed
+//!                                 11 FirstVoter u64 node · 12 Usage u16 shard, u64 bytes of each database
 //! reply    u8 kind:  1 Elsewhere u64 node · 2 Open text · 5 Committed · 6 Cancelled text
 //!                    7 Number u64 · 8 Weights u8 1 if there is more, u64 the hash to go on from, the weights
 //!                    10 Usage u64 bytes of each database
 //! ```
-//! The requests 1 to 3 and the replies 3, 4 and 9 carried a copy of the parent in the splits before format 10.
+//! The requests 1 to 3 and 7, and the replies 3, 4 and 9, are reserved. An unknown request gets an empty reply. Release 0.8.0 sends
+//! request 7 to count the clients that cannot follow a split, and takes the empty reply for none.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use generation_engine::slots::Slots;
 use generation_engine::split::Attempt;
-use generation_placement::cluster::growth::pools::Usage;
+use generation_placement::cluster::growth::quota_groups::Usage;
 
 /// The answer to [`Ask::Prepared`] of a replica that is ready for the division.
 pub(crate) const PREPARED: u64 = 100;
@@ -45,15 +46,13 @@ impl SeedStatus {
 /// A request about one attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Ask {
-    /// Any request of a child that an earlier release copies. It is answered like [`Ask::Status`].
-    Copying,
     /// How much of a child with these slots a replica has prepared, in per cent.
     Prepared(Slots),
     /// The [`SeedStatus`] at the parent's core. Only the node itself asks.
     Seed,
     /// The id of the voter that the child was born with on this node; 0: it has none there.
     FirstVoter(u64),
-    /// What a shard of the same pool holds. The reply says the same of the shard that is asked.
+    /// What a shard of the same quota group holds. The reply says the same of the shard that is asked.
     Usage(u16, Usage),
     /// The parent is to give the attempt up, for this reason.
     Cancel(String),
@@ -61,8 +60,6 @@ pub(crate) enum Ask {
     Status,
     /// Whether a shard serves and is pruned: 1 or 0.
     IsSettled,
-    /// The node's connections of clients that do not follow splits.
-    OldClients,
     /// What some of a shard's entries weigh, from a hash on, by database and run of slots.
     Weigh {
         /// A bit for each.
@@ -92,7 +89,6 @@ impl Ask {
         let mut out = BytesMut::new();
         out.put_u16_le(attempt);
         match self {
-            Self::Copying => out.put_u8(3),
             Self::Prepared(given) => {
                 out.put_u8(9);
                 out.put_u16_le(given.first);
@@ -114,7 +110,6 @@ impl Ask {
             }
             Self::Status => out.put_u8(5),
             Self::IsSettled => out.put_u8(6),
-            Self::OldClients => out.put_u8(7),
             Self::Weigh { databases, runs, from } => {
                 out.put_u8(8);
                 out.put_u16_le(*databases);
@@ -131,7 +126,6 @@ impl Ask {
     pub(crate) fn decode(mut bytes: Bytes) -> Option<(Attempt, Self)> {
         let attempt = bytes.try_get_u16_le().ok()?;
         let ask = match bytes.try_get_u8().ok()? {
-            1..=3 => Self::Copying,
             9 => Self::Prepared(Slots {
                 first: bytes.try_get_u16_le().ok()?,
                 end: bytes.try_get_u16_le().ok()?,
@@ -142,12 +136,12 @@ impl Ask {
             4 => Self::Cancel(text(&bytes)),
             5 => Self::Status,
             6 => Self::IsSettled,
-            7 => Self::OldClients,
             8 => Self::Weigh {
                 databases: bytes.try_get_u16_le().ok()?,
                 from: bytes.try_get_u64_le().ok()?,
                 runs: std::iter::from_fn(|| {
-                    let (first, end) = (bytes.try_get_u16_le().ok()?, bytes.try_get_u16_le().ok()?);
+                    let first = bytes.try_get_u16_le().ok()?;
+                    let end = bytes.try_get_u16_le().ok()?;
                     Some(Slots { first, end })
                 })
                 .collect(),
@@ -184,7 +178,8 @@ impl Reply {
             6 => Self::Cancelled(text(&bytes)),
             7 => Self::Number(bytes.try_get_u64_le().ok()?),
             8 => {
-                let (is_more, from) = (bytes.try_get_u8().ok()? == 1, bytes.try_get_u64_le().ok()?);
+                let is_more = bytes.try_get_u8().ok()? == 1;
+                let from = bytes.try_get_u64_le().ok()?;
                 Self::Weights(is_more.then_some(from), bytes)
             }
             _ => return None,

@@ -40,7 +40,8 @@ impl Splitter {
             if machine.has_offspring() {
                 self.hand_on(replica).await;
             }
-            let (began, may_grow) = (CoreInstant::precise(), (self.parts.has_spare_memory)());
+            let began = CoreInstant::precise();
+            let may_grow = (self.parts.has_spare_memory)();
             let progress = machine.prepare_child(given, may_grow);
             let is_prepared = progress.is_some_and(|progress| progress == Progress::Done || !may_grow);
             if is_prepared && self.prepared.borrow_mut().insert(shard, given) != Some(given) {
@@ -113,7 +114,8 @@ impl Splitter {
 
     /// Logs the division once every voter can start the child at once. Runs while this replica leads and the attempt is undecided.
     pub(super) async fn divide(self: &Rc<Self>, replica: &Replica, pending: &Pending) {
-        let (shard, attempt) = (pending.parent, pending.attempt);
+        let shard = pending.parent;
+        let attempt = pending.attempt;
         let is_wanted = || self.pending(attempt).is_some_and(|pending| !pending.is_abandoned);
         while replica.leads() && replica.ownership().decided < attempt && is_wanted() {
             let ask = Ask::Prepared(pending.given);
@@ -149,7 +151,7 @@ impl Splitter {
     }
 
     pub(super) async fn answer_as_replica(&self, shard: u16, replica: &Replica, attempt: Attempt, ask: Ask) -> Reply {
-        let is_about_attempt = matches!(ask, Ask::Status | Ask::Cancel(_) | Ask::Copying);
+        let is_about_attempt = matches!(ask, Ask::Status | Ask::Cancel(_));
         if let Ask::Prepared(given) = ask {
             return Reply::Number(self.percent_prepared((shard, replica), attempt, given));
         } else if let Ask::FirstVoter(node) = ask {
@@ -167,10 +169,7 @@ impl Splitter {
             Ask::Weigh { databases, runs, from } => return weigh(replica, databases, &runs, from).await,
             Ask::Usage(other, usage) => return self.answer_usage(replica, other, usage),
             Ask::Cancel(reason) => Some(reason),
-            _ if self.pending(attempt).is_some_and(|pending| pending.founder.is_some()) => {
-                Some("it would copy the shard, which this release does not: split it after the upgrade".to_owned())
-            }
-            _ => None,
+            _ => self.refusal_to_copy(attempt),
         };
         if let Some(reason) = reason.filter(|_| replica.ownership().decided < attempt) {
             self.failure.replace((attempt, reason));
@@ -252,7 +251,8 @@ fn voters_on(replica: &Replica, nodes: &[u64]) -> Option<Vec<Voter>> {
 }
 
 async fn weigh(replica: &Replica, databases: u16, runs: &[Slots], from: u64) -> Reply {
-    let (mut weights, mut next) = (Weights::default(), Some(from));
+    let mut weights = Weights::default();
+    let mut next = Some(from);
     for _ in 0..WEIGHING_STEPS {
         let Some(from) = next else { break };
         next = replica

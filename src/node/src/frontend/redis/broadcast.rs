@@ -16,12 +16,12 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, Bytes};
-use generation_engine::format::Feature;
-use generation_engine::mutants::{Mutant, active};
 use generation_env::CoreId;
+use generation_env::types::ids::PeerId;
 use generation_env::types::mesh::{BroadcastMail, MeshMessage};
 use generation_env::types::view::CONTROLLER;
-use generation_peers::{Answer, Kind, Liveness, PeerId, Peers};
+use generation_mutants::mutants::{Mutant, active};
+use generation_peers::{Answer, Kind, Liveness, Peers};
 use generation_raft::runtime::Runtime;
 use generation_redis::{Broadcast, Gateway, Preparation, Scope, SharedState};
 use openraft_rt::AsyncRuntime as _;
@@ -213,7 +213,8 @@ impl Broadcasts {
                 notices.clear(shard);
                 is_any_ready = true;
             } else if notices.is_pending(shard) {
-                let (arrivals, ready) = (Rc::clone(&self.arrivals), Rc::clone(&context.ready));
+                let arrivals = Rc::clone(&self.arrivals);
+                let ready = Rc::clone(&context.ready);
                 context.shards.spawn(async move {
                     Runtime::sleep(DRAIN_POLL).await;
                     arrivals.0.borrow_mut().push(Arrival::Move(shard, true));
@@ -381,12 +382,6 @@ impl Broadcasts {
             _ => (0, false),
         };
         let is_for_all_cores = matches!(scope, Scope::Cluster | Scope::Client(_));
-        let feature = if is_for_all_cores {
-            Feature::ClusterBroadcasts
-        } else {
-            Feature::PubSub
-        };
-        let may_call = context.agreement.get().supports(feature);
         let mut payloads: [Option<Bytes>; 2] = Default::default();
         let view = context.views.get();
         for (&node, member) in view
@@ -394,7 +389,7 @@ impl Broadcasts {
             .iter()
             .filter(|(node, _)| **node != context.node && scope.includes(**node))
         {
-            if !(may_call && self.peers.is_alive(node)) {
+            if !self.peers.is_alive(node) {
                 self.behind
                     .extend((batch != 0 || matches!(scope, Scope::Client(_))).then_some(node));
                 continue;
@@ -415,7 +410,8 @@ impl Broadcasts {
                 payload.clone(),
                 now + TIMEOUT,
             );
-            let (arrivals, ready) = (Rc::clone(&self.arrivals), Rc::clone(&context.ready));
+            let arrivals = Rc::clone(&self.arrivals);
+            let ready = Rc::clone(&context.ready);
             context.shards.spawn(async move {
                 let answer = Arrival::Answer(number, node, call.await.ok());
                 arrivals.0.borrow_mut().push(answer);

@@ -1,4 +1,4 @@
-//! Collects the addresses of the other nodes' Redis listeners, with [`Feature::RedisEndpoints`].
+//! Collects the addresses of the other nodes' Redis listeners.
 //!
 //! The question is an empty request of [`Kind::Endpoints`] to core 0, under the controller's shard number.
 //! `generation_redis` defines the answer.
@@ -11,9 +11,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use generation_engine::format::Feature;
+use generation_env::types::ids::PeerId;
 use generation_env::types::view::CONTROLLER;
-use generation_peers::{Kind, PeerId, Peers};
+use generation_peers::{Kind, Peers};
 use generation_proto::Map;
 use generation_redis::{Endpoint, Endpoints, Topology};
 
@@ -58,7 +58,7 @@ impl Directory {
             leaders: map.shards.iter().map(|shard| shard.leader).collect(),
             is_cut_off: false,
         };
-        let Some(context) = groups.filter(|context| context.agreement.get().supports(Feature::RedisEndpoints)) else {
+        let Some(context) = groups else {
             return Some(topology);
         };
         let is_up = |node: u64| node != context.node && self.peers.is_alive(node);

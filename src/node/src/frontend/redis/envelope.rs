@@ -1,10 +1,10 @@
 //! The peer message that carries a broadcast.
 //!
-//! A request of [`Kind::Broadcast`](generation_peers::Kind::Broadcast) under the controller's shard number, from format 6 on. Numbers are
+//! A request of [`Kind::Broadcast`](generation_peers::Kind::Broadcast) under the controller's shard number. Numbers are
 //! little-endian. A node without a listener answers only the requests about promises of silence.
 //! ```text
 //! u8 flags, u64 random number of the sending core's run, u64 number of the batch (0: no messages), the request
-//! flags  1 messages were missed; from format 7 on: 2 it is for every core, 4 it is a farewell, whose request is the u16 number of cores
+//! flags  1 messages were missed, 2 it is for every core, 4 it is a farewell, whose request is the u16 number of cores
 //! ```
 
 use bytes::{Buf as _, Bytes};

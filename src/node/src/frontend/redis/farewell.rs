@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use generation_engine::format::Feature;
 use generation_env::CoreId;
+use generation_env::types::ids::PeerId;
 use generation_env::types::view::CONTROLLER;
-use generation_peers::{Kind, Liveness, PeerId, Peers};
+use generation_peers::{Kind, Liveness, Peers};
 
 use super::envelope::Envelope;
 use crate::shard::group::GroupContext;
@@ -54,7 +54,7 @@ impl Farewell {
         now: Instant,
     ) {
         let unconfirmed = self.unconfirmed.insert(Rc::default());
-        let Some(context) = context.filter(|context| context.agreement.get().supports(Feature::Farewells)) else {
+        let Some(context) = context else {
             return;
         };
         let view = context.views.get();
@@ -69,15 +69,14 @@ impl Farewell {
                 is_farewell: true,
                 ..Envelope::default()
             };
-            let (to, payload) = (
-                PeerId {
-                    node,
-                    core: core % member.cores,
-                },
-                envelope.wrap(&cores.to_le_bytes()),
-            );
+            let to = PeerId {
+                node,
+                core: core % member.cores,
+            };
+            let payload = envelope.wrap(&cores.to_le_bytes());
             let call = peers.call(to, CONTROLLER, Kind::Broadcast.code(), payload, now + self.timeout);
-            let (unconfirmed, ready) = (Rc::clone(unconfirmed), Rc::clone(&context.ready));
+            let unconfirmed = Rc::clone(unconfirmed);
+            let ready = Rc::clone(&context.ready);
             unconfirmed.update(|count| count + 1);
             context.shards.spawn(async move {
                 // A node that does not get it closes its subscribers.
@@ -152,7 +151,8 @@ mod tests {
     #[test]
     fn a_farewell_of_all_cores_excuses_one_process() {
         use Liveness::{Down, Restarted, Up};
-        let (mut departures, now) = (Departures::default(), test_origin());
+        let mut departures = Departures::default();
+        let now = test_origin();
         departures.add(PeerId { node: 3, core: 0 }, 2, now);
         assert!(!departures.note(3, Down, now));
         departures.add(PeerId { node: 3, core: 1 }, 2, now);

@@ -158,7 +158,9 @@ impl Feeds {
     /// Gives up the databases that nobody wants or whose placement has changed, and the shards that do not start. Finds sources for the
     /// shards that are handed over or missing.
     pub(super) fn tick(&mut self, gateway: &mut Gateway, service: &mut Service, now: Instant, is_stopping: bool) {
-        let (node, remote, handovers) = (self.node, &mut self.remote, &mut self.handovers);
+        let node = self.node;
+        let remote = &mut self.remote;
+        let handovers = &mut self.handovers;
         remote.tick(handovers, gateway, service, now);
         self.followers.retain(|&database, follower| {
             let is_wanted = follower.wanted_at + LINGER > now
@@ -250,7 +252,8 @@ impl Follower {
         handovers: &Handovers,
         service: &Service,
     ) -> BTreeSet<u16> {
-        let (mut awaited, mut last_followed) = (BTreeSet::new(), None);
+        let mut awaited = BTreeSet::new();
+        let mut last_followed = None;
         for range in service.ranges() {
             if let Some(progress) = self.progress((database, range.shard), remote, handovers) {
                 last_followed = last_followed.max(progress.is_ready().then_some(progress.last_slot));
@@ -272,7 +275,8 @@ impl Follower {
 impl Stream {
     fn new(database: u8, shards: Shards, service: &mut Service, now: Instant) -> Self {
         let places = shards.values().map(|progress| progress.place);
-        let (mut buffer, mut bytes) = (BytesMut::new(), BytesMut::new());
+        let mut buffer = BytesMut::new();
+        let mut bytes = BytesMut::new();
         let operation = Operation::Watch(Watch {
             prefix: &[],
             is_key: false,
@@ -330,7 +334,8 @@ impl Stream {
                 };
                 if notice.kind == NoticeKind::Gone {
                     if progress.is_ready() {
-                        let (progress, is_refused) = (*progress, true);
+                        let progress = *progress;
+                        let is_refused = true;
                         handovers.add(database, Handover { progress, is_refused });
                     }
                 } else if handovers.pass_on(database, progress, &notice, gateway) {
@@ -366,7 +371,8 @@ fn has_replica(service: &Service, node: u64, shard: u16) -> bool {
 
 /// New feeds for the shards that can hold keys of a database.
 fn shards_of(database: u8, service: &Service) -> Shards {
-    let (home, ranges) = (service.routing().placement.home(database), service.ranges().iter());
+    let home = service.routing().placement.home(database);
+    let ranges = service.ranges().iter();
     let ranges = ranges.filter(|range| home.is_none_or(|slot| (range.first..=range.last).contains(&slot)));
     ranges.map(|range| (range.shard, Progress::new(*range, home))).collect()
 }

@@ -2,10 +2,10 @@
 
 use std::cell::RefCell;
 
+use generation_commands::procedure::LongString;
 use generation_env::types::stats::NodeStats;
 use generation_proto::Reply;
 use generation_redis::Gateway;
-use generation_redis::procedure::LongString;
 
 use crate::service::{Delivery, Listener};
 
@@ -51,7 +51,6 @@ impl Listener for RefCell<Gateway> {
         stats.redis_retries = counters.retries;
         stats.redis_redirects = counters.redirects;
         stats.redis_scripts = counters.scripts;
-        stats.redis_conflicts = counters.conflicts;
         stats.redis_received_bytes = counters.received_bytes;
         stats.redis_sent_bytes = counters.sent_bytes;
     }

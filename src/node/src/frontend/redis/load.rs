@@ -80,7 +80,9 @@ mod tests {
 
     #[test]
     fn a_core_stops_taking_guests_before_it_sends_them_back_a_part_at_a_time() {
-        let (mut load, mut now, mut idle_time) = (Load::new(), test_origin(), Duration::ZERO);
+        let mut load = Load::new();
+        let mut now = test_origin();
+        let mut idle_time = Duration::ZERO;
         let mut after = |idle_percent: u64, is_short_of_memory| {
             for _ in 0..8 {
                 now += Duration::from_millis(100);

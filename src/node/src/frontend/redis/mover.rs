@@ -83,7 +83,8 @@ impl Mover {
 
     /// Measures the core's load, and tells the other cores whether it takes their connections.
     pub(super) fn tick(&mut self, cx: &Context<'_>) {
-        let (load, is_short) = (&mut self.load, cx.gateway.is_short_of_memory());
+        let load = &mut self.load;
+        let is_short = cx.gateway.is_short_of_memory();
         load.measure(cx.now, self.env.idle_time(), is_short, cx.peers.guests);
         let is_open = load.is_open() && !cx.is_stopping;
         self.shared_state.traffic().set_open(cx.peers.core, is_open);

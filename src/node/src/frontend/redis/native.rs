@@ -22,7 +22,6 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use generation_engine::format::Feature;
 use generation_env::types::memory::Room;
 use generation_proto::command::{Outcome, PIECE_BYTES, Program, Verb};
 use generation_proto::procedure::Procedure;
@@ -129,7 +128,8 @@ impl NativeClients {
             let message = "only a node's HTTP listener or an administrator may send the option `idempotency`";
             return Err((Status::PermissionDenied, message.to_owned()));
         }
-        let (now, name) = (host.cluster.now, (client, program.exchange));
+        let now = host.cluster.now;
+        let name = (client, program.exchange);
         let deadline =
             request.arrival + Duration::from_millis(options.deadline_ms.unwrap_or(DEFAULT_DEADLINE_MS).into());
         let exchange = match (self.exchanges.get_mut(&name), program.verb) {
@@ -249,7 +249,8 @@ impl NativeClients {
             self.permits.give_back(&holder, 1);
             (Status::PermissionDenied, reason)
         })?;
-        let (connection, exchange) = (gateway.open_native(remote, &name), None);
+        let connection = gateway.open_native(remote, &name);
+        let exchange = None;
         host.peers.insert_proxy(host.service, connection, proxy);
         *place(&mut self.by_connection, connection) = Some(Proxy {
             client,
@@ -262,7 +263,8 @@ impl NativeClients {
     /// Advances a proxy's exchange after its gateway connection has changed, and releases the proxy if that has closed.
     #[inline(never)]
     pub(super) fn update(&mut self, connection: ConnectionId, gateway: &mut Gateway, host: &mut NodeHost<'_>) {
-        let (service, now) = (&mut *host.service, host.cluster.now);
+        let service = &mut *host.service;
+        let now = host.cluster.now;
         let Proxy { client, exchange, .. } = *self.proxy(connection);
         let name = exchange.map(|exchange| (client, exchange));
         if let Some(Entry::Occupied(mut exchange)) = name.map(|name| self.exchanges.entry(name))
@@ -296,7 +298,9 @@ impl NativeClients {
 
     /// Has held requests answered when they are due, ends abandoned exchanges, and closes idle proxies and delegates.
     pub(super) fn tick(&mut self, gateway: &mut Gateway, host: &mut NodeHost<'_>) {
-        let (service, now, is_stopping) = (&mut *host.service, host.cluster.now, host.cluster.is_stopping);
+        let service = &mut *host.service;
+        let now = host.cluster.now;
+        let is_stopping = host.cluster.is_stopping;
         let mut abandoned = Vec::new();
         for (name, exchange) in &mut self.exchanges {
             let is_expired =
@@ -366,24 +370,12 @@ fn parts(operation: Operation<'_>) -> Option<(u16, u8, Program<'_>)> {
 
 /// Refuses an exchange that cannot begin.
 fn check_start(host: &NodeHost<'_>, deadline: Instant) -> Result<(), Refusal> {
-    const OLD_FORMAT: &str =
-        "commands over the native protocol need every node to run this release: finish the upgrade first";
-    let supports = |feature| {
-        host.service
-            .groups()
-            .is_none_or(|groups| groups.agreement.get().supports(feature))
-    };
     let (status, message) = if host.cluster.is_stopping {
         (Status::ShuttingDown, "the node is stopping")
     } else if deadline <= host.cluster.now {
         (Status::DeadlineExceeded, "the deadline has passed")
-    } else if supports(Feature::NativeCommands) {
-        return Ok(());
-    } else if supports(Feature::Transactions) {
-        (Status::InvalidArgument, OLD_FORMAT)
     } else {
-        // A node that has just started may know of no format yet.
-        (Status::Busy, OLD_FORMAT)
+        return Ok(());
     };
     Err((status, message.to_owned()))
 }

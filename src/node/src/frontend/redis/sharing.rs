@@ -1,4 +1,4 @@
-//! Carries messages between the script caches of nodes, with [`Feature::SharedScripts`].
+//! Carries messages between the script caches of nodes.
 //!
 //! A message is a request of [`Kind::Scripts`] to core 0, under the controller's shard number. `generation_redis` defines its bytes. A node
 //! without a Redis listener answers with none.
@@ -8,10 +8,11 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use generation_engine::format::Feature;
+use generation_commands::script::Sharing;
+use generation_env::types::ids::PeerId;
 use generation_env::types::view::CONTROLLER;
-use generation_peers::{Kind, PeerId, Peers};
-use generation_redis::{ConnectionId, Sharing};
+use generation_peers::{Kind, Peers};
+use generation_redis::ConnectionId;
 
 use crate::shard::group::GroupContext;
 
@@ -43,10 +44,8 @@ impl Exchanges {
         sharing: &Sharing,
         now: Instant,
     ) -> bool {
-        if !context.agreement.get().supports(Feature::SharedScripts) {
-            return false;
-        }
-        let (view, message) = (context.views.get(), Bytes::copy_from_slice(&sharing.message));
+        let view = context.views.get();
+        let message = Bytes::copy_from_slice(&sharing.message);
         let nodes = view.members.keys().copied();
         let nodes = nodes.filter(|node| *node != context.node && self.peers.is_alive(*node));
         let call = |node| {
@@ -62,7 +61,8 @@ impl Exchanges {
         if calls.is_empty() {
             return false;
         }
-        let (ended, ready) = (Rc::clone(&self.ended), Rc::clone(&context.ready));
+        let ended = Rc::clone(&self.ended);
+        let ready = Rc::clone(&context.ready);
         context.shards.spawn(async move {
             let mut answers = Vec::new();
             for call in calls {

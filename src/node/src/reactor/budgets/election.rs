@@ -83,7 +83,6 @@ pub(super) fn leading_term(shards: &mut LocalShards) -> Option<Term> {
         return Some(Term::default());
     };
     match &context.controller {
-        _ if !context.agreement.shares_budgets() => None,
         Some(controller) => {
             let number = controller.group.replica().filter(|_| controller.group.leads())?.term();
             Some(Term { epoch: 0, number })

@@ -6,9 +6,10 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use generation_env::Env;
+use generation_env::types::ids::PeerId;
 use generation_env::types::mesh::{BudgetMail, MeshMessage};
 use generation_env::types::view::CONTROLLER;
-use generation_peers::{Kind, PeerId, Peers};
+use generation_peers::{Kind, Peers};
 use generation_placement::budget::{Message, Tenure};
 
 use super::election::coordinating_core;

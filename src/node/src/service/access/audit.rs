@@ -1,7 +1,7 @@
 //! The audit log: events of the target `audit`. Text is cut here, and the log escapes it.
 //!
-//! Refusals, flushes and administrative requests have separate rate limits, so that a flood of refusals cannot hide a
-//! change. Refusals that are retried until a node has joined are logged once, and their repeats as a count.
+//! Refusals, flushes, deletions by prefix and administrative requests have separate rate limits, so that a flood of one
+//! kind cannot hide another. Refusals that are retried until a node has joined are logged once, and their repeats as a count.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -33,6 +33,7 @@ pub(super) struct Audit {
     refusals: Limit,
     changes: Limit,
     flushes: Limit,
+    prefix_deletions: Limit,
     repeats: Repeats,
 }
 
@@ -120,11 +121,20 @@ impl Audit {
         }
     }
 
+    /// Logs a deletion by prefix that is about to begin in one shard. It is a warning, as a flush is.
+    pub(super) fn prefix_deletion(&mut self, now: Option<Instant>, who: Who<'_>, detail: &str, stats: &mut NodeStats) {
+        if self.prefix_deletions.take(now, CHANGES, stats) {
+            let (identity, address) = who;
+            tracing::warn!(target: "audit", identity, %address, operation = "DeletePrefix", detail, "deleting keys by prefix");
+        }
+    }
+
     /// Reports what was suppressed in a window that has ended.
     pub(super) fn tick(&mut self, now: Option<Instant>) {
         self.refusals.roll(now);
         self.changes.roll(now);
         self.flushes.roll(now);
+        self.prefix_deletions.roll(now);
         self.repeats.roll(now);
     }
 }
@@ -156,7 +166,8 @@ impl Repeats {
             if now < *since + REPEAT_WINDOW {
                 return true;
             }
-            let (host, times) = (host.map(tracing::field::display), std::mem::take(repeats));
+            let host = host.map(tracing::field::display);
+            let times = std::mem::take(repeats);
             if times > 0 {
                 tracing::info!(target: "audit", host, reason = reason.as_str(), times, "a refusal was repeated");
             }
@@ -198,9 +209,12 @@ mod tests {
     #[test]
     #[allow(clippy::disallowed_methods, reason = "an Instant can be had in no other way")]
     fn a_refusal_that_goes_on_is_logged_once_and_then_counted() {
-        let (start, mut audit, mut stats) = (Instant::now(), Audit::default(), NodeStats::default());
+        let start = Instant::now();
+        let mut audit = Audit::default();
+        let mut stats = NodeStats::default();
         let mut refuse = |audit: &mut Audit, now, host, port| {
-            let (address, before) = (SocketAddr::from(([127, 0, 0, host], port)), audit.refusals.logged);
+            let address = SocketAddr::from(([127, 0, 0, host], port));
+            let before = audit.refusals.logged;
             audit.early_refusal(Some(now), address, "no policy", &mut stats);
             audit.peer_refusal(Some(now), Some(address), "no peer", &mut stats);
             audit.refusals.logged - before

@@ -3,7 +3,7 @@
 //! # Format
 //! A *string* is a little-endian u16 length and as many bytes.
 //! ```text
-//! from format 8 on: u16 0xffff, and a u64 hash of the client's address, which stands for its connection
+//! u16 0xffff, and a u64 hash of the client's address, which stands for its connection
 //! the identity as a string, and nothing more if it may use all keys of the procedure's databases
 //! its address as a string; then in ascending order: u8 database * 2, plus 1 for writing, and a prefix as a string
 //! ```
@@ -12,10 +12,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use generation_access::Permission;
+use generation_commands::procedure::Access;
 use generation_engine::Claimant;
 use generation_proto::keyspace::databases_in;
 use generation_proto::txn::{Step, Txn};
-use generation_redis::procedure::Access;
 
 use super::{Principal, rules};
 
@@ -33,18 +33,11 @@ pub(in crate::service) struct Caller {
 
 impl Caller {
     /// What to append to a procedure on these databases.
-    pub(in crate::service) fn encode(
-        principal: &Principal,
-        remote: SocketAddr,
-        databases: u16,
-        names_connection: bool,
-    ) -> Vec<u8> {
+    pub(in crate::service) fn encode(principal: &Principal, remote: SocketAddr, databases: u16) -> Vec<u8> {
         let grants = || databases_in(databases).map(|database| principal.grants.in_database(database));
         let mut out = Vec::with_capacity(12 + principal.name.len());
-        if names_connection {
-            out.put_slice(&CONNECTION);
-            out.put_u64_le(Self::connection_at(remote));
-        }
+        out.put_slice(&CONNECTION);
+        out.put_u64_le(Self::connection_at(remote));
         put_string(&mut out, principal.name.as_bytes());
         if grants().all(generation_access::Grants::is_unrestricted) {
             return out;
@@ -69,7 +62,7 @@ impl Caller {
         }
     }
 
-    /// Removes the connection from what was appended to a procedure. Before format 8, all connections are 0.
+    /// Removes the connection from what was appended to a procedure. It is 0 for a procedure without a caller.
     pub(in crate::service) fn take_connection(bytes: &mut Bytes) -> u64 {
         if !bytes.starts_with(&CONNECTION) {
             return 0;
@@ -203,16 +196,22 @@ mod tests {
         let grants =
             ["read:a/", "read,write:a/b", "write:c", "read@1:c", "read,write@2"].map(|text| text.parse().unwrap());
         let principal = Principal::new("token/t".to_owned(), Proof::Local, Rc::new(Grants::new(&grants)));
-        let encode = |databases| Caller::encode(&principal, ([127, 0, 0, 1], 1).into(), databases, false);
+        let remote = ([127, 0, 0, 1], 1).into();
+        let encode = |databases| {
+            let mut bytes = Bytes::from(Caller::encode(&principal, remote, databases));
+            assert_eq!(Caller::take_connection(&mut bytes), Caller::connection_at(remote));
+            bytes
+        };
         assert_eq!(Caller::identity(&encode(0b100)), Some(("token/t", false)));
-        let caller = Caller::decode(encode(0b111).into()).unwrap();
+        let caller = Caller::decode(encode(0b111)).unwrap();
         for database in 0..3 {
             for key in ["a", "a/", "a/a", "a/b", "a/bc", "a/c", "b", "c", "cc", "d"].map(str::as_bytes) {
                 for (step, permission) in [
                     (Step::get(key), Permission::Read),
                     (Step::put(key, b""), Permission::Write),
                 ] {
-                    let (then, mut buffer) = (&[step], BytesMut::new());
+                    let then = &[step];
+                    let mut buffer = BytesMut::new();
                     let program = Program {
                         then,
                         ..Program::default()

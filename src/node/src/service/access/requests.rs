@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use generation_access::Permission;
 use generation_access::messages::{self, Versioned, Whoami};
+use generation_access::{Permission, Serial};
+use generation_commands::libraries::is_change;
 use generation_env::types::stats::NodeStats;
-use generation_proto::access::Verb;
+use generation_proto::access::{RevokedSerials, Verb};
 use generation_proto::{Operation, Request, Status};
-use generation_redis::libraries::is_change;
 
 use super::rules::{self, Lack};
 use super::{Access, Principal, Proof};
@@ -22,7 +22,7 @@ pub(in crate::service) enum Decision {
 }
 
 impl Access {
-    /// Authorizes a request, and writes it to the audit log if it is refused, administrative, or begins to empty a database. The
+    /// Authorizes a request, and writes it to the audit log if it is refused, administrative, or begins a deletion by prefix. The
     /// Redis listener logs its flushes itself. `is_redis` says that the client is one of its.
     #[inline]
     pub(in crate::service) fn decide(
@@ -45,7 +45,8 @@ impl Access {
         match *operation {
             Operation::Access { verb, body } => self.answer((principal, remote), verb, body, stats),
             Operation::DeletePrefix(step) if step.prefix.is_empty() && !step.dry_run => {
-                let (who, name) = ((principal.name.as_str(), remote), "DeletePrefix");
+                let who = (principal.name.as_str(), remote);
+                let name = "DeletePrefix";
                 let verdict = if step.cursor == 0 && !is_redis && !matches!(principal.proof, Proof::Forwarder) {
                     self.admit_flush(who, (name, Some(request.options.database)), stats)
                 } else {
@@ -55,6 +56,19 @@ impl Access {
                     |reason| Decision::Refuse(Status::PermissionDenied, reason),
                     |()| Decision::Execute,
                 )
+            }
+            Operation::DeletePrefix(step)
+                if step.cursor == 0 && !step.dry_run && !matches!(principal.proof, Proof::Forwarder) =>
+            {
+                let who = (principal.name.as_str(), remote);
+                let detail = format!(
+                    "database {}, shard {}, prefix {}",
+                    request.options.database,
+                    step.shard,
+                    rules::show(step.prefix)
+                );
+                self.audit.prefix_deletion(self.now, who, &detail, stats);
+                Decision::Execute
             }
             Operation::Job(procedure)
                 if is_change(procedure.program) && !matches!(principal.proof, Proof::Forwarder) =>
@@ -89,7 +103,7 @@ impl Access {
         lack: &Lack<'_>,
         stats: &mut NodeStats,
     ) -> Decision {
-        if self.is_policy_unknown() && principal.ended.is_none() {
+        if self.is_withheld(principal) {
             return Decision::Refuse(Status::NoQuorum, super::NO_POLICY_YET.to_owned());
         }
         stats.requests_rejected += 1;
@@ -104,11 +118,19 @@ impl Access {
     fn answer(&mut self, who: (&Principal, SocketAddr), verb: Verb, body: &[u8], stats: &mut NodeStats) -> Decision {
         match verb {
             Verb::Whoami => Decision::Answer(messages::encode(&self.whoami(who.0)).into()),
+            Verb::RevokedSerials => {
+                let revoked = RevokedSerials {
+                    version: self.version,
+                    serials: self.policy.revoked.serials.iter().map(Serial::as_str).collect(),
+                };
+                Decision::Answer(revoked.encode().into())
+            }
             Verb::AuthorizeWatch => Decision::Answer(Bytes::new()),
             Verb::Read if self.has_controller => Decision::Execute,
             Verb::Read | Verb::Enforced => Decision::Answer(self.enforced()),
             _ => {
-                let (name, operation) = ((who.0.name.as_str(), who.1), "Access.Write");
+                let name = (who.0.name.as_str(), who.1);
+                let operation = "Access.Write";
                 match self.check_write(who.0, body) {
                     Ok(changes) => {
                         self.audit.change(self.now, name, operation, &changes, stats);

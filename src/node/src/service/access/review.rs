@@ -7,7 +7,7 @@ use std::rc::Rc;
 use generation_env::types::stats::NodeStats;
 use generation_proto::close_code;
 
-use super::{Access, Proof};
+use super::{Access, NO_POLICY_YET, Proof};
 use crate::service::clients::{ClientId, Clients, Frontend};
 use crate::service::principal::{Passport, Principal, Watched};
 
@@ -54,6 +54,10 @@ impl Access {
                 Ok(()) => {
                     // Its other requests are still allowed, and so is connecting again.
                     principal.watched = Watched::default();
+                    if self.is_withheld(principal) {
+                        clients.close(id, close_code::UNAUTHORIZED, NO_POLICY_YET);
+                        continue;
+                    }
                     let reason = format!("{} may no longer watch keys that it was watching", principal.name);
                     self.close(clients, id, &reason, stats);
                 }
@@ -90,7 +94,8 @@ impl Access {
         if std::mem::replace(&mut self.reverification.removals, removals) != removals {
             self.reverification.pending = clients.ids();
         }
-        let (mut verdicts, mut failed) = (BTreeMap::new(), Vec::new());
+        let mut verdicts = BTreeMap::new();
+        let mut failed = Vec::new();
         while verdicts.len() < VERIFIED_PER_TICK
             && let Some(id) = self.reverification.pending.pop()
         {

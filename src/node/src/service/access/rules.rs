@@ -1,6 +1,9 @@
 //! What each operation requires. The match is exhaustive, so a new operation does not compile until it is listed.
 
 use generation_access::{Grants, Permission};
+use generation_commands::libraries;
+use generation_commands::notifications::KeyspaceEvents;
+use generation_commands::procedure::is_followers;
 use generation_placement::cluster::databases::followed_in;
 use generation_placement::cluster::stops;
 use generation_proto::access::Verb as AccessVerb;
@@ -9,8 +12,6 @@ use generation_proto::diagnostics::Topic;
 use generation_proto::keyspace::databases_in;
 use generation_proto::txn::{Step, Txn};
 use generation_proto::{Operation, Watch};
-use generation_redis::procedure::is_followers;
-use generation_redis::{KeyspaceEvents, libraries};
 
 use super::{Principal, Proof};
 
@@ -102,7 +103,7 @@ pub(super) fn check<'a>(principal: &Principal, database: u8, operation: &Operati
         }
         Operation::Diagnostics(Topic::Spans) if matches!(principal.proof, Proof::Local) => Ok(()),
         Operation::Access { verb, .. } => match verb {
-            AccessVerb::Whoami => Ok(()),
+            AccessVerb::Whoami | AccessVerb::RevokedSerials => Ok(()),
             AccessVerb::Enforced | AccessVerb::Read => any(Backup),
             _ => any(Admin),
         },
@@ -279,7 +280,8 @@ pub(in crate::service) fn publishing(database: u8, channel: &[u8]) -> String {
     format!("write the channel {} in database {database}", show(channel))
 }
 
-fn show(bytes: &[u8]) -> String {
+/// The start of a key, quoted and escaped.
+pub(super) fn show(bytes: &[u8]) -> String {
     let more = if bytes.len() > SHOWN_BYTES { "..." } else { "" };
     format!("\"{}{more}\"", bytes[..bytes.len().min(SHOWN_BYTES)].escape_ascii())
 }

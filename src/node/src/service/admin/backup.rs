@@ -5,18 +5,18 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use generation_engine::Version;
 use generation_engine::batch::{MAX_RAISED_INDEX, Operation};
-use generation_engine::format::Feature;
 use generation_engine::machine::Machine;
 use generation_engine::settings::{Key, Settings};
 use generation_env::types::config::ScheduleReport;
 use generation_env::types::origin::Origin;
 use generation_proto::Status;
 use generation_proto::backup::order::{OrderReply, RankedKey};
-use generation_proto::backup::{Backup, Description, MAX_FILL_MS, MAX_PIECE_LEN, Piece};
+use generation_proto::backup::{Backup, Description, HeldMoves, MAX_FILL_MS, MAX_HOLD_MS, MAX_PIECE_LEN, Piece};
 
 use super::images::{Images, Read};
 use crate::service::budgets::Budgets;
 use crate::service::inbox::Moment;
+use crate::service::move_holds::MoveHolds;
 use crate::service::replies::Replies;
 use crate::shard::group::{Group, Refused};
 use crate::shard::local::{LocalShards, Member};
@@ -26,6 +26,7 @@ pub(in crate::service) struct BackupContext<'a> {
     pub(in crate::service) shards: &'a mut LocalShards,
     pub(in crate::service) replies: &'a mut Replies,
     pub(in crate::service) budgets: &'a mut Budgets,
+    pub(in crate::service) move_holds: &'a mut MoveHolds,
     pub(in crate::service) moment: Moment,
     pub(in crate::service) origin: Origin,
     /// The encoded keys that follow the request in its frame.
@@ -56,6 +57,7 @@ impl Backups {
             | Backup::Read { shard, .. }
             | Backup::Close { shard, .. }
             | Backup::Fill { shard, .. }
+            | Backup::HoldMoves { shard, .. }
             | Backup::ImportOrder { shard, .. }
             | Backup::RaiseVersions { shard, .. } => Some(shard),
             _ => None,
@@ -69,7 +71,7 @@ impl Backups {
         request: Backup,
     ) -> Option<Operation<'static>> {
         match request {
-            Backup::Describe { .. } | Backup::Read { .. } if super::is_cache(cx.shards) => {
+            Backup::Describe { .. } | Backup::Read { .. } | Backup::HoldMoves { .. } if super::is_cache(cx.shards) => {
                 cx.replies.refuse(cx.origin, Status::InvalidArgument, super::NO_COPIES);
             }
             Backup::Describe { shard } => describe(cx, shard),
@@ -98,6 +100,11 @@ impl Backups {
                     .fill_until(shard, cx.moment.now + lease, cx.shards.node_budget());
                 describe(cx, shard);
             }
+            Backup::HoldMoves {
+                shard,
+                holder,
+                lease_ms,
+            } => hold_moves(cx, shard, holder, lease_ms),
             Backup::ImportOrder {
                 shard,
                 index,
@@ -154,26 +161,56 @@ impl Backups {
     }
 }
 
-fn can_restore(shards: &LocalShards) -> bool {
-    let context = shards.context();
-    context.is_none_or(|context| context.agreement.get().supports(Feature::Restore))
-}
-
-fn describe(cx: &mut BackupContext<'_>, shard: u16) {
-    let summary = |machine: &mut Machine| (machine.head(), machine.shard().stats());
-    let (now, epoch) = (cx.moment.now, cx.shards.epoch());
-    let found = match cx.shards.member_mut(shard) {
-        Member::Standalone(standalone) => Ok((summary(standalone.machine_mut()), 0, epoch)),
+/// Reads the state of a shard that this core leads. Also returns the identity of its cluster, and its epoch.
+fn read_as_leader<T>(
+    cx: &mut BackupContext<'_>,
+    shard: u16,
+    read: impl FnOnce(&mut Machine) -> T,
+) -> Result<(T, u128, u32), Refused> {
+    let now = cx.moment.now;
+    let epoch = cx.shards.epoch();
+    match cx.shards.member_mut(shard) {
+        Member::Standalone(standalone) => Ok((read(standalone.machine_mut()), 0, epoch)),
         Member::Group(group) => match group.replica() {
             Some(replica) if replica.leads() => {
                 let config = &replica.config().machine;
-                Ok((replica.machine().with(summary), config.cluster, config.epoch))
+                Ok((replica.machine().with(read), config.cluster, config.epoch))
             }
             Some(replica) => Err(group.not_leading(now, &replica)),
             None => Err(group.not_here(now)),
         },
         Member::Elsewhere => Err(Refused::Busy),
+    }
+}
+
+fn hold_moves(cx: &mut BackupContext<'_>, shard: u16, holder: u64, lease_ms: u32) {
+    let found = read_as_leader(cx, shard, |machine| {
+        let state = machine.shard();
+        let unlocked_index = state.moves().unlocked_index;
+        let is_moving = state.has_departure() || unlocked_index > state.applied_index();
+        (unlocked_index, is_moving)
+    });
+    let ((unlocked_index, is_moving), ..) = match found {
+        Ok(found) => found,
+        Err(refused) => return cx.replies.not_executed(shard, cx.origin, refused),
     };
+    let until = cx.moment.now + Duration::from_millis(lease_ms.min(MAX_HOLD_MS).into());
+    let Some(has_waiting) = cx.move_holds.renew(shard, holder, until, cx.moment.now) else {
+        let message = "too many backups are running: try again when one has ended";
+        return cx.replies.refuse(cx.origin, Status::Busy, message);
+    };
+    let held = HeldMoves {
+        unlocked_index,
+        is_moving,
+        has_waiting,
+    };
+    let mut body = BytesMut::new();
+    held.encode(&mut body);
+    cx.replies.ok(cx.origin, &body);
+}
+
+fn describe(cx: &mut BackupContext<'_>, shard: u16) {
+    let found = read_as_leader(cx, shard, |machine| (machine.head(), machine.shard().stats()));
     let ((head, stats), cluster_id, epoch) = match found {
         Ok(found) => found,
         Err(refused) => return cx.replies.not_executed(shard, cx.origin, refused),
@@ -191,7 +228,8 @@ fn describe(cx: &mut BackupContext<'_>, shard: u16) {
     let mut description = Description::new(&settings);
     (description.cluster_id, description.epoch) = (cluster_id, epoch);
     (description.records, description.used_bytes) = (stats.records, stats.used_bytes);
-    (description.is_written, description.can_restore) = (is_written, can_restore(cx.shards));
+    description.is_written = is_written;
+    description.can_restore = true;
     description.index_offset = head.index_offset;
     let mut body = BytesMut::new();
     description.encode(&mut body);
@@ -200,13 +238,10 @@ fn describe(cx: &mut BackupContext<'_>, shard: u16) {
 
 fn raise_versions(cx: &mut BackupContext<'_>, known_index: u64) -> Option<Operation<'static>> {
     let index = Version::recovery_index(cx.moment.clock.wall_ms, known_index);
-    let problem = if !can_restore(cx.shards) {
-        "a restore needs every node to run this release: finish the upgrade first"
-    } else if index > MAX_RAISED_INDEX {
-        "the versions to be exceeded are too high: too few would be left"
-    } else {
-        return Some(Operation::RaiseIndex(index));
-    };
-    cx.replies.refuse(cx.origin, Status::InvalidArgument, problem);
-    None
+    if index > MAX_RAISED_INDEX {
+        let message = "the versions to be exceeded are too high: too few would be left";
+        cx.replies.refuse(cx.origin, Status::InvalidArgument, message);
+        return None;
+    }
+    Some(Operation::RaiseIndex(index))
 }

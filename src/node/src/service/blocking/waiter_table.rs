@@ -17,10 +17,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use generation_engine::mutants::{Mutant, active};
+use generation_commands::procedure::Awaited;
 use generation_engine::{DATABASES, Shard};
+use generation_mutants::mutants::{Mutant, active};
 use generation_proto::collection::Kind;
-use generation_redis::procedure::Awaited;
 
 use crate::service::lengths;
 use crate::shard::local::Member;
@@ -350,9 +350,10 @@ mod tests {
             table.remove(waiter(*number));
         }
         table.pass_over(now);
-        let (mut woken, supply) = (Vec::new(), &mut |name: &Bytes| {
+        let mut woken = Vec::new();
+        let supply = &mut |name: &Bytes| {
             if name == "u" { urgent } else { normal }
-        });
+        };
         while let Some(name) = table.due.pop_first() {
             table.serve(&name, (now, supply), &|_| true, &mut |waiter| woken.push(waiter.number));
         }
@@ -361,7 +362,8 @@ mod tests {
 
     #[test]
     fn a_burst_wakes_as_many_as_it_serves_and_a_few_elements_go_in_turn() {
-        let (mut table, now) = (table(["n"; 100]), test_origin());
+        let mut table = table(["n"; 100]);
+        let now = test_origin();
         let first = step(&mut table, &[], [0, 90], now);
         assert_eq!(first, (0..90).collect::<Vec<_>>());
         assert_eq!(step(&mut table, &first[..50], [0, 40], now), [0; 0]);
@@ -372,7 +374,8 @@ mod tests {
 
     #[test]
     fn a_waiter_is_not_woken_to_take_an_urgent_element_from_a_longer_one() {
-        let (mut table, now) = (table(["u", "un", "n"]), test_origin());
+        let mut table = table(["u", "un", "n"]);
+        let now = test_origin();
         assert_eq!(step(&mut table, &[], [1, 1], now), [0]);
         assert_eq!(step(&mut table, &[0], [0, 1], now), [1]);
         assert_eq!(step(&mut table, &[1], [0, 0], now), [0; 0]);

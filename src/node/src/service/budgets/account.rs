@@ -1,4 +1,4 @@
-//! One shard's waiting writes, and the rules by which a write waits for a loan, is executed without one, or is refused.
+//! One shard's waiting writes, and the rules by which a write waits for an increase, is executed without one, or is refused.
 
 use std::time::{Duration, Instant};
 
@@ -9,14 +9,14 @@ use generation_proto::Status;
 use crate::service::batcher::Batch;
 use crate::service::inbox::Moment;
 use crate::service::replies::Replies;
-use crate::service::waiting::{self, Demand, Held, Loan, Waiting};
-use crate::shard::allotment::Room;
+use crate::service::waiting::{self, Demand, Held, Increase, Waiting};
+use crate::shard::allotment::Utilization;
 use crate::shard::local::Member;
 
-/// How long writes wait for a loan before they are executed without it.
+/// How long writes wait for an increase before they are executed without it.
 pub(super) const WAIT: Duration = Duration::from_secs(3);
 
-/// For how long no write waits after a loan has failed to arrive.
+/// For how long no write waits after an increase has failed to arrive.
 const BACKOFF: Duration = Duration::from_secs(5);
 
 /// See the module.
@@ -24,8 +24,8 @@ const BACKOFF: Duration = Duration::from_secs(5);
 pub(super) struct Account {
     /// `None` until the coordinator has been heard. Followers keep them too, for when they lead.
     terms: Option<Terms>,
-    /// A loan has failed to arrive, and no terms have since.
-    is_loan_late: bool,
+    /// An increase has failed to arrive, and no terms have since.
+    is_increase_late: bool,
     pub(super) waiting: Waiting,
     backoff_until: Option<Instant>,
     /// The end of the lease of a restore that needs all of the budget, and the claim of its loads.
@@ -39,28 +39,34 @@ impl Account {
 
     pub(super) fn set_terms(&mut self, terms: Terms) {
         self.terms = Some(terms);
-        self.is_loan_late = false;
+        self.is_increase_late = false;
     }
 
     /// Whether the shard's nodes have unused budget, by the coordinator's last word.
-    pub(super) fn is_loan_promised(&self) -> bool {
-        self.is_loan_late || self.terms.is_some_and(|terms| terms.can_borrow)
+    pub(super) fn is_increase_promised(&self) -> bool {
+        self.is_increase_late || self.terms.is_some_and(|terms| terms.can_borrow)
     }
 
-    /// Whether new writes must wait, for a loan or behind others.
-    pub(super) fn must_wait(&self, member: &mut Member, room: Room, demand: Demand, now: Instant) -> bool {
-        self.waiting.front().is_some() || self.awaits_loan(member, room, demand, now)
+    /// Whether new writes must wait, for an increase or behind others.
+    pub(super) fn must_wait(
+        &self,
+        member: &mut Member,
+        utilization: Utilization,
+        demand: Demand,
+        now: Instant,
+    ) -> bool {
+        self.waiting.front().is_some() || self.awaits_increase(member, utilization, demand, now)
     }
 
-    /// Waits for a long unit's loan. A required one counts as a single write of all that the shard could otherwise evict.
-    pub(super) fn borrow(&mut self, member: &mut Member, loan: Loan, now: Instant) {
-        let (bytes, largest_bytes) = match loan {
-            Loan::Unused(bytes) => (bytes, 0),
-            Loan::Required {
+    /// Waits for a long unit's increase. A required one counts as a single write of all that the shard could otherwise evict.
+    pub(super) fn borrow(&mut self, member: &mut Member, increase: Increase, now: Instant) {
+        let (bytes, largest_bytes) = match increase {
+            Increase::Unused(bytes) => (bytes, 0),
+            Increase::Required {
                 budget_bytes,
                 spare_bytes,
             } => {
-                let Some(left_bytes) = self.terms(member).limit_bytes.checked_sub(budget_bytes) else {
+                let Some(left_bytes) = self.terms().limit_bytes.checked_sub(budget_bytes) else {
                     return;
                 };
                 let wanted_bytes = budget_bytes + spare_bytes.min(left_bytes / 2);
@@ -89,8 +95,8 @@ impl Account {
         self.refuse_oversized(shard, member, batch, replies, (now, true));
         let demand = waiting::demand(batch);
         if !member
-            .room()
-            .is_some_and(|room| self.must_wait(member, room, demand, now))
+            .utilization()
+            .is_some_and(|utilization| self.must_wait(member, utilization, demand, now))
         {
             self.refuse_oversized(shard, member, batch, replies, (now, false));
             return false;
@@ -114,10 +120,11 @@ impl Account {
         replies: &mut Replies,
         (now, may_wait): (Instant, bool),
     ) {
-        let Some(Room { budget_bytes, .. }) = member.room().filter(|_| self.load_claim(now).is_none()) else {
+        let Some(Utilization { budget_bytes, .. }) = member.utilization().filter(|_| self.load_claim(now).is_none())
+        else {
             return;
         };
-        let limit_bytes = self.terms(member).limit_bytes.max(budget_bytes);
+        let limit_bytes = self.terms().limit_bytes.max(budget_bytes);
         let (can_evict, fixed_bytes) = evictable(member);
         batch.operations.retain(|(origin, operation)| {
             let cost = operation.max_cost();
@@ -137,15 +144,15 @@ impl Account {
         });
     }
 
-    /// Takes the oldest waiting writes, if they fit or have no loan to wait for.
+    /// Takes the oldest waiting writes, if they fit or have no increase to wait for.
     pub(super) fn release(&mut self, member: &mut Member, moment: Moment) -> Option<Held> {
         let (since, demand) = self.waiting.front().map(|(since, held)| (*since, held.demand))?;
         let now = moment.now;
         if since + WAIT <= now {
             self.backoff_until = Some(now + BACKOFF);
             // Without a coordinator, every pause would be followed by another wait.
-            let terms = self.terms(member);
-            self.is_loan_late |= terms.can_borrow;
+            let terms = self.terms();
+            self.is_increase_late |= terms.can_borrow;
             self.terms = Some(Terms {
                 can_borrow: false,
                 ..terms
@@ -153,37 +160,34 @@ impl Account {
         }
         if !moment.stopping
             && member
-                .room()
-                .is_some_and(|room| self.awaits_loan(member, room, demand, now))
+                .utilization()
+                .is_some_and(|utilization| self.awaits_increase(member, utilization, demand, now))
         {
             return None;
         }
         self.waiting.pop()
     }
 
-    /// Until the coordinator is heard, a loan is assumed to be possible.
-    fn terms(&self, member: &Member) -> Terms {
-        self.terms.unwrap_or_else(|| {
-            let can_borrow = member.shares_budgets();
-            Terms {
-                can_borrow,
-                limit_bytes: if can_borrow { u64::MAX } else { 0 },
-            }
+    /// Until the coordinator is heard, an increase is assumed to be possible.
+    fn terms(&self) -> Terms {
+        self.terms.unwrap_or(Terms {
+            can_borrow: true,
+            limit_bytes: u64::MAX,
         })
     }
 
-    fn awaits_loan(&self, member: &mut Member, room: Room, demand: Demand, now: Instant) -> bool {
-        if room.used_bytes + demand.bytes <= room.budget_bytes
+    fn awaits_increase(&self, member: &mut Member, utilization: Utilization, demand: Demand, now: Instant) -> bool {
+        if utilization.used_bytes + demand.bytes <= utilization.budget_bytes
             || demand.bytes == 0
             || self.backoff_until.is_some_and(|until| now < until)
         {
             return false;
         }
-        let terms = self.terms(member);
-        if demand.largest_bytes > terms.limit_bytes.max(room.budget_bytes) {
+        let terms = self.terms();
+        if demand.largest_bytes > terms.limit_bytes.max(utilization.budget_bytes) {
             return false;
         }
-        // The coordinator does not offer the last of a budget, but lends it to writes that wait.
+        // The coordinator does not offer the last of a budget, but gives it to writes that wait.
         if terms.can_borrow || self.load_claim(now).is_some() {
             return true;
         }
@@ -193,21 +197,23 @@ impl Account {
         let unapplied = member.with(|shard| {
             shard
                 .protected()
-                .map(|_| room.used_bytes.saturating_sub(shard.used_bytes()))
+                .map(|_| utilization.used_bytes.saturating_sub(shard.used_bytes()))
         });
         let least_bytes = fixed_bytes
             + unapplied
                 .flatten()
                 .map_or(demand.largest_bytes, |bytes| bytes + demand.bytes);
-        let is_oversized = least_bytes > room.budget_bytes && least_bytes <= terms.limit_bytes;
-        (can_evict && is_oversized) || (room.is_rising && self.waiting.front().is_some())
+        let is_oversized = least_bytes > utilization.budget_bytes && least_bytes <= terms.limit_bytes;
+        (can_evict && is_oversized) || (utilization.is_rising && self.waiting.front().is_some())
     }
 }
 
 /// Under `no-evict`, answers `Busy` to the writes that exceed the shard's budget. Those that add nothing, such as overwrites, stay.
 pub(super) fn defer_excess(shard: u16, member: &mut Member, batch: &mut Batch<'_>, replies: &mut Replies) {
-    let Some(room) = member.room() else { return };
-    let mut free_bytes = room.budget_bytes.saturating_sub(room.used_bytes);
+    let Some(utilization) = member.utilization() else {
+        return;
+    };
+    let mut free_bytes = utilization.budget_bytes.saturating_sub(utilization.used_bytes);
     member.with(|state| {
         if state.evicts() || waiting::demand(batch).bytes <= free_bytes {
             return;
@@ -216,7 +222,7 @@ pub(super) fn defer_excess(shard: u16, member: &mut Member, batch: &mut Batch<'_
         batch.operations.retain(|(origin, operation)| {
             let (bytes, _) = match (operation.scoped_command(), operation.atomic()) {
                 // The shard counts a write that exceeds its whole budget as adding nothing.
-                _ if operation.max_cost() > room.budget_bytes => (operation.max_cost(), 0),
+                _ if operation.max_cost() > utilization.budget_bytes => (operation.max_cost(), 0),
                 (Some((database, command)), _) => state.in_database(database, |state| state.needs(command)),
                 (_, Some(_)) => (state.need_of(operation).bytes, 0),
                 (None, None) => (0, 0),

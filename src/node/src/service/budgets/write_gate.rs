@@ -119,7 +119,8 @@ mod tests {
 
     #[test]
     fn large_writes_share_the_free_memory_and_ask_for_what_they_lack() {
-        let (mut gate, now) = (WriteGate::default(), test_origin());
+        let mut gate = WriteGate::default();
+        let now = test_origin();
         assert!(gate.admits(100 * MIB, now));
         gate.follow_pool(WriteRoom::Free(20 * MIB));
         assert_eq!([8, 8, 1].map(|mib| gate.admits(mib * MIB, now)), [true, false, true]);
@@ -128,7 +129,8 @@ mod tests {
 
     #[test]
     fn without_free_memory_deletions_go_on_and_one_write_passes_each_second() {
-        let (mut gate, start) = (WriteGate::default(), test_origin());
+        let mut gate = WriteGate::default();
+        let start = test_origin();
         gate.follow_pool(WriteRoom::Exhausted);
         assert!(gate.admits(0, start));
         let passed = (0..25).filter(|tick| gate.admits(100, start + Duration::from_millis(100 * tick)));

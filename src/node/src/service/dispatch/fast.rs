@@ -9,10 +9,9 @@
 use generation_engine::{Command, Condition};
 use generation_proto::placement::UNSHARDED;
 use generation_proto::request::put_parts;
-use generation_proto::submission::Verb;
+use generation_proto::submission::{Plain, Submission, Verb};
 use generation_proto::usual_options::UsualOptions;
 use generation_proto::{Frame, Opcode, RequestOptions};
-use generation_redis::{Plain, Submission};
 
 use super::Dispatcher;
 use crate::service::admission::{Admission, Pass};
@@ -51,7 +50,8 @@ impl<'t> Dispatcher<'_, 't> {
         else {
             return false;
         };
-        let (database, is_unsharded) = (options.database & !UNSHARDED, options.database & UNSHARDED != 0);
+        let database = options.database & !UNSHARDED;
+        let is_unsharded = options.database & UNSHARDED != 0;
         let deadline = incoming.deadline_after(options.deadline_ms);
         if self.router.is_misplaced(database, is_unsharded) || self.moment.is_past(deadline) {
             return false;

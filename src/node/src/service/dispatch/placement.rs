@@ -32,8 +32,7 @@ impl Dispatcher<'_, '_> {
         let is_routed = !watch.is_key || !shards.all(|shard| self.router.has_left(database, watch.prefix, shard));
         if !is_routed {
             let message = format!(
-                "the placement of database {database} is not the one that this watch was routed by: start it again; a client of an \
-                 earlier release must be upgraded"
+                "the placement of database {database} is not the one that this watch was routed by: start it again"
             );
             self.reject(admitted.origin, Status::Misrouted, &message);
         }
@@ -83,7 +82,8 @@ impl Dispatcher<'_, '_> {
 
     #[cold]
     fn refuse_misplaced(&mut self, admitted: &Admitted<'_>) {
-        let (routing, database) = (self.router.routing(), admitted.request.options.database);
+        let routing = self.router.routing();
+        let database = admitted.request.options.database;
         let channel = match admitted.incoming.source {
             Source::Channel(channel) => self.replies.channels().get(channel),
             Source::Mesh { .. } => None,
@@ -95,9 +95,7 @@ impl Dispatcher<'_, '_> {
             return self.replies.misplaced(admitted.origin);
         }
         let message = if routing.placement.home(database).is_some() {
-            format!(
-                "database {database} is unsharded, and the client has routed by key: a client of an earlier release must be upgraded"
-            )
+            format!("database {database} is unsharded, and the client has routed by key")
         } else {
             format!("database {database} is sharded, and the client has routed as if it were not")
         };

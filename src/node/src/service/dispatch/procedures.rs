@@ -3,18 +3,16 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use generation_commands::libraries;
+use generation_commands::procedure::{
+    batch_len, follower, is_followers, is_retry, program_of_load, program_of_load_piece, units_in,
+};
 use generation_engine::Claimant;
-use generation_engine::format::Feature;
-use generation_engine::mutants::{Mutant, active};
-use generation_env::types::origin::Origin;
+use generation_mutants::mutants::{Mutant, active};
 use generation_proto::Status;
 use generation_proto::collection::{Load, LoadPiece};
 use generation_proto::overload::latest_start;
 use generation_proto::procedure::Procedure;
-use generation_redis::libraries;
-use generation_redis::procedure::{
-    batch_len, follower, is_followers, is_retry, program_of_load, program_of_load_piece, units_in,
-};
 
 use super::{Admitted, Dispatcher};
 use crate::service::access::Caller;
@@ -26,7 +24,8 @@ use crate::service::procedures::Queued;
 impl Dispatcher<'_, '_> {
     /// Queues a procedure here, or sends it on. Unless it `may_forward`, it stays on this node.
     pub(super) fn procedure(&mut self, admitted: &Admitted<'_>, procedure: Procedure<'_>, mut may_forward: bool) {
-        let (origin, payload) = (admitted.origin, admitted.incoming.request.payload());
+        let origin = admitted.origin;
+        let payload = admitted.incoming.request.payload();
         let own = self.caller(admitted.incoming.source, procedure.databases);
         let shard = procedure.slot.map(|slot| self.router.shard_of_slot(slot));
         if is_followers(procedure.program) && own.is_some() {
@@ -38,17 +37,15 @@ impl Dispatcher<'_, '_> {
             may_forward |= self.router.is_split_off(shard) || self.asks_to_forward(admitted.incoming);
         }
         if libraries::is_request(procedure.program) {
-            if !self.keeps_libraries(origin, procedure) {
-                return;
+            if procedure.slot != Some(libraries::SLOT) {
+                let message = "the libraries of functions are in another slot";
+                return self.reject(origin, Status::InvalidArgument, message);
             }
             may_forward |= own.is_some()
                 && (shard.is_some_and(|shard| self.router.is_split_off(shard))
                     || self.asks_to_forward(admitted.incoming));
         }
         if let Some(shard) = shard {
-            if !self.runs_procedures(origin) {
-                return;
-            }
             let is_here = self.router.is_local(shard) && (!may_forward || self.map.leads(shard));
             if self.router.routing().changing & procedure.databases != 0 && procedure.databases != u16::MAX {
                 return self.replies.misplaced(origin);
@@ -110,7 +107,8 @@ impl Dispatcher<'_, '_> {
 
     /// Queues the procedure that writes a part of a collection. Admission has checked its key.
     pub(super) fn load(&mut self, admitted: &Admitted<'_>, shard: u16, load: &Load<'_>) {
-        let (origin, options) = (admitted.origin, &admitted.request.options);
+        let origin = admitted.origin;
+        let options = &admitted.request.options;
         let program = match load.is_piece.then(|| LoadPiece::decode(load.items)) {
             None => program_of_load(options.database, load),
             Some(None) => return self.reject(origin, Status::Malformed, "the piece of a load cannot be read"),
@@ -161,46 +159,14 @@ impl Dispatcher<'_, '_> {
         }
     }
 
-    /// Whether every node runs procedures and knows collections. If not, the request has been refused.
-    pub(super) fn runs_procedures(&mut self, origin: Origin) -> bool {
-        let context = self.shards.context();
-        let is_upgraded = context.is_none_or(|context| context.agreement.get().supports(Feature::Procedures));
-        if !is_upgraded {
-            // A new cluster is in this state too, until its nodes have heard from each other.
-            let message = "collections, and scripts at their shard's leader, start once every node runs this release";
-            self.replies.refuse(origin, Status::Busy, message);
-        }
-        is_upgraded
-    }
-
-    /// Whether a request about the libraries of functions can be executed. If not, it has been refused.
-    #[cold]
-    fn keeps_libraries(&mut self, origin: Origin, procedure: Procedure<'_>) -> bool {
-        if !self.runs_procedures(origin) {
-            return false;
-        }
-        let context = self.shards.context();
-        let problem = if context.is_some_and(|context| !context.agreement.get().supports(Feature::Functions)) {
-            "functions need every node to run this release: finish the upgrade first"
-        } else if procedure.slot != Some(libraries::SLOT) {
-            "the libraries of functions are in another slot"
-        } else {
-            return true;
-        };
-        self.reject(origin, Status::InvalidArgument, problem);
-        false
-    }
-
     /// What is appended to the procedure of a client of this core.
     fn caller(&self, source: Source, databases: u16) -> Option<Bytes> {
         let Source::Channel(channel) = source else {
             return None;
         };
         let client = self.clients.get(self.replies.channels().get(channel)?.client())?;
-        let context = self.shards.context();
-        let names_connection = context.is_none_or(|context| context.agreement.get().supports(Feature::WorkerCredit));
         let grants = (client.frontend != Frontend::Forwarder)
-            .then(|| Caller::encode(&client.principal, client.remote, databases, names_connection));
+            .then(|| Caller::encode(&client.principal, client.remote, databases));
         grants.map(Bytes::from)
     }
 

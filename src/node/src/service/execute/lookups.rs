@@ -10,10 +10,10 @@
 //! page, because the leader may have extended their time to live.
 
 use bytes::BytesMut;
-use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Cursor, EntryRef, Purpose, Shard, Text, Version};
 use generation_env::types::databases::is_elsewhere;
 use generation_env::types::origin::Origin;
+use generation_mutants::mutants::{Mutant, active};
 use generation_proto::keyspace::{KeyCount, KeyCounts, databases_in};
 use generation_proto::limits::FRAME_OVERHEAD;
 use generation_proto::reply::{Page, PageEntry, ReplyTemplate};
@@ -89,13 +89,12 @@ impl Executor<'_> {
         let mut meta = self.replies.meta(Status::Ok);
         meta.shard = shard;
         meta.index = state.applied_index();
-        let (time, longest) = (self.time, self.lengths().in_reply());
-        let (replies, late, deferred, reads) = (
-            &mut *self.replies,
-            &mut self.scratch.expired,
-            &mut self.scratch.deferred,
-            &mut self.stats.reads,
-        );
+        let time = self.time;
+        let longest = self.lengths().in_reply();
+        let replies = &mut *self.replies;
+        let late = &mut self.scratch.expired;
+        let deferred = &mut self.scratch.deferred;
+        let reads = &mut self.stats.reads;
         let joined = &mut self.scratch.joined;
         let newest = matches!(freshness, Freshness::Newest);
         let mut template = ReplyTemplate::new(&meta);
@@ -245,9 +244,11 @@ impl Executor<'_> {
         page.clear();
         page.resize(Page::LEN, 0);
         let time = self.time;
-        let (mut count, mut late) = (0, false);
+        let mut count = 0;
+        let mut late = false;
         // What follows the entries: the lengths of their values, or the collections that a page of entries passes over.
-        let (mut resume, mut trailer) = (None, BytesMut::new());
+        let mut resume = None;
+        let mut trailer = BytesMut::new();
         let next = state.scan_coarsely(
             coarse_bits,
             Cursor::from(scan.cursor << coarse_bits),
@@ -258,7 +259,8 @@ impl Executor<'_> {
                     late = true;
                     return;
                 }
-                let (code, long) = ([entry.kind()], PageEntry::long_value(entry.value.len() as u32));
+                let code = [entry.kind()];
+                let long = PageEntry::long_value(entry.value.len() as u32);
                 let is_long = kind == PageKind::Entries && entry.value.len() > longest;
                 let value = match kind {
                     _ if entry.is_collection => Text::Flat(&code),

@@ -1,23 +1,34 @@
-//! Serves reads of collections. A long reply comes in parts, for which the shard retains the version that the first was read from.
+//! Executes *queries*: reads of collections, which any replica serves without a log entry.
+//!
+//! A query names its keys and carries a program, such as a Redis command or a request for the next items. This module opens the keys,
+//! has `generation_commands` run the program on them, and sends the reply.
+//!
+//! A long reply is fetched in parts, with one query for each. All parts must show the same state of the collection. So after the first
+//! part the shard *retains* the version that was read, and the later queries *resume* at that version, even if the key has changed. The
+//! last part releases the version.
 
+use generation_commands::procedure::Unanswered;
 use generation_engine::{Shard, Version, Victim};
 use generation_proto::collection::Query;
 use generation_proto::{Limits, ReplyOptions, Status};
-use generation_redis::procedure::Unanswered;
 
 use super::Executor;
 use super::lookups::Freshness;
 use crate::service::batcher::Reader;
 use crate::service::keyspace::{FieldTime, Keys};
 
-/// The bytes of replies that a Lua instruction's worth of work counts as in a turn's allowance. A byte of a reply counts twice more.
+/// Converts a query's work, which is measured in Lua instructions, into bytes. A turn limits its reads by the bytes of their replies, and
+/// a query that does much work for a short reply must count too.
 const BYTES_PER_WORK: usize = 32;
 
-/// The memory for replies that is kept between queries, in bytes.
+/// The largest reply buffer that is kept for the next query, in bytes.
 const KEPT_BYTES: usize = 512 << 10;
 
 impl Executor<'_> {
-    /// Answers a query as [`Executor::read_keys`] says.
+    /// Answers, refuses or defers the query in `body`, and returns `None`.
+    ///
+    /// If one of its keys has expired by this node's clock but not yet in the log, it returns that entry instead, and leaves the query
+    /// unanswered. The caller repeats the query once the expiry is applied. With `decides_alone`, the clock suffices and the key is absent.
     pub(super) fn query(
         &mut self,
         shard: u16,
@@ -30,8 +41,10 @@ impl Executor<'_> {
         if !self.may_read((shard, state), reader, query.key()) || !self.has_room_for(reader) {
             return None;
         }
-        let (database, resumed) = (reader.database, Version::from(query.resume.version));
+        let database = reader.database;
+        let resumed = Version::from(query.resume.version);
         let now_ms = self.time.now_ms;
+        // A first query has no version to resume at, and reads the current state. A later one reads only its first key.
         let mut opened: Vec<_> = if resumed.is_absent() {
             query.keys().map(|key| state.inspect((database, key), now_ms)).collect()
         } else {
@@ -51,6 +64,8 @@ impl Executor<'_> {
             return None;
         };
         let (version, expires_at_ms) = first.stamp(state).unwrap_or_default();
+        // Expired fields of a hash are left out. A request for items judges them by this node's clock, and a command by the log's time.
+        // The rest of a reply leaves out nothing, so that it fits the part that has been sent.
         let field_time = match (query.item_limit(), query.piece_offset(), resumed.is_absent()) {
             (Some(_), ..) => FieldTime::Local,
             (_, Some(_), _) | (.., false) => FieldTime::Frozen,
@@ -60,7 +75,8 @@ impl Executor<'_> {
         let mut keys = Keys::new(state, &mut opened, self.lengths(), self.time).at(field_time);
         let setting = keys.setting(self.time.now_ms ^ self.stats.reads.rotate_left(41));
         let mut reply = std::mem::take(&mut self.scratch.query);
-        let answered = generation_redis::procedure::answer(&query, &mut keys, setting, &mut reply);
+        let answered = generation_commands::procedure::answer(&query, &mut keys, setting, &mut reply);
+        // For eviction, a read counts as one use however many parts it has.
         if resumed.is_absent() && !answered.is_ok_and(|answered| answered.is_inspection) {
             for key in &opened {
                 state.count_use_of(key);
@@ -68,6 +84,7 @@ impl Executor<'_> {
         }
         match answered {
             Ok(answered) => {
+                // The bytes of a reply count three times, because they are also encoded and copied.
                 self.count_returned(3 * reply.len() + BYTES_PER_WORK * answered.work);
                 self.observer
                     .query_ended((shard, database, reader.origin), &query, answered.work, self.moment.now);
@@ -83,7 +100,9 @@ impl Executor<'_> {
                     resumed.is_absent(),
                     answered.has_more,
                 ) {
+                    // The first of several parts was sent.
                     (true, true, true) => state.retain(database, query.key(), self.time.now_ms),
+                    // The last of several parts was sent.
                     (true, false, false) => state.release(resumed),
                     _ => {}
                 }

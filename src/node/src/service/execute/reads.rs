@@ -21,9 +21,9 @@
 use std::cell::LazyCell;
 use std::time::Duration;
 
-use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Shard, Version};
 use generation_env::types::origin::Origin;
+use generation_mutants::mutants::{Mutant, active};
 use generation_proto::request::Scan;
 use generation_proto::{Consistency, ReplyOptions, Status};
 use generation_raft::replica::ReadError;
@@ -85,7 +85,8 @@ impl Executor<'_> {
             return;
         }
         self.make_lasting(batch);
-        let (mut ready, mut oldest_ms) = (Vec::new(), 0);
+        let mut ready = Vec::new();
+        let mut oldest_ms = 0;
         let since_boot: LazyCell<Duration> = LazyCell::new(|| current().since_boot());
         for read in batch.relaxed.drain(..) {
             match group.read_now(now, &since_boot, read) {
@@ -154,7 +155,8 @@ impl Executor<'_> {
         });
         if !self.scratch.expired.is_empty() {
             let expired = self.scratch.expired.drain(..).map(|(place, version)| {
-                let (reader, key) = (&batch.readers[place], batch.keys[place]);
+                let reader = &batch.readers[place];
+                let key = batch.keys[place];
                 let hash = machine.with(|machine| machine.shard().hash_in(reader.database, key));
                 (lasting(self.requests, reader, key), (hash, version))
             });
@@ -240,7 +242,8 @@ impl Executor<'_> {
                 }
             }
         }
-        let (mut served, mut late) = (Vec::new(), Vec::new());
+        let mut served = Vec::new();
+        let mut late = Vec::new();
         if let Some(since) = group.caught_up(now, &mut served, &mut late) {
             self.observe_catch_up(shard, since, &served, &late);
         }
@@ -312,7 +315,8 @@ impl Executor<'_> {
                         && replica.term() == procedure.term
                         && replica.machine().shard_index() >= procedure.index =>
                 {
-                    let (place, machine) = ((shard, procedure.index), replica.machine());
+                    let place = (shard, procedure.index);
+                    let machine = replica.machine();
                     machine.with(|machine| self.answer_write(place, read.origin, procedure.reply, machine.shard()));
                 }
                 _ => self.replies.outdated(read.origin),
@@ -354,7 +358,9 @@ impl Executor<'_> {
         reads: &mut Vec<Read>,
         freshness: Freshness,
     ) -> Option<Box<Bypass>> {
-        let (now, leads, machine) = (self.moment.now, replica.leads(), replica.machine());
+        let now = self.moment.now;
+        let leads = replica.leads();
+        let machine = replica.machine();
         let is_stuck = machine.with(|machine| machine.shard().long_since().is_some())
             && reads.iter().any(|read| read.consistency != Consistency::Linearizable)
             && (matches!(freshness, Freshness::Unconfirmed(_))
@@ -408,12 +414,11 @@ impl Executor<'_> {
         mut reads: Vec<Read>,
         (leads, is_cut_off, freshness): (bool, bool, Freshness),
     ) -> Left {
-        let (deferred, mut left, mut expired) =
-            (std::mem::take(&mut self.scratch.deferred), Left::default(), Vec::new());
-        let (mut keys, mut readers): (Vec<&[u8]>, _) = (
-            std::mem::take(&mut self.scratch.keys),
-            std::mem::take(&mut self.scratch.readers),
-        );
+        let deferred = std::mem::take(&mut self.scratch.deferred);
+        let mut left = Left::default();
+        let mut expired = Vec::new();
+        let mut keys: Vec<&[u8]> = std::mem::take(&mut self.scratch.keys);
+        let mut readers = std::mem::take(&mut self.scratch.readers);
         for (place, read) in reads.iter().enumerate() {
             let decides_alone = is_cut_off && is_stale(read);
             let reader = Reader {
@@ -539,7 +544,8 @@ impl Executor<'_> {
             let expired = expired
                 .into_iter()
                 .map(|(read, what)| (Token::Expired(Box::new(read)), what));
-            let (now, now_ms) = (self.moment.now, self.time.now_ms);
+            let now = self.moment.now;
+            let now_ms = self.time.now_ms;
             group.proposer.propose_expiry(replica, now, now_ms, expired, &wake);
         } else {
             // Only the leader's clock decides on expiry.
@@ -556,7 +562,8 @@ impl Executor<'_> {
             return;
         };
         let wake = group.wake();
-        let (now, now_ms) = (self.moment.now, self.time.now_ms);
+        let now = self.moment.now;
+        let now_ms = self.time.now_ms;
         let nothing = std::iter::empty();
         group.proposer.propose_expiry(&replica, now, now_ms, nothing, &wake);
     }

@@ -7,9 +7,9 @@
 use generation_engine::Shard;
 use generation_engine::atomic::{Atomic, Request};
 use generation_engine::batch::Operation;
-use generation_engine::mutants::{Mutant, active};
 use generation_engine::slots::Slots;
 use generation_env::types::origin::Origin;
+use generation_mutants::mutants::{Mutant, active};
 
 use super::Executor;
 use crate::service::batcher::{Batch, Reader};
@@ -35,7 +35,8 @@ impl Executor<'_> {
             (group.has_unapplied_term(), alone)
         });
         let is_shown = member.with(|state| self.is_shown(shard, state)) != Some(false);
-        let (databases, replies) = (self.databases, &mut *self.replies);
+        let databases = self.databases;
+        let replies = &mut *self.replies;
         member.with(|state| {
             let is_admitted = |(database, key): (u8, &[u8])| {
                 let is_unsharded = state.rules()[usize::from(database)].database.is_unsharded;

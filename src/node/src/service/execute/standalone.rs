@@ -73,7 +73,8 @@ impl Executor<'_> {
     /// Serves reads beside a procedure that is under way.
     #[cold]
     fn serve_standalone(&mut self, shard: u16, standalone: &mut Standalone, mut reads: Vec<Read>) {
-        let (now, mut waiting) = (self.moment.now, Vec::new());
+        let now = self.moment.now;
+        let mut waiting = Vec::new();
         self.drop_late(&mut reads);
         while !reads.is_empty() {
             // The procedure of an open entry may yet extend an entry that is due.

@@ -2,10 +2,10 @@
 
 use std::time::Instant;
 
-use generation_engine::atomic::Program;
+use generation_commands::procedure::command_of_operation;
 use generation_proto::diagnostics::Key;
+use generation_proto::txn::Body as Program;
 use generation_proto::{Opcode, Status};
-use generation_redis::procedure::command_of_operation;
 
 use super::Executor;
 use crate::service::observe::{Subject, Waited};

@@ -1,8 +1,9 @@
 //! Serves read-only transactions, and answers the atomic operations that were applied.
 
-use generation_engine::atomic::{Answer, Program};
+use generation_engine::atomic::Answer;
 use generation_engine::{Shard, Victim};
 use generation_env::types::origin::Origin;
+use generation_proto::txn::Body as Program;
 use generation_proto::{ReplyMeta, ReplyOptions, Status};
 
 use super::lookups::Freshness;
@@ -45,7 +46,8 @@ impl Executor<'_> {
         (body, term_id): (&[u8], u64),
     ) -> Option<Victim> {
         let program = Program::parse(body).expect("invariant: the body of a valid request is well formed");
-        let (txn, now_ms) = (atomic::txn(program, self.lengths(), self.time), self.time.now_ms);
+        let txn = atomic::txn(program, self.lengths(), self.time);
+        let now_ms = self.time.now_ms;
         let first = txn.program.keys().next();
         if first.is_some_and(|key| !self.may_read((shard, state), reader, key)) || !self.has_room_for(reader) {
             return None;

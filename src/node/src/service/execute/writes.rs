@@ -14,10 +14,10 @@
 use generation_engine::atomic::Atomic;
 use generation_engine::batch::Operation;
 use generation_engine::machine::Reply;
-use generation_engine::mutants::{Mutant, active};
 use generation_engine::session::keys::Receipt;
 use generation_engine::{Command, Outcome};
 use generation_env::types::origin::Origin;
+use generation_mutants::mutants::{Mutant, active};
 use generation_proto::{ReplyOptions, Status};
 use generation_raft::replica::SnapshotError;
 
@@ -32,7 +32,8 @@ use crate::shard::writer::Waiter;
 impl Executor<'_> {
     /// Proposes the writes of a batch, or refuses them.
     pub(super) fn propose(&mut self, shard: u16, group: &mut Group, batch: &mut Batch<'_>) {
-        let (now, now_ms) = (self.moment.now, self.time.now_ms);
+        let now = self.moment.now;
+        let now_ms = self.time.now_ms;
         let replica = &match group.may_propose(now) {
             Ok(replica) => replica,
             Err(refused) => {
@@ -112,7 +113,9 @@ impl Executor<'_> {
     /// Queues the writes for which the proposer has room, and refuses the rest. A `throttled` shard accepts [`BULK_BYTES`] per turn.
     #[cold]
     fn push_admitted(&mut self, shard: u16, group: &mut Group, batch: &mut Batch<'_>, throttled: Option<Refused>) {
-        let (now, mut admitted_bytes, mut of_part) = (self.moment.now, 0, None);
+        let now = self.moment.now;
+        let mut admitted_bytes = 0;
+        let mut of_part = None;
         batch.merge_writes();
         for (waiter, operation) in &batch.operations {
             let len_bytes = len_bytes(operation);
@@ -140,7 +143,9 @@ impl Executor<'_> {
     /// Answers the requests whose log entries have been applied or lost.
     pub(super) fn settle(&mut self, shard: u16, group: &mut Group) {
         let mut answers = std::mem::take(&mut self.scratch.answers);
-        let (wake, now, now_ms) = (group.wake(), self.moment.now, self.time.now_ms);
+        let wake = group.wake();
+        let now = self.moment.now;
+        let now_ms = self.time.now_ms;
         group.throttle(now);
         let note = |token, answer| answers.push((token, answer));
         if let Some(replica) = group.replica() {
@@ -220,6 +225,17 @@ impl Executor<'_> {
             Reply::KeyTaken => (
                 Status::ConditionFailed,
                 "the idempotency key stands for another request",
+            ),
+            Reply::KeyClaimed(at_s) => {
+                let mut meta = self.replies.meta(Status::Ok);
+                (meta.shard, meta.index) = (shard, index);
+                let date = at_s.to_le_bytes();
+                let body = if at_s == 0 { &[][..] } else { &date };
+                return self.replies.reply(origin, &meta, &ReplyOptions::default(), body);
+            }
+            Reply::ReceiptLost => (
+                Status::SessionExpired,
+                "the receipt of an earlier attempt under this idempotency key may have expired",
             ),
             Reply::KeysFull => return self.replies.keys_full(shard, origin),
             Reply::Outdated => return self.replies.outdated(origin),

@@ -1,6 +1,6 @@
 //! Short writes that go to one shard in one turn share a peer call. They would share a log entry anyway, so none waits longer.
 //!
-//! Needs [`Feature::Bundles`]. Numbers are little-endian.
+//! Numbers are little-endian.
 //! ```text
 //! request:  5 zero bytes (a request with opcode 0), then for each write a u32 length and its request
 //! reply:    5 zero bytes, then for each write a u32 length and its reply; an empty one leaves it in doubt
@@ -9,7 +9,6 @@
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use generation_engine::format::{self, Feature};
 use generation_peers::Answer;
 use generation_proto::{Frame, Opcode};
 
@@ -20,48 +19,25 @@ const MARK: [u8; 5] = [0; 5];
 /// What a write takes in a bundle beside its payload.
 const OVERHEAD: usize = 4 + REQUEST_HEAD_BYTES;
 
-/// What the nodes of a cluster accept.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Limits {
-    bundle_bytes: usize,
-    write_bytes: usize,
+/// The longest bundle. It is at most half a fragment of the peer link, so it is not reassembled twice.
+const MAX_BYTES: usize = 64 << 10;
+
+/// The longest payload of a write in a bundle.
+const MAX_WRITE_BYTES: usize = 4 << 10;
+
+/// Whether a request and its reply are short enough.
+pub(super) fn accepts(frame: &Frame) -> bool {
+    let opcode = Opcode::from_code(frame.opcode);
+    frame.payload.len() <= MAX_WRITE_BYTES
+        && matches!(
+            opcode,
+            Some(Opcode::Put | Opcode::Delete | Opcode::Incr | Opcode::Touch)
+        )
 }
 
-impl Limits {
-    /// This node's. A bundle is at most half a fragment of the peer link, so it is not reassembled twice.
-    pub(super) const NEWEST: Self = Self {
-        bundle_bytes: 64 << 10,
-        write_bytes: 4 << 10,
-    };
-
-    /// `None`: this format has no bundles.
-    pub(super) const fn of(format: u8) -> Option<Self> {
-        if format::supports(format, Feature::LongBundles) {
-            Some(Self::NEWEST)
-        } else if format::supports(format, Feature::Bundles) {
-            Some(Self {
-                bundle_bytes: 4 << 10,
-                write_bytes: 1 << 10,
-            })
-        } else {
-            None
-        }
-    }
-
-    /// Whether a request and its reply are short enough.
-    pub(super) fn accepts(self, frame: &Frame) -> bool {
-        let opcode = Opcode::from_code(frame.opcode);
-        frame.payload.len() <= self.write_bytes
-            && matches!(
-                opcode,
-                Some(Opcode::Put | Opcode::Delete | Opcode::Incr | Opcode::Touch)
-            )
-    }
-
-    /// Whether a request fits behind others whose [`len`] sums to `bytes`.
-    pub(super) fn has_room(self, bytes: usize, frame: &Frame) -> bool {
-        MARK.len() + bytes + len(frame) <= self.bundle_bytes
-    }
+/// Whether a request fits behind others whose [`len`] sums to `bytes`.
+pub(super) fn has_room(bytes: usize, frame: &Frame) -> bool {
+    MARK.len() + bytes + len(frame) <= MAX_BYTES
 }
 
 /// The bytes that a request takes in a bundle.
@@ -86,7 +62,7 @@ pub(super) fn split(message: &Bytes) -> Option<Vec<Bytes>> {
     let mut parts = Vec::new();
     while !rest.is_empty() {
         let len = rest.try_get_u32_le().ok()? as usize;
-        if len > rest.len() || parts.len() > Limits::NEWEST.bundle_bytes / OVERHEAD {
+        if len > rest.len() || parts.len() > MAX_BYTES / OVERHEAD {
             return None;
         }
         parts.push(rest.split_to(len));
@@ -156,10 +132,8 @@ mod tests {
     }
 
     #[test]
-    fn nodes_of_format_5_are_sent_no_more_than_they_accept() {
-        let (old, new) = (Limits::of(format::ATOMIC).unwrap(), Limits::of(format::JOBS).unwrap());
-        assert!(Limits::of(format::SERVICE).is_none());
-        assert!(old.accepts(&put(1_024)) && !old.accepts(&put(1_025)) && new.accepts(&put(1_025)));
-        assert!(old.has_room(4_000, &put(80)) && !old.has_room(4_000, &put(81)) && new.has_room(4_000, &put(81)));
+    fn no_node_is_sent_more_than_release_0_8_0_accepts() {
+        assert!(accepts(&put(4_096)) && !accepts(&put(4_097)));
+        assert!(has_room(65_440, &put(80)) && !has_room(65_440, &put(81)));
     }
 }

@@ -3,7 +3,7 @@
 //! request:  u32 milliseconds left (0: no deadline), u8 opcode, u16 length of the options, the frame's payload
 //! reply:    u16 length of the options, the reply frame's payload
 //! ```
-//! From format 6 on, a request about a whole shard travels alone, with [`COUNTED`] in its opcode and then u16 the sender's count of shards.
+//! A request about a whole shard travels alone, with [`COUNTED`] in its opcode and then u16 the sender's count of shards.
 //! If a split has raised that, the reply is `Busy`: the sender would take the shard's part for all.
 
 use std::time::Duration;
@@ -51,7 +51,8 @@ pub(super) fn request(frame: &Frame, left: Option<Duration>, shards: Option<u16>
 
 /// The milliseconds left, the frame, and the sender's count of shards.
 pub(super) fn read_request(mut payload: Bytes) -> Option<(u32, Frame, Option<u16>)> {
-    let (left_ms, opcode) = (payload.try_get_u32_le().ok()?, payload.try_get_u8().ok()?);
+    let left_ms = payload.try_get_u32_le().ok()?;
+    let opcode = payload.try_get_u8().ok()?;
     let shards = if opcode & COUNTED == 0 {
         None
     } else {

@@ -145,7 +145,8 @@ mod tests {
 
     #[test]
     fn a_new_key_always_replaces_a_lightest_one() {
-        let (start, mut hot) = (Bench::new().ambient().now(), HotKeys::default());
+        let start = Bench::new().ambient().now();
+        let mut hot = HotKeys::default();
         for number in 0..20_000_u64 {
             hot.tick(start + Duration::from_millis(2 * number));
             let key = (number * number % 997).to_le_bytes();

@@ -109,10 +109,8 @@ impl LargeKeys {
         self.written
             .retain(|(known, _)| known.database != database || *known.key != *key);
         self.written.truncate(SUSPECTS - 1);
-        let (place, key) = (
-            self.written.partition_point(|(_, other)| *other >= len_bytes),
-            key.into(),
-        );
+        let place = self.written.partition_point(|(_, other)| *other >= len_bytes);
+        let key = key.into();
         self.written
             .insert(place, (Suspect { shard, database, key }, len_bytes));
     }
@@ -179,7 +177,8 @@ impl LargeKeys {
 
     /// Looks up the candidates that are due, and drops those that are gone.
     fn recheck(&mut self, now: Instant, shards: &mut LocalShards) {
-        let (mut has_shrunk, stale) = (false, now.checked_sub(RECHECK));
+        let mut has_shrunk = false;
+        let stale = now.checked_sub(RECHECK);
         for (own, kept) in &mut self.rankings {
             kept.retain_mut(|known| {
                 if Some(known.checked) > stale {
@@ -216,7 +215,8 @@ impl LargeKeys {
             let Some(&next) = next else { return };
             self.shard = next;
         }
-        let (shard, cursor) = (self.shard, self.cursor.take());
+        let shard = self.shard;
+        let cursor = self.cursor.take();
         shards.member_mut(shard).with(|state| {
             let index = state.applied_index();
             if cursor.is_some() || self.scanned.insert(shard, index) != Some(index) {
@@ -247,7 +247,8 @@ impl LargeKeys {
                 .iter()
                 .filter_map(move |(own, kept)| Some((*own, kept.get(place)?)))
         };
-        let (mut groups_left, mut reported) = (REPORTED_GROUPS, BTreeSet::new());
+        let mut groups_left = REPORTED_GROUPS;
+        let mut reported = BTreeSet::new();
         let distinct = (0..KEPT)
             .flat_map(at)
             .filter(|(_, known)| reported.insert((known.shard, known.hash)));

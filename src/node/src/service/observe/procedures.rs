@@ -3,12 +3,12 @@
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
+use generation_commands::procedure::{commands_in, units_in, visit_some_uses, visit_uses};
 use generation_env::types::origin::Origin;
 use generation_proto::Opcode;
 use generation_proto::collection::Query;
 use generation_proto::diagnostics::SlowRequest;
 use generation_raft::runtime::current;
-use generation_redis::procedure::{commands_in, units_in, visit_some_uses, visit_uses};
 
 use super::{Observer, Subject, micros};
 
@@ -80,12 +80,14 @@ impl Observer {
 
     /// Counts the keys of a procedure that a client of this core has sent, as a sample of this weight.
     pub(super) fn count_procedure(&mut self, program: &[u8], weight: u64) {
-        let (units, mut count) = (self.choose_among(units_in(program)), 0_usize);
+        let units = self.choose_among(units_in(program));
+        let mut count = 0_usize;
         visit_some_uses(program, units, &mut |used| {
             count += usize::from(!used.key.is_empty());
             ControlFlow::Continue(())
         });
-        let ((chosen, stride), mut place) = (self.choose_among(count), 0);
+        let (chosen, stride) = self.choose_among(count);
+        let mut place = 0;
         let weight = weight * (units.1 * stride) as u64;
         visit_some_uses(program, units, &mut |used| {
             if !used.key.is_empty() {

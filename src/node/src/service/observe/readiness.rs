@@ -14,9 +14,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use generation_engine::mutants::{Mutant, active};
 use generation_env::types::fitness::{DiskFault, Fitness};
 use generation_env::types::view::{CONTROLLER, View};
+use generation_mutants::mutants::{Mutant, active};
 use generation_proto::diagnostics::{Reason, Unready};
 use generation_raft::types::ReplicaId;
 
@@ -112,7 +112,8 @@ impl Readiness {
         let groups = local.map(|shard| (shard, &context.shards)).chain(controller);
         groups
             .filter_map(|(group, shards)| {
-                let (is_wanted, has_failed) = (view.targets(group).contains(&context.node), shards.failure().is_some());
+                let is_wanted = view.targets(group).contains(&context.node);
+                let has_failed = shards.failure().is_some();
                 let reason = self.check(context, (group, is_wanted), replica_of(context, group), has_failed, now)?;
                 Some((group, reason))
             })

@@ -9,7 +9,9 @@ use crate::shard::group::GroupContext;
 /// Appends them to the core's part of `Stats`.
 pub(super) fn encode(context: &GroupContext, out: &mut BytesMut) {
     let is_alive = |node| node == context.node || context.transport.is_alive(node);
-    let (mut led, mut leaderless, mut under_replicated) = (0, 0, 0);
+    let mut led = 0;
+    let mut leaderless = 0;
+    let mut under_replicated = 0;
     for (shard, replica) in context.shards.replicas() {
         let has_leader = replica.leader().is_some_and(|leader| is_alive(leader.place.node));
         leaderless += u64::from(!has_leader || !replica.has_quorum(is_alive));

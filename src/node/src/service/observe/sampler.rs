@@ -84,7 +84,8 @@ mod tests {
 
     /// The number of samples and their weight, of one tick with `turns` turns of ten requests.
     fn tick(sampler: &mut Sampler, turns: usize) -> (u64, u64) {
-        let (mut count, mut weights) = (0, 0);
+        let mut count = 0;
+        let mut weights = 0;
         for _ in 0..turns {
             let mut from = 0;
             while let Some((place, weight)) = sampler.next(from, 10) {

@@ -2,10 +2,10 @@
 
 use std::ops::ControlFlow;
 
+use generation_commands::procedure::{command_of_operation, command_of_query, command_of_transaction, visit_uses};
 use generation_proto::diagnostics::{Detail, Key};
+use generation_proto::submission::Submission;
 use generation_proto::{Limits, Opcode, Operation};
-use generation_redis::Submission;
-use generation_redis::procedure::{command_of_operation, command_of_query, command_of_transaction, visit_uses};
 
 use crate::service::parts::Parts;
 
@@ -57,7 +57,8 @@ impl Subject {
         let Ok(request) = request.decode(&limits) else {
             return (Self::default(), None);
         };
-        let (database, mut key) = (request.options.database, request.operation.key());
+        let database = request.options.database;
+        let mut key = request.operation.key();
         if let Some(parts) = Parts::of(&request) {
             parts.for_each(|_, part, _| key = key.or(Some(part)));
         }

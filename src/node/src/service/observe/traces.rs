@@ -12,9 +12,9 @@ use generation_env::types::ids::CoreId;
 use generation_env::types::origin::Origin;
 use generation_proto::Frame;
 use generation_proto::diagnostics::{Span, Stage};
+use generation_proto::submission::Submission;
 use generation_proto::trace::TraceContext;
 use generation_raft::runtime::current;
-use generation_redis::Submission;
 
 use super::{micros, stages};
 use crate::service::channels::Channels;
@@ -102,7 +102,8 @@ impl Traces {
                 let timed = channel.timers().entry(frame.request_id, incoming.arrival);
                 // A deferred request has its span already.
                 if let Some(timed) = timed.filter(|timed| timed.span.is_none()) {
-                    let (parent, id) = (context, span_id());
+                    let parent = context;
+                    let id = span_id();
                     timed.span = Some(Box::new(OpenSpan { parent, id, stage }));
                     context.span_id = id;
                     *frame = context.attach(frame);

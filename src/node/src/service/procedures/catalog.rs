@@ -1,9 +1,9 @@
 //! Executes a request about the libraries of functions, on the catalog of its shard.
 
+use generation_commands::libraries::{self, Executed};
 use generation_engine::Catalog;
 use generation_engine::atomic::{Answer, Effects, Stage};
 use generation_engine::machine::Reply;
-use generation_redis::libraries::{self, Executed};
 
 use super::Queued;
 use super::draft::Terms;
@@ -23,7 +23,8 @@ pub(super) fn execute(
     terms: Terms,
     replies: &mut Replies,
 ) -> Option<(Landing<Token>, usize)> {
-    let (token, shard) = (Token::Write(procedure.origin), entry.machine.shard());
+    let token = Token::Write(procedure.origin);
+    let shard = entry.machine.shard();
     let Executed {
         results,
         catalog,
@@ -33,7 +34,8 @@ pub(super) fn execute(
         shard.catalog().bytes(),
         shard.catalog().digest() as u64,
     );
-    let (read_index, mut ordinal) = (shard.current_index() - 1, None);
+    let read_index = shard.current_index() - 1;
+    let mut ordinal = None;
     let mut reply = Reply::Atomic(Answer::of_reads(1, &results));
     if catalog.is_some() || is_retry {
         if terms.is_read_only {

@@ -5,18 +5,18 @@ mod moves;
 use std::ops::Range;
 use std::rc::Rc;
 
-use generation_engine::atomic::{Answer, EffectsWriter, MAX_EFFECTS, Scope};
+use generation_commands::procedure::moves::MoveStep;
+use generation_commands::procedure::{
+    Access as KeyAccess, Draft, Keyspace, Listing, LongString, Member, out_of_memory, stopped,
+};
+use generation_engine::atomic::{Answer, EffectsWriter, Scope};
 use generation_engine::databases::KeyRole;
-use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Admission, Claim, Cursor, DATABASES, Held, Misfit, Need, Pages, Shard, Unit};
 use generation_env::types::stats::NodeStats;
 use generation_env::types::time::ShardTime;
+use generation_mutants::mutants::{Mutant, active};
 use generation_proto::Limits;
 use generation_proto::txn::{Outcome, Step, StepResult, Txn};
-use generation_redis::procedure::moves::MoveStep;
-use generation_redis::procedure::{
-    Access as KeyAccess, Draft, Keyspace, Listing, LongString, Member, out_of_memory, stopped,
-};
 
 use self::moves::Moving;
 use super::Queued;
@@ -105,14 +105,14 @@ pub(super) struct Terms {
     pub(super) shard: u16,
     /// The [name](crate::shard::group::Group::term_id) of its leader's term.
     pub(super) term_id: u64,
-    /// Its replicas know long units, and leave it to their leader to check that a procedure fits.
-    pub(super) has_long_units: bool,
     /// Its disk is full.
     pub(super) is_read_only: bool,
+    /// A backup has yet to take its image, so no key may leave it.
+    pub(super) holds_moves: bool,
     /// The claim of its loads while a restore fills it.
     pub(super) load_claim: Option<Claim>,
     /// The bytes above which it has to ask for a larger budget.
-    pub(super) loan_bytes: u64,
+    pub(super) borrow_above_bytes: u64,
     /// The longest that the entry may become.
     pub(super) max_bytes: usize,
 }
@@ -131,13 +131,12 @@ impl Terms {
     /// What a unit of a procedure may take.
     pub(super) fn admission(&self, procedure: &Queued, work: &Work, max_bytes: usize) -> Admission {
         Admission {
-            loan_bytes: if procedure.need.is_some() {
+            borrow_above_bytes: if procedure.need.is_some() {
                 u64::MAX
             } else {
-                self.loan_bytes
+                self.borrow_above_bytes
             },
             claim: self.load_claim.filter(|_| procedure.is_load).unwrap_or(work.claim),
-            is_checked: !self.has_long_units,
             max_bytes,
         }
     }
@@ -147,13 +146,10 @@ impl Terms {
         match misfit {
             Misfit::Room(_) => out_of_memory(&shard.lack_of_room(self.shard, procedure.databases)),
             Misfit::Pins => out_of_memory(Outcome::PinLimit.message()),
-            Misfit::Length if self.has_long_units => stopped(&format_args!(
+            Misfit::Length => stopped(&format_args!(
                 "one of its commands wrote more than fits a log entry, {} MiB: raise `journal.segment`",
                 self.max_bytes >> 20
             )),
-            Misfit::Length => {
-                stopped(&"it wrote more than `limits.max_value` or 16,384 keys, the limits until the upgrade ends")
-            }
         }
     }
 }
@@ -184,7 +180,7 @@ impl ProcedureDraft<'_, '_> {
         (database, key): (u8, Option<&[u8]>),
         check: impl FnOnce(&Caller) -> Result<(), String>,
     ) -> Result<(&mut Unit, &mut Shard), String> {
-        let is_admitted = self.covers(database)?;
+        let is_admitted = self.covers(database);
         let Some(entry) = self.entry.as_mut().filter(|_| is_admitted) else {
             return Err("ERR internal error: the procedure was not admitted for this key".to_owned());
         };
@@ -252,10 +248,10 @@ impl LongString for SharedString {
     }
 }
 
-/// Whether a loan or evictions could make room for a unit that has been executed.
+/// Whether an increase or evictions could make room for a unit that has been executed.
 pub(super) fn may_fit(shard: &Shard, need: &Need) -> bool {
     let is_over_quota = |number: u8| need.by_database[usize::from(number)] > 0 && shard.exceeds_fixed_quota(number);
-    !need.expired.is_empty() || !(0..DATABASES).any(is_over_quota)
+    !(0..DATABASES).any(is_over_quota)
 }
 
 /// The claim that a unit has by the names of the keys that it has written.
@@ -289,14 +285,16 @@ impl Draft for ProcedureDraft<'_, '_> {
             limits: *limits,
             ..self.lengths
         };
-        let (context, mut returned) = (atomic::step_context(database, lengths, self.time), None);
+        let context = atomic::step_context(database, lengths, self.time);
+        let mut returned = None;
         self.check_moves(database, || step.keys())?;
         let (unit, shard) = self.admit((database, Some(step.key)), |caller| caller.check_step(database, step))?;
         let result = unit.step(shard, context, step, |value| {
             returned = value.map(<[u8]>::to_vec);
         });
         self.value = returned;
-        let (result, value) = (result.map_err(|limit| stopped(&limit))?, self.value.as_deref());
+        let result = result.map_err(|limit| stopped(&limit))?;
+        let value = self.value.as_deref();
         Ok(result.map(|result| StepResult { value, ..result }))
     }
 
@@ -325,7 +323,8 @@ impl Draft for ProcedureDraft<'_, '_> {
         keys: &[(u8, &[u8], KeyAccess)],
         run: &mut dyn FnMut(&mut dyn Keyspace),
     ) -> Result<(), String> {
-        let (limits, time) = (self.lengths, self.time);
+        let limits = self.lengths;
+        let time = self.time;
         if let [(database, key, access)] = *keys {
             let (unit, shard) = self.admit((database, Some(key)), |caller| caller.check_key(database, key, access))?;
             let mut opened = unit.open(shard, (database, key), access == KeyAccess::Read);
@@ -347,7 +346,8 @@ impl Draft for ProcedureDraft<'_, '_> {
     }
 
     fn inspect_key(&mut self, database: u8, key: &[u8], run: &mut dyn FnMut(&mut dyn Keyspace)) -> Result<(), String> {
-        let (limits, time) = (self.lengths, self.time);
+        let limits = self.lengths;
+        let time = self.time;
         let (unit, shard) = self.admit((database, Some(key)), |caller| {
             caller.check_key(database, key, KeyAccess::Read)
         })?;
@@ -378,8 +378,8 @@ impl Draft for ProcedureDraft<'_, '_> {
         caller.is_none_or(|caller| caller.check(database, txn).is_ok())
     }
 
-    fn covers(&self, database: u8) -> Result<bool, String> {
-        Ok(self.procedure.databases >> database & 1 == 1)
+    fn covers(&self, database: u8) -> bool {
+        self.procedure.databases >> database & 1 == 1
     }
 
     fn check_publish(&mut self, database: u8, channel: &[u8]) -> Result<(), String> {
@@ -407,17 +407,18 @@ impl Draft for ProcedureDraft<'_, '_> {
         entry.is_none_or(|entry| entry.machine.shard().may_be_written_after(database, key, index))
     }
 
-    fn admit_member(&mut self, Member { slot, connection }: Member) -> bool {
-        let Queued {
-            databases, claimant, ..
-        } = *self.procedure;
-        self.work
-            .unit
-            .set_claimant(Caller::claimant_of(claimant.identity, connection));
+    fn admit_slot(&self, slot: u16) -> bool {
+        let databases = self.procedure.databases;
         self.entry.as_ref().is_some_and(|entry| {
             let shard = entry.machine.shard();
             shard.ownership().has(slot) && !shard.is_scope_locked(Scope { slot, databases })
         })
+    }
+
+    fn admit_member(&mut self, Member { slot, connection }: Member) -> bool {
+        let claimant = Caller::claimant_of(self.procedure.claimant.identity, connection);
+        self.work.unit.set_claimant(claimant);
+        self.admit_slot(slot)
     }
 
     fn move_step(&mut self, database: u8, step: MoveStep<'_>) -> Result<i64, String> {
@@ -454,18 +455,11 @@ impl Draft for ProcedureDraft<'_, '_> {
             return Ok(());
         }
         let taken_bytes = work.effects.len_bytes() + work.moving.reserved_bytes();
-        let mut max_bytes = self.terms.room_bytes(entry).saturating_sub(taken_bytes);
-        if !self.terms.has_long_units {
-            // No leader of format 6 logs a larger unit, so its replicas are not given one.
-            let is_within = work.effects.changes() + work.unit.unlogged().0 <= MAX_EFFECTS;
-            let most_bytes = if is_within {
-                self.lengths.limits.max_txn_len()
-            } else {
-                0
-            };
-            max_bytes = max_bytes.min(most_bytes);
-        }
-        let max_bytes = if work.unit.has_written() { max_bytes } else { usize::MAX };
+        let max_bytes = if work.unit.has_written() {
+            self.terms.room_bytes(entry).saturating_sub(taken_bytes)
+        } else {
+            usize::MAX
+        };
         if entry.shard().has_credits() && (met.has_taken || (met.has_scheduled && work.claim == Claim::None)) {
             // Marking a job as in progress, and removing that mark, neither spends credit nor earns any.
             if claim_of(&work.unit, self.databases) == Claim::Worker {
@@ -539,6 +533,6 @@ impl Draft for ProcedureDraft<'_, '_> {
     }
 
     fn wants_pause(&self) -> bool {
-        self.terms.has_long_units && self.work.is_part_due(self.terms)
+        self.entry.is_some() && self.work.is_part_due(self.terms)
     }
 }

@@ -9,7 +9,7 @@
 
 use std::time::{Duration, Instant};
 
-use generation_redis::procedure::Runner;
+use generation_commands::procedure::Runner;
 
 /// The work on procedures after which a turn takes no more, in Lua instructions: about 4 ms, or 1 ms beside other requests.
 const TURN_WORK: usize = 200_000;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! slice ─▶ its writes, as a part ─▶ do the parts fit? ─▶ slice ─▶ … ─▶ the end, with the reply
-//!                                    └─▶ a loan, evictions or an overdraft, or the unit is aborted
+//!                                    └─▶ an increase, evictions or an overdraft, or the unit is aborted
 //! ```
 //!
 //! # Invariants
@@ -21,26 +21,22 @@
 //!   entries.
 //! - Once its slot is no longer held, the shard's writer aborts what it has logged.
 
-use std::time::Duration;
-
+use generation_commands::procedure::timing::{WAIT_FACTOR, time_for_parcel};
+use generation_commands::procedure::{Finished, Runner, may_write, out_of_memory, parcel_bytes, stopped};
 use generation_engine::Misfit;
 use generation_engine::atomic::{Effects, Scope, Stage};
 use generation_engine::machine::Reply;
-use generation_engine::mutants::{Mutant, active};
 use generation_env::types::config::NodeLimits;
+use generation_mutants::mutants::{Mutant, active};
 use generation_placement::budget::Term;
-use generation_redis::procedure::{Finished, Runner, may_write, out_of_memory, parcel_bytes, stopped};
 
 use super::draft::{FULL_KEYS, Fate, Terms, disk_full, may_fit};
 use super::memory_guard::ScriptMemoryGuard;
 use super::running::{Running, Tools, kept_results, session_of};
-use crate::service::waiting::Loan;
+use crate::service::waiting::Increase;
 use crate::shard::entry::{Entry, of_procedure};
 use crate::shard::group::Token;
 use crate::shard::writer::Landing;
-
-/// How many times its running time a procedure may take with its waits for the log and for other work.
-pub(in crate::service) const WAIT_FACTOR: u32 = 3;
 
 /// What a long unit asks for beyond its need, at most.
 const AHEAD_BYTES: u64 = 16 << 20;
@@ -53,14 +49,14 @@ pub(super) enum Step {
     /// It needs another entry.
     GoesOn,
     /// The shard is to ask for more budget first.
-    Borrows(Loan),
+    Borrows(Increase),
     /// It has ended, and is answered when the entry is committed.
     Landed(Landing<Token>),
     /// It has logged no part, or they are to be aborted. So it ends as any other procedure.
     Ended(Finished),
 }
 
-/// The last [`Loan`] that was asked for a part.
+/// The last [`Increase`] that was asked for a part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Asked {
     Nothing,
@@ -101,14 +97,9 @@ pub(super) struct Long {
     unchecked: Option<Asked>,
 }
 
-/// The running time that a procedure gets beyond its limit for a parcel of this length, which allows for 20 MB/s.
-pub(in crate::service) const fn time_for(parcel_bytes: usize) -> Duration {
-    Duration::from_nanos(50 * parcel_bytes as u64)
-}
-
 /// The error for a procedure that has exceeded its time, if it has.
 pub(super) fn overtime(running: &Running, tools: &Tools<'_, '_>) -> Option<String> {
-    let limit = tools.executor.node_limits.script_time + time_for(parcel_bytes(&running.procedure.program));
+    let limit = tools.executor.node_limits.script_time + time_for_parcel(&running.procedure.program);
     let now = tools.executor.moment.now;
     // Its work bounds it under a clock that stands still.
     let spent = Some(running.spent).filter(|spent| !spent.is_zero());
@@ -167,7 +158,8 @@ impl Long {
         if self.unchecked.is_some() || self.finished.is_some() {
             return self.check(entry, tools);
         }
-        let (running, now_ms) = (&mut self.running, entry.shard().shard_time_ms());
+        let running = &mut self.running;
+        let now_ms = entry.shard().shard_time_ms();
         running.work.is_read_only |= tools.terms.is_read_only;
         if active(Mutant::UnitTimeRuns) {
             running.time.now_ms = now_ms;
@@ -191,7 +183,8 @@ impl Long {
 
     /// Logs what the slice that has just ended has written.
     pub(super) fn pause(&mut self, entry: &mut Entry<'_>, tools: &mut Tools<'_, '_>) -> Step {
-        let (scope, work) = (self.scope(), &mut *self.running.work);
+        let scope = self.scope();
+        let work = &mut *self.running.work;
         let unit = &mut work.unit;
         unit.pause(entry.shard());
         if work.is_read_only && unit.has_written() {
@@ -271,17 +264,22 @@ impl Long {
     /// Borrows or evicts for its parts. Returns the step that this comes to, unless they may stay.
     fn make_room(&mut self, entry: &mut Entry<'_>, terms: Terms, (asked, spares_slot): (Asked, bool)) -> Option<Step> {
         let Running { procedure, work, .. } = &self.running;
-        let (shard, is_last) = (entry.shard(), self.finished.is_some() || active(Mutant::PartsFitQuota));
-        let (saved, grown) = (shard.saved_bytes(), work.unit.added_bytes().max(0).unsigned_abs());
+        let shard = entry.shard();
+        let is_last = self.finished.is_some() || active(Mutant::PartsFitQuota);
+        let saved = shard.saved_bytes();
+        let grown = work.unit.added_bytes().max(0).unsigned_abs();
         let charged = saved.saturating_sub(NodeLimits::SAVED_BYTES);
         // It gets nothing but the room that is free.
         let is_greedy = !is_last && work.unit.is_far_above_quota(shard);
-        let excess = (shard.used_bytes() + charged).saturating_sub(terms.loan_bytes);
+        let excess = (shard.used_bytes() + charged).saturating_sub(terms.borrow_above_bytes);
         if excess > 0 && grown + charged > 0 && asked == Asked::Nothing && !is_greedy {
             self.unchecked = Some(Asked::Unused);
-            return Some(Step::Borrows(Loan::Unused(excess + (grown + charged).min(AHEAD_BYTES))));
+            // Other shards may have to evict for bytes that are asked for and never written.
+            let ahead = if is_last { 0 } else { (grown + charged).min(AHEAD_BYTES) };
+            return Some(Step::Borrows(Increase::Unused(excess + ahead)));
         }
-        let (may_evict, mut used) = (!(is_greedy || (spares_slot && shard.is_overdrawn())), u64::MAX);
+        let may_evict = !(is_greedy || (spares_slot && shard.is_overdrawn()));
+        let mut used = u64::MAX;
         while may_evict
             && entry.needs_room((charged, 0))
             && std::mem::replace(&mut used, entry.shard().used_bytes()) != used
@@ -294,7 +292,7 @@ impl Long {
         let overdraft = shard.used_bytes().saturating_sub(shard.config().budget_bytes);
         let fits = if is_last {
             let mut admission = terms.admission(procedure, work, 0);
-            admission.loan_bytes = u64::MAX;
+            admission.borrow_above_bytes = u64::MAX;
             work.unit.check_parts(shard, admission)
         } else if grown == 0 || shard.has_room(0, 0) {
             Ok(())
@@ -314,7 +312,7 @@ impl Long {
             // A parcel says nothing about a script that has added far more than it.
             Err(Misfit::Room(need)) if may_require && grown <= 2 * size && may_fit(shard, &need) => {
                 self.unchecked = Some(Asked::Required);
-                return Some(Step::Borrows(Loan::Required {
+                return Some(Step::Borrows(Increase::Required {
                     budget_bytes: shard.used_bytes() + charged + size.saturating_sub(grown),
                     spare_bytes: size / 8,
                 }));

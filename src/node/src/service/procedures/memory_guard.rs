@@ -63,7 +63,8 @@ mod tests {
 
     /// Whether a procedure is stopped, and whether it makes a cache evict. At first the pool tolerates `tolerated_mib` more.
     fn outcome(tolerated_mib: i64, taken_mib: &[i64], writes: WriteRoom, is_critical: bool) -> (bool, bool) {
-        let (mut guard, mut evicts) = (ScriptMemoryGuard::default(), false);
+        let mut guard = ScriptMemoryGuard::default();
+        let mut evicts = false;
         for taken in taken_mib {
             evicts |= guard.follow_pool(&Room {
                 free_bytes: (tolerated_mib - 12 - taken) << 20,

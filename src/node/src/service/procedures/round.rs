@@ -10,16 +10,16 @@
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
+use generation_commands::libraries;
+use generation_commands::procedure::numbered::{NUMBER_USED, is_numbered};
+use generation_commands::procedure::{Finished, is_retry, spans_slots, statuses, visit_uses};
 use generation_engine::Need;
 use generation_engine::atomic::Answer;
 use generation_engine::machine::{Reply, Standing};
-use generation_engine::mutants::{Mutant, active};
 use generation_env::types::origin::Origin;
+use generation_mutants::mutants::{Mutant, active};
 use generation_proto::diagnostics::Key;
 use generation_proto::{Opcode, Status};
-use generation_redis::libraries;
-use generation_redis::procedure::numbered::{NUMBER_USED, is_numbered};
-use generation_redis::procedure::{Finished, is_retry, spans_slots, statuses, stopped, visit_uses};
 
 use super::draft::{FULL_KEYS, Fate, Work};
 use super::fairness::Permit;
@@ -28,7 +28,7 @@ use super::running::{Running, Tools, decide};
 use super::wait_queues::WaitQueues;
 use super::{Queued, answer_at_once, catalog};
 use crate::service::execute::BULK_BYTES;
-use crate::service::waiting::Loan;
+use crate::service::waiting::Increase;
 use crate::shard::entry::Entry;
 use crate::shard::group::{Refused, Token};
 use crate::shard::timing::Described;
@@ -73,7 +73,9 @@ pub(super) struct Round {
     /// Procedures that have found no room, each with what it needs.
     pub(super) deferred: Vec<(Queued, Box<Need>)>,
     /// What the long procedure asks for.
-    pub(super) loan: Option<Loan>,
+    pub(super) increase: Option<Increase>,
+    /// A procedure has had to wait for a move, or for the right to begin one.
+    pub(super) has_met_move: bool,
 }
 
 impl Round {
@@ -125,7 +127,8 @@ impl Round {
     }
 
     fn has_room(&self, entry: &Entry<'_>, turn: &Turn<'_, '_, '_>) -> bool {
-        let ((before, most), (len_bytes, positions)) = (turn.work, entry.extent());
+        let (before, most) = turn.work;
+        let (len_bytes, positions) = entry.extent();
         let runner = &*turn.tools.runner;
         !self.has_paused
             && runner.has_room()
@@ -139,7 +142,8 @@ impl Round {
 
     /// Starts a procedure, unless it is dealt with otherwise.
     fn start(&mut self, mut procedure: Queued, page: &mut Page<'_>, turn: &mut Turn<'_, '_, '_>) -> Option<Running> {
-        let (terms, entry) = (turn.tools.terms, &mut page.entry);
+        let terms = turn.tools.terms;
+        let entry = &mut page.entry;
         // It has waited while the shard was split.
         if procedure.slot.is_some_and(|slot| !entry.shard().ownership().has(slot)) {
             let replies = &mut *turn.tools.executor.replies;
@@ -152,8 +156,7 @@ impl Round {
             Some(Standing::Decided) => true,
             // An earlier attempt may still be on its way, and must find its number used up.
             Some(Standing::New { acknowledged_bytes }) => {
-                !terms.has_long_units
-                    || acknowledged_bytes > UNLOGGED_ACKNOWLEDGEMENT_BYTES
+                acknowledged_bytes > UNLOGGED_ACKNOWLEDGEMENT_BYTES
                     || (is_retry(&procedure.program) && !active(Mutant::RetryUnlogged))
             }
         };
@@ -192,32 +195,28 @@ impl Round {
         if let Some(finished) = running.advance(Some(entry), turn.tools) {
             return self.end(running, &finished, entry, turn);
         }
-        let (now, has_long_units) = (turn.tools.executor.moment.now, turn.tools.terms.has_long_units);
-        let error = overtime(&running, turn.tools).or_else(|| {
-            let reason = "it ran for more than 250 ms, which is the limit until every node runs this release";
-            (running.spent >= SUSPENDED_TIME && !has_long_units).then(|| stopped(&reason))
-        });
+        let now = turn.tools.executor.moment.now;
+        let error = overtime(&running, turn.tools);
         if running.run.units() > 0 {
             let finished = running.cut(Some(entry), None);
             self.end(running, &finished, entry, turn);
         } else if let Some(error) = error {
             let finished = running.cut(Some(entry), Some(&error));
             self.end(running, &finished, entry, turn);
-        } else if has_long_units && may_be_long(entry, turn.permit) {
+        } else if may_be_long(entry, turn.permit) {
             turn.permit.take(now);
             let mut long = Box::new(Long::new(running, turn.basis, Some(entry)));
             let step = long.pause(entry, turn.tools);
             self.has_paused = true;
             self.stepped(long, step, entry, turn);
-        } else if has_long_units
-            && (running.since + SUSPENDED_TIME <= now
-                || (running.work.is_part_due(turn.tools.terms) && !running.work.may_stretch(turn.tools.terms)))
+        } else if running.since + SUSPENDED_TIME <= now
+            || (running.work.is_part_due(turn.tools.terms) && !running.work.may_stretch(turn.tools.terms))
         {
             running.undo(entry);
             running.procedure.is_long = true;
             turn.wait_queues.push_front(running.procedure, now);
         } else {
-            running.work.is_stretched = has_long_units;
+            running.work.is_stretched = true;
             (self.suspended, self.has_paused) = (Some(running), true);
         }
     }
@@ -225,7 +224,7 @@ impl Round {
     fn stepped(&mut self, long: Box<Long>, step: Step, entry: &mut Entry<'_>, turn: &mut Turn<'_, '_, '_>) {
         match step {
             Step::GoesOn => return *turn.long = Some(long),
-            Step::Borrows(loan) => return (self.loan, *turn.long) = (Some(loan), Some(long)),
+            Step::Borrows(increase) => return (self.increase, *turn.long) = (Some(increase), Some(long)),
             Step::Landed(landing) => {
                 turn.tools.executor.stats.writes += 1;
                 self.landings.push(landing);
@@ -238,7 +237,8 @@ impl Round {
 
     /// Logs a procedure that has ended, unless it has to run again.
     fn end(&mut self, mut running: Running, finished: &Finished, entry: &mut Entry<'_>, turn: &mut Turn<'_, '_, '_>) {
-        let (terms, executor) = (turn.tools.terms, &mut *turn.tools.executor);
+        let terms = turn.tools.terms;
+        let executor = &mut *turn.tools.executor;
         let len_bytes = running.work.effects.len_bytes();
         let is_bulk = running.work.effects.changes() > 0 && entry.extent().0 + len_bytes > BULK_BYTES;
         match (
@@ -246,6 +246,7 @@ impl Round {
             turn.throttled.filter(|_| is_bulk),
         ) {
             _ if finished.units == 0 && running.work.moving.is_blocked() => {
+                self.has_met_move = true;
                 executor.replies.behind_move(running.procedure.origin);
             }
             (Fate::Deferred(need), _) if finished.units == 0 => {

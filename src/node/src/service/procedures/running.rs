@@ -2,15 +2,15 @@
 
 use std::time::{Duration, Instant};
 
+use generation_commands::procedure::numbered::has_published;
+use generation_commands::procedure::{Finished, Run, Runner};
 use generation_engine::atomic::{Answer, Effects, Stage};
 use generation_engine::machine::Reply;
-use generation_engine::mutants::{Mutant, active};
 use generation_engine::session::SessionWrite;
 use generation_engine::{Mark, Unit, Version};
 use generation_env::types::time::ShardTime;
+use generation_mutants::mutants::{Mutant, active};
 use generation_raft::runtime::current;
-use generation_redis::procedure::numbered::has_published;
-use generation_redis::procedure::{Finished, Run, Runner};
 
 use super::Queued;
 use super::draft::{Fate, ProcedureDraft, Terms, Work};
@@ -58,7 +58,8 @@ impl Running {
         tools: &mut Tools<'_, '_>,
     ) -> Self {
         let executor = &*tools.executor;
-        let (mut time, mut start) = (executor.time, Mark::default());
+        let mut time = executor.time;
+        let mut start = Mark::default();
         work.effects.clear();
         work.unit.set_claimant(procedure.claimant);
         (
@@ -107,10 +108,12 @@ impl Running {
             access: tools.access,
             stats: executor.stats,
         };
-        let (before, began) = (tools.runner.work(), current().now());
+        let before = tools.runner.work();
+        let began = current().now();
         let finished = tools.runner.advance(&mut self.run, &mut draft);
         draft.pause_following();
-        let (work, ended) = (tools.runner.work().wrapping_sub(before), current().now());
+        let work = tools.runner.work().wrapping_sub(before);
+        let ended = current().now();
         self.spent += ended.saturating_duration_since(began);
         self.procedure
             .account
@@ -159,7 +162,8 @@ impl Running {
 
     /// Logs the units that it has kept, unless it needs no entry. Then evicts what they have left the shard with above its limits.
     pub(super) fn log(&mut self, entry: &mut Entry<'_>, terms: Terms, finished: &Finished) -> Landing<Token> {
-        let (token, work) = (Token::Write(self.procedure.origin), &mut *self.work);
+        let token = Token::Write(self.procedure.origin);
+        let work = &mut *self.work;
         let has_effect = work.effects.changes() > 0 || has_published(&self.procedure.program, &finished.results);
         if !has_effect && !self.must_log && !work.has_met_expiry && !work.moving.has_change() {
             let reply = Reply::Atomic(Answer::of_reads(finished.units, &finished.results));
@@ -171,16 +175,11 @@ impl Running {
         }
         let room_bytes = terms.room_bytes(entry).saturating_sub(work.effects.len_bytes());
         let kept = kept_results(&self.procedure, finished, has_effect, room_bytes);
-        let stage = if terms.has_long_units {
-            Stage::Whole
-        } else {
-            Stage::Checked
-        };
-        let effects = work.effects.finish(stage, entry.shard().current_index() - 1, kept);
-        let (session, version) = (
-            session_of(&self.procedure),
-            Unit::last_version(entry.shard(), self.start),
-        );
+        let effects = work
+            .effects
+            .finish(Stage::Whole, entry.shard().current_index() - 1, kept);
+        let session = session_of(&self.procedure);
+        let version = Unit::last_version(entry.shard(), self.start);
         let Some(answer) = entry.machine.finish_procedure(&effects, session.as_ref(), version) else {
             self.undo(entry);
             return decide(&self.procedure, entry);

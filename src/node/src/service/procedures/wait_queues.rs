@@ -77,7 +77,8 @@ impl WaitQueues {
         else {
             return Some(procedure);
         };
-        let (deadline, claim) = (procedure.arrival + QUEUE_TIMEOUT, Some(claim));
+        let deadline = procedure.arrival + QUEUE_TIMEOUT;
+        let claim = Some(claim);
         self.total.set((requests + 1, bytes + procedure.program.len()));
         self.queue_of(&procedure).push_back(Waiting {
             procedure,
@@ -89,7 +90,8 @@ impl WaitQueues {
 
     /// Puts a procedure back that has to run again.
     pub(super) fn push_front(&mut self, procedure: Queued, now: Instant) {
-        let (deadline, claim) = (now + QUEUE_TIMEOUT, None);
+        let deadline = now + QUEUE_TIMEOUT;
+        let claim = None;
         self.total
             .update(|(requests, bytes)| (requests + 1, bytes + procedure.program.len()));
         self.queue_of(&procedure).push_front(Waiting {

@@ -2,14 +2,14 @@
 
 use std::ops::Range;
 
+use generation_commands::procedure::LongString;
 use generation_engine::Text;
 use generation_env::types::origin::{ChannelRef, Origin};
 use generation_proto::reply::ReplyWriter;
 use generation_proto::{Reply, ReplyMeta, ReplyOptions, Status};
-use generation_redis::procedure::LongString;
 
 use super::{Replies, UNREAD};
-use crate::service::channels::{Room, Size};
+use crate::service::channels::{Destination, Size};
 use crate::service::delivery::Delivery;
 use crate::service::tally::Answered;
 
@@ -36,23 +36,25 @@ impl Replies {
         options: &ReplyOptions<'_>,
         value: Text<'_>,
     ) -> Delivery {
-        let (body_bytes, status) = (value.len(), meta.status);
+        let body_bytes = value.len();
+        let status = meta.status;
         let Some(long_bytes) = self.weigh(|| Some(channel), body_bytes) else {
             self.refuse(Origin::Channel { channel, id, opcode }, Status::Busy, UNREAD);
             return Delivery::Refused;
         };
-        let (answered, size) = (Answered { id, opcode, status }, Size { body_bytes, long_bytes });
+        let answered = Answered { id, opcode, status };
+        let size = Size { body_bytes, long_bytes };
         match self
             .channels
             .reply_within(channel, answered, self.stream_reply_bytes, size)
         {
-            Room::Here(out) => {
+            Destination::Here(out) => {
                 let writer = ReplyWriter::begin(out, opcode, id, meta, options);
                 out.reserve(body_bytes);
                 value.pieces(0..body_bytes, |piece| out.extend_from_slice(piece));
                 writer.end(out);
             }
-            Room::Direct(listener) => {
+            Destination::Direct(listener) => {
                 let head = Reply {
                     id,
                     opcode,
@@ -62,8 +64,8 @@ impl Replies {
                 };
                 return listener.deliver_paged(&head, &Stored(value));
             }
-            Room::Full => return Delivery::Deferred,
-            Room::Gone => {}
+            Destination::Full => return Delivery::Deferred,
+            Destination::Gone => {}
         }
         Delivery::Sent
     }

@@ -1,12 +1,12 @@
 //! Encodes the notices of one shard's changes for one watcher, within the room of a reply and a budget of examined changes.
 
 use bytes::BytesMut;
-use generation_engine::mutants::{Mutant, active};
+use generation_commands::notifications::ChangeNote;
 use generation_engine::{ChangeKind, Prior, Text, Version};
+use generation_mutants::mutants::{Mutant, active};
 use generation_proto::limits::{FRAME_OVERHEAD, MIN_FRAME_LIMIT};
 use generation_proto::watch::{Notice, NoticeKind};
 use generation_raft::history::{History, Remembered, end_of};
-use generation_redis::ChangeNote;
 
 use super::followers::{Follower, Progress};
 use super::watcher::Watcher;
@@ -339,9 +339,11 @@ mod tests {
                 has_paced_marks: false,
                 is_due: false,
             };
-            let (mut is_done, mut total) = (false, 0);
+            let mut is_done = false;
+            let mut total = 0;
             while !is_done {
-                let (mut body, mut scan_left) = (BytesMut::new(), scan);
+                let mut body = BytesMut::new();
+                let mut scan_left = scan;
                 let mut delivery = Delivery {
                     watcher: &watcher,
                     follower: &mut follower,

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use generation_engine::ChangeKind;
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 use generation_proto::watch::Place;
 use generation_raft::history::{History, end_of};
 
@@ -185,7 +185,9 @@ impl Followers {
 
     /// The followers that may want a change after `version`, with those that wait. `None`: any may.
     fn concerned(&self, history: &History, version: u64) -> Option<Vec<u64>> {
-        let (mut numbers, mut found, mut lookups_left) = (Vec::new(), BTreeSet::new(), MAX_LOOKUPS);
+        let mut numbers = Vec::new();
+        let mut found = BTreeSet::new();
+        let mut lookups_left = MAX_LOOKUPS;
         for change in history.after(version)? {
             if change.kind == ChangeKind::Flush || numbers.len() == self.all.len() {
                 return None;
@@ -235,10 +237,8 @@ mod tests {
 
     /// A thousand idle followers, each of the prefix `user:NUMBER:`.
     fn idle() -> (Followers, History) {
-        let (mut followers, history) = (
-            Followers::default(),
-            History::new(0, 0, &Histories::new(1 << 20, || ())),
-        );
+        let mut followers = Followers::default();
+        let history = History::new(0, 0, &Histories::new(1 << 20, || ()));
         followers.wake_concerned(&history, 1);
         for number in 0..1000 {
             let place = Place {

@@ -5,7 +5,7 @@
 //! polls, so the next may go to another replica, and a node that stops polling costs nothing.
 //!
 //! # Peer message
-//! [`Kind::Changes`](generation_peers::Kind::Changes), from format 11 on. Numbers are little-endian.
+//! [`Kind::Changes`](generation_peers::Kind::Changes). Numbers are little-endian.
 //! ```text
 //! request:  for each position: u8 database, u16 shard, u32 epoch, u64 version (0: the present one)
 //! reply:    for each position that is served: u8 database, u32 length, the notices of a Redis listener's watch
@@ -173,8 +173,10 @@ impl Polls {
 impl Poll {
     /// Builds the reply from the shards' current histories. Also returns whether it advances any position or reports a shard as gone.
     fn reply(&self, shards: &mut LocalShards, known: usize, scan_left: &mut usize, now: Instant) -> (Bytes, bool) {
-        let (mut reply, mut body) = (BytesMut::new(), BytesMut::new());
-        let (mut watcher, mut has_advanced) = (listener(), false);
+        let mut reply = BytesMut::new();
+        let mut body = BytesMut::new();
+        let mut watcher = listener();
+        let mut has_advanced = false;
         for &Position { database, place } in &self.positions {
             if reply.len() >= POLL_REPLY_BYTES || *scan_left == 0 {
                 break;

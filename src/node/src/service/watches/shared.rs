@@ -46,7 +46,8 @@ impl SharedChannels {
             return group.watchers.insert(id, number);
         }
         channels.watch(channel, number);
-        let (watchers, waiting) = (BTreeMap::from([(id, number)]), VecDeque::new());
+        let watchers = BTreeMap::from([(id, number)]);
+        let waiting = VecDeque::new();
         self.groups.insert(
             number,
             Group {

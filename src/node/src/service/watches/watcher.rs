@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
+use generation_commands::notifications::ChangeNote;
 use generation_engine::{ChangeKind, Text};
 use generation_env::CoreId;
 use generation_env::types::memory::Charge;
@@ -11,7 +12,6 @@ use generation_env::types::origin::ChannelRef;
 use generation_proto::watch::Notice;
 use generation_proto::{Opcode, Reply, ReplyMeta, ReplyOptions};
 use generation_raft::history::Remembered;
-use generation_redis::ChangeNote;
 
 use super::pacer::Pacer;
 use crate::service::accounts::Account;

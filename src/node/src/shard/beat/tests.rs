@@ -13,7 +13,8 @@ struct Core {
 impl Core {
     /// Its last commit took 3 ms, and ended long before 10,000.
     fn new() -> Self {
-        let (beat, origin) = (Beat::default(), test_origin());
+        let beat = Beat::default();
+        let origin = test_origin();
         let core = Self { beat, origin };
         core.beat.strike(Writes, origin);
         core.beat.committed(origin, core.at(3_000), 1);

@@ -4,15 +4,15 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use generation_engine::Shard;
-use generation_engine::mutants::{Mutant, active};
 use generation_engine::settings::Key;
 use generation_engine::split::Attempt;
+use generation_mutants::mutants::{Mutant, active};
 use generation_placement::budget::{MIN_SHARE, Usage};
 use generation_placement::cluster::memory;
 use generation_raft::types::ReplicaId;
 
 use super::{Group, Replica};
-use crate::shard::allotment::{Allotment, Room, SMALL_STEP_BYTES};
+use crate::shard::allotment::{Allotment, SMALL_STEP_BYTES, Utilization};
 
 /// A leader's replica and term, and the last split that it has applied, which divides the budget.
 type LeaderTerm = (ReplicaId, u64, Attempt);
@@ -46,11 +46,6 @@ impl TermAllotment {
 }
 
 impl Group {
-    /// Whether the cluster's format lets the budget change.
-    pub(crate) fn shares_budgets(&self) -> bool {
-        self.context.agreement.shares_budgets()
-    }
-
     /// The change of the budget, if this replica leads.
     pub(crate) fn allotment(&mut self) -> Option<&mut Allotment> {
         self.leading().map(|_| &mut self.allotment.current)
@@ -75,15 +70,15 @@ impl Group {
         });
     }
 
-    /// What the leader can store.
-    pub(crate) fn room(&mut self) -> Option<Room> {
+    /// The budget and the part of it in use, if this replica leads.
+    pub(crate) fn utilization(&mut self) -> Option<Utilization> {
         let replica = self.leading()?;
         let pending = self.proposer.pending_bytes();
         Some(replica.machine().with(|machine| {
             let used_bytes = machine.shard().used_bytes() + pending;
             self.allotment
                 .current
-                .room(self.applied_budget(machine.shard()), used_bytes)
+                .utilization(self.applied_budget(machine.shard()), used_bytes)
         }))
     }
 
@@ -127,7 +122,7 @@ impl Group {
         let even_share = self.context.agreement.get().effective.get(Key::Budget).unwrap_or(own);
         let is_recreated = self.context.views.with(|view| view.recoveries(self.shard) > 0);
         // The others may have borrowed the share of a shard that was lost.
-        if is_recreated && self.context.agreement.shares_budgets() {
+        if is_recreated {
             // The setting is the share of a founding shard, and the coordinator reserves by the present number of shards.
             let reserved = self.context.views.with(|view| {
                 let cluster = view

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use generation_engine::mutants::{Mutant, active};
 use generation_env::types::cache::CacheMember;
 use generation_env::types::view::{View, Views};
+use generation_mutants::mutants::{Mutant, active};
 use generation_placement::cluster::records::Shard;
 use generation_proto::outage::Outage;
 use generation_raft::history::Histories;

@@ -84,7 +84,8 @@ impl Outages {
     /// `holders` are the nodes of which it needs a majority. `is_replaced` means that its records have given up its group, or are about to.
     pub(super) fn of(&self, now: Instant, view: &View, holders: &[u64], is_replaced: bool) -> Option<Outage> {
         let cluster = view.cluster.as_deref()?;
-        let (lease, nodes) = (cache::lease(cluster)?, self.nodes.borrow());
+        let lease = cache::lease(cluster)?;
+        let nodes = self.nodes.borrow();
         let has_lasted = |contact: Option<Contact>, time| contact.is_some_and(|it| it.missing_for(now, lease) >= time);
         let lack_majority = |of: &[u64], time: Duration| {
             let missing = of.iter().filter(|node| has_lasted(nodes.get(node).copied(), time));

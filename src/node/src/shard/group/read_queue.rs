@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use generation_engine::machine::Reply;
-use generation_engine::mutants::{Mutant, active};
 use generation_env::types::origin::Origin;
+use generation_mutants::mutants::{Mutant, active};
 use generation_proto::Consistency;
 use generation_proto::request::Scan;
 use generation_raft::replica::ReadError;
@@ -185,8 +185,9 @@ impl ReadQueue {
         self.waiting.extend(reads);
     }
 
-    /// Queues a read for the next round.
-    pub(super) fn push(&mut self, read: Read) {
+    /// Queues a read for the next round, which is then due. A procedure's read can arrive after the rounds of its turn have started.
+    pub(super) fn push(&mut self, now: Instant, read: Read) {
+        self.waiting_since.get_or_insert(now);
         self.waiting_databases |= read.databases();
         self.waiting.push(read);
     }
@@ -255,7 +256,8 @@ impl ReadQueue {
     pub(super) fn finish_round(&mut self) -> Option<(Outcome, Timeline)> {
         let (result, timeline) = self.rounds.front()?.result.take()?;
         let round = self.rounds.pop_front()?;
-        let (started, reads) = (round.since_boot, round.reads);
+        let started = round.since_boot;
+        let reads = round.reads;
         self.spare_results.push(round.result);
         let outcome = match result {
             Ok(log_id) => {
@@ -285,7 +287,8 @@ impl ReadQueue {
         if self.lagging.is_empty() {
             return None;
         }
-        let (applied, mut since) = (applied(), None);
+        let applied = applied();
+        let mut since = None;
         let has_ended = |lagging: &mut Lagging| lagging.index <= applied || lagging.until <= now;
         for Lagging { index, until, read } in self.lagging.extract_if(.., has_ended) {
             if index <= applied {
@@ -383,12 +386,13 @@ mod tests {
 
     #[test]
     fn a_read_that_arrives_during_a_round_gets_the_next_which_ends_no_sooner() {
-        let (mut queue, now) = (ReadQueue::new(SECOND), test_origin());
+        let mut queue = ReadQueue::new(SECOND);
+        let now = test_origin();
         assert_eq!(queue.note_waiting(now), None);
-        queue.push(read(1));
-        assert_eq!(queue.note_waiting(now), Some(now));
+        queue.push(now, read(1));
+        assert_eq!(queue.waiting_since(), Some(now));
         let first = queue.start_round(now, SECOND);
-        queue.push(read(2));
+        queue.extend(1 << 2, [read(2)].into_iter());
         assert_eq!(queue.note_waiting(now + SECOND), Some(now + SECOND));
         assert_eq!(queue.note_waiting(now + 2 * SECOND), Some(now + SECOND));
         complete(&queue.start_round(now + 2 * SECOND, 3 * SECOND), Ok(6));
@@ -404,7 +408,7 @@ mod tests {
     fn only_a_successful_round_that_is_applied_bounds_staleness() {
         let mut queue = ReadQueue::new(SECOND);
         for (started, result) in [(SECOND, Ok(5)), (2 * SECOND, Err(ReadError::NoQuorum))] {
-            queue.push(read(1));
+            queue.push(test_origin(), read(1));
             complete(&queue.start_round(test_origin(), started), result);
             assert!(!queue.is_empty());
             queue.finish_round().unwrap();
@@ -415,19 +419,21 @@ mod tests {
 
     #[test]
     fn a_lagging_read_ends_with_its_index_or_its_timeout() {
-        let (mut queue, now) = (ReadQueue::new(2 * SECOND), test_origin());
+        let mut queue = ReadQueue::new(2 * SECOND);
+        let now = test_origin();
         queue.push_lagging(now, 9, read(1));
         queue.push_lagging(now, 5, read(2));
         queue.push_lagging(now + SECOND, 9, read(3));
         assert_eq!(queue.next_deadline(), Some(now + 2 * SECOND));
-        let (mut served, mut late) = (Vec::new(), Vec::new());
+        let mut served = Vec::new();
+        let mut late = Vec::new();
         assert_eq!(queue.take_caught_up(now, || 4, &mut served, &mut late), None);
         assert_eq!(
             queue.take_caught_up(now + 2 * SECOND, || 5, &mut served, &mut late),
             Some(now)
         );
         assert_eq!((names(&served), names(&late)), (vec![2], vec![1]));
-        queue.push(read(4));
+        queue.push(test_origin(), read(4));
         assert_eq!(names(&queue.take_waiting()), [4, 3]);
         assert!(queue.is_empty());
     }
@@ -435,7 +441,7 @@ mod tests {
     #[test]
     fn both_kinds_of_waiting_read_count_towards_the_limit() {
         let mut queue = ReadQueue::new(SECOND);
-        (1..READS_WAITING).for_each(|_| queue.push(read(0)));
+        (1..READS_WAITING).for_each(|_| queue.push(test_origin(), read(0)));
         assert!(queue.has_room(1) && !queue.has_room(2));
         queue.push_lagging(test_origin(), 1, read(0));
         assert!(!queue.has_room(1));

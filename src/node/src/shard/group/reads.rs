@@ -3,8 +3,8 @@
 use std::cell::LazyCell;
 use std::time::{Duration, Instant};
 
-use generation_engine::mutants::{Mutant, active};
 use generation_env::types::origin::Origin;
+use generation_mutants::mutants::{Mutant, active};
 use generation_proto::Consistency;
 use generation_proto::placement::Routing;
 use generation_raft::replica::lease_clock;
@@ -169,7 +169,8 @@ impl Group {
     /// Names the term in which this replica leads, among all terms of all shards. It is 0 if it does not lead.
     pub(crate) fn term_id(&self) -> u64 {
         self.replica().filter(Replica::leads).map_or(0, |replica| {
-            let (epoch, term) = (replica.config().machine.epoch as u16, replica.term() as u32);
+            let epoch = replica.config().machine.epoch as u16;
+            let term = replica.term() as u32;
             u64::from(self.shard) << 48 | u64::from(epoch) << 32 | u64::from(term)
         })
     }
@@ -206,7 +207,7 @@ impl Group {
         if self.cannot_catch_up(replica) {
             return Readiness::Never(read.origin, self.not_leading(now, replica));
         }
-        self.reads.push(read);
+        self.reads.push(now, read);
         Readiness::Later
     }
 
@@ -270,8 +271,7 @@ impl Group {
             confirmed: self.reads.start_round(now, current().since_boot()),
             wake: self.wake(),
         };
-        let format = self.context.agreement.get().format;
-        self.context.confirmer.borrow_mut().start(reads, format);
+        self.context.confirmer.borrow_mut().start(reads);
     }
 
     /// The outcome of the oldest `ReadIndex` round, once it has completed.
@@ -287,7 +287,8 @@ impl Group {
 
     /// Takes the reads that have stopped waiting for a log index: see [`super::ReadQueue::take_caught_up`].
     pub(crate) fn caught_up(&mut self, now: Instant, served: &mut Vec<Read>, late: &mut Vec<Read>) -> Option<Instant> {
-        let (shards, shard) = (&self.context.shards, self.shard);
+        let shards = &self.context.shards;
+        let shard = self.shard;
         let applied = || {
             shards
                 .replica(shard)

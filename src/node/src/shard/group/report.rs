@@ -76,7 +76,8 @@ impl Group {
         let Some(replica) = self.replica() else {
             return self.view_from_hints();
         };
-        let (members, leader) = (replica.members(), replica.leader());
+        let members = replica.members();
+        let leader = replica.leader();
         let replicas = members.all.iter().map(|(id, place)| MapReplica {
             id: *id,
             node: place.node,
@@ -192,7 +193,8 @@ mod tests {
 
     #[test]
     fn only_an_uninterrupted_loss_of_the_quorum_counts() {
-        let (mut loss, start) = (QuorumLoss::default(), test_origin());
+        let mut loss = QuorumLoss::default();
+        let start = test_origin();
         let lasted = [true, true, false, true, true, true, false]
             .into_iter()
             .zip(0..)

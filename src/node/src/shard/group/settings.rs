@@ -5,8 +5,6 @@
 use std::time::{Duration, Instant};
 
 use generation_engine::batch::Operation;
-use generation_engine::format::Feature;
-use generation_engine::settings::Key;
 use generation_engine::{Policy, Rule};
 use generation_env::types::time::{Reading, ShardTime};
 use generation_env::types::view::View;
@@ -58,8 +56,7 @@ impl Group {
     /// Whether the shard's first write has to wait, because it would fix a configuration that only this node's file vouches for.
     pub(super) fn awaits_settings(&self, replica: &Replica) -> bool {
         replica.machine().with(|machine| machine.shard().shard_time_ms() == 0)
-            && (!self.context.agreement.get().is_informed
-                || (self.context.agreement.shares_budgets() && self.may_be_written(replica)))
+            && (!self.context.agreement.get().is_informed || self.may_be_written(replica))
     }
 
     /// The operation that must precede this leader's next writes, if any. It is returned once, until [`Group::adjusted`].
@@ -133,29 +130,21 @@ impl Group {
         if head.time_ms > 0 && self.context.views.with(is_parent) {
             return None;
         }
-        let may_reconfigure = agreed.supports(Feature::ClusterSettings);
         let mut wanted = agreed.decided.applied_to(head.configuration);
-        if !may_reconfigure {
-            wanted.policy = head.configuration.policy;
-        }
-        if let Some(slots) = replica
-            .ownership()
-            .slots
-            .filter(|_| agreed.supports(Feature::SplitsInPlace))
-        {
-            let (founding, applied) = (self.context.agreement.founding_shards(), head.configuration.max_records);
+        if let Some(slots) = replica.ownership().slots {
+            let founding = self.context.agreement.founding_shards();
+            let applied = head.configuration.max_records;
             wanted.max_records = agreed.decided.max_records_after_split(founding, slots, applied);
         }
-        let mut first = agreed.effective.applied_to(head.configuration);
-        if self.context.agreement.shares_budgets() {
-            wanted.budget_bytes = self.next_budget(replica);
-            first.budget_bytes = wanted.budget_bytes;
-        }
+        wanted.budget_bytes = self.next_budget(replica);
         let applied = head.configuration;
         let evicts = applied.policy != Policy::NoEvict;
-        let is_overfull = replica
-            .machine()
-            .with(|machine| machine.shard().evicts() && machine.shard().exceeds_lowered_limit());
+        // A long unit makes its own room, and may have received only a part of its increase so far.
+        let is_held = replica.machine().with(|machine| machine.shard().is_held());
+        let is_overfull = !is_held
+            && replica
+                .machine()
+                .with(|machine| machine.shard().evicts() && machine.shard().exceeds_lowered_limit());
         let is_raised = wanted.budget_bytes > applied.budget_bytes
             || wanted.max_records.unwrap_or(u64::MAX) > applied.max_records.unwrap_or(u64::MAX);
         // Victims are chosen by the applied configuration, which lags behind the decision to stop evicting or to undo a lower limit.
@@ -167,6 +156,8 @@ impl Group {
         }
         if head.time_ms == 0 {
             // Until the first write each replica has the configuration of its own node's file.
+            let mut first = agreed.effective.applied_to(head.configuration);
+            first.budget_bytes = wanted.budget_bytes;
             return Some(Operation::Configure(first));
         }
         if replica.machine().applied()?.leader_id.term != term {
@@ -177,25 +168,21 @@ impl Group {
             return Some(Operation::Reconfigure(wanted));
         }
         // A rule that is in force comes again only for its evictions, which a new configuration carries as well.
-        let is_new = |number: u8, rule: &Rule| {
+        let is_due = |(number, rule): &(u8, Rule)| {
             let applied = replica
                 .machine()
-                .with(|machine| machine.shard().rules()[usize::from(number)]);
-            applied.database != rule.database
+                .with(|machine| machine.shard().rules()[usize::from(*number)]);
+            applied.database != rule.database || (wanted == head.configuration && (!is_held || applied != *rule))
         };
-        let rule = self
-            .next_rule(replica)
-            .filter(|(number, rule)| wanted == head.configuration || is_new(*number, rule));
+        let rule = self.next_rule(replica).filter(is_due);
         if let Some((number, rule)) = rule {
             return Some(Operation::SetDatabase(number, rule));
         }
         // A shard above a lowered limit does not wait for writes: each proposal carries some of the evictions.
-        let is_decided = [Key::Budget, Key::MaxRecords].map(|key| agreed.decided.get(key).is_some()) != [false; 2]
-            || self.context.agreement.shares_budgets();
-        if wanted != head.configuration || (is_overfull && is_decided) {
+        if wanted != head.configuration || is_overfull {
             return Some(Operation::Configure(wanted));
         }
         let offset_ms = self.clock.offset_to_log(reading, head.clock_offset_ms)?;
-        may_reconfigure.then_some(Operation::SetClockOffset(offset_ms))
+        Some(Operation::SetClockOffset(offset_ms))
     }
 }

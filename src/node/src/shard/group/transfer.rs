@@ -134,7 +134,8 @@ impl Group {
             Step::Wait => {}
             Step::End => self.end_transfer(replica),
             Step::Notify(target) => {
-                let (replica, wake) = (replica.clone(), self.wake());
+                let replica = replica.clone();
+                let wake = self.wake();
                 self.context.shards.spawn(async move {
                     if replica.hand_over(target).await.is_ok() {
                         for _ in 0..TIMEOUT.as_millis() / POLL_INTERVAL.as_millis() {

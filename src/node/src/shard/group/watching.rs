@@ -1,13 +1,12 @@
 //! What a group does for its watchers: it has the other replicas retain changes, fetches those that it lacks, and says whether it can know
 //! of new ones.
 //!
-//! [`Kind::Watched`] is empty, or from format 11 an offer: the little-endian u64 version after which the sender has every change.
+//! [`Kind::Watched`] is empty, or an offer: the little-endian u64 version after which the sender has every change.
 
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use generation_engine::format::Feature;
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 use generation_peers::Kind;
 use generation_raft::history::History;
 use generation_raft::history::backfill::{Fetched, Gap, Page};
@@ -37,10 +36,7 @@ impl Group {
             let targets = view.targets(self.shard);
             members.voters.len() == members.all.len() && members.all.values().all(|place| targets.contains(&place.node))
         });
-        if is_as_placed
-            || !self.context.agreement.get().supports(Feature::RemoteChanges)
-            || active(Mutant::HistoryLeftBehind)
-        {
+        if is_as_placed || active(Mutant::HistoryLeftBehind) {
             return false;
         }
         let since = replica
@@ -65,8 +61,7 @@ impl Group {
 
     /// Fetches a page of the changes that the history lacks from the other replicas. Returns `false` if none can be asked.
     pub(crate) fn backfill(&self, now: Instant) -> bool {
-        let may_ask = self.context.agreement.get().supports(Feature::Backfill) && !active(Mutant::HistoryUnfetched);
-        let Some(replica) = self.replica().filter(|_| may_ask) else {
+        let Some(replica) = self.replica().filter(|_| !active(Mutant::HistoryUnfetched)) else {
             return false;
         };
         let wanted = replica
@@ -77,7 +72,8 @@ impl Group {
         let mut nodes: Vec<u64> = members.all.values().map(|place| place.node).collect();
         nodes.extend(offered_by.filter(|node| !nodes.contains(node) && self.context.transport.is_alive(*node)));
         let others = nodes.into_iter().filter(|node| *node != self.context.node).collect();
-        let (transport, shard) = (self.context.transport.clone(), self.shard);
+        let transport = self.context.transport.clone();
+        let shard = self.shard;
         self.context.shards.spawn(async move {
             let page = fetch(&transport, shard, &replica, others, gap, now + FETCH_TIMEOUT).await;
             replica.machine().with_history(|history, _| {

@@ -5,9 +5,9 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use generation_engine::atomic::Program;
 use generation_engine::{DATABASES, Obstacle, Shard};
 use generation_proto::collection::Query;
+use generation_proto::txn::Body as Program;
 use generation_proto::{Consistency, Limits};
 
 use super::read_queue::{PageKind, Read, What};
@@ -151,7 +151,8 @@ impl Withheld {
     /// Takes the reads whose obstacle has gone or changed, with a bound on the state's age, and then those that have timed out.
     pub(crate) fn take(&mut self, state: &Shard, now: Instant) -> ((Vec<Read>, u32), Vec<Read>) {
         let (index, long) = std::mem::replace(&mut self.seen, (state.applied_index(), state.long_since()));
-        let (mut free, mut late) = (Vec::new(), Vec::new());
+        let mut free = Vec::new();
+        let mut late = Vec::new();
         let lists = [
             (&mut self.uncommitted, Obstacle::Uncommitted, index != self.seen.0),
             (

@@ -6,14 +6,9 @@ use generation_env::types::time::Reading;
 use generation_placement::budget::{Gauge, Term, Usage};
 
 use super::Member;
-use crate::shard::allotment::{Allotment, Room};
+use crate::shard::allotment::{Allotment, Utilization};
 
 impl Member {
-    /// Whether the cluster's format lets its budget change.
-    pub(crate) fn shares_budgets(&self) -> bool {
-        self.group().is_none_or(super::Group::shares_budgets)
-    }
-
     /// The term in which this core leads the shard, if it does.
     pub(crate) fn leading_term(&mut self) -> Option<Term> {
         match self {
@@ -49,9 +44,9 @@ impl Member {
             .collect()
     }
 
-    /// What the shard can store, if this core leads it.
+    /// The budget and the part of it in use, if this core leads it.
     #[inline]
-    pub(crate) fn room(&mut self) -> Option<Room> {
+    pub(crate) fn utilization(&mut self) -> Option<Utilization> {
         match self {
             Self::Elsewhere => None,
             Self::Standalone(standalone) => {
@@ -59,10 +54,10 @@ impl Member {
                 Some(
                     standalone
                         .allotment
-                        .room(shard.config().budget_bytes, shard.used_bytes()),
+                        .utilization(shard.config().budget_bytes, shard.used_bytes()),
                 )
             }
-            Self::Group(group) => group.room(),
+            Self::Group(group) => group.utilization(),
         }
     }
 

@@ -2,20 +2,12 @@
 
 use std::time::Instant;
 
-use generation_engine::format::{self, Feature};
-
 use super::Member;
 use crate::shard::group::Token;
 use crate::shard::proposer::Proposer;
 use crate::shard::writer::{ExtraUnits, Landing, Page};
 
 impl Member {
-    /// Whether all of the shard's replicas know long units, and leave it to their leader to check that a procedure fits.
-    pub(crate) fn has_long_units(&self) -> bool {
-        self.group()
-            .is_none_or(|group| format::supports(group.format(), Feature::LongUnits))
-    }
-
     /// How often what had been executed has not reached the log as it was.
     pub(crate) fn mishaps(&self) -> u64 {
         self.group().map_or(0, |group| group.proposer.mishaps())

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 use generation_proto::overload::{MIN_WINDOW_BYTES, Sample, Window};
 
 use crate::shard::writer::{ENTRY_BYTES, Queueing};
@@ -96,7 +96,8 @@ impl Admission {
             // Unlike a sender, a shard can let a burst wait.
             self.window = Window::default();
         } else {
-            let (bytes, is_refused) = (commit.len_bytes, false);
+            let bytes = commit.len_bytes;
+            let is_refused = false;
             self.window.observe(
                 now,
                 Sample {

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use generation_engine::machine::Reply;
-use generation_engine::mutants::{Mutant, active};
 use generation_env::types::failpoints;
 use generation_env::types::queue::TakeFront as _;
+use generation_mutants::mutants::{Mutant, active};
 use generation_raft::replica::{Outcome, Replica};
 use generation_raft::runtime::pass;
 use generation_raft::types::{LeaderId, LogId, Replies};
@@ -220,7 +220,8 @@ impl<K> Flights<K> {
             swapped.for_each(|(landing, reply)| landing.reply = reply);
         }
         if active(Mutant::ReplyBeforeCommit) {
-            let (log_id, replies) = (LogId::new(leader, index), Replies::default());
+            let log_id = LogId::new(leader, index);
+            let replies = Replies::default();
             self.done(cx)(Outcome::Applied { log_id, replies });
         }
         let len_bytes = bytes.len();
@@ -310,7 +311,9 @@ impl<K> Flights<K> {
 
     /// What gets the outcome of the next entry.
     fn done(&self, cx: &Context<'_>) -> impl FnOnce(Outcome) + use<K> + 'static {
-        let (outcomes, wake, number) = (Rc::clone(&self.outcomes), Rc::clone(cx.wake), self.next);
+        let outcomes = Rc::clone(&self.outcomes);
+        let wake = Rc::clone(cx.wake);
+        let number = self.next;
         move |outcome| {
             outcomes.borrow_mut().push_back((number, outcome));
             wake();

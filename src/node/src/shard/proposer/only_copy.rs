@@ -53,7 +53,7 @@ impl<K: From<Origin>> Proposer<K> {
         self.writer.entry_bytes = cx.replica.entry_bytes();
         state.write_unlogged(|machine, history| {
             let shard = machine.shard_mut();
-            // Every cache cluster uses a format that supports editing long strings page by page.
+            // An entry that changes the configuration is not marked, and leaves this off.
             shard.set_page_edits(true);
             hashes.clear();
             hashes.extend(commands.iter().map(|(_, command)| shard.command_hash(command)));

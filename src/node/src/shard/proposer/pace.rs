@@ -11,7 +11,7 @@
 use std::time::{Duration, Instant};
 
 use generation_engine::Version;
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 
 /// The least time between two entries of a shard that has reached the clock's index.
 const INTERVAL: Duration = Duration::from_nanos(2 * 1_000_000 / Version::INDEXES_PER_MS);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use generation_engine::batch::{Operation, PushError};
 use generation_engine::machine::Reply;
 use generation_engine::session::SessionWrite;
-use generation_engine::{Command, Outcome as EngineOutcome, Version};
+use generation_engine::{Command, Outcome as EngineOutcome, SweepBudget, Version};
 use generation_raft::journal::{Journal, JournalConfig};
 use generation_raft::replica::Replica;
 use generation_raft::runtime::{Ambient, Runtime, yield_now};
@@ -217,14 +217,16 @@ fn writes_that_span_two_entries_count_once_while_only_the_first_is_applied() {
         let mut proposer = Proposer::new(Duration::from_secs(1), Beat::default());
         let wake: Rc<dyn Fn()> = Rc::new(|| ());
         let now = || Ambient::now(&bench);
-        let (keys, value) = ([b"a", b"b", b"c"], vec![0; 300 << 10]);
+        let keys = [b"a", b"b", b"c"];
+        let value = vec![0; 300 << 10];
         let write = |token: usize| Write {
             token,
             operation: put(keys[token], &value, 0).into(),
         };
         proposer.propose(&replica, now(), 1_000, &mut (0..3).map(write).collect(), &wake);
         let used = || replica.machine().with(|machine| machine.shard().used_bytes());
-        let (total, mut answered) = (used() + proposer.pending_bytes(), 0);
+        let total = used() + proposer.pending_bytes();
+        let mut answered = 0;
         proposer.hold(true);
         while answered == 0 {
             Runtime::sleep(Duration::from_millis(1)).await;
@@ -234,7 +236,8 @@ fn writes_that_span_two_entries_count_once_while_only_the_first_is_applied() {
         assert_eq!(used() + proposer.pending_bytes(), total);
 
         // The fourth of four entries needs no eviction.
-        let (token, operation) = (3, put(b"d", b"", 0).into());
+        let token = 3;
+        let operation = put(b"d", b"", 0).into();
         proposer.propose(&replica, now(), 1_000, &mut vec![Write { token, operation }], &wake);
         proposer.hold(false);
         while answered < 4 {
@@ -341,7 +344,7 @@ fn entries_and_sessions_whose_time_has_come_are_swept() {
         propose(&bench, &mut proposer, &replica, 1_000, &[put(b"k", b"v", 5_000)]).await;
         for (now_ms, left) in [(4_999, 1), (5_000, 0)] {
             let now = Ambient::now(&bench);
-            proposer.sweep(&replica, now, now_ms, 1000, &wake);
+            proposer.sweep(&replica, now, now_ms, &mut SweepBudget::of_entries(1000), &wake);
             Runtime::sleep(Duration::from_millis(10)).await;
             proposer.drain(&replica, now, now_ms, &wake, |_, _| ());
             let records = replica.machine().with(|machine| machine.shard().stats().records);
@@ -407,7 +410,8 @@ fn what_the_journal_would_not_take_is_refused_and_the_rest_is_written() {
         let (journal, replica) = start_roomy(&bench, &disk).await;
         leads(&replica).await;
         let mut proposer = Proposer::new(Duration::from_secs(1), Beat::default());
-        let (most, too_much) = (vec![7; replica.entry_bytes() - 1_000], vec![7; replica.entry_bytes()]);
+        let most = vec![7; replica.entry_bytes() - 1_000];
+        let too_much = vec![7; replica.entry_bytes()];
         // Each of the largest takes an entry of its own.
         let commands = [
             put(b"a", &most, 0),
@@ -417,11 +421,12 @@ fn what_the_journal_would_not_take_is_refused_and_the_rest_is_written() {
         ];
         let answers = propose(&bench, &mut proposer, &replica, 1_000, &commands).await;
         let refused = Answer::Refused(PushError::EntryLength {
-            len: too_much.len() + 1 + 76,
+            len: too_much.len() + 1 + 80,
             limit: replica.entry_bytes(),
         });
         assert_eq!(answers[1], refused);
-        let (first, second) = (applied(&answers[0]).0, applied(&answers[2]).0);
+        let first = applied(&answers[0]).0;
+        let second = applied(&answers[2]).0;
         assert_eq!((second, applied(&answers[3]).0), (first + 1, first + 1));
         assert!(replica.leads() && !replica.has_ended());
         journal.stop();

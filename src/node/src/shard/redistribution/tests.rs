@@ -11,9 +11,10 @@ use generation_engine::batch::BatchWriter;
 use generation_engine::session::SessionLimits;
 use generation_engine::{Command, Condition, ShardConfig};
 use generation_env::disk::{Directory, File, OpenFile, ReadBytes, Reading};
+use generation_env::types::config::Timing;
 use generation_raft::journal::JournalConfig;
 use generation_raft::machine::MachineConfig;
-use generation_raft::replica::{Beginning, Replica, ReplicaConfig, Timing};
+use generation_raft::replica::{Beginning, Replica, ReplicaConfig};
 use generation_raft::runtime::Runtime;
 use generation_raft::testing::Bench;
 use generation_raft::transport::{CallError, Carrier, Transport};
@@ -146,7 +147,8 @@ impl Directory for Tree {
         self.change().await;
         let directory = directory.trim_end_matches('/');
         let is_inside = |path: &str| path.rsplit_once('/').unwrap_or(("", path)).0 == directory;
-        let (files, mut synced) = (self.files.borrow(), self.synced.borrow_mut());
+        let files = self.files.borrow();
+        let mut synced = self.synced.borrow_mut();
         let is_gone = |path: &&String| is_inside(path) && !files.contains_key(*path);
         for gone in synced.keys().filter(is_gone).cloned().collect::<Vec<_>>() {
             synced.retain(|path, _| *path != gone && !path.starts_with(&format!("{gone}/")));
@@ -186,7 +188,8 @@ impl OpenFile for TreeFile {
 
     async fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.0.change().await;
-        let (content, end) = (&mut self.1.borrow_mut().written, offset as usize + bytes.len());
+        let content = &mut self.1.borrow_mut().written;
+        let end = offset as usize + bytes.len();
         if content.len() < end {
             content.resize(end, 0);
         }
@@ -246,9 +249,11 @@ fn serve(
     (cores, beginning): (CoreId, Beginning),
     work: &impl AsyncFn(u16, &Replica),
 ) -> BTreeMap<u16, (u64, u128)> {
-    let (bench, mut states) = (Bench::new(), BTreeMap::new());
+    let bench = Bench::new();
+    let mut states = BTreeMap::new();
     bench.run(async {
-        let (mut opened, mut held) = (Vec::new(), Vec::new());
+        let mut opened = Vec::new();
+        let mut held = Vec::new();
         for core in 0..cores {
             let disk = tree.handle().below(&directory(core)).await.unwrap();
             let shards = Shards::open(bench.ambient(), disk, Transport::over(Nobody), config(core, cores))
@@ -300,8 +305,10 @@ fn serve(
 fn run(tree: &Tree, cores: CoreId) -> bool {
     let bench = Bench::new();
     bench.run(async {
-        let (ambient, config) = (bench.ambient(), config(0, cores));
-        let (disk, transport) = (tree.handle(), Transport::over(Nobody));
+        let ambient = bench.ambient();
+        let config = config(0, cores);
+        let disk = tree.handle();
+        let transport = Transport::over(Nobody);
         let running = Box::pin(redistribute(&ambient, &disk, &transport, &config));
         let ended = Runtime::timeout(Duration::from_secs(2), running).await;
         ended.map(Result::unwrap).is_ok()

@@ -40,11 +40,11 @@ impl<K> Writer<K> {
     /// Returns the first writes of a batch, which fill `room`, and puts the others back at the front of the backlog.
     #[cold]
     pub(super) fn split_off(&mut self, gathered: Gathered<K>, room: usize) -> Gathered<K> {
-        let (times, sizes) = (
-            (gathered.arrival.since, gathered.arrival.deadline),
-            (self.entry_bytes, 0),
-        );
-        let (mut head, mut rest, mut head_bytes) = (VecDeque::new(), VecDeque::new(), 0);
+        let times = (gathered.arrival.since, gathered.arrival.deadline);
+        let sizes = (self.entry_bytes, 0);
+        let mut head = VecDeque::new();
+        let mut rest = VecDeque::new();
+        let mut head_bytes = 0;
         // Each write has been in one batch with those before it, so each part is one batch.
         gathered.for_each(|waiter, operation| {
             if head_bytes < room {
@@ -74,7 +74,8 @@ impl<K> Writer<K> {
             self.expiry = None;
         } else if self.expiry.is_some_and(|expiry| expiry.at <= now) {
             self.expiry = None;
-            let (backlog, parked) = (std::mem::take(&mut self.backlog), std::mem::take(&mut self.parked));
+            let backlog = std::mem::take(&mut self.backlog);
+            let parked = std::mem::take(&mut self.parked);
             self.backlog = self.without_late(backlog, now, &mut refuse);
             self.parked = self.without_late(parked, now, &mut refuse);
         }
@@ -89,7 +90,8 @@ impl<K> Writer<K> {
     ) -> VecDeque<Gathered<K>> {
         let mut kept = VecDeque::new();
         for gathered in batches {
-            let (since, commit_time) = (gathered.arrival.since, self.commit_time);
+            let since = gathered.arrival.since;
+            let commit_time = self.commit_time;
             // One that has just arrived gets its chance.
             let limit = if since < now { now + SLACK } else { now };
             let is_late = |deadline| latest_start(since, deadline, commit_time) <= limit;
@@ -98,7 +100,8 @@ impl<K> Writer<K> {
                 continue;
             }
             self.len_bytes -= gathered.batch.len_bytes();
-            let (times, mut rest) = ((since, gathered.arrival.deadline), VecDeque::new());
+            let times = (since, gathered.arrival.deadline);
+            let mut rest = VecDeque::new();
             gathered.for_each(|waiter, operation| match waiter {
                 Some(Waiter { token, deadline }) if deadline.is_some_and(is_late) => refuse(token),
                 // It has been in a batch, so it fits one.

@@ -11,14 +11,18 @@ use generation_quic::{ConnectionKey, Driver};
 use super::Monitor;
 use crate::detector::Finding;
 use crate::exchange::Delivery;
+use crate::exchange::connector::Connector;
 use crate::exchange::nodes::Node;
-use crate::exchange::pool::Pool;
 use crate::{Contact, Liveness};
 
 impl Monitor {
     /// Queues what gossip reports of a node. It is ignored for a node that is monitored directly.
-    pub(crate) fn report_liveness(&mut self, pool: &Pool, node: u64, alive: bool) {
-        if let Some(index) = pool.nodes.index_of(node).filter(|index| !pool.nodes[*index].is_near()) {
+    pub(crate) fn report_liveness(&mut self, connector: &Connector, node: u64, alive: bool) {
+        if let Some(index) = connector
+            .nodes
+            .index_of(node)
+            .filter(|index| !connector.nodes[*index].is_near())
+        {
             self.push_gossip(index, alive);
         }
     }
@@ -26,90 +30,90 @@ impl Monitor {
     /// Adopts a node's state from core 0.
     pub(crate) fn adopt_liveness(
         &mut self,
-        pool: &mut Pool,
+        connector: &mut Connector,
         now: Instant,
         driver: &mut Driver,
         liveness: PeerLiveness,
     ) {
-        pool.now = now;
-        let Some(index) = pool.nodes.index_of(liveness.node) else {
+        connector.now = now;
+        let Some(index) = connector.nodes.index_of(liveness.node) else {
             return;
         };
-        pool.nodes[index].answers_at = liveness.answers_at;
-        pool.nodes[index].has_exited = liveness.has_exited;
-        self.set_incarnation(pool, driver, index, liveness.incarnation);
-        self.set_alive(pool, driver, index, liveness.alive);
-        self.set_relayed(pool, driver, index, liveness.is_relayed);
+        connector.nodes[index].answers_at = liveness.answers_at;
+        connector.nodes[index].has_exited = liveness.has_exited;
+        self.set_incarnation(connector, driver, index, liveness.incarnation);
+        self.set_alive(connector, driver, index, liveness.alive);
+        self.set_relayed(connector, driver, index, liveness.is_relayed);
     }
 
     /// Applies the queued reports of gossip and of port probes.
-    pub(in crate::exchange) fn apply_liveness_reports(&mut self, pool: &mut Pool, driver: &mut Driver) {
+    pub(in crate::exchange) fn apply_liveness_reports(&mut self, connector: &mut Connector, driver: &mut Driver) {
         for (index, alive) in self.take_gossip() {
-            if !pool.nodes[index].is_near() && !pool.nodes[index].is_removed() {
-                self.set_alive(pool, driver, index, alive);
+            if !connector.nodes[index].is_near() && !connector.nodes[index].is_removed() {
+                self.set_alive(connector, driver, index, alive);
             }
         }
         while let Some(node) = self.next_confirmed_down() {
-            if let Some(index) = pool.nodes.index_of(node) {
-                self.set_exited(pool, driver, index);
+            if let Some(index) = connector.nodes.index_of(node) {
+                self.set_exited(connector, driver, index);
             }
         }
         while let Some(node) = self.next_closed_port() {
-            if let Some((index, detector)) = pool.nodes.index_of(node).zip(self.detector())
+            if let Some((index, detector)) = connector.nodes.index_of(node).zip(self.detector())
                 && detector.port_closed(index)
             {
-                pool.nodes[index].has_exited = true;
-                self.set_alive(pool, driver, index, false);
+                connector.nodes[index].has_exited = true;
+                self.set_alive(connector, driver, index, false);
             }
         }
     }
 
     /// Declares a node down without waiting for the detector's timeout.
-    pub(in crate::exchange) fn set_exited(&mut self, pool: &mut Pool, driver: &mut Driver, index: usize) {
+    pub(in crate::exchange) fn set_exited(&mut self, connector: &mut Connector, driver: &mut Driver, index: usize) {
         if self.detector().is_some_and(|detector| detector.gone(index)) {
-            pool.nodes[index].has_exited = true;
-            self.set_alive(pool, driver, index, false);
+            connector.nodes[index].has_exited = true;
+            self.set_alive(connector, driver, index, false);
         }
     }
 
     /// See [`crate::Peers::rest_until`].
-    pub(crate) fn rest_until(&mut self, pool: &mut Pool, until: Option<Instant>) {
+    pub(crate) fn rest_until(&mut self, connector: &mut Connector, until: Option<Instant>) {
         self.rest.offer(until);
         if let Some(detector) = self
             .detector
             .as_mut()
             .filter(|_| until.is_none() && self.rest.is_resting())
         {
-            self.rest.end(pool.now);
+            self.rest.end(connector.now);
             detector.resume();
-            pool.timers.tick_by(detector.next());
+            connector.timers.tick_by(detector.next());
         }
     }
 
     /// Notes a call to a node, whose answer a resting detector expects.
     #[inline]
-    pub(crate) fn called(&mut self, pool: &Pool, node: u64, now: Instant) {
+    pub(crate) fn called(&mut self, connector: &Connector, node: u64, now: Instant) {
         if self.rest.is_resting()
-            && let Some(index) = pool.nodes.index_of(node)
-            && pool.nodes[index].is_near()
-            && pool.nodes[index].is_alive()
+            && let Some(index) = connector.nodes.index_of(node)
+            && connector.nodes[index].is_near()
+            && connector.nodes[index].is_alive()
         {
-            self.rest.called(index, now, pool.rtt(index));
+            self.rest.called(index, now, connector.rtt(index));
         }
     }
 
     /// Has the detector step at once if a node is overdue.
-    pub(in crate::exchange) fn find_overdue(&mut self, pool: &mut Pool) {
-        while let Some((node, detector)) = self.rest.next_overdue(pool.now).zip(self.detector.as_mut()) {
-            detector.overdue(node, pool.now);
-            pool.timers.tick_by(pool.now);
+    pub(in crate::exchange) fn find_overdue(&mut self, connector: &mut Connector) {
+        while let Some((node, detector)) = self.rest.next_overdue(connector.now).zip(self.detector.as_mut()) {
+            detector.overdue(node, connector.now);
+            connector.timers.tick_by(connector.now);
         }
     }
 
     /// See [`crate::Peers::contacts`].
-    pub(crate) fn contacts(&self, pool: &Pool) -> Vec<Contact> {
-        let mut contacts = pool.contacts();
-        if let Some(from) = self.rest.silence_counts_from(pool.config.limits.ping_interval) {
+    pub(crate) fn contacts(&self, connector: &Connector) -> Vec<Contact> {
+        let mut contacts = connector.contacts();
+        if let Some(from) = self.rest.silence_counts_from(connector.config.limits.ping_interval) {
             for contact in &mut contacts {
                 contact.last_received_at = contact.last_received_at.max(from);
             }
@@ -118,39 +122,39 @@ impl Monitor {
     }
 
     /// Has the detector rest after a step, if that is offered and every live node has answered.
-    fn review_rest(&mut self, pool: &Pool, findings: &[Finding]) {
+    fn review_rest(&mut self, connector: &Connector, findings: &[Finding]) {
         let has_answers = findings.iter().all(|finding| matches!(finding, Finding::Ping(_)));
-        let nodes = pool.nodes.iter().enumerate();
+        let nodes = connector.nodes.iter().enumerate();
         let live = nodes.filter(|(_, node)| node.is_alive() && node.is_near() && !node.is_removed());
-        let until = has_answers.then(|| self.rest.begin(pool.now, live.map(|(index, _)| index)));
+        let until = has_answers.then(|| self.rest.begin(connector.now, live.map(|(index, _)| index)));
         match until.flatten().zip(self.detector.as_mut()) {
             Some((until, detector)) => detector.postpone(until),
-            None => self.rest.end(pool.now),
+            None => self.rest.end(connector.now),
         }
     }
 
     /// Steps the failure detector, and sends the pings that are due.
-    pub(in crate::exchange) fn detect(&mut self, pool: &mut Pool, now_ms: u64, driver: &mut Driver) {
+    pub(in crate::exchange) fn detect(&mut self, connector: &mut Connector, now_ms: u64, driver: &mut Driver) {
         let Some(detector) = self.detector() else {
             return;
         };
-        for index in 0..pool.nodes.len() {
-            if std::mem::take(&mut pool.nodes[index].was_sent_traffic) {
+        for index in 0..connector.nodes.len() {
+            if std::mem::take(&mut connector.nodes[index].was_sent_traffic) {
                 detector.spoken(index);
             }
         }
         let mut findings = Vec::new();
-        if detector.next() <= pool.now {
-            detector.step(pool.now, |finding| findings.push(finding));
-            self.review_rest(pool, &findings);
+        if detector.next() <= connector.now {
+            detector.step(connector.now, |finding| findings.push(finding));
+            self.review_rest(connector, &findings);
         }
         // The detector pings only silent nodes, and only from one side of a pair. Clock offsets need a ping to every node.
-        let is_round = self.clock_sync.take_round(pool.now);
+        let is_round = self.clock_sync.take_round(connector.now);
         let lacks_offset = |node: &Node| {
             node.clock_offset
-                .is_none_or(|sample| !sample.is_valid(pool.now, now_ms))
+                .is_none_or(|sample| !sample.is_valid(connector.now, now_ms))
         };
-        let others = pool.nodes.iter().enumerate();
+        let others = connector.nodes.iter().enumerate();
         let others = others.filter(|(_, node)| node.is_alive() && node.is_near() && (is_round || lacks_offset(node)));
         let mut unasked: BTreeSet<usize> = others.map(|(index, _)| index).collect();
         for finding in &findings {
@@ -161,16 +165,16 @@ impl Monitor {
         findings.extend(unasked.into_iter().map(Finding::Ping));
         for finding in findings {
             match finding {
-                Finding::Suspected(node) => self.set_alive(pool, driver, node, false),
+                Finding::Suspected(node) => self.set_alive(connector, driver, node, false),
                 // What its host answers on a broken link says nothing about its process.
-                Finding::Probe(index) if pool.nodes[index].is_relayed => {}
+                Finding::Probe(index) if connector.nodes[index].is_relayed => {}
                 Finding::Probe(index) => {
-                    let node = &pool.nodes[index];
+                    let node = &connector.nodes[index];
                     self.request_probe(node.id, node.answers_at.unwrap_or(node.addr));
                 }
                 Finding::Ping(node) => {
-                    if let Some(key) = pool.preferred(pool.nodes[node].first_link) {
-                        pool.send_ping(key, control::PING, self.clock_sync.ping(pool.now, now_ms));
+                    if let Some(key) = connector.preferred(connector.nodes[node].first_link) {
+                        connector.send_ping(key, control::PING, self.clock_sync.ping(connector.now, now_ms));
                     }
                 }
             }
@@ -178,9 +182,18 @@ impl Monitor {
     }
 
     /// Asks for a node's time on a new connection of the failure detectors, unless it is known. A starting node serves only after the answer.
-    pub(in crate::exchange) fn ask_time(&self, pool: &mut Pool, now_ms: u64, key: ConnectionKey, link: usize) {
-        if self.has_detector() && pool.is_monitoring(link) && pool.nodes[pool.links[link].node].clock_offset.is_none() {
-            pool.send_ping(key, control::PING, self.clock_sync.ping(pool.now, now_ms));
+    pub(in crate::exchange) fn ask_time(
+        &self,
+        connector: &mut Connector,
+        now_ms: u64,
+        key: ConnectionKey,
+        link: usize,
+    ) {
+        if self.has_detector()
+            && connector.is_monitoring(link)
+            && connector.nodes[connector.links[link].node].clock_offset.is_none()
+        {
+            connector.send_ping(key, control::PING, self.clock_sync.ping(connector.now, now_ms));
         }
     }
 
@@ -190,38 +203,38 @@ impl Monitor {
     /// replicas that it takes with it.
     pub(in crate::exchange) fn note_message(
         &mut self,
-        pool: &mut Pool,
+        connector: &mut Connector,
         driver: &mut Driver,
         (node, is_relayed): (usize, bool),
         is_traffic: bool,
     ) {
-        if pool.nodes[node].is_removed() || pool.nodes[node].is_ending() {
+        if connector.nodes[node].is_removed() || connector.nodes[node].is_ending() {
             return;
         }
-        pool.nodes[node].last_received_at = Some(pool.now);
-        if is_relayed && pool.is_monitored_directly(node) {
+        connector.nodes[node].last_received_at = Some(connector.now);
+        if is_relayed && connector.is_monitored_directly(node) {
             return;
         }
-        if pool.nodes[node].is_near() {
-            self.rest.note_message(node, pool.now);
+        if connector.nodes[node].is_near() {
+            self.rest.note_message(node, connector.now);
         }
         if self
             .detector()
             .is_some_and(|detector| detector.note_message(node, is_traffic))
         {
-            self.set_alive(pool, driver, node, true);
+            self.set_alive(connector, driver, node, true);
         }
     }
 
     /// Records a node's incarnation. If the node has restarted, the connections with its previous process are closed.
     pub(in crate::exchange) fn set_incarnation(
         &mut self,
-        pool: &mut Pool,
+        connector: &mut Connector,
         driver: &mut Driver,
         index: usize,
         incarnation: u64,
     ) {
-        let node = &mut pool.nodes[index];
+        let node = &mut connector.nodes[index];
         if incarnation == 0 || node.incarnation == incarnation {
             return;
         }
@@ -231,38 +244,45 @@ impl Monitor {
             // Its machine may have booted with another time.
             node.clock_offset = None;
             tracing::info!(node = id, "a peer has restarted");
-            pool.close_all(
+            connector.close_all(
                 driver,
                 index,
                 close_code::NONE,
                 "the node has restarted",
                 |connection| connection.incarnation != 0 && connection.incarnation != incarnation,
             );
-            pool.deliveries.push(Delivery::Liveness(id, Liveness::Restarted));
+            connector.deliveries.push(Delivery::Liveness(id, Liveness::Restarted));
         }
-        self.publish(pool.nodes[index].liveness());
+        self.publish(connector.nodes[index].liveness());
     }
 
-    pub(in crate::exchange) fn set_alive(&mut self, pool: &mut Pool, driver: &mut Driver, index: usize, alive: bool) {
-        if !pool.nodes.set_alive(index, alive) {
+    pub(in crate::exchange) fn set_alive(
+        &mut self,
+        connector: &mut Connector,
+        driver: &mut Driver,
+        index: usize,
+        alive: bool,
+    ) {
+        if !connector.nodes.set_alive(index, alive) {
             return;
         }
-        let (id, confirmed) = (pool.nodes[index].id, pool.nodes[index].has_exited);
+        let id = connector.nodes[index].id;
+        let confirmed = connector.nodes[index].has_exited;
         if alive {
             tracing::info!(node = id, "a peer is up");
         } else {
             tracing::warn!(node = id, confirmed, "a peer is down");
-            pool.nodes[index].stats.suspicions += 1;
-            pool.close_all(driver, index, close_code::TIMEOUT, "peer heartbeat timed out", |_| true);
+            connector.nodes[index].stats.suspicions += 1;
+            connector.close_all(driver, index, close_code::TIMEOUT, "peer heartbeat timed out", |_| true);
         }
         let change = if alive { Liveness::Up } else { Liveness::Down };
-        pool.deliveries.push(Delivery::Liveness(id, change));
-        self.publish(pool.nodes[index].liveness());
+        connector.deliveries.push(Delivery::Liveness(id, change));
+        self.publish(connector.nodes[index].liveness());
     }
 
     pub(in crate::exchange) fn control(
         &mut self,
-        pool: &mut Pool,
+        connector: &mut Connector,
         now_ms: u64,
         key: ConnectionKey,
         node: usize,
@@ -276,13 +296,13 @@ impl Monitor {
                     echo: ping.echo,
                     unix_ms: now_ms,
                 };
-                pool.send_ping(key, control::PONG, answer);
+                connector.send_ping(key, control::PONG, answer);
             }
             control::PONG => {
-                let Some(sample) = self.clock_sync.sample(pool.now, now_ms, ping) else {
+                let Some(sample) = self.clock_sync.sample(connector.now, now_ms, ping) else {
                     return;
                 };
-                let node = &mut pool.nodes[node];
+                let node = &mut connector.nodes[node];
                 node.stats.round_trip_us = sample.round_trip_us;
                 if node.clock_offset.is_none_or(|older| sample.replaces(&older)) {
                     node.clock_offset = Some(sample);
@@ -293,21 +313,26 @@ impl Monitor {
     }
 
     /// Notes whether the connection of the failure detectors is relayed, if this is its link.
-    pub(in crate::exchange) fn note_relayed(&mut self, pool: &mut Pool, driver: &mut Driver, link: usize) {
-        if pool.is_monitoring(link) {
-            self.set_relayed(pool, driver, pool.links[link].node, pool.is_relayed(link));
+    pub(in crate::exchange) fn note_relayed(&mut self, connector: &mut Connector, driver: &mut Driver, link: usize) {
+        if connector.is_monitoring(link) {
+            self.set_relayed(
+                connector,
+                driver,
+                connector.links[link].node,
+                connector.is_relayed(link),
+            );
         }
     }
 
     /// Records whether core 0 reaches a node through a relay. No direct connection to such a node works.
     pub(in crate::exchange) fn set_relayed(
         &mut self,
-        pool: &mut Pool,
+        connector: &mut Connector,
         driver: &mut Driver,
         index: usize,
         is_relayed: bool,
     ) {
-        let node = &mut pool.nodes[index];
+        let node = &mut connector.nodes[index];
         if std::mem::replace(&mut node.is_relayed, is_relayed) == is_relayed {
             return;
         }
@@ -323,7 +348,7 @@ impl Monitor {
             }
         }
         if is_relayed {
-            pool.close_direct(driver, index, |_| true);
+            connector.close_direct(driver, index, |_| true);
         }
     }
 }

@@ -320,6 +320,6 @@ fn no_node_is_overcommitted_whatever_happens_to_messages_and_leaders() {
     assert!(raises > SEEDS, "only {raises} budgets were raised");
 }
 
-generation_engine::planted! {
+generation_mutants::planted! {
     no_node_is_overcommitted_whatever_happens_to_messages_and_leaders: OrdersUnconfirmed | ReportUnconfirmed | EarlierOrderAccepted,
 }

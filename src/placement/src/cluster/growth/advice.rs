@@ -57,7 +57,8 @@ impl Capacity {
     fn of_nodes(cluster: &Cluster, nodes: &[&Node]) -> Option<Self> {
         let config = cluster.config()?;
         let budgets = ZoneBudgets::of_nodes(cluster, nodes)?;
-        let (budget_bytes, ideal_bytes) = (budgets.total_bytes(), budgets.ideal_bytes());
+        let budget_bytes = budgets.total_bytes();
+        let ideal_bytes = budgets.ideal_bytes();
         let with_equal = |shards: u64| budgets.bytes_with_shards(shards);
         let ranges = Splits::of(cluster).ranges(cluster);
         // A cut between unsharded databases misses the middle by a little, or leaves a sliver, which says nothing about the others.
@@ -134,7 +135,8 @@ fn automatic_for(cluster: &Cluster, seen: &Observed, counts: impl Fn(u64) -> boo
     let nodes: Vec<_> = lasting_nodes(cluster, seen).filter(|node| counts(node.id)).collect();
     let count = cluster.shard_count();
     let most = most_automatic_shards(cluster, nodes.iter().copied());
-    let (founding, capacity) = (cluster.config()?.shards, Capacity::of_nodes(cluster, &nodes)?);
+    let founding = cluster.config()?.shards;
+    let capacity = Capacity::of_nodes(cluster, &nodes)?;
     let most = u64::from(most).min((capacity.ideal_bytes / SMALL_SHARD_BYTES).max(FEW_SHARDS));
     // Each half of an advised count has equal shards too.
     let halves = std::iter::successors(capacity.advised.map(|(goal, _)| goal), |goal| {

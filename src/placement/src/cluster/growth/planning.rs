@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use generation_engine::format::Feature;
 use generation_engine::units::milliseconds;
 
 use super::quotas;
@@ -42,15 +41,13 @@ const MAX_PREPARING: usize = 64;
 /// Attempts of a cluster. The rest of their range is left to recoveries of the children.
 const MAX_ATTEMPTS: u16 = u16::MAX / 4;
 
-/// An operator's request. Its text is `shard SHARD COUNT`, `to COUNT` or `cancel`, and then any of `dry-run` and `force`.
+/// An operator's request. Its text is `shard SHARD COUNT`, `to COUNT` or `cancel`, and then `dry-run` if it is one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Request {
     /// What is wanted.
     pub wanted: Wanted,
     /// Nothing is changed.
     pub is_dry_run: bool,
-    /// Connected clients of earlier releases do not prevent it.
-    pub is_forced: bool,
 }
 
 impl Request {
@@ -60,20 +57,21 @@ impl Request {
         let words: Vec<&str> = text.split(' ').collect();
         let (wanted, flags) = match &words[..] {
             ["shard", shard, count, flags @ ..] => {
-                let (shard, count) = (shard.parse().ok()?, count.parse().ok()?);
+                let shard = shard.parse().ok()?;
+                let count = count.parse().ok()?;
                 (Wanted::Shard { shard, count }, flags)
             }
             ["to", count, flags @ ..] => (Wanted::Count(count.parse().ok()?), flags),
             ["cancel", flags @ ..] => (Wanted::Cancel, flags),
             _ => return None,
         };
+        // The command line of 0.8.0 may send `force`, which has no effect.
         flags
             .iter()
             .all(|flag| ["dry-run", "force"].contains(flag))
             .then_some(Self {
                 wanted,
                 is_dry_run: flags.contains(&"dry-run"),
-                is_forced: flags.contains(&"force"),
             })
     }
 }
@@ -85,11 +83,10 @@ impl fmt::Display for Request {
             Wanted::Count(count) => write!(f, "to {count}")?,
             Wanted::Cancel => f.write_str("cancel")?,
         }
-        let flags = [(self.is_dry_run, " dry-run"), (self.is_forced, " force")];
-        flags
-            .iter()
-            .filter(|(is_set, _)| *is_set)
-            .try_for_each(|(_, flag)| f.write_str(flag))
+        if self.is_dry_run {
+            f.write_str(" dry-run")?;
+        }
+        Ok(())
     }
 }
 
@@ -123,7 +120,8 @@ impl Proposal {
     /// The step that makes it the pending split.
     #[must_use]
     pub fn step(&self, cluster: &Cluster) -> Step {
-        let (mut splits, cut) = (Splits::of(cluster), self.pending.cut());
+        let mut splits = Splits::of(cluster);
+        let cut = self.pending.cut();
         splits.preparing.retain(|other| other.parent != cut.parent);
         splits.cuts = [splits.published(cluster), &[cut]].concat();
         (splits.attempts, splits.pending) = (self.pending.attempt, Some(self.pending.clone()));
@@ -152,7 +150,8 @@ impl fmt::Display for Proposal {
 /// # Errors
 /// What it waits for, for an operator.
 pub fn begin(cluster: &Cluster, seen: &Observed, cut: Cut) -> Result<Step, String> {
-    let (splits, parent) = (Splits::of(cluster), cut.parent);
+    let splits = Splits::of(cluster);
+    let parent = cut.parent;
     if let Some(Pending { parent, .. }) = splits.pending(cluster) {
         return Err(format!("waiting for the split of shard {parent}"));
     }
@@ -190,11 +189,8 @@ pub fn propose(cluster: &Cluster, seen: &Observed, named: Option<u16>) -> Result
 /// # Errors
 /// Why none can be done, for an operator.
 pub fn cuts_to_prepare(cluster: &Cluster, seen: &Observed, splits: &Splits) -> Result<Vec<Cut>, String> {
-    upgraded(cluster, Feature::SplitsInPlace)?;
-    let (ranges, busy) = (
-        splits.ranges(cluster),
-        splits.busy_shards(cluster).collect::<BTreeSet<_>>(),
-    );
+    let ranges = splits.ranges(cluster);
+    let busy = splits.busy_shards(cluster).collect::<BTreeSet<_>>();
     let lacking = usize::from(splits.goal.saturating_sub(splits.begun_count(cluster)));
     let mut loads = BTreeMap::<u64, usize>::new();
     for record in splits.given(cluster).keys().filter_map(|parent| cluster.shard(*parent)) {
@@ -203,10 +199,12 @@ pub fn cuts_to_prepare(cluster: &Cluster, seen: &Observed, splits: &Splits) -> R
             .iter()
             .for_each(|node| *loads.entry(*node).or_default() += 1);
     }
-    let (mut cuts, mut refusal) = (Vec::new(), None);
+    let mut cuts = Vec::new();
+    let mut refusal = None;
     let candidates = Homes::of(cluster).next_cuts(&ranges, splits.named);
     if candidates.is_empty() {
-        let (named, last) = (splits.named.unwrap_or(0), ranges.len().max(1) - 1);
+        let named = splits.named.unwrap_or(0);
+        let last = ranges.len().max(1) - 1;
         return Err(format!("there is no shard {named}; shards are 0 to {last}"));
     }
     for cut in candidates.into_iter().filter(|cut| !busy.contains(&cut.parent)) {
@@ -266,16 +264,8 @@ fn single_slot(shard: u16) -> String {
 /// # Errors
 /// Why it is refused, for an operator.
 pub fn request(cluster: &Cluster, seen: &Observed, request: Request) -> Result<(Option<Step>, String), String> {
-    let is_cancel = request.wanted == Wanted::Cancel;
-    upgraded(
-        cluster,
-        if is_cancel {
-            Feature::Splits
-        } else {
-            Feature::SplitsInPlace
-        },
-    )?;
-    let (mut splits, count) = (Splits::of(cluster), cluster.shard_count());
+    let mut splits = Splits::of(cluster);
+    let count = cluster.shard_count();
     let is_busy = splits.goal > count || splits.unpublished(cluster).is_some();
     let (goal, named) = match request.wanted {
         Wanted::Cancel => {
@@ -356,12 +346,11 @@ pub fn request(cluster: &Cluster, seen: &Observed, request: Request) -> Result<(
 /// # Errors
 /// Why it is refused, for an operator.
 pub fn set_auto(cluster: &Cluster, value: &str) -> Result<Step, String> {
-    let config = upgraded(cluster, Feature::Splits)?;
     let expected =
         || format!("invalid value {value:?} for {AUTO_SETTING}: expected on, off, or a duration such as 30s or 1h");
     let auto_after_ms = match value {
         "off" => None,
-        "on" => Some(default_auto_after_ms(config.is_cache())),
+        "on" => Some(default_auto_after_ms(cluster.config().is_some_and(Config::is_cache))),
         time => Some(milliseconds(time).ok_or_else(expected)?),
     };
     let splits = Splits {
@@ -380,9 +369,4 @@ pub fn auto_at_bootstrap(cluster: &Cluster, is_cache: bool) -> Step {
         ..Splits::default()
     };
     splits.step(cluster, format!("{AUTO_SETTING} set to on"))
-}
-
-fn upgraded(cluster: &Cluster, feature: Feature) -> Result<&Config, String> {
-    let config = cluster.config().filter(|config| config.supports(feature));
-    config.ok_or_else(|| "shards can be split once every node runs this release: finish the upgrade first".to_owned())
 }

@@ -118,7 +118,8 @@ impl Division {
             let held: u64 = self.runs.iter().map(|run| weights.of(number, *run).bytes).sum();
             let is_full_cache = evicts && held >= part - part / FULL_SHARE;
             self.runs.iter().filter_map(move |run| {
-                let (weight, part) = (weights.of(number, *run), database.shard_quota_bytes(run.parts()));
+                let weight = weights.of(number, *run);
+                let part = database.shard_quota_bytes(run.parts());
                 let is_tolerated = is_full_cache
                     && weight.largest_bytes <= part
                     && weight.bytes.saturating_sub(part) <= part / UNEVEN_SHARE;

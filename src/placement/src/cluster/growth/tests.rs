@@ -1,6 +1,6 @@
 use generation_engine::databases::{Database, choose_slot};
 use generation_engine::slots::Slots;
-use generation_engine::{Weight, Weights, format};
+use generation_engine::{Weight, Weights};
 
 use super::advice::{Capacity, automatic, lasting_nodes};
 use super::*;
@@ -18,8 +18,7 @@ fn world(nodes: u64, shards: u16, policy: &str) -> World {
 
 fn world_in_zones(nodes: u64, zones: &[&str], shards: u16, policy: &str) -> World {
     let mut world = World::of(nodes, zones, shards, 3);
-    world.set_config(|config| config.format = format::NEWEST);
-    world.files = (1..=nodes).map(|node| (node, GIB)).collect();
+    world.set_files((1..=nodes).map(|node| (node, GIB)));
     for step in set_config(&world.cluster, "policy", policy).unwrap() {
         apply(&mut world, &step);
     }
@@ -134,8 +133,6 @@ fn what_cannot_be_done_is_refused_with_its_reason() {
     world.kill(3);
     assert!(ask(&mut world, "to 3").unwrap_err().contains("node 3 is down"));
     world.revive(3);
-    world.set_config(|config| config.format = format::LEASES);
-    assert!(ask(&mut world, "to 3").unwrap_err().contains("upgrade"));
     assert_eq!(ask(&mut world, "cancel").unwrap(), "no split is under way");
 }
 
@@ -284,8 +281,8 @@ fn automatic_splits_give_every_core_a_shard_unless_the_shards_would_be_tiny() {
 fn a_cache_of_six_shards_splits_to_use_a_fourth_and_a_fifth_node_of_one_core() {
     let goal = |nodes: u64, cache_lease_ms: Option<u32>| {
         let mut world = World::of(nodes, &[""], 6, 1);
-        world.set_config(|config| (config.format, config.cache_lease_ms) = (format::NEWEST, cache_lease_ms));
-        world.files = (1..=nodes).map(|node| (node, GIB)).collect();
+        world.set_config(|config| config.cache_lease_ms = cache_lease_ms);
+        world.set_files((1..=nodes).map(|node| (node, GIB)));
         world.settle();
         automatic(&world.cluster, &world.observe())
     };
@@ -454,10 +451,6 @@ fn shards_of_databases(world: &mut World, goal: u16) -> usize {
             .flat_map(|division| &division.runs)
             .all(|run| ranges.contains(run))
     );
-    count_with_databases(world, &ranges)
-}
-
-fn count_with_databases(world: &World, ranges: &[Slots]) -> usize {
     let homes = world.cluster.databases().map(|database| database.home());
     let has_one = |slots: &&Slots| homes.iter().flatten().any(|home| slots.contains(*home));
     ranges.iter().filter(has_one).count()
@@ -475,23 +468,15 @@ fn unshard(world: &mut World, number: u8, slot: u16) {
 }
 
 #[test]
-fn splits_separate_unsharded_databases_with_neighbouring_slots_from_format_7_on() {
-    for (format, databases, separated) in [(format::JOBS, 6, 3), (format::NEWEST, 6, 6), (format::NEWEST, 9, 9)] {
+fn splits_separate_unsharded_databases_with_neighbouring_slots() {
+    for databases in [6, 9] {
         let mut world = world(6, 3, "lru");
-        world.set_config(|config| config.format = format);
         for number in 1..=databases {
-            // As 99556995 chooses them.
+            // As release 0.3.0 chooses them.
             let slots = Slots::even(number % 3, 3);
             unshard(&mut world, number as u8, slots.first + slots.count() / 2 + number);
         }
-        if format == format::JOBS {
-            // No split begins in this format, but the quotas are checked against those that an earlier release was asked for.
-            let divisions = quotas::divisions(&world.cluster, Wanted::Count(databases));
-            let runs: Vec<Slots> = divisions.into_iter().flat_map(|division| division.runs).collect();
-            assert_eq!(count_with_databases(&world, &runs), separated);
-            continue;
-        }
-        assert_eq!(shards_of_databases(&mut world, databases), separated);
+        assert_eq!(shards_of_databases(&mut world, databases), usize::from(databases));
         if databases == 6 {
             world.settle();
             assert_eq!(Capacity::of(&world.cluster).unwrap().advised, None);

@@ -3,7 +3,6 @@
 use std::cmp::Reverse;
 
 use generation_engine::databases::Database;
-use generation_engine::format::Feature;
 use generation_engine::slots::Slots;
 
 use crate::cluster::Cluster;
@@ -36,18 +35,13 @@ impl Wanted {
     }
 }
 
-/// The slots of the unsharded databases, ascending, which splits separate from format 7 on.
+/// The slots of the unsharded databases, ascending, which splits separate.
 pub(super) struct Homes(Vec<u16>);
 
 impl Homes {
     pub(super) fn of(cluster: &Cluster) -> Self {
-        let separates = cluster.supports(Feature::DatabaseSplits);
         let databases = cluster.databases();
-        let mut slots: Vec<u16> = databases
-            .iter()
-            .filter_map(Database::home)
-            .filter(|_| separates)
-            .collect();
+        let mut slots: Vec<u16> = databases.iter().filter_map(Database::home).collect();
         slots.sort_unstable();
         slots.dedup();
         Self(slots)
@@ -57,7 +51,8 @@ impl Homes {
     /// no such shard.
     pub(super) fn cut(&self, ranges: &[Slots], parent: u16) -> Option<Cut> {
         let slots = *ranges.get(usize::from(parent))?;
-        let (homes, middle) = (self.within(slots), slots.middle());
+        let homes = self.within(slots);
+        let middle = slots.middle();
         let slot = match homes.len() {
             0 | 1 => middle,
             count => middle.clamp(homes[count / 2 - 1] + 1, homes[count.div_ceil(2)]),

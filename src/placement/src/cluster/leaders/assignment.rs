@@ -1,6 +1,15 @@
-//! Which node leads which shard, in the making: first fair by numbers, then even by load.
+//! A working copy of which node leads which shard, with the operations that improve it.
 //!
-//! A node is named by its index among the nodes that may lead, which ascends with its id.
+//! It is improved in two stages:
+//!
+//! 1. **By count.** [`Assignment::deal`] and [`Assignment::make_fairer`] give each node a number of shards in proportion to its cores.
+//!    That is what *fair* means here; [`shares`](crate::cluster::shares) has the exact definition.
+//! 2. **By load.** [`Assignment::relief`] finds a move or a swap that takes load off an overloaded node, and is just as fair by count.
+//!
+//! A load is in operations per second. A shard's load comes from the coarse level in its record ([`load`](crate::cluster::load)), so all
+//! nodes compute the same result.
+//!
+//! A node is named by its index among the nodes that may lead, in ascending order of their ids.
 
 use std::cmp::Reverse;
 use std::ops::Range;
@@ -11,14 +20,16 @@ use crate::cluster::records::Node;
 use crate::cluster::shares::{Hop, Share, fairer};
 use crate::cluster::view::Cluster;
 
-/// A node is relieved that leads more than its part of all load by one in so many.
+/// A node is overloaded if its load per core exceeds the cluster's mean by more than `1 / EXCESS` of that mean: 5%.
 const EXCESS: u128 = 20;
 
-/// What a relief must bring, in parts of what a node is to lead, and in operations a second for each core: less is not worth a hand-over.
+/// A relief must lower the load per core by at least `1 / GAIN` of the cluster's mean: 2%. Less is not worth a change of leader.
 const GAIN: u128 = 50;
+
+/// It must also lower it by at least this many operations per second, so that a nearly idle cluster moves no leaders.
 const LEAST_GAIN: u64 = 1_000;
 
-/// A shard goes from a node that is busy to another, which may give one in return.
+/// The overloaded node `from` passes the lead of `shard` to the node `to`. In a swap, it takes the lead of `in_return` from that node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Relief {
     pub(super) shard: u16,
@@ -27,29 +38,31 @@ pub(super) struct Relief {
     pub(super) in_return: Option<u16>,
 }
 
-/// Operations a second of each shard, and of all that each node leads.
+/// The load of each shard, and for each node the total of the shards that it leads.
 pub(super) struct Loads<'a> {
     shards: &'a [u64],
     nodes: Vec<u64>,
 }
 
-/// See the module's documentation.
+/// The leader of each shard, and the nodes that could lead it instead.
 #[derive(Debug)]
 pub(super) struct Assignment {
-    /// By node: its id.
+    /// The id of each node.
     ids: Vec<u64>,
     /// The nodes that may lead each shard.
     options: Vec<Vec<usize>>,
-    /// Operations a second of each shard, by its level.
+    /// The load of each shard, from its recorded level.
     loads: Vec<u64>,
+    /// The leader of each shard.
     leader: Vec<Option<usize>>,
-    /// By node: its shards, ascending.
+    /// The shards that each node leads, in ascending order.
     led: Vec<Vec<u16>>,
+    /// For each node, how many shards it leads and how many cores it has.
     shares: Vec<Share>,
 }
 
 impl Assignment {
-    /// Nobody leads anything yet. Each shard can be led by those of its targets that are among `nodes`, whose ids ascend.
+    /// An assignment without leaders. A shard may be led by those of its targets that are among `nodes`, which must be sorted by id.
     pub(super) fn new<'a>(cluster: &Cluster, nodes: impl Iterator<Item = &'a Node>) -> Self {
         let share = |node: &Node| Share {
             count: 0,
@@ -57,7 +70,8 @@ impl Assignment {
         };
         let (ids, shares): (Vec<u64>, _) = nodes.map(|node| (node.id, share(node))).unzip();
         let count = usize::from(cluster.shard_count());
-        let (mut options, mut loads) = (vec![Vec::new(); count], vec![0; count]);
+        let mut options = vec![Vec::new(); count];
+        let mut loads = vec![0; count];
         for shard in cluster.shards().take_while(|shard| usize::from(shard.number) < count) {
             let targets = shard.targets.iter().filter_map(|id| ids.binary_search(id).ok());
             options[usize::from(shard.number)].extend(targets);
@@ -73,7 +87,7 @@ impl Assignment {
         }
     }
 
-    /// Keeps only the nodes whose ids `may_lead`. The shards of the others have no leader afterwards.
+    /// Removes the nodes whose ids `may_lead` rejects, and renumbers the rest. The shards that they led are left without a leader.
     pub(super) fn retain(&mut self, may_lead: impl Fn(u64) -> bool) {
         let kept: Vec<usize> = self.nodes().filter(|node| may_lead(self.ids[*node])).collect();
         let mut indexes = vec![None; self.ids.len()];
@@ -121,16 +135,17 @@ impl Assignment {
         self.leader[usize::from(shard)]
     }
 
-    /// Operations a second of a shard, by its level.
+    /// The load of a shard, from its recorded level.
     pub(super) fn load(&self, shard: u16) -> u64 {
         self.loads[usize::from(shard)]
     }
 
-    /// The shards of a node, ascending.
+    /// The shards that a node leads, in ascending order.
     pub(super) fn led_by(&self, node: usize) -> &[u16] {
         &self.led[node]
     }
 
+    /// Replaces the leader of a shard. `None` leaves it without one.
     pub(super) fn assign(&mut self, shard: u16, node: Option<usize>) {
         let place = |led: &[u16]| led.partition_point(|other| *other < shard);
         if let Some(before) = std::mem::replace(&mut self.leader[usize::from(shard)], node) {
@@ -145,14 +160,17 @@ impl Assignment {
         }
     }
 
-    /// Gives a shard to the node that it is best for to have one more, of several such to the one with the smallest id.
+    /// Gives a shard to the candidate for which one more shard is fairest. In a tie, the smallest id wins.
     pub(super) fn deal(&mut self, shard: u16) {
         let options = self.options(shard).iter().copied();
         let neediest = options.min_by(|a, b| self.shares[*a].cmp_taking(self.shares[*b]).then(a.cmp(b)));
         self.assign(shard, neediest);
     }
 
-    /// Makes it fairer by one path of shards that `may_move`. Returns `false` if there is none.
+    /// Moves one leadership from a node that has too many to one that has too few. Returns `false` if no such move is found.
+    ///
+    /// The two nodes need not have a shard in common: A may pass one shard to B, while B passes another to C. Only shards that `may_move`
+    /// accepts change their leader.
     pub(super) fn make_fairer(&mut self, may_move: impl Fn(u16) -> bool, allowance: &Allowance) -> bool {
         let movable = |node: usize| self.led[node].iter().copied().filter(|shard| may_move(*shard));
         let hops = fairer(
@@ -180,7 +198,7 @@ impl Assignment {
         true
     }
 
-    /// Carries a relief out.
+    /// Applies a relief.
     pub(super) fn relieve(&mut self, relief: Relief) {
         self.assign(relief.shard, Some(relief.to));
         if let Some(shard) = relief.in_return {
@@ -188,18 +206,18 @@ impl Assignment {
         }
     }
 
-    /// What a node leads of all load, for each of its cores: operations a second, in 2^32ths.
-    fn part(load: u64, share: Share) -> u128 {
+    /// A node's load per core, as a fixed-point number with 32 fractional bits.
+    fn load_per_core(load: u64, share: Share) -> u128 {
         (u128::from(load) << 32) / u128::from(share.weight)
     }
 
-    /// How the busiest node that `is_free` and can be relieved is relieved best: by another such node taking a shard, and giving one in
-    /// return where it would not be as fair otherwise.
+    /// Finds the best relief for the most overloaded node that has one. The best leaves the busier of its two nodes with the least load.
     ///
-    /// The busier of the two is less busy afterwards and the other no busier than that, so with loads as they are no series of reliefs comes
-    /// back to where it began.
+    /// Both nodes end up below the load per core that the overloaded one had. So while the loads stay the same, repeated reliefs never
+    /// return to an earlier assignment.
     ///
-    /// A relief that pays by levels must be `confirmed` too. Its second argument is the least gain, for [`Self::after`].
+    /// - `is_free` selects the nodes that may take part, and `may_move` the shards.
+    /// - `confirmed` can reject a relief, for example by measured loads. It gets the minimum gain, to pass to [`Self::after`].
     pub(super) fn relief(
         &self,
         is_free: impl Fn(usize) -> bool,
@@ -213,13 +231,13 @@ impl Assignment {
             count: 0,
             weight: self.shares.iter().map(|share| share.weight).sum::<u64>().max(1),
         };
-        let mean = Self::part(loads.nodes.iter().sum(), all);
-        let part = |node: usize| Self::part(loads.nodes[node], self.shares[node]);
+        let mean = Self::load_per_core(loads.nodes.iter().sum(), all);
+        let part = |node: usize| Self::load_per_core(loads.nodes[node], self.shares[node]);
         let free = self.nodes().filter(|node| is_free(*node));
         let mut busy: Vec<_> = free.map(|node| (Reverse(part(node)), node)).collect();
         busy.retain(|(part, _)| part.0 > mean + mean / EXCESS);
         busy.sort_unstable();
-        let gain = Self::part(LEAST_GAIN, Share { count: 0, weight: 1 }).max(mean / GAIN);
+        let gain = Self::load_per_core(LEAST_GAIN, Share { count: 0, weight: 1 }).max(mean / GAIN);
         busy.into_iter().find_map(|(_, from)| {
             let reliefs = self.reliefs(from, &is_free, &may_move, allowance).into_iter();
             let paying = reliefs.filter_map(|relief| Some((self.after(relief, &loads, gain)?, relief)));
@@ -228,7 +246,7 @@ impl Assignment {
         })
     }
 
-    /// The loads of the nodes, if the shards have these.
+    /// Adds up the given loads of the shards for each node.
     pub(super) fn weigh<'a>(&self, shards: &'a [u64]) -> Loads<'a> {
         let load = |led: &Vec<u16>| {
             let each = led.iter().map(|shard| shards[usize::from(*shard)]);
@@ -238,17 +256,17 @@ impl Assignment {
         Loads { shards, nodes }
     }
 
-    /// The [part](Self::part) of the busier of its two nodes after a relief, if that is less by `gain` than the relieved one's is now.
+    /// The load per core of the busier of the two nodes after a relief. `None`: it is not at least `gain` below the present one of `from`.
     pub(super) fn after(&self, relief: Relief, loads: &Loads<'_>, gain: u128) -> Option<u128> {
         let Relief { from, to, .. } = relief;
         let load_of = |shard: u16| loads.shards[usize::from(shard)];
         let moved = load_of(relief.shard).checked_sub(relief.in_return.map_or(0, load_of))?;
-        let left = Self::part(loads.nodes[from] - moved, self.shares[from]);
-        let there = Self::part(loads.nodes[to].saturating_add(moved), self.shares[to]);
-        Some(left.max(there)).filter(|after| after + gain <= Self::part(loads.nodes[from], self.shares[from]))
+        let left = Self::load_per_core(loads.nodes[from] - moved, self.shares[from]);
+        let there = Self::load_per_core(loads.nodes[to].saturating_add(moved), self.shares[to]);
+        Some(left.max(there)).filter(|after| after + gain <= Self::load_per_core(loads.nodes[from], self.shares[from]))
     }
 
-    /// All ways for a node that `is_free` to take a shard from `from` that leave it as fair as it is.
+    /// All moves and swaps between `from` and a free node that keep the counts as fair as they are. A swap always does.
     fn reliefs(
         &self,
         from: usize,

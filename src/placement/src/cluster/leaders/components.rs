@@ -4,7 +4,8 @@
 /// By vertex: a number that two of the `count` vertices share if and only if each can be reached from the other.
 pub(super) fn components<I: Iterator<Item = usize>>(count: usize, successors: impl Fn(usize) -> I) -> Vec<usize> {
     // By vertex: its place on `open` when it was visited, and its component once that is complete.
-    let (mut places, mut components) = (vec![None; count], vec![None; count]);
+    let mut places = vec![None; count];
+    let mut components = vec![None; count];
     // The visited vertices without a component.
     let mut open = Vec::new();
     // The path of the search: each vertex with its other successors, and the lowest place that it is known to reach.
@@ -26,7 +27,8 @@ pub(super) fn components<I: Iterator<Item = usize>>(count: usize, successors: im
                 *lowest = place.map_or(*lowest, |place| place.min(*lowest));
                 continue;
             }
-            let (vertex, lowest) = (*vertex, *lowest);
+            let vertex = *vertex;
+            let lowest = *lowest;
             path.pop();
             if places[vertex] == Some(lowest) {
                 open.drain(lowest..)

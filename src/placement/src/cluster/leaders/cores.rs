@@ -161,14 +161,17 @@ impl Rotations {
     fn search(&mut self, assignment: &Assignment, first: u16, home: usize) -> Option<Vec<Move>> {
         let counts = &self.counts;
         let (_, home_count) = counts.of(home, first);
-        let (mut moves, mut is_reached) = (Vec::<Move>::new(), vec![false; counts.led.len()]);
+        let mut moves = Vec::<Move>::new();
+        let mut is_reached = vec![false; counts.led.len()];
         // The shards that can leave a node once the move at `before` has arrived there.
-        let (mut leaving, mut before) = (vec![first], None::<usize>);
+        let mut leaving = vec![first];
+        let mut before = None::<usize>;
         loop {
             for shard in leaving.drain(..) {
                 for &to in assignment.options(shard) {
                     self.moves_left = self.moves_left.checked_sub(1)?;
-                    let (step, (core, count)) = (Move { shard, to, before }, counts.of(to, shard));
+                    let step = Move { shard, to, before };
+                    let (core, count) = counts.of(to, shard);
                     let path = || std::iter::successors(before.map(|at| moves[at]), |step| Some(moves[step.before?]));
                     if to == home {
                         if count + 2 <= home_count {
@@ -227,7 +230,8 @@ mod tests {
 
     #[test]
     fn components_spare_searches_and_change_no_result() {
-        let (mut examined, mut examined_without) = (0, 0);
+        let mut examined = 0;
+        let mut examined_without = 0;
         for (nodes, shards) in [(5, 8), (8, 16), (11, 24), (14, 24), (20, 40)] {
             let [with, without] = [true, false].map(|uses| rotate(split_twice(nodes, shards), uses));
             assert_eq!(with.0, without.0, "{nodes} nodes");

@@ -12,7 +12,8 @@ use crate::cluster::view::Cluster;
 /// The homes that the records name or imply, before they are made fair.
 pub(super) fn recorded(cluster: &Cluster, allowance: &Allowance) -> Assignment {
     let mut homes = Assignment::new(cluster, cluster.nodes().filter(|node| node.state != NodeState::Gone));
-    let (nodes, shards) = (homes.nodes().len(), homes.shards());
+    let nodes = homes.nodes().len();
+    let shards = homes.shards();
     let take_turns = cluster
         .config()
         .is_some_and(|config| nodes <= usize::from(config.replication));
@@ -38,7 +39,8 @@ pub(super) fn fair(cluster: &Cluster) -> Assignment {
 
 /// The [`fair`] homes, rotated so that the cores of a node lead about the same number of shards.
 pub(in crate::cluster) fn spread(cluster: &Cluster) -> Vec<Option<u64>> {
-    let (mut homes, allowance) = (fair(cluster), Allowance::default());
+    let mut homes = fair(cluster);
+    let allowance = Allowance::default();
     let mut rotations = Rotations::new(&homes);
     while rotations.advance(&mut homes, &allowance) {}
     homes.leaders()
@@ -108,7 +110,8 @@ impl HomeChoice {
 
     /// Makes one exchange, if any pays. It must pay by the measured rates too: levels may be apart by half where loads are the same.
     fn relieve(&mut self, allowance: &Allowance) -> bool {
-        let (homes, free) = (&self.homes, &self.rates.free);
+        let homes = &self.homes;
+        let free = &self.rates.free;
         let is_free: Vec<bool> = homes.nodes().map(|node| free.contains(&homes.id(node))).collect();
         allowance.spend(is_free.len());
         let measured = homes.weigh(&self.rates.measured);

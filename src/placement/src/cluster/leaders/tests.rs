@@ -197,7 +197,8 @@ proptest! {
             put(&mut loaded, &Record::Shard(shard));
         }
         let fit: BTreeSet<u64> = fit.into_iter().filter(|id| *id <= count).collect();
-        let (before, after) = (leaders(&plain, &fit), leaders(&loaded, &fit));
+        let before = leaders(&plain, &fit);
+        let after = leaders(&loaded, &fit);
         let sum = |leaders: &[Option<u64>]| led(leaders, fit.iter().copied()).values().map(|count| count * count).sum::<u64>();
         prop_assert_eq!(sum(&before), sum(&after));
         let all = || 1..=count;

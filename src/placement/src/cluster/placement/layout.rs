@@ -58,9 +58,11 @@ impl Layout {
         let nodes: BTreeMap<u64, &Node> = members.into_iter().map(|node| (node.id, node)).collect();
         // By name: the number of a zone, and its size.
         let mut zones: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
-        let (mut members, mut shares) = (Vec::new(), Vec::new());
+        let mut members = Vec::new();
+        let mut shares = Vec::new();
         for node in nodes.values() {
-            let (next, cores) = (zones.len(), node.cores.max(1));
+            let next = zones.len();
+            let cores = node.cores.max(1);
             let (zone, size) = zones.entry(&node.zone).or_insert((next, 0));
             *size += 1;
             members.push(Member {
@@ -331,7 +333,8 @@ impl<'a, M: Fn(u16, u64) -> bool> MoveSearch<'a, M> {
     /// much.
     fn is_open(layout: &Layout, shard: u16, from: usize, zone: usize) -> bool {
         let others = layout.targets(shard).iter().filter(|id| **id != layout.ids[from]);
-        let (mut there, mut here) = (0, 0);
+        let mut there = 0;
+        let mut here = 0;
         for other in others.filter_map(|id| layout.zone(*id)) {
             there += usize::from(other == zone);
             here += usize::from(other == layout.members[from].zone);
@@ -363,8 +366,10 @@ impl<'a, M: Fn(u16, u64) -> bool> MoveSearch<'a, M> {
     /// The replica that is best moved along a hop.
     fn best_move(&self, hop: Hop) -> Move {
         let layout = self.layout;
-        let (giver, taker) = (&layout.members[hop.from], &layout.members[hop.to]);
-        let (from, to) = (layout.ids[hop.from], layout.ids[hop.to]);
+        let giver = &layout.members[hop.from];
+        let taker = &layout.members[hop.to];
+        let from = layout.ids[hop.from];
+        let to = layout.ids[hop.to];
         self.allowance.spend(3 * giver.shards.len());
         let movable = giver.shards.iter().copied().filter(|&shard| {
             let is_free = (self.may_move)(shard, from) && !layout.targets(shard).contains(&to);

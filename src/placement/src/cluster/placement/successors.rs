@@ -21,7 +21,8 @@ impl Successors {
         is_leaving: impl Fn(u64) -> bool,
         may_take: impl Fn(u64) -> bool,
     ) -> Self {
-        let (mut choice, allowance) = (SuccessorChoice::new(layout, shards), Allowance::default());
+        let mut choice = SuccessorChoice::new(layout, shards);
+        let allowance = Allowance::default();
         loop {
             if let Some(successors) = choice.advance(&is_leaving, &may_take, &allowance) {
                 return successors;
@@ -62,7 +63,8 @@ impl SuccessorChoice {
         may_take: impl Fn(u64) -> bool,
         allowance: &Allowance,
     ) -> Option<Successors> {
-        let (layout, replaced) = (&mut self.layout, &mut self.replaced);
+        let layout = &mut self.layout;
+        let replaced = &mut self.replaced;
         if let Some(shard) = self.shards.next() {
             let targets = layout.targets(shard).to_vec();
             allowance.spend(targets.len());

@@ -41,13 +41,12 @@ pub(super) fn note_home(cluster: &Cluster, shard: &Shard, home: Option<u64>, pla
 /// serves. One that is not fit, or whose replica lags too far to take over, therefore takes part in none, and no exchange follows another
 /// before it was seen what that has brought.
 pub(super) fn rates(cluster: &Cluster, seen: &Observed) -> Rates {
-    let (mut free, mut measured) = (seen.fit(cluster), Vec::new());
+    let mut free = seen.fit(cluster);
+    let mut measured = Vec::new();
     for shard in cluster.shards() {
         let report = seen.report(seen.shards.get(&shard.number));
-        let (leader, rate) = (
-            report.map(|(leader, _)| leader),
-            report.and_then(|(_, report)| report.load),
-        );
+        let leader = report.map(|(leader, _)| leader);
+        let rate = report.and_then(|(_, report)| report.load);
         if leader != shard.home || rate.is_none() {
             for node in leader.iter().chain(&shard.home) {
                 free.remove(node);

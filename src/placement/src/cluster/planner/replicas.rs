@@ -76,7 +76,8 @@ impl<'a> Replicas<'a> {
         let voting = Voting::of(cluster, seen, config, |node| is_lost(seen, config, node));
         let mut rules = Rules::new(cluster, seen, config, voting.size, voting.stopping);
         plan_controller(&mut rules, &mut budget, plan, allowance);
-        let (count, evacuating) = (cluster.shard_count(), departures::evacuating(cluster, seen));
+        let count = cluster.shard_count();
+        let evacuating = departures::evacuating(cluster, seen);
         allowance.spend(NODE_UNITS * staying);
         Self {
             rules: Rules::new(cluster, seen, config, usize::from(config.replication), evacuating),
@@ -150,11 +151,14 @@ impl<'a> Replicas<'a> {
     }
 
     fn sort(&mut self, number: u16, plan: &mut Plan, allowance: &Allowance) {
-        let (cluster, seen, key) = (self.rules.cluster, self.rules.seen, RecordKey::Shard(number));
+        let cluster = self.rules.cluster;
+        let seen = self.rules.seen;
+        let key = RecordKey::Shard(number);
         let Some(shard) = cluster.shard(number) else {
             return plan.stuck(key, Reason::NoRecord);
         };
-        let (group, group_seen) = (Group::of(shard), seen.shards.get(&number));
+        let group = Group::of(shard);
+        let group_seen = seen.shards.get(&number);
         if let Some(group_seen) = group_seen {
             self.budget.count(&group, group_seen);
         }
@@ -193,7 +197,7 @@ impl<'a> Replicas<'a> {
         let rest = LazyCell::new(|| self.budget.without(&group, report));
         let may_take = |node: u64, paced: bool| {
             allowance.spend(3);
-            rules.has_room(&rest, &shard.targets, node, report.bytes) && (!paced || rest.allows(leader, node))
+            rules.has_room(&rest, &shard.targets, node, report) && (!paced || rest.allows(leader, node))
         };
         let cancelled = rules.cancel(&group, shard.cause, report).map(Ok);
         match cancelled.or_else(|| rules.redirect(&group, report, may_take)) {
@@ -211,7 +215,7 @@ impl<'a> Replicas<'a> {
         let group = Group::of(shard);
         let has_room = |node: u64| {
             allowance.spend(2);
-            rules.has_room(&self.budget, &shard.targets, node, report.bytes)
+            rules.has_room(&self.budget, &shard.targets, node, report)
         };
         allowance.spend(rules.layout.member_count());
         let may_take = |node, paced: bool| (!paced || self.budget.allows(leader, node)) && has_room(node);
@@ -236,7 +240,8 @@ impl<'a> Replicas<'a> {
 
     /// Plans one move that makes the shares fairer, or finds that its node is full. Returns `false` if there is no such move.
     fn balance(&mut self, plan: &mut Plan, allowance: &Allowance) -> bool {
-        let (rules, budget) = (&self.rules, &self.budget);
+        let rules = &self.rules;
+        let budget = &self.budget;
         let movable = |shard: u16| self.settled.get(usize::from(shard)).copied().flatten();
         let may_move = |shard, _| movable(shard).is_some_and(|led| budget.may_send(led.leader));
         let may_take = |node: u64| rules.is_usable(node) && budget.may_receive(node) && !self.full.contains(&node);
@@ -244,7 +249,7 @@ impl<'a> Replicas<'a> {
         let Some((first, led)) = path.and_then(|path| Some((*path.first()?, movable(path[0].shard)?))) else {
             return false;
         };
-        if rules.has_room(budget, &led.shard.targets, first.to, led.report.bytes) {
+        if rules.has_room(budget, &led.shard.targets, first.to, led.report) {
             self.settled[usize::from(first.shard)] = None;
             let change = Change::replace(&led.shard.targets, first.from, first.to, Cause::Balance);
             self.retarget(led, &change, plan);
@@ -274,7 +279,8 @@ impl<'a> Replicas<'a> {
     }
 
     fn begin_parting(&mut self) {
-        let (cluster, seen) = (self.rules.cluster, self.rules.seen);
+        let cluster = self.rules.cluster;
+        let seen = self.rules.seen;
         let parts =
             |node: &&Node| node.state == NodeState::Leaving || departures::is_due_to_be_forgotten(cluster, seen, node);
         let mut leaving: Vec<&Node> = cluster.nodes().filter(parts).collect();
@@ -348,7 +354,8 @@ fn plan_controller(rules: &mut Rules<'_>, budget: &mut Budget, plan: &mut Plan, 
 
 /// The progress of a group that is under way.
 fn moving(group: &Group<'_>, report: &GroupSeen, cause: Cause) -> Moving {
-    let (joining, voters) = (group.joining(report), report.voters.iter().copied());
+    let joining = group.joining(report);
+    let voters = report.voters.iter().copied();
     Moving {
         about: group.key,
         joining: joining

@@ -105,7 +105,10 @@ impl<'a> Round<'a> {
 
     /// Does the next piece of work of the current stage, and moves to the next stage when that is finished.
     fn advance(&mut self) {
-        let (cluster, seen, plan, allowance) = (self.cluster, self.seen, &mut self.plan, &self.allowance);
+        let cluster = self.cluster;
+        let seen = self.seen;
+        let plan = &mut self.plan;
+        let allowance = &self.allowance;
         match &mut self.stage {
             Stage::Recalling if self.findings.is_still_idle(cluster, seen, allowance) => {
                 plan.progress.settled = cluster.shard_count().into();
@@ -154,7 +157,8 @@ impl<'a> Round<'a> {
     /// Starts the choice of homes, or ends the round if the plan has a change or a shard is not settled. Homes are thus
     /// chosen only from load levels that are all up to date.
     fn choose_homes(&mut self) {
-        let (cluster, count) = (self.cluster, usize::from(self.cluster.shard_count()));
+        let cluster = self.cluster;
+        let count = usize::from(self.cluster.shard_count());
         if !self.plan.steps.is_empty() || self.plan.progress.settled != count {
             return self.end();
         }

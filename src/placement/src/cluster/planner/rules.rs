@@ -1,8 +1,8 @@
 //! What a group needs, and which change of its targets serves it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 
 use super::Reason;
 use super::change::{Budget, Change, Group};
@@ -51,6 +51,8 @@ pub(super) struct Rules<'a> {
     lost: Vec<u64>,
     /// The nodes that are to hold replicas, ascending.
     staying: Vec<u64>,
+    /// By node: the bytes of its shards that cannot be evicted, if there are any.
+    unevictable: BTreeMap<u64, u64>,
     succession: Succession,
 }
 
@@ -83,7 +85,7 @@ impl<'a> Rules<'a> {
         };
         let members = staying().filter(|node| lost.binary_search(&node.id).is_err());
         let layout = Layout::new(members, size).weighted_by_memory(cluster);
-        let has_budget = |id: u64| !memory::is_recorded(cluster) || memory::budget_of(cluster, id).is_some();
+        let has_budget = |id: u64| memory::budget_of(cluster, id).is_some();
         let up = cluster
             .nodes()
             .filter(|node| node.state == NodeState::Up)
@@ -100,6 +102,7 @@ impl<'a> Rules<'a> {
                 .filter(|id| seen.can_store(*id) && has_budget(*id) && !evacuating.contains(id))
                 .collect(),
             evacuating,
+            unevictable: BTreeMap::new(),
             succession: Succession::Unasked,
         }
     }
@@ -109,6 +112,10 @@ impl<'a> Rules<'a> {
         for shard in self.cluster.shards() {
             allowance.spend(2 * shard.targets.len());
             self.layout.set(shard.number, &shard.targets);
+            let bytes = self.seen.shards.get(&shard.number).map_or(0, |seen| seen.pinned_bytes);
+            for target in shard.targets.iter().filter(|_| bytes > 0) {
+                *self.unevictable.entry(*target).or_default() += bytes;
+            }
         }
     }
 
@@ -187,15 +194,19 @@ impl<'a> Rules<'a> {
         self.usable.binary_search(&id).is_ok()
     }
 
-    /// Whether a replica of so many bytes, of a shard with these targets, fits a node beside what is on its way there.
+    /// Whether a replica of a shard with these targets and this report fits a node beside what is on its way there.
     ///
     /// A cache is always full, so under a policy that evicts, room is made. That is not done for a node so small that the shard would
-    /// lose much by it, unless an operator is removing one of the shard's nodes.
-    pub(super) fn has_room(&self, budget: &Budget, targets: &[u64], id: u64, bytes: u64) -> bool {
+    /// lose much by it, unless an operator is removing one of the shard's nodes. Nor is it done where the entries that cannot be evicted
+    /// would not fit, because the node would evict all others and still not take the replica.
+    pub(super) fn has_room(&self, budget: &Budget, targets: &[u64], id: u64, report: &GroupSeen) -> bool {
         let Some(node) = self.seen.nodes.get(&id) else {
             return false;
         };
-        let taken = node.used_bytes.saturating_add(budget.bytes(id)).saturating_add(bytes);
+        let taken = node
+            .used_bytes
+            .saturating_add(budget.bytes(id))
+            .saturating_add(report.bytes);
         if node.limit_bytes == 0 || taken <= node.limit_bytes {
             return true;
         }
@@ -205,7 +216,8 @@ impl<'a> Rules<'a> {
             let keeps_half = node.limit_bytes / (self.layout.count(id) + 1) >= share / 2;
             self.is_leaving(*target) || node.limit_bytes >= limit || (targets.len() >= self.size && keeps_half)
         };
-        memory::can_evict(self.cluster) && targets.iter().any(is_acceptable)
+        let unevictable = self.unevictable.get(&id).copied().unwrap_or(0) + report.pinned_bytes;
+        memory::can_evict(self.cluster) && unevictable <= node.limit_bytes && targets.iter().any(is_acceptable)
     }
 
     /// Whether all nodes that are targets answer.

@@ -43,15 +43,14 @@ pub fn recover_from(
     if config(cluster)?.is_cache() {
         return Err(Refusal::CacheHeals);
     }
-    let (count, sources) = (
-        cluster.shard_count(),
-        sources.iter().copied().collect::<BTreeMap<_, _>>(),
-    );
+    let count = cluster.shard_count();
+    let sources = sources.iter().copied().collect::<BTreeMap<_, _>>();
     if let Some((&shard, _)) = sources.range(count..).next() {
         return Err(Refusal::UnknownShard { shard, count });
     }
     let mut founders = Founders::new(cluster, seen);
-    let (mut steps, mut skipped) = (Vec::new(), Vec::new());
+    let mut steps = Vec::new();
+    let mut skipped = Vec::new();
     for shard in cluster.shards() {
         let number = shard.number;
         let Some(source) = sources.get(&number) else { continue };
@@ -126,7 +125,8 @@ impl<'a> Founders<'a> {
     }
 
     fn recreate(&mut self, shard: &Shard, reason: &str) -> Result<Step, Refusal> {
-        let (cluster, number) = (self.cluster, shard.number);
+        let cluster = self.cluster;
+        let number = shard.number;
         let own = self.preferred.get(usize::from(number)).copied().flatten();
         let least_used = self.taken.iter().min_by_key(|(_, taken)| **taken);
         let founder = own.or(least_used.map(|(node, _)| *node));
@@ -153,7 +153,8 @@ impl<'a> Founders<'a> {
     }
 
     fn restart(&self, shard: &Shard, founder: &Node, cause: Cause, text: String) -> Result<Step, Refusal> {
-        let (cluster, number) = (self.cluster, shard.number);
+        let cluster = self.cluster;
+        let number = shard.number;
         // A target that cannot join would keep the group from ever being complete.
         let stays = |node: &u64| {
             let has_other_copy = cache::has_one_copy(cluster) && *node != founder.id;

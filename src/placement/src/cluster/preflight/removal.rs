@@ -51,7 +51,9 @@ pub fn removal_with(cluster: &Cluster, seen: &Observed, node: u64, absent: &[u64
     let replication = usize::from(config(cluster)?.replication);
     let mut layout = Layout::new(cluster.nodes().filter(stays), replication).weighted_by_memory(cluster);
     let can_evict = memory::can_evict(cluster);
-    let (mut used, mut fixed, mut free) = (Vec::new(), Vec::new(), nodes.clone());
+    let mut used = Vec::new();
+    let mut fixed = Vec::new();
+    let mut free = nodes.clone();
     for shard in cluster.shards() {
         layout.set(shard.number, &shard.targets);
         let (bytes, pinned) = seen

@@ -1,6 +1,5 @@
 //! The settings of a cluster, by name.
 
-use generation_engine::format::Feature;
 use generation_engine::settings::Key;
 use generation_engine::units::milliseconds;
 
@@ -120,9 +119,6 @@ pub fn node_budget_setting(node: u64) -> String {
 
 fn set_node_budget(cluster: &Cluster, node: u64, value: &str) -> Result<Vec<Step>, Refusal> {
     member(cluster, node)?;
-    if !memory::is_recorded(cluster) {
-        return Err(Refusal::NoNodeBudgets);
-    }
     let shards = config(cluster)?.shards;
     let each = Key::Budget
         .parse_after_splits(value, shards, cluster.shard_count())
@@ -182,9 +178,6 @@ pub fn set_config(cluster: &Cluster, key: &str, value: &str) -> Result<Vec<Step>
             ));
         }
         Setting::KeyspaceEvents if value == "unset" => next.keyspace_events = None,
-        Setting::KeyspaceEvents if !now.supports(Feature::KeyspaceEvents) => {
-            return Err(Refusal::Upgrading { key: setting.name() });
-        }
         Setting::KeyspaceEvents => {
             if value.len() > EVENT_FLAGS.len() || !value.chars().all(|flag| EVENT_FLAGS.contains(flag)) {
                 return Err(refuse(
@@ -192,10 +185,6 @@ pub fn set_config(cluster: &Cluster, key: &str, value: &str) -> Result<Vec<Step>
                 ));
             }
             next.keyspace_events = Some(value.to_owned());
-        }
-        // A leader of the first release would override it with its own file.
-        Setting::Shared(key) if !now.supports(Feature::ClusterSettings) => {
-            return Err(Refusal::Upgrading { key: key.name() });
         }
         Setting::Shared(key) => {
             let value = key.parse_after_splits(value, now.shards, cluster.shard_count());
@@ -206,7 +195,7 @@ pub fn set_config(cluster: &Cluster, key: &str, value: &str) -> Result<Vec<Step>
         return Err(Refusal::CacheEvicts);
     }
     let mut steps = Vec::new();
-    if setting == Setting::Shared(Key::Budget) && memory::is_recorded(cluster) {
+    if setting == Setting::Shared(Key::Budget) {
         let bytes = next.settings.get(Key::Budget).unwrap_or(0) * u64::from(next.shards);
         let nodes = cluster.nodes().filter(|node| node.state != NodeState::Gone);
         let text = format!("memory budget of every node set to {}", setting.value(&next));

@@ -31,7 +31,8 @@ fn refused(asked: Result<Vec<Step>, Refusal>) -> String {
 
 #[test]
 fn nothing_is_done_to_what_is_not_there() {
-    let (empty, seen) = (Cluster::new(), Observed::default());
+    let empty = Cluster::new();
+    let seen = Observed::default();
     assert_eq!(drain(&empty, &seen, 1), Err(Refusal::NotBootstrapped));
     assert_eq!(set_config(&empty, "replication", "3"), Err(Refusal::NotBootstrapped));
     let membership = Membership { name: "test", id: 1 };
@@ -331,7 +332,7 @@ fn settings_are_changed_by_name() {
         assert_eq!(set_config(&world.cluster, key, value), Ok(Vec::new()), "twice is once");
     }
     assert_eq!(world.cluster.version_of(RecordKey::Config), world.cluster.version());
-    // Those of format 2 have a test of their own.
+    // The format and the shared settings have a test of their own.
     for setting in SETTINGS
         .into_iter()
         .filter(|setting| !matches!(setting, Setting::Format | Setting::Shared(_)))
@@ -345,15 +346,8 @@ fn settings_are_changed_by_name() {
 }
 
 #[test]
-fn shared_settings_can_be_set_once_the_format_allows_it() {
+fn shared_settings_can_be_set_and_the_format_cannot() {
     let mut world = settled(3, &[""], 3);
-    assert!(refused(set_config(&world.cluster, "policy", "lru")).contains("once every node runs this release"));
-    let raised = crate::cluster::records::Config {
-        format: generation_engine::format::SETTINGS,
-        ..world.config().clone()
-    };
-    let step = Step::new(&world.cluster, &Record::Config(raised), "raised").unwrap();
-    carry_out(&mut world, Ok(vec![step]));
     for (key, value, text) in [
         ("policy", "no-evict", "policy set to no-evict (was unset)"),
         ("memory.policy", "lru", "policy set to lru (was no-evict)"),
@@ -463,10 +457,8 @@ fn a_lost_shard_restarts_on_the_survivor_that_is_named_if_that_is_fit() {
     }
     let steps = ask(&world, &world.observe(), 2);
     carry_out(&mut world, steps);
-    let (shard, founder) = (
-        world.cluster.shard(5).unwrap(),
-        world.cluster.node(2).unwrap().directory,
-    );
+    let shard = world.cluster.shard(5).unwrap();
+    let founder = world.cluster.node(2).unwrap().directory;
     assert_eq!(shard.recovery, Some(Recovery { times: 1, founder }));
     assert!(shard.is_restoring() && shard.targets == [1, 2, 3]);
     let again = form_again(&world.cluster, &world.observe(), shard);

@@ -5,8 +5,9 @@
 
 use std::time::Instant;
 
+use generation_commands::procedure::BRIEF_REPLY_BYTES;
+use generation_commands::procedure::program::{Unit, UnitResult};
 use generation_proto::Reply;
-use generation_proto::format::Feature;
 
 use super::{Connection, MAX_RESENDS};
 use crate::gateway::chain;
@@ -15,8 +16,6 @@ use crate::gateway::pipeline::{Class, Entry, State};
 use crate::gateway::shared::Shared;
 use crate::gateway::waiters::Need;
 use crate::plan::{Place, is_too_large};
-use crate::procedure::BRIEF_REPLY_BYTES;
-use crate::procedure::program::{Unit, UnitResult};
 use crate::scheduler::{Ending, Invocation, MAX_MEMBER_BYTES, Numbering, ReplyTo, UnitOutcome, outcomes};
 use crate::value::Error;
 
@@ -50,7 +49,7 @@ impl Rest {
 
 impl Connection {
     /// Whether an entry that is about to start would be a short procedure of one unit.
-    pub(super) fn fits_batch(&self, entry: &Entry, shared: &Shared) -> bool {
+    pub(super) fn fits_batch(&self, entry: &Entry) -> bool {
         entry.next == 0
             && !entry.is_late
             && !entry.is_alone
@@ -60,7 +59,6 @@ impl Connection {
             && !self.client.modes.is_tracking()
             // The write of a proxy runs under its client's session number and deadline.
             && self.client.native.is_none()
-            && shared.supports(Feature::CommandBatches)
     }
 
     /// Gives the unit of an entry that [fits a batch](Self::fits_batch) to the scheduler. That happens only once for an entry.
@@ -123,7 +121,10 @@ impl Connection {
         {
             shared.messages.outbox_mut().flush(true);
         }
-        let (mut seq, mut rest, protocol) = (first, Rest::default(), self.pipeline.protocol);
+        let mut seq = first;
+        let mut rest = Rest::default();
+        let protocol = self.pipeline.protocol;
+        let spanning = self.pipeline.order.end_chain(first);
         for (place, outcome) in outcomes(reply).take(count).enumerate() {
             let Some(mut held) = self.pipeline.begin(seq).and_then(State::unchained) else {
                 // The connection has ended.
@@ -131,7 +132,9 @@ impl Connection {
             };
             let outcome = self.unless_over_limit(seq, outcome, shared);
             let entry = self.pipeline.get_mut(seq).expect("invariant: it was there just now");
-            let (this, is_read) = (std::mem::replace(&mut seq, entry.next), entry.class == Class::Read);
+            let next = spanning.get(place + 1).copied().unwrap_or(entry.next);
+            let this = std::mem::replace(&mut seq, next);
+            let is_read = entry.class == Class::Read;
             let value = match (ending, outcome) {
                 (Ending::Executed, UnitOutcome::Result(UnitResult::Reply(bytes))) => {
                     count_scripts(&held, shared);
@@ -139,8 +142,8 @@ impl Connection {
                     continue;
                 }
                 (Ending::Executed, UnitOutcome::Result(UnitResult::Transaction(body))) => {
-                    if let (true, State::Held(request)) =
-                        (is_too_large(body) && shared.context.has_large_units(), &held)
+                    if is_too_large(body)
+                        && let State::Held(request) = &held
                         && let Some(unit) = unit_of(entry, request, (shared.context, protocol))
                     {
                         rest.add((this, entry), (place, count));
@@ -175,16 +178,7 @@ impl Connection {
                         // It is the connection's only entry.
                         entry.slot = slot;
                     }
-                    let has_advanced = match (&outcome, &mut held) {
-                        (UnitOutcome::Result(UnitResult::NeedsPiece(offset)), State::HeldProcedure(unit)) => {
-                            unit.seek(*offset as usize)
-                        }
-                        (UnitOutcome::Result(UnitResult::NeedsFullProcedure), State::HeldProcedure(unit)) => {
-                            unit.widen(entry.resends > 0);
-                            false
-                        }
-                        _ => false,
-                    };
+                    let has_advanced = prepare_resend(&outcome, &mut held, entry.resends > 0);
                     let has_failed = !has_advanced && !self.awaits_memory;
                     entry.resends +=
                         u8::from(has_failed && (this == first || matches!(outcome, UnitOutcome::Result(_))));
@@ -218,6 +212,10 @@ impl Connection {
         // A connection that waits for room starts them when they are first.
         if let Some(seq) = rest.first.filter(|_| !self.awaits_memory) {
             self.start(seq, shared);
+            // A dependent whose predecessor has run is in no list that leads to it.
+            for seq in spanning {
+                self.start(seq, shared);
+            }
         }
     }
 
@@ -237,6 +235,20 @@ impl Connection {
             self.await_memory(Need::Reply, bytes.len(), shared);
         }
         UnitOutcome::NotRun
+    }
+}
+
+/// Gives a procedure what its outcome asks for, before it is sent again. Returns whether it has advanced to a further piece.
+fn prepare_resend(outcome: &UnitOutcome<'_>, held: &mut State, was_resent: bool) -> bool {
+    match (outcome, held) {
+        (UnitOutcome::Result(UnitResult::NeedsPiece(offset)), State::HeldProcedure(unit)) => {
+            unit.seek(*offset as usize)
+        }
+        (UnitOutcome::Result(UnitResult::NeedsFullProcedure), State::HeldProcedure(unit)) => {
+            unit.widen(was_resent);
+            false
+        }
+        _ => false,
     }
 }
 

@@ -6,10 +6,8 @@ use crate::gateway::pipeline::Class;
 impl Connection {
     /// Whether a command that may write or publish has started and not ended.
     pub(in crate::gateway) fn is_writing(&self) -> bool {
-        let (client, mut entries) = (
-            &self.client,
-            self.pipeline.seqs().filter_map(|seq| self.pipeline.get(seq)),
-        );
+        let client = &self.client;
+        let mut entries = self.pipeline.seqs().filter_map(|seq| self.pipeline.get(seq));
         entries.any(|entry| entry.class == Class::Write)
             || (self.is_ended() && self.pending > 0)
             || (client.is_busy() && !client.barrier.is_blocked())

@@ -1,5 +1,6 @@
 //! The end of a connection's request about the [libraries](crate::gateway::requests::functions).
 
+use generation_commands::libraries::Answer;
 use generation_proto::Reply;
 
 use super::Connection;
@@ -7,7 +8,6 @@ use crate::gateway::barrier::Barrier;
 use crate::gateway::messages::outbox::{LIBRARIES, Question, Scope, Waiting};
 use crate::gateway::requests::functions::CatalogRequest;
 use crate::gateway::shared::Shared;
-use crate::libraries::Answer;
 use crate::scheduler::Ending;
 use crate::value::Error;
 

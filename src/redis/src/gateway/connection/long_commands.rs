@@ -1,5 +1,6 @@
 //! A connection's long commands and replies: their intake, and the entries that they become.
 
+use generation_commands::procedure::parcels::Reference;
 use generation_proto::Reply;
 use generation_proto::submission::Submission;
 
@@ -11,7 +12,6 @@ use crate::gateway::parts::{Parts, Source};
 use crate::gateway::pipeline::{Class, State};
 use crate::gateway::shared::Shared;
 use crate::parser::ProtocolError;
-use crate::procedure::parcels::Reference;
 use crate::value::{Error, Value};
 
 impl Connection {

@@ -26,7 +26,8 @@ impl Connection {
         if !shared.pressure.is_short() || self.awaits_grant {
             return;
         }
-        let (identity, id) = (self.client.identity.as_deref(), self.client.id);
+        let identity = self.client.identity.as_deref();
+        let id = self.client.id;
         let lacking = self.parser.awaited().saturating_sub(self.input.size());
         if !self.is_uploading() {
             shared.pressure.end_upload(id);
@@ -37,7 +38,9 @@ impl Connection {
 
     /// Joins or leaves the [queue of long commands](crate::gateway::uploads), and follows its grant.
     fn queue_upload(&mut self, shared: &mut Shared) {
-        let (id, seqs, pressure) = (self.client.id, self.pipeline.seqs(), &mut shared.pressure);
+        let id = self.client.id;
+        let seqs = self.pipeline.seqs();
+        let pressure = &mut shared.pressure;
         let has_arrived = self.input.size() < LONG_COMMAND_BYTES || self.intake != Intake::Ordinary;
         let has_ended =
             |upload: &Upload| seqs.start > upload.seq || (has_arrived && (seqs.is_empty() || !upload.is_granted()));
@@ -92,7 +95,8 @@ impl Connection {
 
     /// Takes room for a long reply, if there is any. An overdraft covers all parts of a gathered reply, which frees nothing until it is whole.
     pub(super) fn admits_reply(&self, len: usize, shared: &mut Shared) -> bool {
-        let (id, pressure) = (self.client.id, &mut shared.pressure);
+        let id = self.client.id;
+        let pressure = &mut shared.pressure;
         pressure.admits_reply(self.client.identity.as_deref(), id, len)
             || (!self.client.gathers.is_empty() && pressure.waiters.has_overdraft(id))
     }

@@ -6,6 +6,7 @@
 use std::ops::Range;
 use std::rc::Rc;
 
+use generation_commands::procedure::program::UnitResult;
 use generation_proto::Reply;
 
 use super::{Connection, Phase};
@@ -15,7 +16,6 @@ use crate::gateway::messages::registry::{Match, Offer, Source};
 use crate::gateway::pipeline::State;
 use crate::gateway::shared::Shared;
 use crate::message::Message;
-use crate::procedure::program::UnitResult;
 use crate::scheduler::{Ending, UnitOutcome, outcomes};
 use crate::value::{Protocol, Value};
 
@@ -92,7 +92,8 @@ impl Connection {
     /// Whether a message has to wait: for the end of a reply, for the reply to the command that may have published it, or for earlier
     /// messages that do.
     fn has_reply_first(&self) -> bool {
-        let (client, pipeline) = (&self.client, &self.pipeline);
+        let client = &self.client;
+        let pipeline = &self.pipeline;
         !pipeline.is_muted()
             && (self.is_amid_reply()
                 || client.publications.are_under_way(pipeline)
@@ -145,7 +146,8 @@ impl Connection {
             .count();
         if count > 0 {
             self.pipeline.charge(seq, (reply.len() + messages.len()) as u32);
-            let (connection, reply) = (self.client.id, Some(reply.to_vec()));
+            let connection = self.client.id;
+            let reply = Some(reply.to_vec());
             self.client.publications.add(Publication {
                 connection,
                 seq,

@@ -29,7 +29,8 @@ impl Connection {
 
     /// The shape of an entry's reply, if that may be a failure miss.
     fn shape_of_miss(&self, seq: u64) -> Option<Shape> {
-        let (entry, client) = (self.pipeline.get(seq)?, &self.client);
+        let entry = self.pipeline.get(seq)?;
+        let client = &self.client;
         let Render::Command(shape @ (Shape::Value | Shape::ValueOrNil | Shape::Values)) = entry.render else {
             return None;
         };
@@ -60,7 +61,9 @@ impl Connection {
             shared.failure_misses += keys.len() as u64;
         }
         let entry = self.pipeline.get(seq).expect("invariant: it has a shape");
-        let (database, next, min_index) = (entry.database, entry.next, entry.min_index);
+        let database = entry.database;
+        let next = entry.next;
+        let min_index = entry.min_index;
         for key in &keys {
             shared.messages.tracking_mut().refuse(self.client.id, database, key);
         }

@@ -1,5 +1,7 @@
 //! A proxy, which is a connection that serves the exchanges of a [native client](crate::gateway::native).
 
+use generation_commands::procedure::parcels::Reference;
+use generation_commands::procedure::program::UnitResult;
 use generation_mutants::{Mutant, active};
 use generation_proto::Reply;
 use generation_proto::command::{Outcome, Program};
@@ -12,8 +14,6 @@ use crate::gateway::native::{Native, Standing};
 use crate::gateway::pipeline::{Entry, State};
 use crate::gateway::requests::overtakers::KeptReply;
 use crate::gateway::shared::Shared;
-use crate::procedure::parcels::Reference;
-use crate::procedure::program::UnitResult;
 use crate::scheduler::{Ending, Owner, UnitOutcome, outcomes};
 use crate::value::{Error, Value};
 
@@ -73,8 +73,10 @@ impl Connection {
     }
 
     pub(in crate::gateway) fn standing(&mut self) -> Standing {
-        let (has_run_all, is_amid_command) = (self.has_run_all(), self.is_amid_command());
-        let (wants_input, has_output) = (self.wants_input(), self.has_output());
+        let has_run_all = self.has_run_all();
+        let is_amid_command = self.is_amid_command();
+        let wants_input = self.wants_input();
+        let has_output = self.has_output();
         let Some(native) = &mut self.client.native else {
             return Standing::Lost;
         };

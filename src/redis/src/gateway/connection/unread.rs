@@ -81,13 +81,11 @@ impl Connection {
     /// `rest` is what is left of the last one. Returns the bytes that it has used.
     #[cold]
     pub(super) fn refuse_pipeline(&mut self, (mut count, mut rest): (usize, Option<Remainder>), input: &[u8]) -> usize {
-        let (mut used, limits) = (
-            0,
-            ParseLimits {
-                arguments: BACKLOG_BYTES,
-                bytes: BACKLOG_BYTES,
-            },
-        );
+        let mut used = 0;
+        let limits = ParseLimits {
+            arguments: BACKLOG_BYTES,
+            bytes: BACKLOG_BYTES,
+        };
         let mut is_starved = input.is_empty();
         while !is_starved && used < PIECE_BYTES {
             let step = match &mut rest {

@@ -12,6 +12,7 @@
 //! gateway. This module connects those to the connection's pipeline, which is its queue of commands in the order of their replies, and in
 //! which `seq` identifies an entry.
 
+use generation_commands::procedure::query::is_long;
 use generation_proto::{Frame, Reply};
 
 use super::{Connection, MAX_RESENDS, Phase, target_of};
@@ -21,7 +22,6 @@ use crate::gateway::parts::{self, Parts, Source};
 use crate::gateway::pipeline::{NO_SLOT, State};
 use crate::gateway::shared::Shared;
 use crate::gateway::{queries, transfer};
-use crate::procedure::query::is_long;
 use crate::scheduler::{Ending, Owner};
 use crate::value::{Error, Value};
 
@@ -87,7 +87,8 @@ impl Connection {
 
     /// Moves the next part of a reply to the connection's output if that is empty, and requests the following part.
     pub(super) fn advance_parts(&mut self, seq: u64, shared: &mut Shared) {
-        let (has_room, is_gathering) = (self.pipeline.output.is_empty(), self.pipeline.is_gathering);
+        let has_room = self.pipeline.output.is_empty();
+        let is_gathering = self.pipeline.is_gathering;
         let Some(entry) = self.pipeline.get_mut(seq) else {
             return;
         };
@@ -172,7 +173,8 @@ impl Connection {
     ///
     /// If the client closes its connection while it waits, the command is dropped together with all commands that were sent after it.
     fn advance_blocked(&mut self, shared: &mut Shared) {
-        let (first, is_gone) = (self.pipeline.seqs().end, self.phase != Phase::Open);
+        let first = self.pipeline.seqs().end;
+        let is_gone = self.phase != Phase::Open;
         let (Barrier::Blocked(blocked), false) = (&mut self.client.barrier, self.phase == Phase::Ended) else {
             return;
         };

@@ -66,12 +66,14 @@ impl Masters {
         let mut events = Vec::new();
         for database in 0..DATABASES {
             let (node, endpoints) = views.of(database).master();
-            let (last_announced, new) = (&mut self.by_database[usize::from(database)], &endpoints.standalone);
+            let last_announced = &mut self.by_database[usize::from(database)];
+            let new = &endpoints.standalone;
             if last_announced.1.standalone == *new {
                 continue;
             }
             let (former, ports) = std::mem::replace(last_announced, (node, endpoints.clone()));
-            let (old, is_down) = (&ports.standalone, views.discovery.member(former).is_none());
+            let old = &ports.standalone;
+            let is_down = views.discovery.member(former).is_none();
             let names = self.names(views).into_iter();
             for name in names.filter(|name| database_of(name.as_bytes()) == database) {
                 if is_down {

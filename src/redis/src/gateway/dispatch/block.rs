@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use generation_proto::format::Feature;
+use generation_commands::procedure::program::{Guard, Unit};
+use generation_commands::procedure::query::without_keys;
 use generation_proto::limits::MAX_TXN_STEPS;
 use generation_proto::placement::Placement;
 use generation_proto::txn::{Action, Compare, Relation, Step, Test};
@@ -21,9 +22,6 @@ use crate::gateway::route::{self, Form, Outline, Route};
 use crate::gateway::shared::Shared;
 use crate::parser::Args;
 use crate::plan::{Place, Plan, is_plain};
-use crate::procedure::NEEDS_UPGRADE;
-use crate::procedure::program::{Guard, Unit};
-use crate::procedure::query::without_keys;
 use crate::script::Script;
 use crate::value::{Error, Protocol, Value};
 
@@ -51,6 +49,25 @@ impl<'a> Part<'a> {
         match self {
             Self::Command(_, _, plan) => plan.steps().map_or(&[], |(steps, _)| steps),
             Self::Script(..) | Self::Keyspace(_) | Self::Bulk(_) | Self::Select(_) | Self::Reply(_) => &[],
+        }
+    }
+
+    /// Whether it may write a key.
+    fn may_write(&self) -> bool {
+        match self {
+            Self::Command(stored, ..) => stored.command.spec().kind == Kind::Write,
+            Self::Script(_, _, command) => command.may_change(),
+            Self::Keyspace(stored) => stored.command.has(Flags::FLUSHES),
+            Self::Bulk(_) => true,
+            Self::Select(_) | Self::Reply(_) => false,
+        }
+    }
+
+    /// The database that its steps write, as a bit, or 0.
+    fn written_by_steps(&self) -> u16 {
+        match self {
+            Self::Command(_, database, _) if self.steps().iter().any(Step::writes) => 1 << database,
+            _ => 0,
         }
     }
 
@@ -224,29 +241,21 @@ impl Dispatcher<'_> {
     pub(super) fn watch(&mut self, args: Args<'_>) -> Result<Progress, Error> {
         let watched = self.client.transaction.watches().versions().take(1).map(|(key, _)| key);
         let slot = self.common_slot(watched.chain(args.from(1))).ok_or(Error::CROSS_SLOT)?;
-        let (database, cx, watches) = (
-            self.client.database,
-            self.shared.context,
-            self.client.transaction.watches_mut(),
-        );
+        let database = self.client.database;
+        let cx = self.shared.context;
+        let watches = self.client.transaction.watches_mut();
         // The empty key never changes.
         let keys = args.from(1).filter(|key| !key.is_empty()).map(|key| cx.key(key));
         let keys = keys.collect::<Result<Vec<_>, _>>()?;
         watches.admit(database, &keys)?;
-        if self.shared.lacks(Feature::Procedures) && watches.len() + keys.len() > MAX_TXN_STEPS / 2 {
-            return Err(Error::new(NEEDS_UPGRADE));
-        }
         let Some(longest) = keys.iter().map(|key| key.len()).max() else {
             return Ok(self.reply(&Value::OK));
         };
-        let (frames, mut entries) = (&mut self.shared.frames, Vec::new());
+        let frames = &mut self.shared.frames;
+        let mut entries = Vec::new();
         for keys in keys.chunks(MAX_TXN_STEPS.min(cx.limits.max_txn_len() / 2 / longest)) {
             let steps: Vec<_> = keys.iter().map(|key| Step::new(key, Action::Get)).collect();
-            let frame = if cx.supports(Feature::BlockGuards) {
-                frames.unconfirmed(database, &steps, &cx.limits)?
-            } else {
-                frames.transaction(database, &[], &steps, &cx.limits)?
-            };
+            let frame = frames.unconfirmed(database, &steps, &cx.limits)?;
             let render = Render::Watch(keys.iter().map(|key| key.to_vec()).collect());
             entries.push(Entry::of_request(frame.into(), render, Place::new(slot, database)));
         }
@@ -284,10 +293,13 @@ impl Dispatcher<'_> {
     }
 
     fn run_block(&mut self, block: &Block, watches: &Watches) -> Result<Progress, Error> {
-        let (commands, mut figures) = (&block.commands, block.figures.iter().cloned());
+        let commands = &block.commands;
+        let mut figures = block.figures.iter().cloned();
         let slot = self.slot_of_block(block, watches);
-        let (mut database, entries) = (self.client.database, self.pipeline.seqs().end);
-        let (mut parts, mut bulks) = (Vec::with_capacity(commands.len()), block.bulks.iter().peekable());
+        let mut database = self.client.database;
+        let entries = self.pipeline.seqs().end;
+        let mut parts = Vec::with_capacity(commands.len());
+        let mut bulks = block.bulks.iter().peekable();
         for (count, stored) in (1..).zip(commands) {
             parts.push(match stored.command {
                 Command::Info => Part::Reply(figures.next().expect("invariant: each has been answered")),
@@ -313,7 +325,8 @@ impl Dispatcher<'_> {
 
     /// The slot of all keys of a block, if they have the same one.
     pub(super) fn slot_of_block(&self, block: &Block, watches: &Watches) -> Option<u16> {
-        let (placement, mut database) = (&self.shared.context.routing.placement, self.client.database);
+        let placement = &self.shared.context.routing.placement;
+        let mut database = self.client.database;
         let watched = watches
             .versions()
             .take(1)
@@ -332,7 +345,8 @@ impl Dispatcher<'_> {
     }
 
     fn part<'a>(&mut self, stored: &'a Stored, database: &mut u8) -> Part<'a> {
-        let (command, args) = (stored.command, stored.args.args());
+        let command = stored.command;
+        let args = stored.args.args();
         let part = match command {
             Command::Select => selected(args)
                 .inspect(|selected| *database = *selected)
@@ -381,7 +395,8 @@ impl Dispatcher<'_> {
             && self.client.written_slot().is_none()
             && databases.all(|other| other == database)
             && watches.guard() == Guard::None
-            && !self.checks_absences(watches);
+            // Only a procedure checks that no watched key has come and gone.
+            && watches.absences().next().is_none();
         let unchanged = watches
             .versions()
             .take_while(|_| is_transaction)
@@ -404,8 +419,13 @@ impl Dispatcher<'_> {
         };
         match route::choose(outline, self.shared).ok_or(Error::CROSS_SLOT)? {
             Route::Request(request, slot) => Ok(self.request_in(database, request, Render::Block(pieces()), slot)),
-            Route::Procedure(slot) => self.procedure(self.unit(&parts, watches), slot),
-            Route::Gather => Ok(self.gather_parts(parts)),
+            Route::Procedure(slot) => {
+                Ok(self.procedure(self.unit(&parts, watches), slot, parts.iter().any(Part::may_write)))
+            }
+            Route::Gather => {
+                self.admit_divided_write(parts.iter().fold(0, |written, part| written | part.written_by_steps()))?;
+                Ok(self.gather_parts(parts))
+            }
         }
     }
 
@@ -420,11 +440,6 @@ impl Dispatcher<'_> {
         })
     }
 
-    /// Whether the leader is to check that no watched key has come and gone. Only a procedure does that.
-    fn checks_absences(&self, watches: &Watches) -> bool {
-        self.shared.supports(Feature::AbsenceWatches) && watches.absences().next().is_some()
-    }
-
     fn unit(&self, parts: &[Part<'_>], watches: &Watches) -> Unit {
         let mut unit = Unit::guarded_block(
             self.client.database,
@@ -432,7 +447,7 @@ impl Dispatcher<'_> {
             watches.versions(),
             watches.guard(),
         );
-        if self.checks_absences(watches) {
+        if watches.absences().next().is_some() {
             unit.add_absences(watches.absences());
         }
         for part in parts {

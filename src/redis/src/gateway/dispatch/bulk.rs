@@ -1,11 +1,11 @@
 //! A run of edits of collections in a long block. Only a procedure can run them, so they are encoded for it as they come. That takes half
 //! the memory, and leaves `EXEC` nothing to do for each.
 
+use generation_commands::procedure::program::put_command;
 use generation_proto::slot::slot_of;
 
 use crate::command::{Command, Kind};
 use crate::parser::Args;
-use crate::procedure::program::put_command;
 
 /// Consecutive edits of collections, encoded as the items of a unit.
 #[derive(Debug, Default)]

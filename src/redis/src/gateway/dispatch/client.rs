@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Instant;
 
+use super::asked_role::AskedRole;
 use super::labels::Preferences;
-use super::legacy::AskedRole;
 use super::modes::Modes;
 use super::transaction::Transaction;
 use crate::command::Command;

@@ -63,7 +63,8 @@ impl Dispatcher<'_> {
         if self.awaits_topology() {
             return Ok(Progress::Postponed);
         }
-        let (is_cut_off, own) = (self.host.is_cut_off(), self.shared.node.id);
+        let is_cut_off = self.host.is_cut_off();
+        let own = self.shared.node.id;
         let groups = || self.shared.views().of(self.client.database).groups();
         let value = match (Word::new(args.at(1)).as_str(), args.len()) {
             ("countkeysinslot", 3) | ("getkeysinslot", 4) => return self.keys_in_slot(args),

@@ -3,12 +3,10 @@
 //! An administrator replaces them. Anybody else only adds to them, so that no application switches off another's
 //! events.
 
-use generation_proto::format::Feature;
-
 use super::{Dispatcher, Progress};
 use crate::command::Word;
 use crate::gateway::barrier::Barrier;
-use crate::gateway::host::Authority;
+use crate::gateway::host::{Authority, refusal};
 use crate::gateway::tasks::Task;
 use crate::notifications::KeyspaceEvents;
 use crate::parser::Args;
@@ -33,19 +31,18 @@ impl Dispatcher<'_> {
             return Ok(None);
         }
         let asked: KeyspaceEvents = String::from_utf8_lossy(args.at(3)).parse().map_err(|_| INVALID)?;
-        let (id, current) = (self.client.id, self.shared.messages.events().current);
+        let id = self.client.id;
+        let current = self.shared.messages.events().current;
         let replaces = self.host.is_administrator(id);
         let flags = if replaces { asked } else { asked.union(current) };
         // The controller may have other flags already, of which this node has yet to learn.
-        let asks_controller = replaces
-            && matches!(self.host.authority(), Authority::Controller)
-            && self.shared.supports(Feature::KeyspaceEvents);
+        let asks_controller = replaces && matches!(self.host.authority(), Authority::Controller);
         if flags == current && !asks_controller {
             return Ok(Some(self.reply(&Value::OK)));
         }
         if !replaces && !self.host.may_add_events(id) {
             let action = "turn on keyspace events: that needs `write` and `watch` on every key of every database";
-            return Err(format!("NOPERM {}", self.host.refuse(id, "ConfigSet", action)).into());
+            return Err(refusal(&self.host.refuse(id, "ConfigSet", action)));
         }
         let setting = match self.host.authority() {
             Authority::Controller if replaces => Some(flags.to_string()),

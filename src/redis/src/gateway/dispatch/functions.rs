@@ -3,14 +3,15 @@
 
 use std::sync::Arc;
 
+use generation_commands::libraries::{Change, Libraries, Library, Policy, Request, SLOT};
 use generation_proto::glob::Glob;
 use generation_proto::submission::{OwnedProcedure, Submission};
 
 use super::{Dispatcher, Progress};
 use crate::command::{Command, Word, counted_keys, integer};
 use crate::gateway::barrier::Barrier;
+use crate::gateway::host::refusal;
 use crate::gateway::requests::functions::CatalogRequest;
-use crate::libraries::{Change, Libraries, Library, Policy, Request, SLOT};
 use crate::parser::Args;
 use crate::scan::GLOB_STEPS;
 use crate::scheduler::{Owner, Target};
@@ -40,7 +41,8 @@ impl Dispatcher<'_> {
 
     /// Reads the libraries unless the copy serves these commands. Returns whether they must be offered again.
     pub(super) fn fetches_functions<'c>(&mut self, commands: impl Iterator<Item = (Command, Args<'c>)>) -> bool {
-        let (functions, now) = (&mut self.shared.functions, self.shared.now);
+        let functions = &mut self.shared.functions;
+        let now = self.shared.now;
         let mut calls = commands.filter(|(command, _)| command.calls_function());
         calls.any(|(_, args)| !functions.is_leased(now) || functions.find(args.at(1)).is_none())
             && self.fetches_libraries()
@@ -48,7 +50,8 @@ impl Dispatcher<'_> {
 
     /// Executes `FUNCTION`, when all earlier commands are answered.
     pub(super) fn function_command(&mut self, args: Args<'_>) -> Result<Progress, Error> {
-        let (verb, now) = (Word::new(args.at(1)), self.shared.now);
+        let verb = Word::new(args.at(1));
+        let now = self.shared.now;
         let (change, reply) = match (verb.as_str(), args.len()) {
             ("kill", 2) => return Ok(self.kill_scripts()),
             ("list", _) | ("dump" | "stats", 2) => return self.show_libraries(verb.as_str(), args),
@@ -108,7 +111,7 @@ impl Dispatcher<'_> {
     /// Refuses a client that the node would refuse, before any Lua of it runs on this core.
     fn admit_change(&mut self) -> Result<(), Error> {
         let verdict = self.host.admit_library_change(self.client.id);
-        verdict.map_err(|reason| format!("NOPERM {reason}"))?;
+        verdict.map_err(|reason| refusal(&reason))?;
         self.shared.work += LOAD_WORK;
         Ok(())
     }
@@ -156,7 +159,9 @@ impl Dispatcher<'_> {
 }
 
 fn list(libraries: &Libraries, args: Args<'_>) -> Result<Value<'static>, Error> {
-    let (mut words, mut glob, mut has_code) = (args.from(2), None, false);
+    let mut words = args.from(2);
+    let mut glob = None;
+    let mut has_code = false;
     while let Some(word) = words.next() {
         match Word::new(word).as_str() {
             "withcode" if !has_code => has_code = true,
@@ -168,7 +173,8 @@ fn list(libraries: &Libraries, args: Args<'_>) -> Result<Value<'static>, Error> 
             _ => return Err(format!("ERR Unknown argument {}", shown(word)).into()),
         }
     }
-    let (mut listed, mut steps) = (Vec::new(), GLOB_STEPS);
+    let mut listed = Vec::new();
+    let mut steps = GLOB_STEPS;
     for (name, Library { script, functions }) in &libraries.0 {
         if let Some(glob) = &glob
             && !glob.matches(name.to_ascii_lowercase().as_bytes(), &mut steps)?

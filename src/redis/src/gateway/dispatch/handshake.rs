@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::Dispatcher;
+use super::asked_role::AskedRole;
 use super::help::help_or_refusal;
 use super::labels::{LIBRARY, LIBRARY_VERSION, NAME};
-use super::legacy::AskedRole;
 use super::modes::Replies;
 use crate::command::{Command, Word};
 use crate::gateway::info::{REDIS_VERSION, mode};
@@ -48,7 +48,8 @@ pub(super) fn hello(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'st
         Some(Some(_)) => return Err(Error::new("NOPROTO unsupported protocol version")),
         Some(None) => return Err(Error::new("ERR Protocol version is not an integer or out of range")),
     };
-    let (mut credentials, mut name) = (None, None);
+    let mut credentials = None;
+    let mut name = None;
     let mut options = args.from(2);
     while let Some(option) = options.next() {
         let syntax = || Error::from(format!("ERR Syntax error in HELLO option '{}'", shown(option)));
@@ -87,7 +88,7 @@ pub(super) fn hello(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'st
 }
 
 /// The password is a token. It says who the client is, so the user name matters only to
-/// [older clients](super::legacy).
+/// [clients that ask for a role](super::asked_role).
 pub(super) fn auth(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'static>, Error> {
     if args.len() > 3 {
         return Err(Error::SYNTAX);

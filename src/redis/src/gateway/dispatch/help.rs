@@ -10,7 +10,8 @@ pub(super) fn help_or_refusal(
     subcommands: &[&'static str],
     args: Args<'_>,
 ) -> Result<Value<'static>, Error> {
-    let (name, verb) = (command.spec().name, Word::new(args.at(1)));
+    let name = command.spec().name;
+    let verb = Word::new(args.at(1));
     if verb.as_str() == "help" && args.len() == 2 {
         let head = format!(
             "{} <subcommand> [<argument> ...]. Subcommands are:",

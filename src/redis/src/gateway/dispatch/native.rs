@@ -51,7 +51,8 @@ impl Dispatcher<'_> {
     /// Returns what became of a command, unless it is to be dispatched as usual.
     fn screen(&mut self, command: Command, args: Args<'_>) -> Result<Option<Progress>, Error> {
         let is_in_block = self.client.transaction.block().is_some();
-        let (name, is_pipeline) = (command.spec().name, self.native().has(Program::PIPELINE));
+        let name = command.spec().name;
+        let is_pipeline = self.native().has(Program::PIPELINE);
         let class = classify(command, args);
         if class == Class::NeedsConnection && !(is_in_block && command == Command::Select) {
             self.native().lacks_state = true;
@@ -93,7 +94,8 @@ impl Dispatcher<'_> {
         };
         let native = self.native();
         (native.effect, native.command) = (Some(effect), (!is_pipeline).then_some(command));
-        let (terms, is_repeated) = (native.terms, native.has(Program::REPEATED));
+        let terms = native.terms;
+        let is_repeated = native.has(Program::REPEATED);
         match (effect, terms.session) {
             (Effect::Reads, _) => return Ok(None),
             (Effect::WritesSlots, Some(_)) => return Err(SEVERAL_SLOTS),
@@ -126,14 +128,16 @@ impl Dispatcher<'_> {
     /// Asks for the result of the exchange's number.
     fn recover(&mut self) {
         let Some(native) = &mut self.client.native else { return };
-        let (slot, options) = (native.terms.slot, native.terms.write_options(self.shared.now));
+        let slot = native.terms.slot;
+        let options = native.terms.write_options(self.shared.now);
         let scheduler = &mut self.shared.scheduler;
         scheduler.recover(self.client.id, slot, options, native.withheld.is_some());
         (native.is_recovering, self.client.has_asked) = (true, true);
     }
 
     fn effect(&self, command: Command, class: Class, args: Args<'_>) -> Effect {
-        let (transaction, placement) = (&self.client.transaction, &self.shared.context.routing.placement);
+        let transaction = &self.client.transaction;
+        let placement = &self.shared.context.routing.placement;
         let slot = match (transaction.block(), class) {
             (Some(block), _) if block.has(Command::may_change) => self.slot_of_block(block, transaction.watches()),
             (_, Class::WritesKeys) if command.target(args).is_none() => self.common_slot(command.keys(args)),

@@ -3,7 +3,7 @@
 //! A channel is authorized like a key of the publisher's database. So a subscription gets the messages of those databases in which its
 //! client may watch every channel that it can match.
 
-use generation_proto::format::Feature;
+use generation_commands::procedure::program::put_string;
 use generation_proto::glob::Glob;
 use generation_proto::keyspace::databases_in;
 
@@ -11,14 +11,13 @@ use super::{CUT_OFF, Dispatcher, Progress};
 use crate::command::{Command, Word};
 use crate::gateway::coverage::Coverage;
 use crate::gateway::discovery::events::Masters;
-use crate::gateway::host::{Feed, FeedOrigin};
-use crate::gateway::messages::outbox::{LOOK_UP, MATCH, MATCH_WITHIN, Publication, Question, Scope, Waiting};
+use crate::gateway::host::{Feed, FeedOrigin, refusal};
+use crate::gateway::messages::outbox::{LOOK_UP, MATCH_WITHIN, Publication, Question, Scope, Waiting};
 use crate::gateway::messages::registry::{Reach, Topic};
 use crate::gateway::messages::tracking;
 use crate::message::{Message, check_channel, is_sentinel_channel, is_sentinel_pattern};
 use crate::notifications;
 use crate::parser::Args;
-use crate::procedure::program::put_string;
 use crate::topology::Port;
 use crate::value::{Error, Protocol, Value, shown};
 
@@ -28,22 +27,17 @@ const MAX_LOOKED_UP: usize = 4_096;
 /// Subscriptions of each kind that a client of the Sentinel's port may have.
 const MAX_OF_SENTINEL: usize = 64;
 
-const UPGRADING: Error =
-    Error::new("TRYAGAIN The command was not executed: messages are published once every node runs this release");
-
 impl Dispatcher<'_> {
     pub(super) fn publish(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
-        let (id, database) = (self.client.id, self.client.database);
+        let id = self.client.id;
+        let database = self.client.database;
         let message = Message::new(command, args, database, &self.shared.context)?;
-        if !self.shared.supports(Feature::PubSub) {
-            return Err(UPGRADING);
-        }
         if self.host.is_cut_off() {
             return Err(CUT_OFF);
         }
         let len = message.channel.len() + message.payload.len();
         let admitted = self.host.admit_message(id, (database, message.channel), len);
-        if !admitted.map_err(|reason| format!("NOPERM {reason}"))? {
+        if !admitted.map_err(|reason| refusal(&reason))? {
             self.client.is_throttled = true;
             return Ok(Progress::Postponed);
         }
@@ -164,9 +158,6 @@ impl Dispatcher<'_> {
 
     /// The request for the names that match a pattern, among those that the client may see.
     fn match_request(&self, topic: Topic, pattern: &[u8]) -> Vec<u8> {
-        if !self.shared.supports(Feature::QueueCommands) {
-            return [&[MATCH, topic as u8], pattern].concat();
-        }
         let mut request = vec![MATCH_WITHIN, topic as u8];
         put_string(&mut request, pattern);
         for (databases, prefix) in self.host.watchable(self.client.id) {
@@ -185,7 +176,8 @@ impl Dispatcher<'_> {
     }
 
     fn subscribe(&mut self, command: Command, topic: Topic, args: Args<'_>) -> Result<Progress, Error> {
-        let (id, identity) = (self.client.id, self.client.identity.clone().unwrap_or_default());
+        let id = self.client.id;
+        let identity = self.client.identity.clone().unwrap_or_default();
         self.shared
             .messages
             .registry()
@@ -237,7 +229,8 @@ impl Dispatcher<'_> {
 
     /// What the client may receive by a subscription. It is an error if that is nothing, unless the subscription needs no permission.
     fn reach(&mut self, topic: Topic, name: &[u8]) -> Result<Reach, Error> {
-        let (id, mut reach) = (self.client.id, Reach::default());
+        let id = self.client.id;
+        let mut reach = Reach::default();
         check_channel(name)?;
         if self.is_for_server_events(topic, name) {
             return Ok(reach);
@@ -259,7 +252,7 @@ impl Dispatcher<'_> {
         if notifications::is_for_notifications(&start) {
             reach.required = reach.notifications;
         }
-        if hears_sentinel(topic, name) {
+        if hears_sentinel(topic, name) && !self.host.awaits_policy(id) {
             // It cannot be refused, so it gets the channels that it may.
             for (databases, prefix) in self
                 .host
@@ -279,7 +272,7 @@ impl Dispatcher<'_> {
             let reason = self
                 .host
                 .refuse(id, "Subscribe", &format!("watch {what} '{}'", shown(name)));
-            return Err(format!("NOPERM {reason}").into());
+            return Err(refusal(&reason));
         }
         Ok(reach)
     }
@@ -295,7 +288,8 @@ impl Dispatcher<'_> {
     /// Whether a subscription has to wait until the changes of the databases that it reaches are followed.
     fn awaits_feeds(&mut self, reach: Reach) -> Result<bool, Error> {
         let databases = reach.notifications;
-        let (is_cluster, mut is_waiting) = (self.client.is_cluster(), false);
+        let is_cluster = self.client.is_cluster();
+        let mut is_waiting = false;
         if databases != 0 && is_cluster && self.awaits_topology() {
             return Ok(true);
         }
@@ -326,7 +320,8 @@ impl Dispatcher<'_> {
     }
 
     fn note_subscriptions(&mut self) {
-        let (id, registry) = (self.client.id, self.shared.messages.registry_mut());
+        let id = self.client.id;
+        let registry = self.shared.messages.registry_mut();
         if registry
             .subscribers()
             .get(&id)

@@ -1,6 +1,6 @@
 //! `ROLE`, and the role in `HELLO` and `INFO`.
 
-use super::legacy::AskedRole;
+use super::asked_role::AskedRole;
 use super::{Dispatcher, Progress};
 use crate::gateway::discovery::view::Role;
 use crate::gateway::info::sections;
@@ -24,7 +24,7 @@ impl Dispatcher<'_> {
     pub(super) fn role(&self, info: Option<Args<'_>>) -> Role {
         let view = self.shared.views().of(self.client.database);
         let of_port = || view.role(self.shared.node.id, self.client.modes.port());
-        self.legacy_role(info).unwrap_or_else(of_port)
+        self.asked_role(info).unwrap_or_else(of_port)
     }
 
     /// Whether `HELLO` has to wait until the other nodes are known. It names none, so on most ports it need not.

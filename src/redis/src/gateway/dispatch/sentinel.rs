@@ -95,7 +95,8 @@ impl Dispatcher<'_> {
         if self.awaits_topology() {
             return Ok(Progress::Postponed);
         }
-        let (sentinel, shared) = (self.own_sentinel(), &*self.shared);
+        let sentinel = self.own_sentinel();
+        let shared = &*self.shared;
         let name = || {
             shared.config.shared_state.note_master_name(args.at(2));
             args.at(2)
@@ -187,7 +188,8 @@ impl<'a> Sentinel<'a> {
     /// Whether an address is that of a master which is down. The reply has no vote, since the shards hold the
     /// elections.
     fn is_master_down(self, args: Args<'_>) -> Result<Value<'static>, Error> {
-        let (port, _epoch) = (integer(args.at(3))?, integer(args.at(4))?);
+        let port = integer(args.at(3))?;
+        let _epoch = integer(args.at(4))?;
         let is_down = self.shared.views().master_names().any(|name| {
             let (node, endpoints) = self.shared.views().named(name.as_bytes()).master();
             let address = &endpoints.standalone;
@@ -252,7 +254,8 @@ impl<'a> Sentinel<'a> {
         let sentinels = self.others().count() + 1;
         for (place, name) in self.shared.views().master_names().enumerate() {
             let view = self.shared.views().named(name.as_bytes());
-            let (address, replicas) = (&view.master().1.standalone, self.replicas(view).count());
+            let address = &view.master().1.standalone;
+            let replicas = self.replicas(view).count();
             let _ = write!(
                 text,
                 "master{place}:name={name},status=ok,address={address},slaves={replicas},sentinels={sentinels}\r\n"
@@ -263,7 +266,8 @@ impl<'a> Sentinel<'a> {
 }
 
 fn describe(name: &[u8], (node, endpoint): Listed<'_>, flags: &str, more: &[[&str; 2]]) -> Value<'static> {
-    let (port, id) = (endpoint.port.to_string(), run_id(node));
+    let port = endpoint.port.to_string();
+    let id = run_id(node);
     let rest = ["ip", &endpoint.host, "port", &port, "runid", &id, "flags", flags];
     let rest = rest.iter().chain(more.as_flattened()).map(|word| Value::bulk(*word));
     Value::Map(

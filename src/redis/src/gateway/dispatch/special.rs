@@ -17,7 +17,8 @@ impl Dispatcher<'_> {
             }
             self.set_replies(Replies::All);
         }
-        let (command, replies) = (Command::of(args).ok(), self.client.modes.replies());
+        let command = Command::of(args).ok();
+        let replies = self.client.modes.replies();
         let progress = match command {
             _ if self.client.modes.is_native() => self.dispatch_native(command, args),
             Some(command) if self.client.modes.port() == Port::Sentinel => {
@@ -33,10 +34,12 @@ impl Dispatcher<'_> {
         if progress != Progress::Postponed {
             let serves_data = self.client.identity.is_some() && self.client.modes.port() != Port::Sentinel;
             if let Some(command) = command.filter(|_| self.client.modes.is_recorded() && serves_data) {
-                let (unix_ms, client) = (self.shared.context.unix_ms, (self.client.database, self.client.remote));
+                let unix_ms = self.shared.context.unix_ms;
+                let client = (self.client.database, self.client.remote);
                 self.shared.introspection.record(unix_ms, client, command, args);
             }
-            let (is_client, modes) = (command == Some(Command::Client), &mut self.client.modes);
+            let is_client = command == Some(Command::Client);
+            let modes = &mut self.client.modes;
             modes.has_chosen &= is_client || self.client.transaction.block().is_some();
             let has_switched = is_client && Word::new(args.at(1)).as_str() == "reply";
             if replies == Replies::SkipsNext && modes.replies() == replies && !has_switched {

@@ -3,24 +3,23 @@
 
 use std::time::Duration;
 
-use generation_proto::format::Feature;
-
 use super::{Client, Dispatcher, Progress};
 use crate::command::{Command, Word, integer};
+use crate::gateway::host::refusal;
 use crate::gateway::introspection::clients::Filter;
 use crate::gateway::introspection::monitor::Monitors;
 use crate::gateway::messages::outbox::{Question, Scope};
 use crate::gateway::messages::registry::Topic;
 use crate::gateway::shared::Shared;
 use crate::parser::Args;
-use crate::procedure::NEEDS_UPGRADE;
 use crate::value::{Error, Protocol, Value};
 use crate::word::timeout_ms;
 
 impl Dispatcher<'_> {
     /// `CLIENT LIST` and `UNBLOCK` reach the connections of the client's identity, or all for an administrator. `CLIENT KILL` needs one.
     pub(super) fn other_clients(&mut self, args: Args<'_>) -> Result<Progress, Error> {
-        let (id, is_administrator) = (self.client.id, self.host.is_administrator(self.client.id));
+        let id = self.client.id;
+        let is_administrator = self.host.is_administrator(self.client.id);
         let only = self.client.identity.as_deref().filter(|_| !is_administrator);
         let request = Filter::request(self.client.number, only, args)?;
         let verb = Word::new(args.at(1));
@@ -37,7 +36,7 @@ impl Dispatcher<'_> {
             let reason = self
                 .host
                 .refuse(id, "ClientKill", "close connections: that needs the `admin` permission");
-            return Err(format!("NOPERM {reason}").into());
+            return Err(refusal(&reason));
         };
         Ok(self.ask(self.scope(), request, question))
     }
@@ -47,16 +46,14 @@ impl Dispatcher<'_> {
         let id = self.client.id;
         if !self.host.is_administrator(id) {
             let action = "see the commands of other clients: that needs the `admin` permission";
-            return Err(format!("NOPERM {}", self.host.refuse(id, "Monitor", action)).into());
-        }
-        if !self.shared.supports(Feature::Monitors) {
-            return Err(Error::new(NEEDS_UPGRADE));
+            return Err(refusal(&self.host.refuse(id, "Monitor", action)));
         }
         if self.client.modes.is_monitor() {
             return Ok(self.reply(&Value::OK));
         }
         self.host.audit(id, "Monitor");
-        let (scope, request) = (self.scope(), Monitors::request(self.client.number, true));
+        let scope = self.scope();
+        let request = Monitors::request(self.client.number, true);
         Ok(self.ask(scope, request, Question::Monitor(scope)))
     }
 
@@ -100,7 +97,8 @@ impl Dispatcher<'_> {
             return Err(Error::new("ERR value is out of range, must be positive"));
         }
         timeout_ms(args.at(args.len() - 1))?;
-        let (further, is_durable) = (self.host.majority() - 1, self.shared.node.is_durable);
+        let further = self.host.majority() - 1;
+        let is_durable = self.shared.node.is_durable;
         match command {
             Command::Wait => Ok(Value::count(further)),
             _ if is_durable => Ok(Value::Array([1, further].map(Value::count).into())),

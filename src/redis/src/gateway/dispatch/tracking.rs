@@ -7,7 +7,7 @@ use generation_proto::keyspace::databases_in;
 use super::{Dispatcher, Progress};
 use crate::command::{Command, Kind, Word, integer, selected};
 use crate::gateway::coverage::Coverage;
-use crate::gateway::host::{Feed, FeedOrigin};
+use crate::gateway::host::{Feed, FeedOrigin, refusal};
 use crate::gateway::messages::outbox::Question;
 use crate::gateway::messages::tracking::{Mode, Options, Tracker};
 use crate::parser::Args;
@@ -118,7 +118,8 @@ impl Dispatcher<'_> {
     /// `CLIENT TRACKINGINFO`.
     pub(super) fn describe_tracking(&self) -> Value<'static> {
         let tracker = self.shared.messages.tracking().get(self.client.id);
-        let (options, has_chosen) = (tracker.map(Tracker::options), self.client.modes.has_chosen);
+        let options = tracker.map(Tracker::options);
+        let has_chosen = self.client.modes.has_chosen;
         let is = |mode| options.is_some_and(|options| options.mode == mode);
         let flags = [
             (true, if tracker.is_some() { "on" } else { "off" }),
@@ -149,7 +150,8 @@ impl Dispatcher<'_> {
         let Some((block, watches)) = self.client.transaction.take() else {
             return self.track_keys(command, args, self.client.database);
         };
-        let (mut database, mut is_ready) = (self.client.database, true);
+        let mut database = self.client.database;
+        let mut is_ready = true;
         for stored in block.commands().iter().filter(|_| command == Command::Exec) {
             if stored.command == Command::Select {
                 database = selected(stored.args.args()).unwrap_or(database);
@@ -161,7 +163,9 @@ impl Dispatcher<'_> {
     }
 
     fn track_keys(&mut self, command: Command, args: Args<'_>, database: u8) -> bool {
-        let (id, shared, kind) = (self.client.id, &mut *self.shared, command.spec().kind);
+        let id = self.client.id;
+        let shared = &mut *self.shared;
+        let kind = command.spec().kind;
         let Some(&Options { mode, databases, .. }) = shared.messages.tracking().get(id).map(Tracker::options) else {
             return true;
         };
@@ -185,7 +189,14 @@ impl Dispatcher<'_> {
             if kind == Kind::Write {
                 shared.messages.tracking_mut().overwrite(id, database, key);
             }
-            if !is_cached || !matches!(kind, Kind::Read | Kind::Script) || !self.host.may_read(id, database, key) {
+            if !is_cached || !matches!(kind, Kind::Read | Kind::Script) {
+                continue;
+            }
+            if !self.host.may_read(id, database, key) {
+                // The read is retried, and may succeed later. Its value must then not stay in the client's cache.
+                if self.host.awaits_policy(id) {
+                    shared.messages.tracking_mut().refuse(id, database, key);
+                }
                 continue;
             }
             let shard = shared
@@ -205,12 +216,14 @@ impl Dispatcher<'_> {
 
     /// The databases in which prefixes can be followed, which include the selected one. `None` while that is not known.
     fn follow_prefixes(&mut self, prefixes: &[Rc<[u8]>]) -> Result<Option<u16>, Error> {
-        let (id, selected, mut databases) = (self.client.id, self.client.database, u16::MAX);
+        let id = self.client.id;
+        let selected = self.client.database;
+        let mut databases = u16::MAX;
         for prefix in prefixes {
             databases &= self.host.may_watch(id, prefix);
             if databases >> selected & 1 == 0 {
                 let action = format!("watch the keys that begin with '{}'", shown(prefix));
-                return Err(format!("NOPERM {}", self.host.refuse(id, "ClientTracking", &action)).into());
+                return Err(refusal(&self.host.refuse(id, "ClientTracking", &action)));
             }
         }
         let mut is_known = !self.client.is_cluster() || self.shared.discovery.is_known();
@@ -234,8 +247,10 @@ impl Dispatcher<'_> {
 
 /// The options of `CLIENT TRACKING ON`, for a connection that may have some already.
 fn options(args: Args<'_>, current: Option<&Options>) -> Result<Options, Error> {
-    let (mut options, mut rest) = (Options::default(), args.from(3));
-    let (mut modes, mut added) = (Vec::new(), Vec::new());
+    let mut options = Options::default();
+    let mut rest = args.from(3);
+    let mut modes = Vec::new();
+    let mut added = Vec::new();
     while let Some(option) = rest.next() {
         match Word::new(option).as_str() {
             "redirect" if options.redirect.is_some() => {
@@ -251,10 +266,8 @@ fn options(args: Args<'_>, current: Option<&Options>) -> Result<Options, Error> 
         }
     }
     options.mode = modes.first().copied().unwrap_or_default();
-    let (is_broadcast, is_mixed) = (
-        modes.contains(&Mode::Broadcast),
-        modes.iter().any(|mode| *mode != options.mode),
-    );
+    let is_broadcast = modes.contains(&Mode::Broadcast);
+    let is_mixed = modes.iter().any(|mode| *mode != options.mode);
     let before = current.map_or(options.mode, |current| current.mode);
     let refusal = match (before, options.mode) {
         _ if !is_broadcast && !added.is_empty() => Some("ERR PREFIX option requires BCAST mode to be enabled"),
@@ -285,7 +298,8 @@ fn options(args: Args<'_>, current: Option<&Options>) -> Result<Options, Error> 
         match others.find(|other| other.starts_with(prefix) || prefix.starts_with(other)) {
             Some(other) if **other == *prefix => {}
             Some(other) => {
-                let (prefix, other) = (shown(prefix), shown(other));
+                let prefix = shown(prefix);
+                let other = shown(other);
                 return Err(format!(
                     "ERR Prefix '{prefix}' overlaps with an existing prefix '{other}'. Prefixes for a single client must not overlap."
                 )

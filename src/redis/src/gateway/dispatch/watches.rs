@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
+use generation_commands::procedure::program::Guard;
 use generation_proto::ReplyMeta;
 
-use crate::procedure::program::Guard;
 use crate::value::Error;
 
 /// No leader is in this term.
@@ -91,7 +91,8 @@ impl Watches {
         if self.keys.contains_key(key) {
             return;
         }
-        let (index, term_id) = (read.index, read.version);
+        let index = read.index;
+        let term_id = read.version;
         self.keys.insert(key.to_vec(), Seen { version, index });
         self.bytes += key.len() + WATCH_BYTES;
         if version == 0 && term_id != 0 {

@@ -8,11 +8,11 @@
 use std::net::SocketAddr;
 
 use bytes::Buf as _;
+use generation_commands::procedure::program::{put_string, take_string};
 
 use crate::command::{Word, integer};
 use crate::gateway::messages::outbox::CLIENTS;
 use crate::parser::Args;
-use crate::procedure::program::{put_string, take_string};
 use crate::value::{Error, shown};
 
 /// Arguments of each command.

@@ -46,7 +46,8 @@ impl Holdings {
     /// `shards`.
     pub(crate) fn fill(&self, get: impl Fn(&str) -> u64, shards: u16) -> Fill {
         let setting = |name| get(&format!("database.{}.{name}", self.database));
-        let (budget, quota) = (get("memory_budget_bytes"), setting("quota_bytes"));
+        let budget = get("memory_budget_bytes");
+        let quota = setting("quota_bytes");
         let mut used_bytes: u64 = self.used_bytes.values().sum();
         if setting("unsharded") == 0 {
             // Each shard has an even part of the quota, and refuses writes by itself.

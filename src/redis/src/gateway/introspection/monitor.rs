@@ -5,7 +5,7 @@
 //! client waits for a monitor.
 //!
 //! # Format
-//! From format 8 on, after the verb of the [broadcast](crate::gateway::messages::outbox). Numbers are little-endian.
+//! It follows the verb of the [broadcast](crate::gateway::messages::outbox). Numbers are little-endian.
 //! ```text
 //! request  u64 id of the monitor's client, u8 1 to record or 0 to stop
 //! record   u8 0, u64 Unix milliseconds, u32 length and a line; u8 1, u64 commands that were left out;
@@ -18,11 +18,11 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::Buf as _;
+use generation_commands::procedure::program::{put_string, take_string};
 
 use crate::command::{Command, Flags};
 use crate::gateway::messages::outbox::{MONITOR, Outbox, Scope, Waiting};
 use crate::parser::Args;
-use crate::procedure::program::{put_string, take_string};
 use crate::scheduler::ConnectionId;
 
 /// The monitors of a cluster.
@@ -116,7 +116,8 @@ impl Recorder {
 
 /// What Redis shows after the time.
 fn line((database, remote): (u8, SocketAddr), command: Command, args: Args<'_>) -> String {
-    let (mut text, mut room) = (format!("[{database} {remote}]"), SHOWN_BYTES);
+    let mut text = format!("[{database} {remote}]");
+    let mut room = SHOWN_BYTES;
     for (place, word) in args.iter().enumerate() {
         if place > 0 && command.has(Flags::SECRET) {
             text.push_str(" \"(redacted)\"");
@@ -269,7 +270,8 @@ mod tests {
     #[test]
     #[expect(clippy::disallowed_methods, reason = "an instant cannot be made otherwise")]
     fn what_a_core_holds_for_monitors_is_bounded() {
-        let (mut recorder, now) = (Recorder::new(256), Instant::now());
+        let mut recorder = Recorder::new(256);
+        let now = Instant::now();
         let refused =
             (0..=MAX_MONITORS as u64).map(|number| Collected::decode(&ask(&mut recorder, number, now)).is_refused);
         assert_eq!(refused.collect::<Vec<_>>(), [false, false, false, false, true]);

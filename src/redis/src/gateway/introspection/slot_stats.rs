@@ -75,7 +75,8 @@ fn range(args: Args<'_>) -> Result<RangeInclusive<u16>, Error> {
             .filter(|slot| *slot < SLOTS);
         slot.ok_or(Error::new("ERR Invalid or out of range slot"))
     };
-    let (first, last) = (slot(3)?, slot(4)?);
+    let first = slot(3)?;
+    let last = slot(4)?;
     if first > last {
         return Err(format!("ERR Start slot number {first} is greater than end slot number {last}").into());
     }
@@ -86,7 +87,9 @@ fn order(args: Args<'_>) -> Result<(usize, bool), Error> {
     if Word::new(args.at(3)).as_str() != "key-count" {
         return Err(Error::new("ERR Unrecognized sort metric for ORDERBY."));
     }
-    let (mut limit, mut is_ascending, mut options) = (16, false, args.from(4));
+    let mut limit = 16;
+    let mut is_ascending = false;
+    let mut options = args.from(4);
     while let Some(option) = options.next() {
         match Word::new(option).as_str() {
             "limit" => limit = integer(options.next().ok_or(Error::SYNTAX)?)?,

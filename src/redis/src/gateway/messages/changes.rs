@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use generation_proto::format::Feature;
+use generation_commands::procedure::events;
 use generation_proto::procedure::ProcedureReply;
 use generation_proto::submission::Submission;
 use generation_proto::txn::TxnReply;
@@ -14,7 +14,6 @@ use super::Messages;
 use super::tracking::{Cause, Mode, Seen};
 use crate::notifications::{ChangeNote, KeyspaceEvents, Label};
 use crate::plan::Context;
-use crate::procedure::events;
 use crate::scheduler::{Call, Carrier, ConnectionId, Owner};
 
 /// How often a connection is told to drop everything while the changes of its prefixes are not followed.
@@ -35,11 +34,7 @@ impl Messages {
     /// Takes a change or a mark of a database.
     pub(crate) fn notify(&mut self, database: u8, notice: &Notice<'_>, is_sharded: bool, now: Instant) {
         if self.notified_databases() >> database & 1 == 1 {
-            let awaits = if self.supports(Feature::KeyspaceEvents) {
-                self.events.current.awaited()
-            } else {
-                KeyspaceEvents::default()
-            };
+            let awaits = self.events.current.awaited();
             self.sequencer.add_notice(database, notice, awaits, now);
         }
         if !notice.kind.is_change() {
@@ -109,7 +104,8 @@ impl Messages {
 
     /// Takes the labels that a core has broadcast. Returns the databases for which they are incomplete, a bit for each.
     pub(crate) fn take_labels(&mut self, labels: &[u8], now: Instant) -> u16 {
-        let (databases, mut incomplete) = (self.notified_databases(), 0);
+        let databases = self.notified_databases();
+        let mut incomplete = 0;
         for label in Label::decode_all(labels).take_while(|_| databases != 0) {
             incomplete |= label.incomplete_databases();
             self.sequencer.add_label(&label, databases, now);
@@ -123,15 +119,10 @@ impl Messages {
         let entries = match call.owner {
             Owner::Entry(seq) | Owner::Part(seq) => seq..=seq,
             Owner::Units(first, _) => first..=u64::MAX,
-            Owner::Request(_) | Owner::Round(_) | Owner::Task(_) | Owner::Libraries | Owner::Nobody => return,
+            Owner::Request(_) | Owner::Task(_) | Owner::Libraries | Owner::Nobody => return,
         };
-        // The reads of a legacy round have no reply of their own, so those of other commands say nothing about them.
-        let index = if self.supports(Feature::Procedures) {
-            meta.index
-        } else {
-            0
-        };
-        let (tracking, seen) = (&mut self.tracking, Seen::of(index, call.request.is_write()));
+        let tracking = &mut self.tracking;
+        let seen = Seen::of(meta.index, call.request.is_write());
         tracking.replied(id, &entries, meta.shard, seen);
         if reply.opcode == Opcode::Job.code()
             && tracking.wants_reads(id, *entries.start())
@@ -163,13 +154,15 @@ impl Messages {
         if let Some(id) = connection {
             self.tracking.written(id, (meta.shard, meta.version));
         }
-        let (limits, wanted) = (cx.limits, self.events.labelled);
+        let limits = cx.limits;
+        let wanted = self.events.labelled;
         let request = self.is_labelling().then(|| call.request.decode(&limits).ok());
         let Some(request) = request.flatten() else { return };
         let mut records = Vec::new();
         let mut log = events::Log::new(&mut records, wanted, cx.unix_ms);
         // Only the highest version of a request is known, and that all are of one log entry.
-        let (database, mut first) = (request.options.database, meta.version & !u64::from(u16::MAX));
+        let database = request.options.database;
+        let mut first = meta.version & !u64::from(u16::MAX);
         match request.operation {
             Operation::Job(procedure) => {
                 let results = ProcedureReply::decode(reply.body)

@@ -109,7 +109,8 @@ mod tests {
 
     #[test]
     fn a_shard_moves_after_the_writes_that_have_begun_and_the_hold_outlasts_the_move() {
-        let (mut hold, now) = (Hold::default(), start());
+        let mut hold = Hold::default();
+        let now = start();
         assert!(!hold.ask(3, now, 0..2, |id| id == 1) && hold.is_on());
         assert!(hold.ask(3, now, 0..2, |id| id == 0), "that connection had answered");
         assert!(!hold.tick(now + GRACE, |_| false));
@@ -119,7 +120,8 @@ mod tests {
 
     #[test]
     fn a_hold_is_bounded_whatever_its_connections_and_shards_do() {
-        let (mut hold, now) = (Hold::default(), start());
+        let mut hold = Hold::default();
+        let now = start();
         let mut ask = |shard, after| hold.ask(shard, now + after, 0..1, |_| true);
         assert_eq!(
             [ask(1, Duration::ZERO), ask(1, DRAIN), ask(2, JOINABLE)],

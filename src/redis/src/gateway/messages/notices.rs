@@ -28,7 +28,7 @@ pub enum Preparation {
 impl Messages {
     /// Begins to prepare the move of a shard. Clients notice only that of a database's master.
     pub(crate) fn prepare_move(&mut self, shard: u16, is_master: bool) {
-        if is_master && self.has_notices() {
+        if is_master && self.node.is_replicated {
             let waiting = Waiting::Notice(Notice::Listeners(shard));
             self.outbox.ask(Scope::Subscribers, vec![LISTENERS], waiting);
         } else {
@@ -72,7 +72,7 @@ impl Messages {
 
     /// Keeps the promises of this core and to it current. `scripts` counts the scripts that it has started.
     pub(crate) fn renew_promises(&mut self, scripts: u64, now: Instant, host: &mut dyn Host) {
-        if !self.has_notices() {
+        if !self.node.is_replicated {
             return;
         }
         self.note_activity(scripts, now);

@@ -3,25 +3,21 @@
 //! One batch of messages or of labels is under way at a time, which keeps them in order. Those that come meanwhile form the next.
 //!
 //! # Format
-//! Nodes of format 6 and later exchange requests and answers, and from format 7 on the verbs from 3. Numbers are little-endian, and a *string*
-//! is a u32 length and as many bytes. An answer is a list of records, so those of many cores are concatenated.
+//! Nodes exchange requests and answers. Numbers are little-endian, and a *string* is a u32 length and as many bytes. An answer is a list of
+//! records, so those of many cores are concatenated. The verb 1 is retired.
 //! ```text
 //! verb            request, after its u8 verb               record
 //! 0 deliver       messages (see crate::message)            u32 number of a message, u32 its receivers
-//! 1 match         u8 topic, a pattern                      u16 databases, u32 subscribers, the name as a string;
-//! 2 look up       u8 topic, names as strings               the empty name: there are too many
+//! 2 look up       u8 topic, names as strings               u16 databases, u32 subscribers, the name as a string
 //! 3 clients       see introspection::clients               likewise
 //! 4 labels        labels (see crate::notifications)        none
 //! 5 count         messages, which are not delivered        as for deliver
-//! 6 match within  u8 topic, a pattern as a string, then    as for match
+//! 6 match within  u8 topic, a pattern as a string, then    as for look up; the empty name: there are too many
 //!                 u16 databases and a prefix as a string
 //! 7 redirect      see invalidations                        likewise
 //! 8 flags         u16 flags of keyspace notifications      one byte from each core that does not apply them yet
-//! 18 libraries    nothing: they have changed (format 8)    none
-//! 19 monitor      see introspection::monitor (format 8)    likewise
-//! ```
-//! The verbs from 26 need format 8.
-//! ```text
+//! 18 libraries    nothing: they have changed               none
+//! 19 monitor      see introspection::monitor               likewise
 //! 26 redirect     as 7, from another node                  as 7
 //! 27 listeners    nothing                                  one byte from each core that a Sentinel's client listens to
 //! 28 hold         u16 shard; only within a node            one byte from each core that has writes under way
@@ -44,7 +40,6 @@ use crate::scheduler::ConnectionId;
 use crate::value::Value;
 
 pub(crate) const DELIVER: u8 = 0;
-pub(crate) const MATCH: u8 = 1;
 pub(crate) const LOOK_UP: u8 = 2;
 pub(crate) const CLIENTS: u8 = 3;
 pub(crate) const LABELS: u8 = 4;
@@ -84,7 +79,7 @@ const MAX_LABEL_BYTES: usize = 8 << 20;
 pub enum Scope {
     /// Every core of this node.
     Node,
-    /// Every core of every node, from format 7 on. Until then, of this node.
+    /// Every core of every node.
     Cluster,
     /// Every core of the other node that has the client with this id. If it does not answer, it has missed messages.
     Client(u64),
@@ -354,7 +349,8 @@ impl Outbox {
 
     /// The request for the next messages, and their number.
     fn take_messages(&mut self) -> (Vec<u8>, usize) {
-        let (mut request, mut count) = (vec![DELIVER], 0);
+        let mut request = vec![DELIVER];
+        let mut count = 0;
         for Queued { publication, sent, .. } in &mut self.publications {
             for message in Message::decode_all(&publication.messages[*sent..]) {
                 if count == BATCH_MESSAGES || (count > 0 && request.len() + message.len_bytes() > BATCH_BYTES) {

@@ -231,7 +231,8 @@ impl Registry {
             prefixes: Vec::new(),
             bytes: 0,
         });
-        let (name, is_pattern) = (Rc::<[u8]>::from(name), topic == Topic::Pattern);
+        let name = Rc::<[u8]>::from(name);
+        let is_pattern = topic == Topic::Pattern;
         own.reach = own.reach.union(reach);
         self.notified |= reach.notifications;
         if own.names[topic as usize].insert(Rc::clone(&name), reach).is_none() {
@@ -292,7 +293,8 @@ impl Registry {
 
     /// The names that match a message. Adds the steps that finding them has taken to `work`.
     pub(crate) fn matching(&self, offer: Offer<'_>, work: &mut usize) -> Vec<(Match<'_>, &Audience)> {
-        let (channel, is_sharded) = (offer.channel, offer.source == Source::ShardChannel);
+        let channel = offer.channel;
+        let is_sharded = offer.source == Source::ShardChannel;
         let exact = self
             .audiences(if is_sharded {
                 Topic::ShardChannel

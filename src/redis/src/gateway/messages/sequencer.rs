@@ -251,7 +251,8 @@ impl Sequencer {
             by_database.entry(event.database).or_default().push(announcement);
         }
         for (database, events) in by_database {
-            let (place, bytes) = ((database, label.shard), events.iter().map(Announcement::size).sum());
+            let place = (database, label.shard);
+            let bytes = events.iter().map(Announcement::size).sum();
             let named = Named {
                 first: label.first,
                 keys: events.iter().map(|event| Rc::clone(&event.key)).collect(),
@@ -325,7 +326,8 @@ impl Sequencer {
                 lane.labels.remove(&last);
             }
             let Some(first) = lane.changes.front() else { break };
-            let (label, may_wait) = (lane.label_of_first(), !is_over(first.deadline, self.waiting_bytes));
+            let label = lane.label_of_first();
+            let may_wait = !is_over(first.deadline, self.waiting_bytes);
             let is_whole = |last| lane.changes.back().is_some_and(|newest| newest.version >= last);
             if may_wait && label.map_or(first.waits_for_label, |last| !is_whole(last)) {
                 break;
@@ -376,7 +378,8 @@ mod tests {
     #[expect(clippy::disallowed_methods, reason = "a test needs some instant to start from")]
     fn events_follow_the_log_whichever_arrives_first() {
         const CHANGE_WAIT: Duration = Duration::from_millis(500);
-        let (mut sequencer, start) = (Sequencer::new(CHANGE_WAIT), Instant::now());
+        let mut sequencer = Sequencer::new(CHANGE_WAIT);
+        let start = Instant::now();
         let change = |sequencer: &mut Sequencer, kind, version| {
             let notice = Notice {
                 kind,

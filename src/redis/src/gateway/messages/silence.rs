@@ -31,9 +31,7 @@ const FIRST_REPEATS: u8 = 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 enum Voice {
-    /// The cluster has no promises yet.
     #[default]
-    Unasked,
     Free,
     Promised {
         is_to_be_withdrawn: bool,
@@ -56,17 +54,15 @@ pub(crate) struct Silence {
 impl Silence {
     #[inline]
     pub(crate) const fn may_publish(&self) -> bool {
-        matches!(self.voice, Voice::Unasked | Voice::Free)
+        matches!(self.voice, Voice::Free)
     }
 
-    /// Notes that the cluster has promises.
-    pub(crate) fn start(&mut self) {
-        if self.voice == Voice::Unasked {
-            self.repeats = Some(FIRST_REPEATS);
-            self.voice = Voice::Promised {
-                is_to_be_withdrawn: true,
-            };
-        }
+    /// Assumes that the node's previous process has promised, so that this core withdraws before it publishes.
+    pub(crate) const fn start(&mut self) {
+        self.repeats = Some(FIRST_REPEATS);
+        self.voice = Voice::Promised {
+            is_to_be_withdrawn: true,
+        };
     }
 
     /// Takes the count of its scripts and messages.
@@ -190,7 +186,8 @@ impl Promises {
 
     /// Takes the answers to the question. A node that has given none is bound by what it said before.
     pub(crate) fn end_question(&mut self, mut answers: &[u8]) {
-        let (mut missing, withdrawn) = (BTreeMap::new(), self.withdrawn.take().unwrap_or_default());
+        let mut missing = BTreeMap::new();
+        let withdrawn = self.withdrawn.take().unwrap_or_default();
         if std::mem::take(&mut self.is_outdated) {
             return;
         }
@@ -228,7 +225,9 @@ mod tests {
 
     #[test]
     fn a_node_is_silent_only_if_all_its_cores_have_promised_and_none_has_withdrawn() {
-        let (mut promises, now, mut answers) = (Promises::default(), start(), Vec::new());
+        let mut promises = Promises::default();
+        let now = start();
+        let mut answers = Vec::new();
         for (node, is_silent) in [
             (1, true),
             (1, true),
@@ -255,7 +254,9 @@ mod tests {
 
     #[test]
     fn a_promise_from_before_keyspace_events_were_on_is_void() {
-        let (mut promises, now, mut answers) = (Promises::default(), start(), Vec::new());
+        let mut promises = Promises::default();
+        let now = start();
+        let mut answers = Vec::new();
         Promises::put_answer(&mut answers, (1, 1), true);
         assert!(promises.begin_question(true, now));
         promises.end_question(&answers);
@@ -271,7 +272,8 @@ mod tests {
 
     #[test]
     fn a_new_process_names_every_node_that_it_has_not_reached() {
-        let (answers, others) = (2_u64.to_le_bytes(), || Some(vec![2, 3]));
+        let answers = 2_u64.to_le_bytes();
+        let others = || Some(vec![2, 3]);
         for is_awaited in [false, true] {
             let mut silence = Silence::default();
             silence.start();
@@ -289,7 +291,8 @@ mod tests {
 
     #[test]
     fn a_core_publishes_only_after_its_withdrawal_was_heard() {
-        let (mut silence, now) = (Silence::default(), start());
+        let mut silence = Silence::default();
+        let now = start();
         silence.start();
         assert!(!silence.may_publish() && !silence.promise(2, now, || true));
         assert!(!silence.begin_withdrawal(|| false) && silence.begin_withdrawal(|| true));

@@ -370,7 +370,8 @@ impl Tracking {
             owed_at: None,
         });
         (tracked.unanswered, tracked.owed_at) = (tracked.unanswered + 1, None);
-        let (name, number) = ((database, Rc::clone(&key)), tracked.number);
+        let name = (database, Rc::clone(&key));
+        let number = tracked.number;
         reads.push(Read { name, shard, number });
         if number < tracker.numbered {
             return;
@@ -474,7 +475,8 @@ impl Tracking {
             owed.after = Some(unanswered.end);
         }
         tracker.settle_reads(&unanswered);
-        let (mut due, mut dropped) = (Vec::new(), Vec::new());
+        let mut due = Vec::new();
+        let mut dropped = Vec::new();
         while tracker.joins_until.is_none()
             && tracker
                 .owed
@@ -571,7 +573,8 @@ mod tests {
 
     #[test]
     fn only_a_change_that_a_read_has_not_seen_invalidates_it_and_ends_its_tracking() {
-        let (mut tracking, reported) = (tracking(&["app"]), [Some(Key::from(&b"key"[..]))]);
+        let mut tracking = tracking(&["app"]);
+        let reported = [Some(Key::from(&b"key"[..]))];
         let read = |tracking: &mut Tracking, seq: u64, index, during: Option<u64>| {
             tracking.track(0, (0, 0), b"key");
             assert_eq!(tracking.take_due(0, seq..seq + 1), []);

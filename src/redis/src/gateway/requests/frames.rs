@@ -131,7 +131,8 @@ impl Frames {
     fn within_input(&self, key: &[u8], value: &[u8]) -> Option<(Bytes, u8)> {
         let input = self.input.as_ref()?;
         let offset = |part: &[u8]| part.as_ptr().addr().checked_sub(input.as_ptr().addr());
-        let (start, value_at) = (offset(key)?, offset(value)?);
+        let start = offset(key)?;
+        let value_at = offset(value)?;
         let gap = u8::try_from(value_at.checked_sub(start + key.len())?).ok()?;
         let end = value_at + value.len();
         (end <= input.len()).then(|| (input.slice(start..end), gap))

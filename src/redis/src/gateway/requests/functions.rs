@@ -1,64 +1,72 @@
-//! A core's copy of the [libraries](crate::libraries), from which `FCALL` takes its function.
+//! Caches the [libraries](generation_commands::libraries) of Redis functions on one core, so that `FCALL` needs no extra round trip.
 //!
-//! ```text
-//! FUNCTION LOAD ─▶ the catalog's leader commits ─▶ every core that is up drops its lease ─▶ reply
-//! FCALL ─▶ without a lease, or without the function: read the catalog ─▶ a procedure with the library, as for a script
-//! ```
+//! The libraries are stored in the *catalog* of one shard. `FCALL` looks its function up in this core's copy, and sends the library's
+//! source to the shard of its keys, as `EVAL` does with a script. The copy is trusted for the time of a *lease*. When the lease has ended,
+//! or the copy lacks the function, the call first reads the catalog again.
+//!
+//! A change such as `FUNCTION LOAD` is committed in the catalog and then broadcast, and every core that hears of it ends its lease. Only
+//! then is the client answered, so its next `FCALL` finds the new code on any node.
 //!
 //! # Invariants
-//! - A lease begins when its read is sent. So a core that misses a change uses the old code for at most [`LEASE`] after
-//!   it.
-//! - A read that was under way when a change was announced gives no lease.
-//! - The copy is that of the read which began last among those that have ended.
+//! - A lease counts from the time at which its read was sent. So a core that misses the broadcast runs the old code for at most [`LEASE`]
+//!   after the change.
+//! - A read that was in flight when a broadcast arrived gives no lease, because it may have seen the catalog before the change.
+//! - Replies may arrive in any order. The reply to an earlier read never replaces that to a later one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::libraries::{Answer, Libraries};
+use generation_commands::libraries::{Answer, Libraries};
+
 use crate::script::Script;
 use crate::value::{Error, Value};
 
-/// For how long a copy is used without asking whether it is current.
+/// The time for which the copy is used without reading the catalog again.
 const LEASE: Duration = Duration::from_secs(1);
 
-/// A function, as a call needs it.
+/// The library and the flags of a function that `FCALL` names.
 #[derive(Debug)]
 pub(crate) struct Callee {
     pub(crate) library: Arc<Script>,
+    /// The function has the flag `no-writes`, so `FCALL_RO` may call it.
     pub(crate) only_reads: bool,
 }
 
-/// One state of the catalog.
+/// A copy of the catalog, with an index of its functions.
 #[derive(Debug, Default)]
 struct Known {
-    /// `None` before the first read.
+    /// Identifies this state of the catalog. `None` before the first read.
     tag: Option<u64>,
     libraries: Libraries,
-    /// By their names in lower case.
+    /// The functions of all libraries, by their names in lower case.
     callees: BTreeMap<Vec<u8>, Callee>,
 }
 
-/// A read that is under way.
+/// A read of the catalog that is in flight.
 #[derive(Debug)]
 pub(crate) struct Reading {
+    /// Its position among the reads of this core, from 1 on.
     number: u64,
+    /// The time at which it was sent.
     since: Instant,
+    /// The copy at that time. The leader sends no libraries if this is still current.
     known: Arc<Known>,
 }
 
 impl Reading {
+    /// Returns the tag that the request carries, by which the leader recognizes a current copy.
     pub(crate) fn tag(&self) -> Option<u64> {
         self.known.tag
     }
 }
 
-/// A request about the libraries that a connection waits for.
+/// A request to the catalog, for whose reply a connection waits.
 #[derive(Debug)]
 pub(crate) enum CatalogRequest {
-    /// Its command is offered again afterwards.
+    /// Refreshes the copy. The command that needs the copy is dispatched again afterwards.
     Read(Reading),
-    /// With the reply to its command, if the change is made.
+    /// Changes the libraries. It holds the reply that the client gets if the change succeeds.
     Change(Value<'static>),
 }
 
@@ -66,10 +74,13 @@ pub(crate) enum CatalogRequest {
 #[derive(Debug, Default)]
 pub(crate) struct Functions {
     known: Arc<Known>,
+    /// The end of the lease. `None` if the copy may be outdated.
     leased_until: Option<Instant>,
-    /// The numbers of the last read that has begun, of the one that gave the copy, and of the last one before a change.
+    /// The number of the last read that was sent.
     begun: u64,
+    /// The number of the read that returned the copy.
     taken: u64,
+    /// The number of the last read that was sent before the latest change was announced.
     outdated: u64,
 }
 
@@ -78,6 +89,7 @@ impl Functions {
         &self.known.libraries
     }
 
+    /// Looks up a function by its name, in any case.
     pub(crate) fn find(&self, name: &[u8]) -> Option<&Callee> {
         let callees = &self.known.callees;
         callees
@@ -85,15 +97,17 @@ impl Functions {
             .or_else(|| callees.get(&name.get(..name.len().min(256))?.to_ascii_lowercase()))
     }
 
+    /// Whether the copy may be used without reading the catalog.
     pub(crate) fn is_leased(&self, now: Instant) -> bool {
         self.leased_until.is_some_and(|until| now < until)
     }
 
-    /// Notes that the libraries have changed.
+    /// Ends the lease because the libraries have changed. The reads in flight will give no new one.
     pub(crate) const fn drop_lease(&mut self) {
         (self.leased_until, self.outdated) = (None, self.begun);
     }
 
+    /// Registers a read of the catalog, which the caller sends at once.
     pub(crate) fn begin_reading(&mut self, now: Instant) -> Reading {
         self.begun += 1;
         Reading {
@@ -103,6 +117,7 @@ impl Functions {
         }
     }
 
+    /// Updates the copy and the lease from the answer to a read. Fails with the leader's error if the read was refused.
     pub(crate) fn end_reading(&mut self, reading: Reading, answer: Answer) -> Result<(), Error> {
         let known = match answer {
             Answer::Refused(refusal) => return Err(refusal.0),
@@ -142,7 +157,8 @@ mod tests {
     #[test]
     #[expect(clippy::disallowed_methods, reason = "an instant cannot be made otherwise")]
     fn only_a_read_that_began_after_the_last_change_gives_a_lease() {
-        let (mut functions, now) = (Functions::default(), Instant::now());
+        let mut functions = Functions::default();
+        let now = Instant::now();
         let current = |tag| Answer::Current(tag, Libraries::default());
         let [oldest, old] = [(); 2].map(|()| functions.begin_reading(now));
         functions.drop_lease();

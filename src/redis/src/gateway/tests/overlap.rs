@@ -1,14 +1,12 @@
 //! Reads whose replies come out of order, and chains that are not executed.
 
-use generation_proto::{Frame, Opcode, Status, format};
+use generation_proto::{Frame, Opcode, Status};
 
 use super::{Core, Shard, answer};
 
-/// A core at format 8 with one client.
+/// A core with one client.
 fn core(input: &str) -> Core {
-    let mut core = Core::new(0, &[input]);
-    core.moment.format = format::PAGES;
-    core
+    Core::new(0, &[input])
 }
 
 fn opcodes(frames: &[Frame]) -> Vec<Opcode> {
@@ -20,10 +18,8 @@ fn opcodes(frames: &[Frame]) -> Vec<Opcode> {
 
 #[test]
 fn reads_of_any_kind_are_sent_once_in_whatever_order_they_are_answered() {
-    let (mut core, mut shard) = (
-        core("GET a\nMGET a a\nMGET b a\nPING\nMGET a b\nGET b\n"),
-        Shard::default(),
-    );
+    let mut core = core("GET a\nMGET a a\nMGET b a\nPING\nMGET a b\nGET b\n");
+    let mut shard = Shard::default();
     shard.set(b"a", 1);
     let frames = core.turn();
     assert_eq!(frames.len(), 7);
@@ -37,7 +33,8 @@ fn reads_of_any_kind_are_sent_once_in_whatever_order_they_are_answered() {
 
 #[test]
 fn reads_that_have_seen_an_older_state_are_repeated_together() {
-    let (mut core, mut shard) = (core(&"GET a\n".repeat(5)), Shard::default());
+    let mut core = core(&"GET a\n".repeat(5));
+    let mut shard = Shard::default();
     for (place, frame) in core.turn().iter().enumerate().rev() {
         if place == 0 {
             shard.set(b"a", 1);
@@ -56,7 +53,8 @@ fn reads_that_have_seen_an_older_state_are_repeated_together() {
 #[test]
 fn a_paged_string_is_not_older_than_the_one_before_it() {
     for order in [[0, 1], [1, 0]] {
-        let (mut core, mut shard) = (core("GET a\nGET a\n"), Shard::default());
+        let mut core = core("GET a\nGET a\n");
+        let mut shard = Shard::default();
         core.is_paged = true;
         let frames = core.turn();
         let older = shard.execute(&frames[1]);
@@ -72,7 +70,8 @@ fn a_paged_string_is_not_older_than_the_one_before_it() {
 
 #[test]
 fn a_read_across_slots_that_fails_for_one_key_gets_one_error() {
-    let (mut core, mut shard) = (core("MGET a b\nMGET a c\n"), Shard::default());
+    let mut core = core("MGET a b\nMGET a c\n");
+    let mut shard = Shard::default();
     core.run(3, |frame| match &frame.payload[..] {
         b"b" => answer(frame, Status::PermissionDenied, 0, &[]),
         _ => shard.execute(frame),
@@ -85,7 +84,8 @@ fn a_read_across_slots_that_fails_for_one_key_gets_one_error() {
 #[test]
 fn the_reads_of_a_chain_are_answered_while_writes_are_not() {
     for (status, code) in [(Status::DiskFailed, "-MISCONF"), (Status::Busy, "-TRYAGAIN")] {
-        let (mut core, mut shard) = (core("INCR a\nGET a\nINCR a\nINCR a\nGET a\n"), Shard::default());
+        let mut core = core("INCR a\nGET a\nINCR a\nINCR a\nGET a\n");
+        let mut shard = Shard::default();
         core.run(1, |frame| shard.execute(frame));
         let chain = core.turn();
         assert_eq!(opcodes(&chain), [Opcode::Job]);
@@ -100,11 +100,4 @@ fn the_reads_of_a_chain_are_answered_while_writes_are_not() {
         let replies: Vec<_> = replies.filter_map(|line| line.split(' ').next()).collect();
         assert_eq!(replies, [code, "0", code, code, "0"]);
     }
-}
-
-#[test]
-fn reads_join_no_chain_until_all_leaders_take_them() {
-    let mut core = core("GET a\nINCR a\n");
-    core.moment.format = format::QUEUES;
-    assert_eq!(opcodes(&core.turn()), [Opcode::Get]);
 }

@@ -1,13 +1,13 @@
 //! Long replies, which wait at their leader until they are fetched.
 
 use bytes::BytesMut;
+use generation_commands::procedure::parcels::{Piece, Reference};
+use generation_commands::procedure::program::UnitResult;
 use generation_proto::procedure::ProcedureReply;
-use generation_proto::{Limits, Operation, Request, Status, format};
+use generation_proto::{Limits, Operation, Request, Status};
 
 use super::{Core, answer};
 use crate::State;
-use crate::procedure::parcels::{Piece, Reference};
-use crate::procedure::program::UnitResult;
 
 const PARCEL: Reference = Reference {
     id: 7,
@@ -16,7 +16,8 @@ const PARCEL: Reference = Reference {
 
 /// Answers a command with [`PARCEL`], and each fetch with a few bytes. Returns the offsets of the fetches.
 fn serve(core: &mut Core) -> Vec<usize> {
-    let (mut offsets, mut reference) = (Vec::new(), Vec::new());
+    let mut offsets = Vec::new();
+    let mut reference = Vec::new();
     PARCEL.encode(&mut reference);
     core.run(20, |frame| {
         let Operation::Job(job) = Request::decode(frame, &Limits::default()).unwrap().operation else {
@@ -26,7 +27,8 @@ fn serve(core: &mut Core) -> Vec<usize> {
             .program
             .windows(reference.len())
             .position(|bytes| bytes == reference);
-        let (mut results, mut body) = (Vec::new(), BytesMut::new());
+        let mut results = Vec::new();
+        let mut body = BytesMut::new();
         match at.and_then(|at| Piece::decode(&job.program[at..at + reference.len() + 4])) {
             Some(piece) => {
                 offsets.push(piece.offset);
@@ -48,7 +50,6 @@ fn serve(core: &mut Core) -> Vec<usize> {
 #[test]
 fn the_leader_is_told_to_drop_the_reply_of_a_client_that_has_gone() {
     let mut core = Core::new(0, &["LPOP models\n"]);
-    core.moment.format = format::NEWEST;
     assert!(serve(&mut core).starts_with(&[0, 3]), "{:?}", core.outputs);
     core.gateway.ended(0, true);
     assert_eq!(serve(&mut core).last(), Some(&PARCEL.len_bytes));

@@ -45,7 +45,7 @@ fn serve_without_sending(core: &mut Core) {
             });
         }
         for (_, request) in core.gateway.poll_requests() {
-            let frame = request.to_frame(&mut crate::Chunks::default());
+            let frame = request.to_frame(&mut generation_proto::submission::Chunks::default());
             core.reply(&answer(&frame, Status::Ok, 1, &vec![b'v'; MIB]));
         }
     }
@@ -64,10 +64,8 @@ fn wait_for_long_replies(mut core: Core) {
     let hogs: Vec<_> = (0..8).map(|_| open(&mut core, "greedy", b"GET k\n")).collect();
     serve_without_sending(&mut core);
     read_pool(&mut core, 0);
-    let (late, other) = (
-        open(&mut core, "greedy", b"GET k\n"),
-        open(&mut core, "modest", b"GET k\n"),
-    );
+    let late = open(&mut core, "greedy", b"GET k\n");
+    let other = open(&mut core, "modest", b"GET k\n");
     // The first waiter gets the overdraft, and stalls too.
     let later = open(&mut core, "greedy", b"GET k\n");
     serve_without_sending(&mut core);
@@ -131,7 +129,9 @@ fn a_client_that_has_gone_waits_no_longer() {
 fn long_commands_take_turns_and_none_is_lost() {
     let mut core = core();
     let command = format!("*2\r\n$4\r\nECHO\r\n${}\r\n{}\r\n", 2 * MIB, "v".repeat(2 * MIB)).into_bytes();
-    let (start, middle, end) = (&command[..MIB], &command[MIB..=MIB], &command[MIB + 1..]);
+    let start = &command[..MIB];
+    let middle = &command[MIB..=MIB];
+    let end = &command[MIB + 1..];
     let mut left: Vec<_> = (0..8).map(|_| open(&mut core, "greedy", start)).collect();
     let other = open(&mut core, "modest", start);
     core.turn();

@@ -1,6 +1,6 @@
 //! The requests that commands and blocks become.
 
-use generation_proto::{Opcode, Status, format};
+use generation_proto::{Opcode, Status};
 
 use super::{Core, answer};
 
@@ -10,9 +10,9 @@ generation_mutants::planted! {
 }
 
 /// The first requests for some input, which stay unanswered.
-fn requests(format: u8, input: &str) -> Vec<Opcode> {
-    let (mut core, mut opcodes) = (Core::new(0, &[input]), Vec::new());
-    core.moment.format = format;
+fn requests(input: &str) -> Vec<Opcode> {
+    let mut core = Core::new(0, &[input]);
+    let mut opcodes = Vec::new();
     for _ in 0..50 {
         for frame in core.turn() {
             match Opcode::from_code(frame.opcode).unwrap() {
@@ -38,17 +38,12 @@ fn one_slot_takes_one_request_at_any_size() {
         (&block(2_000), Opcode::Job),
         (&format!("MGET{}\n", " a".repeat(2_000)), Opcode::Job),
     ] {
-        assert_eq!(requests(format::NEWEST, input), [opcode], "{input:.30}");
+        assert_eq!(requests(input), [opcode], "{input:.30}");
     }
 }
 
 #[test]
 fn only_what_is_useful_key_by_key_spans_slots() {
-    assert_eq!(requests(format::NEWEST, "MGET a b\n"), [Opcode::Get; 2]);
-    assert_eq!(requests(format::NEWEST, "MULTI\nINCR a\nINCR b\nEXEC\n"), []);
-}
-
-#[test]
-fn leaders_without_parcels_get_a_large_block_key_by_key() {
-    assert_eq!(requests(format::QUEUES, &block(2_000)), [Opcode::Get]);
+    assert_eq!(requests("MGET a b\n"), [Opcode::Get; 2]);
+    assert_eq!(requests("MULTI\nINCR a\nINCR b\nEXEC\n"), []);
 }

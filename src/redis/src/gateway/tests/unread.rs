@@ -62,7 +62,8 @@ fn a_pipeline_that_is_sent_before_any_reply_is_read_is_answered() {
 
 #[test]
 fn the_end_of_a_pipeline_that_does_not_fit_gets_an_error_for_each_command() {
-    let (mut core, mut input) = (core(4 * MIB), echo(1_000).repeat(10_000));
+    let mut core = core(4 * MIB);
+    let mut input = echo(1_000).repeat(10_000);
     input += &(echo(MIB) + "\r\nMULTI\r\nINCR a\r\n");
     let replies = exchange(&mut core, input.as_bytes());
     let executed = replies.iter().take_while(|reply| reply.starts_with('v')).count();

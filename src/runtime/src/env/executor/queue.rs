@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 
-use generation_node::env::Task;
+use generation_env::Task;
 use slab::Slab;
 
 thread_local! {
@@ -73,7 +73,8 @@ pub(super) fn run<T>(main: impl Future<Output = T>) -> T {
     }));
     assert!(outer.is_none(), "a thread has one executor");
     let _running = Running;
-    let (mut main, mut keys) = (pin!(main), Vec::new());
+    let mut main = pin!(main);
+    let mut keys = Vec::new();
     loop {
         if let Poll::Ready(output) = main.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             return output;
@@ -97,7 +98,8 @@ fn poll(key: usize) {
 /// Adds a task to the [`run`] on this thread.
 pub(super) fn spawn(task: Task) {
     with_tasks(|tasks| {
-        let (slot, woken) = (tasks.slots.vacant_entry(), Arc::clone(&tasks.woken));
+        let slot = tasks.slots.vacant_entry();
+        let woken = Arc::clone(&tasks.woken);
         let waker = Waker::from(Arc::new(TaskWaker { key: slot.key(), woken }));
         waker.wake_by_ref();
         slot.insert(Some((task, waker)));
@@ -109,7 +111,7 @@ mod tests {
     use std::future::pending;
     use std::rc::Rc;
 
-    use generation_node::env::defer;
+    use generation_env::defer;
 
     use super::*;
 

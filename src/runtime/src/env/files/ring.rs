@@ -19,7 +19,7 @@ use std::sync::{Arc, mpsc};
 use std::task::{Poll, Waker};
 
 use futures_util::TryFutureExt as _;
-use generation_node::env::disk::Blocks;
+use generation_env::disk::Blocks;
 use io_uring::{IoUring, opcode, squeue, types};
 use slab::Slab;
 
@@ -146,7 +146,8 @@ impl Ring {
         offset: u64,
     ) -> impl Future<Output = io::Result<(usize, Blocks)>> + use<> {
         let bytes = &mut buffer[from..];
-        let (at, len) = (bytes.as_mut_ptr(), bytes.len().min(READ_BYTES) as u32);
+        let at = bytes.as_mut_ptr();
+        let len = bytes.len().min(READ_BYTES) as u32;
         let entry = opcode::Read::new(types::Fd(file.as_raw_fd()), at, len).offset(offset);
         let held = Held {
             buffer,
@@ -259,7 +260,8 @@ impl Ring {
         &self,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let ((reader, writer), (sender, receiver)) = (io::pipe()?, mpsc::sync_channel(1));
+        let (reader, writer) = io::pipe()?;
+        let (sender, receiver) = mpsc::sync_channel(1);
         threads::spawn("files", move || {
             // Nobody may wait any more.
             let _ = sender.send(work());
@@ -441,7 +443,7 @@ mod tests {
     use std::pin::pin;
     use std::task::Context;
 
-    use generation_node::env::disk::BLOCK_BYTES;
+    use generation_env::disk::BLOCK_BYTES;
     use generation_testkit::skip;
     use rustix::event::{PollFd, PollFlags, poll};
     use rustix::fs::{OFlags, fcntl_setfl};

@@ -22,7 +22,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::thread;
 
-use generation_node::env::disk::Blocks;
+use generation_env::disk::Blocks;
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::fs::{self, FallocateFlags, Mode, OFlags};
 use rustix::io::{Errno, ReadWriteFlags, pread, pwrite, pwritev2, retry_on_intr};
@@ -149,7 +149,8 @@ impl FileThreads {
             ("files", &inner.other, OTHER_THREADS),
         ] {
             for _ in 0..count {
-                let (queue, completions) = (Arc::clone(queue), Arc::clone(&inner.completions));
+                let queue = Arc::clone(queue);
+                let completions = Arc::clone(&inner.completions);
                 spawn(name, move || serve(&queue, &completions))?;
             }
         }
@@ -222,17 +223,16 @@ impl FileThreads {
     }
 
     pub(super) fn fallocate(&self, file: &Arc<OwnedFd>, mode: i32, offset: u64, len: u64) -> Operation<()> {
-        let (file, mode) = (Arc::clone(file), FallocateFlags::from_bits_retain(mode.cast_unsigned()));
+        let file = Arc::clone(file);
+        let mode = FallocateFlags::from_bits_retain(mode.cast_unsigned());
         self.run(&self.0.other, move || {
             retry_on_intr(|| fs::fallocate(&file, mode, offset, len))
         })
     }
 
     pub(super) fn open(&self, path: CString, flags: i32, mode: u32) -> Operation<OwnedFd> {
-        let (flags, mode) = (
-            OFlags::from_bits_retain(flags.cast_unsigned()),
-            Mode::from_raw_mode(mode),
-        );
+        let flags = OFlags::from_bits_retain(flags.cast_unsigned());
+        let mode = Mode::from_raw_mode(mode);
         self.run(&self.0.other, move || retry_on_intr(|| fs::open(&*path, flags, mode)))
     }
 
@@ -344,7 +344,7 @@ mod tests {
     use std::sync::Barrier;
     use std::task::Wake;
 
-    use generation_node::env::disk::BLOCK_BYTES;
+    use generation_env::disk::BLOCK_BYTES;
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
     use super::*;
@@ -368,7 +368,8 @@ mod tests {
 
     /// Waits as a core does: it sleeps on the descriptor, and polls again only after a wake.
     fn wait<T>(threads: &FileThreads, operation: Operation<T>) -> T {
-        let (mut operation, woken) = (pin!(operation), Arc::new(Flag(AtomicBool::new(false))));
+        let mut operation = pin!(operation);
+        let woken = Arc::new(Flag(AtomicBool::new(false)));
         let waker = Waker::from(Arc::clone(&woken));
         loop {
             if let Poll::Ready(result) = operation.as_mut().poll(&mut Context::from_waker(&waker)) {
@@ -410,7 +411,8 @@ mod tests {
             let release = Arc::clone(&release);
             drop(threads.run(&threads.0.other, move || Ok(release.wait())));
         }
-        let (file, mut buffer) = (Arc::new(tempfile::tempfile().unwrap().into()), Blocks::default());
+        let file = Arc::new(tempfile::tempfile().unwrap().into());
+        let mut buffer = Blocks::default();
         buffer.resize(BLOCK_BYTES);
         assert_eq!(wait(&threads, threads.write(&file, buffer, 0, true)).0, BLOCK_BYTES);
         assert_eq!(Arc::strong_count(&file), 1);

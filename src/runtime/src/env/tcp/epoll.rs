@@ -13,7 +13,7 @@ use std::io::{self, ErrorKind};
 use std::net::TcpListener;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 
-use generation_node::env::tcp::{Detached, Event, SocketId, Tcp};
+use generation_env::tcp::{Detached, Event, SocketId, Tcp};
 use rustix::buffer::spare_capacity;
 use rustix::event::Timespec;
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
@@ -219,7 +219,8 @@ impl Tcp for TcpEpoll {
     }
 
     fn attach(&self, socket: Detached) -> Option<SocketId> {
-        let (socket, inner): (Metered<Socket>, _) = (*socket.0.downcast().ok()?, &mut *self.inner.borrow_mut());
+        let socket: Metered<Socket> = *socket.0.downcast().ok()?;
+        let inner = &mut *self.inner.borrow_mut();
         // The kernel reports what has arrived already as an event.
         let data = EventData::new_u64(inner.connections.vacant_key() as u64);
         epoll::add(&self.epoll, &socket, data, INTEREST).ok()?;

@@ -1,16 +1,16 @@
 //! A core's TCP listeners and connections, on an io_uring of their own. One system call starts all sends of a turn.
 //!
-//! A connection with short requests has a *multishot* receive, which stays armed and fills the buffers of the core's [`pool`]. One that
-//! fills such a buffer, or finds the pool empty, receives into a buffer of its own, one operation at a time, until its requests are short
+//! A connection with short requests has a *multishot* receive, which stays armed and fills the core's [`provided`] buffers. One that
+//! fills such a buffer, or finds none free, receives into a buffer of its own, one operation at a time, until its requests are short
 //! again. So do all before Linux 6.0.
 //!
 //! # Invariants
 //! - A socket has at most one receive and one send in flight. Its descriptor and their buffers stay in the slab, untouched, until both
 //!   completions are seen. If the ring is dropped before that, the buffers are leaked.
-//! - What arrives before it is asked for is held in the pool's buffers, in order, and from [`MAX_HELD`] of them on the receive is
-//!   cancelled. So a paused connection takes no memory beyond the pool.
+//! - What arrives before it is asked for is held in provided buffers, in order, and from [`MAX_HELD`] of them on the receive is
+//!   cancelled. So a paused connection takes no memory beyond those.
 
-mod pool;
+mod provided;
 #[cfg(test)]
 mod tests;
 
@@ -20,12 +20,12 @@ use std::io;
 use std::net::{Shutdown, TcpListener};
 use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, FromRawFd as _, OwnedFd};
 
-use generation_node::env::tcp::{Detached, Event, SocketId, Tcp};
+use generation_env::tcp::{Detached, Event, SocketId, Tcp};
 use io_uring::{IoUring, cqueue, opcode, squeue, types};
 use slab::Slab;
 use socket2::Socket;
 
-use self::pool::{Filled, Pool};
+use self::provided::{Filled, ProvidedBuffers};
 use super::{KEPT_BYTES, MAX_BUFFER_BYTES, prepare, shut_down};
 use crate::net::buffers::Metered;
 
@@ -34,7 +34,7 @@ const SUBMISSIONS: u32 = 256;
 const COMPLETIONS: u32 = 4_096;
 
 /// A connection's own buffer doubles when it is filled, and halves when it is mostly empty.
-const MIN_BUFFER_BYTES: usize = pool::BUFFER_BYTES;
+const MIN_BUFFER_BYTES: usize = provided::BUFFER_BYTES;
 
 /// Arrivals that a connection may hold before its receive is cancelled.
 const MAX_HELD: usize = 2;
@@ -66,7 +66,7 @@ enum Arrival {
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 struct Connection {
     socket: Metered<Socket>,
-    /// Empty while it receives into the pool.
+    /// Empty while it receives into provided buffers.
     input: Vec<u8>,
     output: Vec<u8>,
     sent: usize,
@@ -89,7 +89,7 @@ struct Inner {
     backlog: Vec<squeue::Entry>,
     completed: Vec<cqueue::Entry>,
     /// `None`: the kernel has no multishot receives.
-    pool: Option<Pool>,
+    provided: Option<ProvidedBuffers>,
     /// Connections that have asked for what they hold.
     due: Vec<SocketId>,
 }
@@ -111,7 +111,9 @@ impl TcpRing {
         // SAFETY: the ring is open, and is not moved or closed before its descriptor has been copied.
         let descriptor = unsafe { BorrowedFd::borrow_raw(ring.as_raw_fd()) }.try_clone_to_owned()?;
         let inner = Inner {
-            pool: has_multishot(&ring).then(|| Pool::register(&ring).ok()).flatten(),
+            provided: has_multishot(&ring)
+                .then(|| ProvidedBuffers::register(&ring).ok())
+                .flatten(),
             due: Vec::new(),
             ring,
             listeners: Vec::new(),
@@ -162,7 +164,8 @@ impl Tcp for TcpRing {
         let mut completed = std::mem::take(&mut inner.completed);
         completed.extend(inner.ring.completion());
         for completion in &completed {
-            let (data, result) = (completion.user_data(), completion.result());
+            let data = completion.user_data();
+            let result = completion.result();
             match (data & 3, (data >> 2) as usize) {
                 (ACCEPT, listener) => inner.accepted(listener, result, handle),
                 (SEND, id) => inner.sent(id, result, handle),
@@ -308,10 +311,11 @@ impl Inner {
         if connection.receiving != Receiving::No || !connection.is_asked {
             return;
         }
-        let (socket, input) = (types::Fd(connection.socket.as_raw_fd()), &mut connection.input);
-        let receive = if input.is_empty() && self.pool.is_some() {
+        let socket = types::Fd(connection.socket.as_raw_fd());
+        let input = &mut connection.input;
+        let receive = if input.is_empty() && self.provided.is_some() {
             connection.receiving = Receiving::Multishot;
-            opcode::RecvMulti::new(socket, pool::GROUP).build()
+            opcode::RecvMulti::new(socket, provided::GROUP).build()
         } else {
             connection.receiving = Receiving::Once;
             if input.is_empty() {
@@ -335,10 +339,8 @@ impl Inner {
     fn send(&mut self, id: SocketId) {
         let connection = &mut self.connections[id];
         connection.is_sending = true;
-        let (socket, rest) = (
-            types::Fd(connection.socket.as_raw_fd()),
-            &connection.output[connection.sent..],
-        );
+        let socket = types::Fd(connection.socket.as_raw_fd());
+        let rest = &connection.output[connection.sent..];
         let send = opcode::Send::new(socket, rest.as_ptr(), rest.len().min(1 << 30) as u32).flags(libc::MSG_NOSIGNAL);
         self.push(send.build().user_data(((id as u64) << 2) | SEND));
     }
@@ -386,7 +388,7 @@ impl Inner {
                 }
                 if len == size && size < MAX_BUFFER_BYTES {
                     connection.input = vec![0; size * 2];
-                } else if len < size && size == MIN_BUFFER_BYTES && self.pool.is_some() {
+                } else if len < size && size == MIN_BUFFER_BYTES && self.provided.is_some() {
                     connection.input = Vec::new();
                 } else if len < size / 8 && size > MIN_BUFFER_BYTES {
                     connection.input = vec![0; size / 2];
@@ -397,12 +399,15 @@ impl Inner {
 
     /// Handles a completion of a multishot receive.
     fn received(&mut self, id: SocketId, completion: &cqueue::Entry, handle: &mut dyn FnMut(SocketId, Event<'_>)) {
-        let (connection, result) = (&mut self.connections[id], completion.result());
+        let connection = &mut self.connections[id];
+        let result = completion.result();
         if !cqueue::more(completion.flags()) {
             connection.receiving = Receiving::No;
         }
         let filled = Filled::of(completion);
-        let is_long = filled.as_ref().is_some_and(|filled| filled.len() == pool::BUFFER_BYTES);
+        let is_long = filled
+            .as_ref()
+            .is_some_and(|filled| filled.len() == provided::BUFFER_BYTES);
         if is_long || result == -libc::ENOBUFS {
             let size = MIN_BUFFER_BYTES << usize::from(is_long);
             connection.input.resize(size.max(connection.input.len()), 0);
@@ -410,8 +415,8 @@ impl Inner {
         let arrival = match filled {
             Some(filled) if result > 0 => Some(Arrival::Bytes(filled)),
             unused => {
-                if let Some((pool, unused)) = self.pool.as_mut().zip(unused) {
-                    pool.give_back(unused);
+                if let Some((provided, unused)) = self.provided.as_mut().zip(unused) {
+                    provided.give_back(unused);
                 }
                 let is_broken = result < 0 && result != -libc::ENOBUFS && !is_transient(result);
                 (result == 0)
@@ -443,7 +448,7 @@ impl Inner {
     /// Reports as much of what a connection holds as one receive into its own buffer could take.
     fn report_held(&mut self, id: SocketId, handle: &mut dyn FnMut(SocketId, Event<'_>)) {
         self.connections[id].is_asked = false;
-        for count in 0..MAX_BUFFER_BYTES / pool::BUFFER_BYTES {
+        for count in 0..MAX_BUFFER_BYTES / provided::BUFFER_BYTES {
             // An end is reported by itself, after the bytes before it were processed.
             let is_next = |arrival: &Arrival| count == 0 || matches!(arrival, Arrival::Bytes(_));
             let held = &mut self.connections[id].held;
@@ -458,9 +463,9 @@ impl Inner {
     fn report(&mut self, id: SocketId, arrival: Arrival, handle: &mut dyn FnMut(SocketId, Event<'_>)) {
         match arrival {
             Arrival::Bytes(filled) => {
-                let pool = self.pool.as_mut().expect("invariant: the buffer is the pool's");
-                handle(id, Event::Received(pool.bytes(&filled)));
-                pool.give_back(filled);
+                let provided = self.provided.as_mut().expect("invariant: the buffer is a provided one");
+                handle(id, Event::Received(provided.bytes(&filled)));
+                provided.give_back(filled);
             }
             Arrival::Ended => handle(id, Event::Ended),
             Arrival::Broken => handle(id, Event::Broken),
@@ -481,7 +486,7 @@ impl Inner {
         if self.ring.submission().is_full() {
             self.submit();
         }
-        // SAFETY: the entry points only to the heap buffers of a connection or the pool, which the module's invariant keeps valid.
+        // SAFETY: the entry points only to the heap buffers of a connection or the provided ones, which the module's invariant keeps valid.
         if unsafe { self.ring.submission().push(&entry) }.is_err() {
             self.backlog.push(entry);
         }
@@ -534,7 +539,7 @@ impl Drop for Inner {
             let _ = socket.shutdown(Shutdown::Both);
         }
         for connection in self.connections.drain().filter(Connection::is_in_flight) {
-            std::mem::forget((connection.input, connection.output, self.pool.take()));
+            std::mem::forget((connection.input, connection.output, self.provided.take()));
         }
     }
 }

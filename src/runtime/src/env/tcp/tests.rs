@@ -3,7 +3,7 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
-use generation_node::env::tcp::{Event, SocketId};
+use generation_env::tcp::{Event, SocketId};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::SockRef;
 
@@ -58,7 +58,8 @@ pub(super) fn pattern(len: usize) -> Vec<u8> {
 
 impl Server {
     fn connect(&mut self) -> (TcpStream, SocketId) {
-        let (client, count) = (TcpStream::connect(self.address).unwrap(), self.accepted.len());
+        let client = TcpStream::connect(self.address).unwrap();
+        let count = self.accepted.len();
         self.until(None, |server| server.accepted.len() > count);
         (client, self.accepted[count])
     }
@@ -141,7 +142,8 @@ fn a_socket_that_is_detached_again_and_again_loses_no_byte_and_not_its_end() {
         server.settle();
         id = reattach(&mut server, id);
         let writer = std::thread::spawn(move || {
-            let (bytes, lens) = (pattern(LEN), [7, 300, 50_000]);
+            let bytes = pattern(LEN);
+            let lens = [7, 300, 50_000];
             let mut rest = &bytes[..];
             for len in lens.into_iter().cycle() {
                 let Some(part) = rest.split_off(..len) else { break };

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use generation_node::MemoryBound;
+use generation_env::types::memory::MemoryBound;
 
 use super::kernel::{self, Usage};
 use super::{Handle, INPUT, LEAST_PAUSE, OUTPUT};
@@ -171,7 +171,8 @@ impl Monitor {
     pub(super) fn measure(&mut self, now: Instant) -> u32 {
         let mut count = 0;
         for handle in std::mem::take(&mut self.reported) {
-            let (key, reports) = (Arc::as_ptr(&handle).addr(), handle.reports.swap(0, Ordering::Relaxed));
+            let key = Arc::as_ptr(&handle).addr();
+            let reports = handle.reports.swap(0, Ordering::Relaxed);
             let resting = self.resting.remove(&key);
             self.resting_grown_bytes -= resting.as_ref().map_or(0, Watched::grown_bytes);
             let mut socket = resting

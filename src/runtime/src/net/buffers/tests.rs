@@ -58,7 +58,9 @@ fn is_reset(socket: &Metered<TcpStream>) -> bool {
 
 #[test]
 fn a_reader_that_stalls_holds_little_and_is_counted_until_it_reads() {
-    let ((own, mut client), mut monitor, mut now) = (unread(), monitor(1 << 20), Instant::now());
+    let (own, mut client) = unread();
+    let mut monitor = monitor(1 << 20);
+    let mut now = Instant::now();
     round(&mut monitor, &[&own], now, 0);
     let held_bytes = monitor.held_bytes();
     assert!((16 * KIB..160 * KIB).contains(&held_bytes), "{held_bytes}");
@@ -85,8 +87,10 @@ fn short_replies_are_not_reported_until_they_add_up() {
 
 #[test]
 fn beyond_the_cap_stalled_connections_are_reset_and_others_only_beyond_the_limit() {
-    let ((stalled, _first), (slow, _second)) = (unread(), unread());
-    let (mut monitor, now) = (monitor(KIB), Instant::now());
+    let (stalled, _first) = unread();
+    let (slow, _second) = unread();
+    let mut monitor = monitor(KIB);
+    let now = Instant::now();
     round(&mut monitor, &[&stalled, &slow], now, 0);
     assert!(!is_reset(&stalled) && !is_reset(&slow));
     slow.report_output();
@@ -101,7 +105,9 @@ fn beyond_the_cap_stalled_connections_are_reset_and_others_only_beyond_the_limit
 #[test]
 fn a_close_discards_only_output_that_has_stalled() {
     for (waited, expected) in [(Duration::ZERO, None), (QUIET, Some(ErrorKind::ConnectionReset))] {
-        let ((own, mut client), mut monitor, now) = (unread(), monitor(1 << 20), Instant::now());
+        let (own, mut client) = unread();
+        let mut monitor = monitor(1 << 20);
+        let now = Instant::now();
         round(&mut monitor, &[&own], now, 0);
         round(&mut monitor, &[&own], now + waited, 0);
         drop(own);
@@ -114,7 +120,8 @@ fn a_close_discards_only_output_that_has_stalled() {
 
 #[test]
 fn receive_buffers_share_half_of_the_cap_and_a_lone_one_gets_it_back() {
-    let (mut monitor, now) = (monitor(400 * KIB), Instant::now());
+    let mut monitor = monitor(400 * KIB);
+    let now = Instant::now();
     let connections: Vec<_> = (0..4).map(|_| connection()).collect();
     let sockets: Vec<_> = connections.iter().map(|(own, _)| own).collect();
     let grown_kib = |at: usize| (Usage::of(sockets[at].as_fd()).capacity_bytes - FIRST_CAPACITY_BYTES) / KIB;
@@ -151,7 +158,8 @@ fn datagrams_are_counted_and_their_socket_is_left_alone() {
     own.send_to(&[7; 10_000], own.local_addr().unwrap()).unwrap();
     own.peek(&mut [0]).unwrap();
     own.report_input();
-    let (mut monitor, before) = (monitor(KIB), Usage::of(own.as_fd()));
+    let mut monitor = monitor(KIB);
+    let before = Usage::of(own.as_fd());
     round(&mut monitor, &[&own], Instant::now(), 1 << 30);
     assert!(monitor.held_bytes() >= 10_000);
     assert_eq!(Usage::of(own.as_fd()), before);

@@ -11,15 +11,16 @@ use std::time::{Duration, SystemTime};
 
 use bytes::{Bytes, BytesMut};
 use generation_client::ClientConfig;
-use generation_node::Credentials;
-use generation_node::bridge::{Bridge, Inbound, Outbound};
+use generation_env::types::bridge::{Bridge, Inbound, Outbound};
+use generation_env::types::identity::Credentials;
+use generation_env::types::progress::StartProgress;
+use generation_host::config::Config;
+use generation_host::tls::identity::Role;
+use generation_host::tls::issue::Authority;
 use generation_proto::{
     Decoder, Frame, Hello, Limits, MAJOR, MINOR, Operation, Reply, Request, RequestOptions, Side, Status,
 };
-use generation_server::config::Config;
-use generation_server::node::Node;
-use generation_server::tls::identity::Role;
-use generation_server::tls::issue::Authority;
+use generation_runtime::node::Node;
 use rustls::client::ResolvesClientCert;
 use rustls::sign::CertifiedKey;
 use tempfile::TempDir;
@@ -72,9 +73,7 @@ impl Site {
         fs::write(at("node.toml"), text).unwrap();
         let config = Config::load(&at("node.toml")).unwrap();
         let bridge = bridge.map(|bridge| -> Arc<dyn Bridge> { bridge });
-        site.node = Some(
-            Node::start_with_bridge(&config, None, bridge, generation_node::StartProgress::default(), |_| ()).unwrap(),
-        );
+        site.node = Some(Node::start_with_bridge(&config, None, bridge, StartProgress::default(), |_| ()).unwrap());
         site
     }
 
@@ -90,7 +89,8 @@ impl Site {
     pub(super) fn issue(&self, role: Role) -> ClientConfig {
         let issued = self.authority.issue(role, &[], LIFETIME, SystemTime::now()).unwrap();
         let directory = tempfile::tempdir_in(self.path()).unwrap().keep();
-        let (certificate, key) = (directory.join("pem"), directory.join("key"));
+        let certificate = directory.join("pem");
+        let key = directory.join("key");
         fs::write(&certificate, issued.certificate_pem).unwrap();
         fs::write(&key, issued.key_pem).unwrap();
         fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
@@ -219,8 +219,11 @@ impl Pipes {
     ) -> Result<Status, u32> {
         let mut request = decoder(Side::Server);
         request.feed(encode(operation, RequestOptions::default()));
-        let (frame, credentials) = (request.next_frame().unwrap().unwrap(), credentials.clone());
-        let (previous, pipe, remote) = (self.last, self.last + 1, SocketAddr::from(([127, 0, 0, 1], 1)));
+        let frame = request.next_frame().unwrap().unwrap();
+        let credentials = credentials.clone();
+        let previous = self.last;
+        let pipe = self.last + 1;
+        let remote = SocketAddr::from(([127, 0, 0, 1], 1));
         self.last = pipe;
         self.queue.inbound.lock().unwrap().extend([
             Inbound::Close { pipe: previous },
@@ -305,14 +308,16 @@ impl Https {
         let tls = rustls::ClientConnection::new(Arc::clone(&self.tls), "generation".try_into().unwrap());
         let mut stream = rustls::StreamOwned::new(tls.unwrap(), socket);
         stream.write_all(request.as_bytes()).unwrap();
-        let (mut response, mut first) = (BufReader::new(stream), String::new());
+        let mut response = BufReader::new(stream);
+        let mut first = String::new();
         response.read_line(&mut first).unwrap();
         (first.split(' ').nth(1).unwrap().parse().unwrap(), response)
     }
 
     /// The status and the rest of the response; none of a watch, which has no end.
     pub(super) fn call(&self, line: &str) -> (u16, String) {
-        let ((status, mut response), mut rest) = (self.open(line), String::new());
+        let (status, mut response) = self.open(line);
+        let mut rest = String::new();
         if !line.contains("/v1/watch") {
             // The server may close without a TLS alert.
             let _ = response.read_to_string(&mut rest);

@@ -8,18 +8,18 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use generation_access::TokenHash;
 use generation_client::ClientConfig;
-use generation_node::Credentials;
+use generation_env::types::identity::Credentials;
+use generation_host::tls::identity::Role;
 use generation_proto::backup::Backup;
 use generation_proto::collection::{Items, Kind, Load, Query};
 use generation_proto::diagnostics::Topic;
-use generation_proto::job::Job;
 use generation_proto::prefix::DeletePrefix;
+use generation_proto::procedure::Procedure;
 use generation_proto::request::{Item, ItemList, KeyList};
 use generation_proto::txn::{Action, Compare, Program, Relation, Step, Test};
 use generation_proto::{
     Limits, Opcode, Operation, Place, PlaceList, Scan, ShardSession, Status, Watch, access, close_code, cluster,
 };
-use generation_server::tls::identity::Role;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 use serde_json::{Value, json};
@@ -143,7 +143,8 @@ pub(super) fn load(key: &'static [u8], element: &[u8]) -> Operation<'static> {
 
 /// Whatever reveals a value needs `read`, and every key counts, also in the list that is not chosen.
 fn transactions() -> Vec<Case> {
-    let (inside, outside) = (&b"app/{t}"[..], &b"other{t}"[..]);
+    let inside = &b"app/{t}"[..];
+    let outside = &b"other{t}"[..];
     let put = Step::put(inside, b"1");
     let present = |key| {
         [Compare {
@@ -175,7 +176,8 @@ pub(super) fn cases(opcode: Opcode) -> Vec<Case> {
     // The keys lie on both cores.
     const KEYS: &[&str] = &["app/1", "app/2", "app/4", "app", "apq/1", "other"];
     const PREFIXES: &[&str] = &["app/", "app/x", "app", ""];
-    let (read, write) = ((READERS, ALL_READERS), (WRITERS, ALL_WRITERS));
+    let read = (READERS, ALL_READERS);
+    let write = (WRITERS, ALL_WRITERS);
     let watching = (WATCHERS, ALL_READERS);
     // In a request with several keys, the one that decides comes last.
     let pair = |key| KeyList::build([&b"app/1"[..], key], buffer());
@@ -223,7 +225,7 @@ pub(super) fn cases(opcode: Opcode) -> Vec<Case> {
         Opcode::Txn => transactions(),
         Opcode::TxnRead => keyed(KEYS, "", read, |key| txn(&[], &[Step::get(key)], &[])),
         Opcode::Job => {
-            let job = Job {
+            let job = Procedure {
                 slot: Some(0),
                 databases: 1,
                 program: b"",
@@ -234,16 +236,16 @@ pub(super) fn cases(opcode: Opcode) -> Vec<Case> {
             let caller = b"grants";
             vec![
                 native(Operation::Job(job), &[]),
-                native(Operation::Job(Job { program, ..job }), &["everywhere", "admin"]),
+                native(Operation::Job(Procedure { program, ..job }), &["everywhere", "admin"]),
                 native(
-                    Operation::Job(Job {
+                    Operation::Job(Procedure {
                         program,
                         databases: 0,
                         ..job
                     }),
                     &["admin"],
                 ),
-                native(Operation::Job(Job { program, caller, ..job }), &[]),
+                native(Operation::Job(Procedure { program, caller, ..job }), &[]),
             ]
         }
         Opcode::Query => {
@@ -272,7 +274,8 @@ pub(super) fn cases(opcode: Opcode) -> Vec<Case> {
             Operation::MultiDelete(pair(key))
         }),
         Opcode::MultiPut => keyed(KEYS, &batch(r#""op":"put","value":"1""#), write, |key| {
-            let (value, ttl_ms) = (&b"1"[..], None);
+            let value = &b"1"[..];
+            let ttl_ms = None;
             let items = [&b"app/1"[..], key].map(|key| Item { key, value, ttl_ms });
             Operation::MultiPut(ItemList::build(items, buffer()))
         }),
@@ -310,7 +313,8 @@ pub(super) fn cases(opcode: Opcode) -> Vec<Case> {
                 )
             };
             let setting = |(name, value, allowed)| {
-                let (verb, body) = (cluster::Verb::Configure, buffer());
+                let verb = cluster::Verb::Configure;
+                let body = buffer();
                 cluster::encode_setting(name, value, body);
                 native(Operation::Cluster { verb, body }, allowed)
             };
@@ -322,7 +326,11 @@ pub(super) fn cases(opcode: Opcode) -> Vec<Case> {
             verbs.chain(settings.map(setting)).collect()
         }
         Opcode::Backup => {
-            let (shard, image, offset, len, known_index) = (0, 1, 1, 1, 0);
+            let shard = 0;
+            let image = 1;
+            let offset = 1;
+            let len = 1;
+            let known_index = 0;
             let reading = [
                 Backup::Describe { shard },
                 Backup::Read {
@@ -333,6 +341,11 @@ pub(super) fn cases(opcode: Opcode) -> Vec<Case> {
                 },
                 Backup::Close { shard, image },
                 Backup::Schedule,
+                Backup::HoldMoves {
+                    shard,
+                    holder: image,
+                    lease_ms: 0,
+                },
             ];
             let reading = reading.map(|request| native(Operation::Backup(request), BACKUPS));
             let raise = native(Operation::Backup(Backup::RaiseVersions { shard, known_index }), ADMIN);
@@ -350,7 +363,7 @@ pub(super) fn cases(opcode: Opcode) -> Vec<Case> {
             let of_verb = |&verb: &access::Verb| {
                 let case = |body, allowed| native(Operation::Access { verb, body }, allowed);
                 match verb {
-                    access::Verb::Whoami => vec![case(b"", ANYONE)],
+                    access::Verb::Whoami | access::Verb::RevokedSerials => vec![case(b"", ANYONE)],
                     access::Verb::Enforced | access::Verb::Read => vec![case(b"", BACKUPS)],
                     access::Verb::Write => vec![case(b"{}", ADMIN)],
                     access::Verb::AuthorizeWatch => {

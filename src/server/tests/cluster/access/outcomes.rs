@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use generation_access::TokenHash;
+use generation_host::tls::identity::Role;
 use generation_proto::diagnostics::{operation_name, outcome_name};
 use generation_proto::reply::Stat;
 use generation_proto::request::{Item, ItemList, KeyList};
 use generation_proto::txn::{Compare, Step, Test};
 use generation_proto::{Idempotency, Opcode, Operation, Reply, RequestOptions, ShardSession, Status};
-use generation_server::tls::identity::Role;
 use serde_json::json;
 use tokio::runtime::Runtime;
 
@@ -54,7 +54,8 @@ fn cases(opcode: Opcode) -> Vec<(Via, Status)> {
         ],
         Opcode::Touch => vec![(Http("POST /v1/touch/absent?ttl=1h"), NotFound)],
         Opcode::Txn => {
-            let (key, test) = (&b"text"[..], Test::Absent);
+            let key = &b"text"[..];
+            let test = Test::Absent;
             let mut cases = vec![
                 (Quic(txn(&[], &[Step::put(key, b"text")], &[])), Ok),
                 (
@@ -151,7 +152,8 @@ impl Scene {
         let site = Site::start_with(&policy.to_string(), None, &more);
         let runtime = Runtime::new().unwrap();
         let connect = |name: &str| runtime.block_on(Quic::connect(&site, &site.issue(Role::Client(name.to_owned()))));
-        let (admin, tenant) = (connect("admin"), connect("tenant"));
+        let admin = connect("admin");
+        let tenant = connect("tenant");
         Self {
             runtime,
             admin,
@@ -191,7 +193,9 @@ impl Scene {
 
     /// The result of `send`, and the outcomes that were counted meanwhile.
     fn outcomes<T>(&self, opcode: Opcode, send: impl FnOnce() -> T) -> (T, Vec<String>) {
-        let (before, result, after) = (self.counts(opcode), send(), self.counts(opcode));
+        let before = self.counts(opcode);
+        let result = send();
+        let after = self.counts(opcode);
         let risen = after
             .into_iter()
             .filter(|(name, count)| before.get(name) != Some(count));
@@ -202,12 +206,15 @@ impl Scene {
 #[test]
 fn every_operation_is_counted_by_its_outcome_on_every_front_end() {
     let scene = Scene::start("");
-    let (https, long) = (scene.https("admin"), "x".repeat(LONG));
+    let https = scene.https("admin");
+    let long = "x".repeat(LONG);
     assert_eq!(https.call("PUT /v1/kv/text text").0, 200);
     wait_until("a list", || scene.call(load(b"list", b"1")) == Status::Ok);
-    let (mut keys, mut refusals) = ((0..).map(|n: u32| n.to_string()), 0);
+    let mut keys = (0..).map(|n: u32| n.to_string());
+    let mut refusals = 0;
     while refusals < 16 {
-        let (key, value) = (keys.next().unwrap(), &long.as_bytes()[..LONG / 2]);
+        let key = keys.next().unwrap();
+        let value = &long.as_bytes()[..LONG / 2];
         let status = scene.call(Operation::Put {
             key: key.as_bytes(),
             value,
@@ -269,13 +276,13 @@ fn a_tenant_follows_a_server_only_into_a_database_that_cannot_displace_the_other
         },
         "bindings": { "client/tenant": ["tenant"], "client/owner": ["owner"], "client/admin": ["admin"] },
     });
-    let databases = "[[databases]]\nnumber = 2\nquota = '1MiB'\n[[databases]]\nnumber = 3\npolicy = 'no-evict'";
-    let (site, runtime) = (
-        Site::start_with(&policy.to_string(), None, databases),
-        Runtime::new().unwrap(),
-    );
+    let databases =
+        "policy = 'lru'\n[[databases]]\nnumber = 2\nquota = '1MiB'\n[[databases]]\nnumber = 3\npolicy = 'no-evict'";
+    let site = Site::start_with(&policy.to_string(), None, databases);
+    let runtime = Runtime::new().unwrap();
     let follow = |name: &str, number: u8| {
-        let (verb, body) = (generation_proto::cluster::Verb::Configure, buffer());
+        let verb = generation_proto::cluster::Verb::Configure;
+        let body = buffer();
         generation_proto::cluster::encode_setting(&format!("database.{number}.followed"), "yes", body);
         let client = runtime.block_on(Quic::connect(&site, &site.issue(Role::Client(name.to_owned()))));
         runtime.block_on(client.call(Operation::Cluster { verb, body }))
@@ -297,7 +304,8 @@ fn a_tenant_sees_neither_backups_nor_the_keys_and_names_of_others() {
         "[backup]\ndestination = '{}/below'\ninterval = '1s'",
         destination.display()
     ));
-    let (admin, tenant) = (scene.https("admin"), scene.https("tenant"));
+    let admin = scene.https("admin");
+    let tenant = scene.https("tenant");
     assert_eq!(
         admin
             .call(&format!("PUT /v1/kv/private-key {}", "private".repeat(999)))
@@ -344,7 +352,11 @@ fn a_tenant_sees_neither_backups_nor_the_keys_and_names_of_others() {
 
     // Nor may it spend another identity's room for idempotency keys.
     let options = RequestOptions {
-        idempotency: Some(Idempotency { owner: 1, request: 1 }),
+        idempotency: Some(Idempotency {
+            owner: 1,
+            request: 1,
+            claimed_at_s: 0,
+        }),
         ..RequestOptions::default()
     };
     let claim = Operation::OpenSession(ShardSession { id: 1, shard: 0 });

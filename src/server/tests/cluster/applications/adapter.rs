@@ -24,7 +24,8 @@ async fn program(redis: &mut (impl ConnectionLike + Send + Sync)) -> RedisResult
         Some("ERR")
     );
     assert_eq!(redis.llen::<_, u64>("n").await.unwrap_err().code(), Some("WRONGTYPE"));
-    let (mut keys, mut count) = (redis.scan::<String>().await?, 0);
+    let mut keys = redis.scan::<String>().await?;
+    let mut count = 0;
     while keys.next_item().await.transpose()?.is_some() {
         count += 1;
     }

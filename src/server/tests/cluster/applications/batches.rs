@@ -22,10 +22,12 @@ async fn load_all(cache: &Cache<Utf8>, keys: &[&str], calls: &RefCell<Vec<String
 #[tokio::test]
 async fn one_call_loads_all_keys_that_nobody_else_loads() {
     let cluster = start_in_memory();
-    let (cache, other) = (cache_of(&connect(&cluster).await), cache_of(&connect(&cluster).await));
+    let cache = cache_of(&connect(&cluster).await);
+    let other = cache_of(&connect(&cluster).await);
     let calls = RefCell::default();
     cache.put("b", &"stored".to_owned()).await.unwrap();
-    let (finished, cancelled) = (Paused::start(&other, "d").await, Paused::start(&other, "e").await);
+    let finished = Paused::start(&other, "d").await;
+    let cancelled = Paused::start(&other, "e").await;
     let (values, ()) = tokio::join!(load_all(&cache, &["a", "b", "c", "a", "d", "e"], &calls), async {
         until(async || other.get("c").await.unwrap().is_some()).await;
         finished.finish("theirs").await;
@@ -41,7 +43,8 @@ async fn one_call_loads_all_keys_that_nobody_else_loads() {
 async fn overlapping_batches_load_each_key_once_and_do_not_wait_for_each_other() {
     let cluster = start_in_memory();
     let caches = join_all((0..3).map(async |_| cache_of(&connect(&cluster).await))).await;
-    let (keys, calls) = (["a", "b", "c", "d", "e", "f", "g", "h", "i"], RefCell::default());
+    let keys = ["a", "b", "c", "d", "e", "f", "g", "h", "i"];
+    let calls = RefCell::default();
     let batches = caches.iter().cycle().take(9).enumerate().map(async |(start, cache)| {
         let mut keys = keys;
         keys.rotate_left(start);

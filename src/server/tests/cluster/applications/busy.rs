@@ -36,8 +36,8 @@ const CALLS_PER_TASK: usize = 6;
 const DELAY: Duration = Duration::from_millis(1);
 const OUTAGE: Duration = Duration::from_millis(1_500);
 
-/// The settings of the database that has all keys but the queue and the pages.
-const NO_EVICTION: &str = "[[databases]]\nnumber = 0\npolicy = \"no-evict\"\n";
+/// The settings of the database of the queue and the pages.
+const EVICTION: &str = "[[databases]]\nnumber = 1\npolicy = \"evict\"\n";
 
 /// The calls that have begun.
 static BEGUN: AtomicUsize = AtomicUsize::new(0);
@@ -59,7 +59,8 @@ impl Dice {
 
 /// Starts three nodes that clients and peers reach only over the link.
 fn start() -> (Site, Link, ClientConfig) {
-    let (mut site, ports) = (Site::new(), free_ports::<6>());
+    let mut site = Site::new();
+    let ports = free_ports::<6>();
     let ports: Vec<_> = ports.chunks(2).map(|pair| (pair[0], pair[1])).collect();
     let link = Link::start(ports.clone(), DELAY);
     let addrs: Vec<_> = ports.iter().map(|(port, _)| format!("127.0.0.1:{port}")).collect();
@@ -72,7 +73,7 @@ fn start() -> (Site, Link, ClientConfig) {
             format!("listen = \"127.0.0.1:{port}\"\nadvertise = \"{addr}\"\nshards = 2\n{MANAGED}nodes = [{nodes}]");
         site.configure(id, &text);
         let file = format!("node-{id}.toml");
-        let text = site.read(&file).replace("16KiB", "128KiB") + NO_EVICTION;
+        let text = site.read(&file).replace("16KiB", "128KiB") + EVICTION;
         fs::write(
             site.path(&file),
             text.replace("64MiB", &format!("{}KiB", BUDGET_BYTES >> 10)),
@@ -110,7 +111,8 @@ fn cause_outages(site: &mut Site, link: &Link, mut dice: Dice, ended: &mpsc::Rec
 
 /// Returns when no call has begun for a long time. A slow machine only takes longer.
 async fn stalled() {
-    let (mut begun, mut since) = (0, Instant::now());
+    let mut begun = 0;
+    let mut since = Instant::now();
     while since.elapsed() < WAIT_TIMEOUT {
         sleep(Duration::from_secs(2)).await;
         if std::mem::replace(&mut begun, BEGUN.load(Ordering::Relaxed)) != begun {
@@ -125,7 +127,9 @@ async fn task(service: Rc<Service>, paused: Paused, mut dice: Dice) {
         sleep(dice.ms_below(500)).await;
         BEGUN.fetch_add(1, Ordering::Relaxed);
         let mut call = Box::pin(Rc::clone(&service).call(dice.below(KINDS.len()), dice.below(1 << 30)));
-        let (fate, polls, pause) = (dice.below(16), 1 + dice.below(4) * dice.below(3), dice.ms_below(1_000));
+        let fate = dice.below(16);
+        let polls = 1 + dice.below(4) * dice.below(3);
+        let pause = dice.ms_below(1_000);
         if fate >= 4 {
             call.await;
         } else if !ends_within(polls, &mut call).await {
@@ -158,9 +162,11 @@ async fn ends_within(mut polls: usize, call: &mut (impl Future<Output = ()> + Un
 fn no_job_is_lost_nothing_is_stale_and_no_task_waits_for_a_paused_one() {
     let seed = std::env::var("TEST_SEED").map_or(1, |seed| seed.parse().unwrap());
     println!("TEST_SEED={seed}");
-    let ((mut site, link, config), mut seeds) = (start(), seed);
+    let (mut site, link, config) = start();
+    let mut seeds = seed;
     let mut dice = || Dice(splitmix::next(&mut seeds));
-    let (faults, paused) = (dice(), Paused::default());
+    let faults = dice();
+    let paused = Paused::default();
     let application = async {
         let builder = Client::builder().config(config).timeout(HOUR);
         let service = Rc::new(Service::new(builder).await);
@@ -175,7 +181,9 @@ fn no_job_is_lost_nothing_is_stale_and_no_task_waits_for_a_paused_one() {
         println!("{} futures stayed paused; {}", paused.take().len(), service.report());
     };
     std::thread::scope(|scope| {
-        let ((_running, ended), site, link) = (mpsc::channel(), &mut site, &link);
+        let (_running, ended) = mpsc::channel();
+        let site = &mut site;
+        let link = &link;
         scope.spawn(move || cause_outages(site, link, faults, &ended));
         block_on(LocalSet::new().run_until(Box::pin(application)));
     });

@@ -34,10 +34,8 @@ async fn values_are_typed_and_one_of_another_format_is_loaded_again() {
     assert_eq!(client.metrics().requests, requests + 1);
 
     // A placeholder is hidden, and a value that looks like one is not.
-    let (raw, paused) = (
-        client.cache::<Raw>("c:"),
-        Paused::start(&cache_of(&client), "slow").await,
-    );
+    let raw = client.cache::<Raw>("c:");
+    let paused = Paused::start(&cache_of(&client), "slow").await;
     assert_eq!(raw.get("slow").await.unwrap(), None);
     let placeholder = client.get("c:slow").await.unwrap().into_value().unwrap();
     raw.put("copy", &placeholder).await.unwrap();
@@ -82,7 +80,8 @@ async fn a_dictionary_is_trained_from_stored_values_and_an_unknown_one_causes_a_
 #[tokio::test]
 async fn no_kind_of_invalidation_is_undone_by_a_load() {
     let cluster = start_in_memory();
-    let (cache, other) = (cache_of(&connect(&cluster).await), connect(&cluster).await);
+    let cache = cache_of(&connect(&cluster).await);
+    let other = connect(&cluster).await;
     for key in ["invalidate", "all", "delete", "put"] {
         let paused = Paused::start(&cache, key).await;
         match key {
@@ -118,7 +117,8 @@ async fn a_race_of_loads_and_invalidations_leaves_nothing_stale() {
     const CHANGES: u64 = 200;
     let cluster = start_in_memory();
     let caches = join_all((0..3).map(async |_| connect(&cluster).await.cache::<Json<u64>>("c:"))).await;
-    let (source, invalidated) = (Cell::new(0), Cell::new(0));
+    let source = Cell::new(0);
+    let invalidated = Cell::new(0);
     let pause = |n: u64| tokio::time::sleep(Duration::from_millis(n % 7));
     let loader = async || {
         let value = source.get();
@@ -155,10 +155,8 @@ async fn a_race_of_loads_and_invalidations_leaves_nothing_stale() {
 #[tokio::test]
 async fn a_near_hit_needs_no_request_and_follows_invalidations() {
     let cluster = start_in_memory();
-    let (client, other) = (
-        connect(&cluster).await.in_database(5),
-        connect(&cluster).await.in_database(5),
-    );
+    let client = connect(&cluster).await.in_database(5);
+    let other = connect(&cluster).await.in_database(5);
     // More near caches than a connection has streams.
     let _others: Vec<_> = (0..70)
         .map(|n| client.cache::<Utf8>(format!("{n}:")).near(1_000, HOUR))
@@ -181,7 +179,8 @@ async fn a_near_hit_needs_no_request_and_follows_invalidations() {
 async fn a_hot_key_costs_one_request_whatever_else_the_client_stores() {
     let cluster = start_in_memory();
     let client = connect(&cluster).await;
-    let (cache, sessions) = (cache_of(&client).near(1 << 20, HOUR), client.cache::<Utf8>("session:"));
+    let cache = cache_of(&client).near(1 << 20, HOUR);
+    let sessions = client.cache::<Utf8>("session:");
     let near = || cache.metrics().near.unwrap();
     until(async || cache.get("{t}warm").await.is_ok() && near().hits > 0).await;
 

@@ -176,9 +176,9 @@ fn commands_run_under_the_grants_of_their_client() {
     for line in [
         "access role set app --grant read,write,watch:app/",
         "access role set reader --grant read:app/",
+        "access unbind client/*",
         "access bind client/web app",
         "access bind client/view reader",
-        "access unbind client/*",
     ] {
         json(&cluster, line);
     }

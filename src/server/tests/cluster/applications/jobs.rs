@@ -41,7 +41,9 @@ async fn work(client: &Client, allowed: &Semaphore, popped: &Mutex<Vec<usize>>) 
 #[test]
 fn jobs_arrive_once_and_a_subscription_resumes_while_leaders_fail() {
     let mut cluster = Cluster::start(&["--nodes", "3", "--shards", "1"]);
-    let (config, allowed, popped) = (cluster.config(), Semaphore::new(0), Mutex::new(Vec::new()));
+    let config = cluster.config();
+    let allowed = Semaphore::new(0);
+    let popped = Mutex::new(Vec::new());
     let application = async {
         let client = connect(&config).await.exactly_once();
         example::run(&client).await.unwrap();

@@ -32,7 +32,8 @@ struct Relay {
 impl Link {
     /// `ports` has the advertised and the real port of each node. The delay applies in each direction.
     pub(super) fn start(ports: Vec<(u16, u16)>, delay: Duration) -> Self {
-        let ((stop, stopped), (queue, mut delayed)) = (oneshot::channel(), mpsc::unbounded_channel::<Delayed>());
+        let (stop, stopped) = oneshot::channel();
+        let (queue, mut delayed) = mpsc::unbounded_channel::<Delayed>();
         let loses_replies = Arc::new(AtomicBool::new(false));
         let relay = Relay {
             delay,
@@ -73,7 +74,8 @@ impl Link {
 impl Relay {
     /// Forwards what arrives at `front`, from a socket for each sender.
     async fn requests(self, front: Arc<UdpSocket>, node: SocketAddr) {
-        let (mut backs, mut buffer) = (HashMap::new(), vec![0; 1 << 16]);
+        let mut backs = HashMap::new();
+        let mut buffer = vec![0; 1 << 16];
         loop {
             let (len, sender) = front.recv_from(&mut buffer).await.unwrap();
             if let Entry::Vacant(entry) = backs.entry(sender) {

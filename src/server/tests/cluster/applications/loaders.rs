@@ -15,13 +15,12 @@ use super::{HOUR, Paused, builder, cache_of, connect, load, start, start_in_memo
 #[tokio::test]
 async fn the_next_caller_loads_after_a_loader_fails_panics_hangs_or_is_cancelled() {
     let cluster = start_in_memory();
-    let (here, elsewhere) = (cache_of(&connect(&cluster).await), cache_of(&connect(&cluster).await));
+    let here = cache_of(&connect(&cluster).await);
+    let elsewhere = cache_of(&connect(&cluster).await);
 
     let paused = Paused::start(&here, "fails").await;
-    let (local, remote) = (
-        waiter(&here, "fails", "local").await,
-        waiter(&elsewhere, "fails", "remote").await,
-    );
+    let local = waiter(&here, "fails", "local").await;
+    let remote = waiter(&elsewhere, "fails", "remote").await;
     paused.result.send(Err("no database")).unwrap();
     for call in [paused.call, local] {
         assert!(matches!(call.await.unwrap(), Err(LoadError::Loader(error)) if *error == "no database"));
@@ -31,10 +30,8 @@ async fn the_next_caller_loads_after_a_loader_fails_panics_hangs_or_is_cancelled
     for key in ["panics", "is cancelled"] {
         let paused = Paused::start(&here, key).await;
         let loads = here.metrics().loads + elsewhere.metrics().loads;
-        let (local, remote) = (
-            waiter(&here, key, "local").await,
-            waiter(&elsewhere, key, "remote").await,
-        );
+        let local = waiter(&here, key, "local").await;
+        let remote = waiter(&elsewhere, key, "remote").await;
         match key {
             "panics" => drop(paused.result),
             _ => paused.call.abort(),
@@ -56,7 +53,8 @@ async fn the_next_caller_loads_after_a_loader_fails_panics_hangs_or_is_cancelled
 #[tokio::test]
 async fn the_newest_waiter_takes_over_a_load() {
     let cluster = start_in_memory();
-    let (here, elsewhere) = (cache_of(&connect(&cluster).await), cache_of(&connect(&cluster).await));
+    let here = cache_of(&connect(&cluster).await);
+    let elsewhere = cache_of(&connect(&cluster).await);
     for (key, first) in [("local", &here), ("remote", &elsewhere)] {
         let paused = Paused::start(first, key).await;
         let mut calls = Vec::new();
@@ -73,13 +71,12 @@ async fn the_newest_waiter_takes_over_a_load() {
 #[tokio::test]
 async fn nobody_waits_for_a_call_that_is_no_longer_polled() {
     let cluster = start_in_memory();
-    let (here, elsewhere) = (cache_of(&connect(&cluster).await), cache_of(&connect(&cluster).await));
+    let here = cache_of(&connect(&cluster).await);
+    let elsewhere = cache_of(&connect(&cluster).await);
 
     // Its loader has started.
-    let (stalling, has_started) = (
-        here.clone().lease(Duration::from_secs(1)).load_timeout(HOUR),
-        Cell::new(false),
-    );
+    let stalling = here.clone().lease(Duration::from_secs(1)).load_timeout(HOUR);
+    let has_started = Cell::new(false);
     for (key, next) in [("local", &here), ("remote", &elsewhere)] {
         let (sender, receiver) = oneshot::channel();
         let mut call = pin!(stalling.get_or_load(key, || {
@@ -98,7 +95,8 @@ async fn nobody_waits_for_a_call_that_is_no_longer_polled() {
 
     // It is the newest waiter.
     let paused = Paused::start(&here, "k").await;
-    let (older, misses) = (waiter(&here, "k", "older").await, here.metrics().misses);
+    let older = waiter(&here, "k", "older").await;
+    let misses = here.metrics().misses;
     let mut call = pin!(load(&here, "k", "newest"));
     tokio::select! {
         _ = &mut call => panic!("the loader has no result yet"),
@@ -113,7 +111,8 @@ async fn nobody_waits_for_a_call_that_is_no_longer_polled() {
 async fn a_detached_loader_outlives_its_caller() {
     let cluster = start_in_memory();
     let cache = cache_of(&connect(&cluster).await);
-    let ((sender, receiver), clone) = (oneshot::channel(), cache.clone());
+    let (sender, receiver) = oneshot::channel();
+    let clone = cache.clone();
     let call = tokio::spawn(async move { clone.get_or_load_detached("k", || receiver).await });
     until(async || cache.metrics().loads == 1).await;
     let next = waiter(&cache, "k", "a second load").await;
@@ -123,7 +122,8 @@ async fn a_detached_loader_outlives_its_caller() {
     assert_eq!(next.await.unwrap().unwrap(), "first");
     assert_eq!(cache.get("k").await.unwrap().unwrap(), "first");
 
-    let (clone, loader) = (cache.clone(), || async { panic!("the test makes this loader panic") });
+    let clone = cache.clone();
+    let loader = || async { panic!("the test makes this loader panic") };
     let call = tokio::spawn(async move { clone.get_or_load_detached::<(), _>("panics", loader).await });
     assert!(call.await.unwrap_err().is_panic());
     assert_eq!(load(&cache, "panics", "next").await.unwrap(), "next");
@@ -144,7 +144,7 @@ async fn a_placeholder_is_renewed_while_its_loader_runs() {
 
 #[tokio::test]
 async fn a_placeholder_is_evicted_only_without_room_for_its_pin_and_then_nothing_is_stored() {
-    let cluster = start(1, &["--durability", "memory", "--max-records", "200"]);
+    let cluster = start(1, &["--evict", "--durability", "memory", "--max-records", "200"]);
     let client = connect(&cluster).await;
     let cache = cache_of(&client);
     let pinned = Paused::start(&cache, "{t}pinned").await;

@@ -15,6 +15,7 @@ mod processes;
 mod queue;
 mod queue_pins;
 mod refreshes;
+mod releases;
 mod service;
 mod values;
 
@@ -23,7 +24,7 @@ use std::time::Duration;
 use generation_client::cache::{LoadError, Utf8};
 use generation_client::{Cache, Client, ClientBuilder, ClientConfig};
 use generation_launch::TestCluster;
-use generation_testkit::{WAIT_TIMEOUT, binary};
+use generation_testkit::{WAIT_TIMEOUT, binary, setups};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -36,12 +37,12 @@ fn start(nodes: u16, options: &[&str]) -> TestCluster {
     let builder = TestCluster::builder()
         .program(binary())
         .parent_directory(env!("CARGO_TARGET_TMPDIR"));
-    builder
-        .nodes(nodes)
-        .args(["--shards", "2"])
-        .args(options)
-        .start()
-        .unwrap()
+    let mut options = setups::options(&[&["--nodes", &nodes.to_string(), "--shards", "2"], options].concat());
+    let place = options.iter().position(|name| name == "--nodes").unwrap();
+    let nodes = options.drain(place..place + 2).nth(1).unwrap().parse().unwrap();
+    let cluster = builder.nodes(nodes).args(options).start().unwrap();
+    setups::prepare(&cluster.client_config());
+    cluster
 }
 
 fn start_in_memory() -> TestCluster {
@@ -80,7 +81,8 @@ async fn load(cache: &Cache<Utf8>, key: &str, value: &str) -> Loaded {
 
 /// Starts a call in a task, and returns when it has missed.
 async fn waiter(cache: &Cache<Utf8>, key: &'static str, value: &'static str) -> JoinHandle<Loaded> {
-    let (misses, clone) = (cache.metrics().misses, cache.clone());
+    let misses = cache.metrics().misses;
+    let clone = cache.clone();
     let call = tokio::spawn(async move { load(&clone, key, value).await });
     until(async || cache.metrics().misses > misses).await;
     call
@@ -109,8 +111,9 @@ impl Paused {
     }
 
     async fn try_start(cache: &Cache<Utf8>, key: &'static str) -> Option<Self> {
-        let ((result, awaited), (started, has_started), cache) =
-            (oneshot::channel(), oneshot::channel(), cache.clone());
+        let (result, awaited) = oneshot::channel();
+        let (started, has_started) = oneshot::channel();
+        let cache = cache.clone();
         let loader = || async {
             started.send(()).unwrap();
             awaited.await.expect("the test makes this loader panic")

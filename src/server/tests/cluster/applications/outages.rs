@@ -16,11 +16,10 @@ use super::{Paused, builder, cache_of, connect, load, start, start_in_memory, un
 async fn loads_and_invalidations_survive_a_failover() {
     let mut cluster = start(3, &["--memory", "64MiB"]);
     let client = connect(&cluster).await;
-    let (here, elsewhere) = (cache_of(&client), cache_of(&connect(&cluster).await));
-    let (kept, stale) = (
-        Paused::start(&here, "{t}kept").await,
-        Paused::start(&here, "{t}stale").await,
-    );
+    let here = cache_of(&client);
+    let elsewhere = cache_of(&connect(&cluster).await);
+    let kept = Paused::start(&here, "{t}kept").await;
+    let stale = Paused::start(&here, "{t}stale").await;
     let remote = waiter(&elsewhere, "{t}kept", "a second load").await;
     let leader = client.exactly_once().put("{t}", "").await.unwrap().meta.node;
     cluster.kill_node(leader).unwrap();
@@ -125,14 +124,30 @@ async fn any_request_can_be_the_first_of_a_lazy_client() {
     }
     assert_eq!(lazy().keys().stream().try_collect::<Vec<_>>().await.unwrap().len(), 20);
     assert_eq!(lazy().delete_prefix("k").await.unwrap(), 20);
-    assert!(lazy().lock("lock").acquire().await.unwrap().release().await.unwrap());
-    assert_eq!(lazy().stats().await.len(), 1);
+    let acquired = lazy().lock("lock").acquire().await;
+    if generation_testkit::setups::is_cache() {
+        assert!(acquired.unwrap_err().to_string().contains("a cache may lose a lock"));
+    } else {
+        assert!(acquired.unwrap().release().await.unwrap());
+    }
+    let node_count = connect(&cluster).await.known_map().nodes.len();
+    assert_eq!(lazy().stats().await.len(), node_count);
     lazy().ping().await.unwrap();
 
     let idle = lazy();
     until(async || idle.known_map().shards.len() == 2).await;
     let misconfigured = builder(&cluster).cluster("another").connect_lazy().unwrap();
-    assert_eq!(misconfigured.get("k").await.unwrap_err().code(), "server_certificate");
+    let refusal = misconfigured.get("k").await.unwrap_err();
+    // The errors of several seeds are reported together.
+    assert_eq!(
+        refusal.code(),
+        if node_count == 1 {
+            "server_certificate"
+        } else {
+            "no_seed"
+        }
+    );
+    assert!(refusal.to_string().contains("certificate"), "{refusal}");
 }
 
 #[tokio::test]
@@ -140,7 +155,8 @@ async fn invalidations_of_an_outage_take_effect_after_it() {
     let mut cluster = Cluster::start(&["--shards", "2"]);
     let builder = Client::builder().config(ClientConfig::load(cluster.config()).unwrap());
     let client = builder.timeout(WAIT_TIMEOUT).connect().await.unwrap();
-    let (cache, all) = (cache_of(&client), client.cache::<Utf8>("all:"));
+    let cache = cache_of(&client);
+    let all = client.cache::<Utf8>("all:");
     for key in ["read", "unread", "cancelled", "put", "other"] {
         load(&cache, key, "old").await.unwrap();
     }

@@ -24,7 +24,8 @@ async fn the_commands_of_a_slot_share_a_request_and_keep_their_order() {
     let client = connect(&cluster).await.exactly_once();
     let mut pipeline = redis::pipe();
     for n in 0..100 {
-        let (key, script) = (format!("n{}", n % 4), "return redis.call('incr', KEYS[1])");
+        let key = format!("n{}", n % 4);
+        let script = "return redis.call('incr', KEYS[1])";
         pipeline
             .incr(&key, 1)
             .cmd("EVAL")

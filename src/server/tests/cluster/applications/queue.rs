@@ -30,7 +30,8 @@ async fn cancelling_recv_loses_no_job() {
         }
     };
     let receiving = async {
-        let (mut worker, mut jobs) = (queue.worker(), Vec::new());
+        let mut worker = queue.worker();
+        let mut jobs = Vec::new();
         while jobs.len() < 200 {
             let Some(job) = worker.recv().now_or_never() else {
                 sleep(Duration::from_millis(1)).await;
@@ -71,7 +72,8 @@ async fn a_job_that_nobody_has_received_goes_back_to_the_queue() {
 async fn a_job_comes_again_when_its_worker_has_died_and_not_while_it_works() {
     const LEASE: Duration = Duration::from_secs(3);
     let cluster = start_in_memory();
-    let (dying, living) = (connect(&cluster).await, connect(&cluster).await);
+    let dying = connect(&cluster).await;
+    let living = connect(&cluster).await;
     let [first, second] = [&dying, &living].map(|client| client.queue::<Json<u32>>("q").lease(LEASE));
     let id = first.send(&7).await.unwrap();
     let held = next(&mut first.worker()).await;
@@ -174,7 +176,8 @@ async fn a_failing_job_pauses_and_becomes_a_dead_letter() {
         .lease(PAUSE * 4)
         .backoff(PAUSE)
         .max_deliveries(3);
-    let (mut worker, dead) = (queue.worker(), queue.dead_letters());
+    let mut worker = queue.worker();
+    let dead = queue.dead_letters();
     queue.send(&7).await.unwrap();
     let began = Instant::now();
     for delivery in 1..=3 {
@@ -204,7 +207,8 @@ async fn delayed_jobs_come_when_they_are_due_and_no_old_worker_sees_them_before(
     const DELAY: Duration = Duration::from_millis(300);
     let cluster = start_in_memory();
     let client = connect(&cluster).await;
-    let (queue, began) = (client.queue::<Json<u32>>("q"), Instant::now());
+    let queue = client.queue::<Json<u32>>("q");
+    let began = Instant::now();
     for (job, delay) in [(1, HOUR), (2, DELAY), (2, DELAY)] {
         queue.send_after(&job, delay).await.unwrap();
     }
@@ -239,7 +243,8 @@ async fn a_job_that_is_too_long_for_a_dead_letter_stays_and_holds_up_no_other() 
     let producer = client.queue::<Utf8>("q").lease(HOUR);
     let queue = producer.clone().backoff(Duration::ZERO).max_deliveries(1);
     let receive = async |worker: &mut Worker<Utf8>| timeout(WAIT_TIMEOUT, worker.recv()).await.unwrap().unwrap();
-    let (mut worker, long) = (queue.worker(), "j".repeat(LONG));
+    let mut worker = queue.worker();
+    let long = "j".repeat(LONG);
     assert!(producer.send_after(&long, HOUR).await.is_err());
     let expired = producer.send(&"expired".to_owned()).await.unwrap();
     producer.send(&long).await.unwrap();
@@ -249,7 +254,8 @@ async fn a_job_that_is_too_long_for_a_dead_letter_stays_and_holds_up_no_other() 
     // One check finds both jobs past their last delivery.
     ask::<()>(&client, &format!("XCLAIM q workers worker 0 {expired} TIME 1 JUSTID")).await;
     producer.send(&"later".to_owned()).await.unwrap();
-    let (mut worker, mut jobs) = (queue.worker(), Vec::new());
+    let mut worker = queue.worker();
+    let mut jobs = Vec::new();
     for _ in 0..2 {
         jobs.push(receive(&mut worker).await);
     }
@@ -272,7 +278,8 @@ async fn a_waiting_worker_gets_what_its_client_has_released_or_delayed_when_it_i
     let client = connect(&cluster).await;
     let queue = client.queue::<Json<u32>>("q").lease(HOUR).backoff(PAUSE);
     let mut worker = queue.worker();
-    let (mut delayed, mut released) = (Duration::ZERO, Duration::ZERO);
+    let mut delayed = Duration::ZERO;
+    let mut released = Duration::ZERO;
     for round in 0..ROUNDS {
         let send = async {
             until(async || {
@@ -337,7 +344,8 @@ async fn an_acknowledgement_outlasts_its_timeout() {
 #[tokio::test]
 async fn an_orderly_stop_gives_back_every_job_that_nobody_has_begun() {
     let cluster = start_in_memory();
-    let (client, other) = (connect(&cluster).await, connect(&cluster).await);
+    let client = connect(&cluster).await;
+    let other = connect(&cluster).await;
     let queue = client.queue::<Json<u32>>("q").lease(HOUR);
     for job in 0..40 {
         queue.send(&job).await.unwrap();
@@ -365,9 +373,9 @@ async fn a_producer_needs_only_to_write_and_a_worker_to_read_and_write() {
     for line in [
         "access role set producer --grant write:q",
         "access role set worker --grant read,write:q",
+        "access unbind client/*",
         "access bind client/web producer",
         "access bind client/view worker",
-        "access unbind client/*",
     ] {
         json(&cluster, line);
     }

@@ -1,11 +1,13 @@
-//! Queues where memory is short: their pins, a full queue, and the warning where a queue cannot be protected.
+//! Queues where memory is short: their pins, a full queue, and a cache, which cannot protect a queue.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use generation_client::cache::{Json, Utf8};
-use generation_client::{Client, Queue};
+use generation_client::command::CommandError;
+use generation_client::queue::QueueError;
+use generation_client::{Client, Error, Queue, Rejected};
 use generation_testkit::WAIT_TIMEOUT;
 use tokio::time::timeout;
 use tracing::span::{Attributes, Id, Record};
@@ -17,7 +19,6 @@ use super::queue::next;
 use crate::backups::{json, run};
 use crate::load::{block_on, connect};
 use crate::processes::{Cluster, wait_until};
-use crate::site::{MANAGED, Site, free_ports};
 
 /// Writes three times the quota of 2 MiB, which evicts all that can be evicted.
 async fn fill(client: &Client) {
@@ -167,28 +168,53 @@ impl Subscriber for Warnings {
 }
 
 #[test]
-fn a_queue_that_cannot_be_protected_works_and_warns_once() {
-    let (mut site, [port]) = (Site::new(), free_ports::<1>());
-    let addr = format!("127.0.0.1:{port}");
-    let nodes = format!("nodes = [{{ id = 1, addr = \"{addr}\", cores = 1 }}]");
-    site.configure(
-        1,
-        &format!("listen = \"{addr}\"\nshards = 1\n{MANAGED}max_format = 10\n{nodes}"),
-    );
-    site.start(1);
-    let [cache, store] = [&["--as-cache"][..], &["--durability", "memory"]].map(Cluster::start);
-    for (config, expected) in [(site.seeds(&[addr]), 1), (cache.config(), 1), (store.config(), 0)] {
-        let warnings = Warnings::default();
-        let _default = tracing::subscriber::set_default(warnings.clone());
-        block_on(async {
-            let client = connect(&config).await;
-            for job in 0..3 {
-                client.queue::<Json<u32>>("q").send(&job).await.unwrap();
-            }
-            let accepted = client.queue::<Json<u32>>("accepted").accept_loss();
-            accepted.send_after(&7, Duration::ZERO).await.unwrap();
-            assert!(next(&mut accepted.worker()).await.ack().await.unwrap());
-        });
-        assert_eq!(warnings.0.load(Ordering::Relaxed), expected, "{config:?}");
-    }
+fn a_queue_in_a_store_warns_of_nothing() {
+    let store = Cluster::start(&["--durability", "memory"]);
+    let warnings = Warnings::default();
+    let _default = tracing::subscriber::set_default(warnings.clone());
+    block_on(async {
+        let client = connect(&store.config()).await;
+        client.queue::<Json<u32>>("q").send(&1).await.unwrap();
+        let accepted = client.queue::<Json<u32>>("accepted").accept_loss();
+        accepted.send_after(&7, Duration::ZERO).await.unwrap();
+        assert!(next(&mut accepted.worker()).await.ack().await.unwrap());
+    });
+    assert_eq!(warnings.0.load(Ordering::Relaxed), 0);
+}
+
+#[test]
+fn a_cache_takes_jobs_only_if_their_loss_is_accepted() {
+    let cache = Cluster::start(&["--as-cache"]);
+    let warnings = Warnings::default();
+    let _default = tracing::subscriber::set_default(warnings.clone());
+    block_on(async {
+        let config = generation_client::ClientConfig::load(cache.config()).unwrap();
+        // A lazy client does not know yet that the cluster is a cache.
+        let builder = Client::builder().config(config).timeout(WAIT_TIMEOUT);
+        let client = builder.connect_lazy().unwrap();
+        let queue = client.queue::<Json<u32>>("q");
+        for refused in [queue.send(&1).await.map(drop), queue.send_after(&2, HOUR).await] {
+            let Err(QueueError::Command(CommandError::Request(Error::Rejected(Rejected::InvalidArgument(reason))))) =
+                &refused
+            else {
+                panic!("{refused:?}");
+            };
+            assert!(reason.contains("accept_loss"), "{reason}");
+        }
+        assert_eq!(ask::<u64>(&client, "EXISTS q").await, 0);
+
+        let accepted = queue.accept_loss();
+        accepted.send(&3).await.unwrap();
+        accepted.send_after(&4, Duration::ZERO).await.unwrap();
+        let mut worker = accepted.worker();
+        let mut values = Vec::new();
+        for _ in 0..2 {
+            let job = next(&mut worker).await;
+            values.push(*job.value());
+            assert!(job.ack().await.unwrap());
+        }
+        values.sort_unstable();
+        assert_eq!(values, [3, 4]);
+    });
+    assert_eq!(warnings.0.load(Ordering::Relaxed), 0);
 }

@@ -35,7 +35,8 @@ async fn each_value_has_its_own_time_to_live_with_jitter() {
     assert!(ttl(&client, "empty").await <= HOUR && ttl(&client, "put").await <= HOUR);
     assert!(ttl(&client, "full").await > 9 * HOUR);
 
-    let (cache, mut hours) = (cache.ttl_jitter(0.45), BTreeSet::new());
+    let cache = cache.ttl_jitter(0.45);
+    let mut hours = BTreeSet::new();
     for key in (0..40).map(|key| key.to_string()) {
         load(&cache, &key, "v").await.unwrap();
         hours.insert(ttl(&client, &key).await.as_secs() / HOUR.as_secs());
@@ -46,7 +47,8 @@ async fn each_value_has_its_own_time_to_live_with_jitter() {
 #[tokio::test]
 async fn one_caller_refreshes_while_the_others_get_the_old_value() {
     let cluster = start_in_memory();
-    let (client, other) = (connect(&cluster).await, connect(&cluster).await);
+    let client = connect(&cluster).await;
+    let other = connect(&cluster).await;
     let [here, elsewhere] = [&client, &other].map(|client| cache_of(client).ttl(10 * HOUR).refresh_ahead(HOUR));
     for key in ["k", "invalidated", "fails", "detached"] {
         put_old(&client, key).await;
@@ -85,7 +87,8 @@ async fn one_caller_refreshes_while_the_others_get_the_old_value() {
 #[tokio::test]
 async fn an_expired_value_is_served_only_while_its_loader_fails_and_never_after_an_invalidation() {
     let cluster = start_in_memory();
-    let (client, other) = (connect(&cluster).await, connect(&cluster).await);
+    let client = connect(&cluster).await;
+    let other = connect(&cluster).await;
     let [here, elsewhere] = [&client, &other].map(|client| cache_of(client).ttl(HOUR).stale_if_error(HOUR));
     for key in ["healthy", "fails", "hangs", "invalidated"] {
         put_old(&client, key).await;

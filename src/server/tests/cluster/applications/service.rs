@@ -16,7 +16,8 @@ async fn the_web_service_keeps_sessions_and_serves_current_products() {
     let address = listener.local_addr().unwrap();
     tokio::spawn(example::serve(builder(&cluster).connect_lazy().unwrap(), listener));
     let ask = move |request: &str, cookie: &str, body: &str, status: &str| {
-        let (mut stream, len) = (TcpStream::connect(address).unwrap(), body.len());
+        let mut stream = TcpStream::connect(address).unwrap();
+        let len = body.len();
         let headers = format!("cookie: {cookie}\r\ncontent-type: application/json\r\ncontent-length: {len}");
         stream
             .write_all(format!("{request} HTTP/1.0\r\n{headers}\r\n\r\n{body}").as_bytes())

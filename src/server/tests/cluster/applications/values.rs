@@ -17,7 +17,8 @@ async fn get_and_put_carry_long_values_with_every_option() {
     let cluster = start(1, &["--memory", "512MiB"]);
     let client = connect(&cluster).await.in_database(2);
     // The shortest long value, and one that exceeds any frame.
-    let (first, second) = ("abc".repeat(((8 << 20) + 1) / 3), "defgh".repeat((17 << 20) / 5));
+    let first = "abc".repeat(((8 << 20) + 1) / 3);
+    let second = "defgh".repeat((17 << 20) / 5);
     let check = async |value: &str, version, has_ttl| {
         let read = client.get("k").await.unwrap();
         assert!(read.value().is_some_and(|read| read == value), "another value was read");
@@ -58,7 +59,7 @@ async fn get_and_put_carry_long_values_with_every_option() {
 async fn a_full_cache_makes_room_for_a_value_that_exceeds_its_shards_share() {
     // Database 1 does not evict.
     for (nodes, database) in [("1", 0), ("3", 0), ("3", 1)] {
-        let cluster = Cluster::start(&["--nodes", nodes, "--shards", "8", "--memory", "48MiB"]);
+        let cluster = Cluster::start(&["--evict", "--nodes", nodes, "--shards", "8", "--memory", "48MiB"]);
         if database == 1 {
             let set = cluster
                 .command()
@@ -73,7 +74,8 @@ async fn a_full_cache_makes_room_for_a_value_that_exceeds_its_shards_share() {
         for key in 0..1_200 {
             client.put(key.to_string(), vec![7; 50_000]).await.unwrap();
         }
-        let (long, database) = ("v".repeat(12 << 20), client.in_database(database));
+        let long = "v".repeat(12 << 20);
+        let database = client.in_database(database);
         database.put("long", &long).await.unwrap();
         let read = database.get("long").await.unwrap();
         assert!(read.value().is_some_and(|read| *read == long));

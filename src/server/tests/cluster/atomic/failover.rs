@@ -37,7 +37,8 @@ pub(super) async fn run(cluster: &Cluster) {
     let victim = cluster.leader(client.get(ACCOUNTS[0]).await.unwrap().meta.shard.into());
     let mut deletions = client.watch("{bank}page:").keys_only().start().await.unwrap();
 
-    let (transfers, is_over) = (Cell::new(0), Cell::new(false));
+    let transfers = Cell::new(0);
+    let is_over = Cell::new(false);
     let teller = async |from| {
         while !is_over.get() {
             transfer(&client, from).await;

@@ -12,11 +12,9 @@ use super::{HOUR, builder, soon};
 use crate::processes::{Cluster, WAIT_TIMEOUT};
 
 pub(super) async fn exclusion(client: &Client) {
-    let (lock, is_inside, tokens) = (
-        client.lock("mutex").ttl(HOUR),
-        Cell::new(false),
-        RefCell::new(Vec::new()),
-    );
+    let lock = client.lock("mutex").ttl(HOUR);
+    let is_inside = Cell::new(false);
+    let tokens = RefCell::new(Vec::new());
     let contender = async || {
         let guard = lock.acquire().await.unwrap();
         assert!(!is_inside.replace(true), "two holders");
@@ -120,7 +118,8 @@ pub(super) async fn election(client: &Client) {
     let mut leaders = election.observe();
     assert_eq!(leaders.changed().await, Ok(None));
     let (first, seen) = soon(async { tokio::join!(election.campaign("a:1"), leaders.changed()) }).await;
-    let (first, seen) = (first.unwrap(), seen.unwrap().unwrap());
+    let first = first.unwrap();
+    let seen = seen.unwrap().unwrap();
     assert_eq!(seen.owner, "a:1");
     let term = first.token();
     let (second, resigned) = soon(async { tokio::join!(election.campaign("b:1"), first.release()) }).await;

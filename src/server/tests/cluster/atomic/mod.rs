@@ -3,6 +3,7 @@
 mod commands;
 mod failover;
 mod locks;
+mod processes;
 mod requests;
 
 #[path = "../../../../client/examples/fenced_lock.rs"]
@@ -36,10 +37,9 @@ async fn soon<T>(work: impl Future<Output = T>) -> T {
     tokio::time::timeout(WAIT_TIMEOUT, work).await.expect("waited in vain")
 }
 
-/// The cluster is small enough for a test to fill, and evicts.
 #[test]
-fn the_clients_and_the_examples_work() {
-    let cluster = Cluster::start(&["--shards", "2", "--max-records", "20000", "--durability", "memory"]);
+fn options_transactions_and_deletions_work() {
+    let cluster = Cluster::start(&["--shards", "2", "--durability", "memory"]);
     block_on(async {
         let client = connect(&cluster).await;
         requests::counters(&client).await;
@@ -48,6 +48,23 @@ fn the_clients_and_the_examples_work() {
         requests::updates(&client).await;
         requests::prefixes(&client).await;
         rate_limiter::run(&client).await.unwrap();
+    });
+}
+
+/// The cluster is small enough for a test to fill, and evicts.
+#[test]
+fn locks_and_elections_work() {
+    let cluster = Cluster::start(&[
+        "--evict",
+        "--shards",
+        "2",
+        "--max-records",
+        "20000",
+        "--durability",
+        "memory",
+    ]);
+    block_on(async {
+        let client = connect(&cluster).await;
         fenced_lock::run(&client).await.unwrap();
         locks::exclusion(&client).await;
         locks::waiting_and_loss(&client).await;
@@ -65,7 +82,9 @@ fn the_command_line_works() {
     commands::single_keys(&cluster);
     commands::transactions(&cluster);
     commands::prefixes(&cluster);
-    commands::locks(&cluster);
+    if !generation_testkit::setups::is_cache() {
+        commands::locks(&cluster);
+    }
 }
 
 #[test]

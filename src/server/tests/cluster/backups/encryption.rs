@@ -9,7 +9,8 @@ use crate::processes::{Cluster, wait_until};
 
 #[test]
 fn an_encrypted_backup_is_restored_only_intact_and_with_its_key() {
-    let ((directory, to), (_keys, keys)) = (destination(), destination());
+    let (directory, to) = destination();
+    let (_keys, keys) = destination();
     let old = Cluster::start(&["--shards", "2"]);
     json(&old, "database set 0 --policy evict");
     let stored = fill(&old, "app/", 100);
@@ -27,10 +28,8 @@ fn an_encrypted_backup_is_restored_only_intact_and_with_its_key() {
     let manifest = fs::read_to_string(newest.join("manifest.json")).unwrap();
     assert!(!manifest.contains("auditors") && !manifest.contains("app/"));
 
-    let (new, key) = (
-        Cluster::start(&["--shards", "1"]),
-        format!("--identity-file {keys}/right"),
-    );
+    let new = Cluster::start(&["--evict", "--shards", "1"]);
+    let key = format!("--identity-file {keys}/right");
     for verb in ["restore", "policy"] {
         assert_fails(&new, &format!("backup {verb} {to}"), 2, "--identity-file");
     }
@@ -60,7 +59,9 @@ fn an_encrypted_backup_is_restored_only_intact_and_with_its_key() {
     assert_eq!(restored["set_databases"], serde_json::json!([0]));
     assert_eq!((entries(&new), json(&new, "access export")), (stored, policy));
 
-    let plain = json(&old, &format!("backup create {to}")).remove(0);
+    assert_fails(&old, &format!("backup create {to}"), 1, "--allow-unencrypted");
+    assert_eq!(fs::read_dir(&to).unwrap().count(), 1);
+    let plain = json(&old, &format!("backup create {to} --allow-unencrypted")).remove(0);
     let manifest = directory
         .path()
         .join(plain["id"].as_str().unwrap())
@@ -105,4 +106,35 @@ fn a_schedule_encrypts_to_postgres_with_the_keys_that_its_file_has_at_the_time()
     assert_eq!(new.output(&restore("first")).status.code(), Some(1));
     new.run(&restore("second"));
     assert_eq!(new.run("kv get key").trim(), "value");
+}
+
+#[test]
+fn a_schedule_without_keys_neither_joins_nor_prunes_encrypted_backups_unless_it_is_allowed_to() {
+    let section = "[backup]\ndestination = \"backups\"\ninterval = \"1s\"\nkeep = 9\nrecipients_file = \"key.pub\"";
+    let mut site = lone_site(section);
+    site.run("backup keygen key");
+    site.start(1);
+    site.run("kv put key value --timeout 60s");
+    wait_until("two backups", || listed(&site, "backups").len() >= 2);
+    site.stop(1);
+    let encrypted = listed(&site, "backups");
+
+    let config = site.read("node-1.toml").replace("keep = 9", "keep = 1");
+    let config = config.replace("recipients_file = \"key.pub\"", "allow_unencrypted = false");
+    fs::write(site.path("node-1.toml"), &config).unwrap();
+    site.start(1);
+    wait_until("a refusal in the status", || {
+        String::from_utf8_lossy(&site.output("status").stdout).contains("has encrypted backups")
+    });
+    site.stop(1);
+    assert_eq!(listed(&site, "backups"), encrypted);
+
+    let config = config.replace("allow_unencrypted = false", "allow_unencrypted = true");
+    fs::write(site.path("node-1.toml"), config).unwrap();
+    site.start(1);
+    wait_until("an unencrypted backup", || {
+        listed(&site, "backups")
+            .iter()
+            .any(|backup| backup["encrypted"] == false)
+    });
 }

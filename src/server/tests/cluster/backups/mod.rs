@@ -1,10 +1,13 @@
 //! `generation backup` against real clusters. The destinations themselves are tested in `generation-backup`.
 
 mod encryption;
+mod evictions;
 mod incarnations;
 mod interruptions;
+mod moves;
 mod policies;
 mod refusals;
+mod releases;
 mod round_trips;
 mod schedules;
 mod servers;
@@ -55,7 +58,7 @@ fn import(cluster: &Cluster, entries: &Entries) {
     let line = |(key, value)| serde_json::json!({ "key": key, "value": value }).to_string() + "\n";
     let file = cluster.data().join("import.ndjson");
     std::fs::write(&file, entries.iter().map(line).collect::<String>()).unwrap();
-    json(cluster, "kv import data/import.ndjson --timeout 60s");
+    json(cluster, "kv import data/import.ndjson --timeout 60s --allow-eviction");
 }
 
 /// Stores `count` entries of 100 bytes under `prefix`.
@@ -94,7 +97,8 @@ fn listed(site: &Site, to: &str) -> Vec<Value> {
 
 /// A site with the configuration of one node, which ends with `sections`.
 fn lone_site(sections: &str) -> Site {
-    let (site, [port]) = (Site::new(), free_ports());
+    let site = Site::new();
+    let [port] = free_ports();
     let address = format!("127.0.0.1:{port}");
     site.configure(1, &format!("listen = \"{address}\"\nshards = 1\n{sections}"));
     site.seeds(&[address]);

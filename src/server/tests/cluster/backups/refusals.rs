@@ -106,7 +106,7 @@ fn a_backup_that_does_not_fit_is_refused_before_any_write() {
     let small = fill(&old, "a:", 70);
     fill(&old, "b:", 70);
     json(&old, &format!("backup create {to}"));
-    let new = Cluster::start(&["--shards", "1", "--max-records", "100"]);
+    let new = Cluster::start(&["--evict", "--shards", "1", "--max-records", "100"]);
     let restore = format!("backup restore {to}");
     assert_fails(&new, &restore, 1, "`max_records` from 100 to at least 140");
     assert!(entries(&new).is_empty());
@@ -133,7 +133,7 @@ fn a_backup_that_does_not_fit_is_refused_before_any_write() {
 fn a_database_that_does_not_evict_is_restored_beside_a_full_cache_if_eviction_is_allowed() {
     for limit in [["--memory", "1MiB"], ["--max-records", "5000"]] {
         let (_directory, to) = destination();
-        let cluster = Cluster::start(&[&["--shards", "1"], &limit[..]].concat());
+        let cluster = Cluster::start(&[&["--evict", "--shards", "1"], &limit[..]].concat());
         fill(&cluster, "kept:", 2_100);
         json(&cluster, &format!("backup create {to}"));
         fill(&cluster, "cached:", 10_000);

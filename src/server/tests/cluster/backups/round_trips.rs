@@ -1,13 +1,9 @@
 //! What is backed up comes back.
 
 use std::fs;
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
 
 use super::{Entries, assert_fails, complete, destination, entries, fill, import, json, run, version};
 use crate::processes::{Cluster, wait_until};
-
-const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data");
 
 #[test]
 fn a_cluster_is_restored_into_another_shape_with_higher_versions() {
@@ -26,7 +22,8 @@ fn a_cluster_is_restored_into_another_shape_with_higher_versions() {
     assert_eq!(complete(&old, directory.path()), [id.as_str().unwrap()]);
     json(&old, &format!("backup verify {to}"));
     json(&old, "kv put key:1 after");
-    let (issued, ttl_ms) = (version(&old, "key:1"), ttl(&old));
+    let issued = version(&old, "key:1");
+    let ttl_ms = ttl(&old);
     wait_until("the expiry", || run(&old, "kv get brief").status.code() == Some(3));
     drop(old);
 
@@ -123,138 +120,6 @@ fn the_snapshots_of_a_stopped_node_are_restored() {
     assert_eq!(entries(&new), stored);
     json(&new, &format!("{restore} --replace --allow-missing-shards"));
     assert!((1..stored.len()).contains(&entries(&new).len()));
-}
-
-#[test]
-fn a_backup_of_format_1_is_restored_whole() {
-    let cluster = Cluster::start(&["--durability", "memory"]);
-    let restored = json(&cluster, &format!("backup restore {DATA}/backup-1"));
-    assert_eq!(
-        (&restored[0]["restored"], &restored[0]["expired"]),
-        (&103.into(), &1.into())
-    );
-    let mut found = json(&cluster, "kv entries");
-    for entry in &mut found {
-        let entry = entry.as_object_mut().unwrap();
-        assert_eq!(entry.get("key") == Some(&"lasting".into()), !entry["ttl_ms"].is_null());
-        entry.retain(|name, _| name.starts_with("key") || name.starts_with("value"));
-    }
-    let expected = fs::read_to_string(format!("{DATA}/backup-1/entries.ndjson")).unwrap();
-    assert_eq!(found.len(), expected.lines().count());
-    for line in expected.lines() {
-        assert!(found.contains(&serde_json::from_str(line).unwrap()), "{line}");
-    }
-}
-
-/// The keys and values in database 0 of a data directory's fixture.
-fn entries_of_fixture(format: u8) -> Entries {
-    let lines = fs::read_to_string(format!("{DATA}/format-{format}/entries.ndjson")).unwrap();
-    let entry = |line: &str| {
-        let entry: serde_json::Value = serde_json::from_str(line).unwrap();
-        let text = |name: &str| entry[name].as_str().unwrap().to_owned();
-        (text("key"), text("value"))
-    };
-    lines.lines().map(entry).collect()
-}
-
-#[test]
-fn a_backup_of_format_2_is_restored_with_its_pins_and_databases() {
-    let cluster = Cluster::start(&["--durability", "memory"]);
-    let restored = json(&cluster, &format!("backup restore {DATA}/backup-2 --policy keep"));
-    assert_eq!(restored[0]["restored"], 132);
-    assert!(entries(&cluster) == entries_of_fixture(5));
-    assert_eq!(json(&cluster, "kv get log --database 3")[0]["value"], "three");
-    assert_is_pinned(&cluster, "log:pinned");
-}
-
-fn assert_is_pinned(cluster: &Cluster, key: &str) {
-    let directory = tempfile::tempdir().unwrap();
-    let file = directory.path().join("get.json");
-    fs::write(&file, format!(r#"{{"then":[{{"op":"get","key":"{key}"}}]}}"#)).unwrap();
-    let reply = json(cluster, &format!("kv txn {} --timeout 60s", file.display()));
-    assert_eq!(reply[0]["results"][0]["pinned"], true);
-}
-
-#[test]
-fn a_backup_of_format_3_is_restored_with_its_collections() {
-    let cluster = Cluster::start(&["--durability", "memory"]);
-    let restored = json(&cluster, &format!("backup restore {DATA}/backup-3"));
-    assert_eq!(restored[0]["restored"], 161);
-    assert!(entries(&cluster) == entries_of_fixture(6));
-    assert_replies(&cluster, "format-6");
-}
-
-#[test]
-fn a_backup_of_23301a76_is_restored_with_its_long_values_databases_and_policy() {
-    let cluster = Cluster::start(&["--shards", "2"]);
-    let backup = format!("{DATA}/backup-23301a76");
-    let restored = json(&cluster, &format!("backup restore {backup} --timeout 60s"));
-    assert_eq!(restored[0]["restored"], 33);
-    assert_replies(&cluster, "backup-23301a76");
-    assert_is_pinned(&cluster, "pinned");
-
-    let databases = json(&cluster, "database list --all --timeout 60s");
-    let settings = |number: usize| ["placement", "policy", "quota_bytes", "reads"].map(|name| &databases[number][name]);
-    assert_eq!(
-        serde_json::json!([settings(1), settings(5)]),
-        serde_json::json!([
-            ["unsharded", "no-evict", null, "linearizable"],
-            ["sharded", "volatile", 4 << 20, "session"]
-        ])
-    );
-    assert_eq!(
-        String::from_utf8(run(&cluster, "access export --timeout 60s").stdout).unwrap(),
-        fs::read_to_string(format!("{backup}/policy.toml")).unwrap()
-    );
-}
-
-#[test]
-fn a_backup_of_178794c9_is_restored_with_its_functions_expiring_fields_and_long_values() {
-    let cluster = Cluster::start(&["--shards", "2"]);
-    let restored = json(
-        &cluster,
-        &format!("backup restore {DATA}/backup-178794c9 --timeout 60s"),
-    );
-    assert_eq!(restored[0]["restored"], 159);
-    assert!(entries(&cluster) == entries_of_fixture(8));
-    assert_replies(&cluster, "format-8");
-}
-
-#[test]
-fn a_backup_of_a65165f8_is_restored_with_its_moved_keys_and_lease_settings() {
-    let cluster = Cluster::start(&["--shards", "2"]);
-    run(
-        &cluster,
-        &format!("backup restore {DATA}/backup-a65165f8 --timeout 60s"),
-    );
-    assert!(entries(&cluster) == entries_of_fixture(9));
-    assert_replies(&cluster, "format-9");
-    let databases = json(&cluster, "database list --all --timeout 60s");
-    assert_eq!([2, 3].map(|number| &databases[number]["lease"]), ["on", "off"]);
-}
-
-#[test]
-fn a_backup_of_6de0db51_is_restored_from_the_shards_of_its_splits() {
-    let cluster = Cluster::start(&["--shards", "2"]);
-    run(
-        &cluster,
-        &format!("backup restore {DATA}/backup-6de0db51 --timeout 60s"),
-    );
-    assert!(entries(&cluster) == entries_of_fixture(10));
-    assert_replies(&cluster, "format-10");
-}
-
-/// The cluster must answer the queries of a fixture as the release that wrote it did.
-fn assert_replies(cluster: &Cluster, directory: &str) {
-    let fixture = |name: &str| fs::read_to_string(format!("{DATA}/{directory}/{name}")).unwrap();
-    let (mut socket, mut replies) = (TcpStream::connect(cluster.redis(1)).unwrap(), String::new());
-    let commands = format!("AUTH {}\n{}QUIT\n", cluster.token(), fixture("queries.redis"));
-    socket.write_all(commands.replace('\n', "\r\n").as_bytes()).unwrap();
-    socket.read_to_string(&mut replies).unwrap();
-    assert_eq!(
-        replies.replace('\r', ""),
-        format!("+OK\n{}+OK\n", fixture("replies.txt"))
-    );
 }
 
 /// In a cluster that is more than half full, a merge measures what it overwrites.

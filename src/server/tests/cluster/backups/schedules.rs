@@ -11,11 +11,16 @@ use crate::processes::{Cluster, Serving, wait_until};
 
 /// Starts the nodes of a cluster that `generation dev` made, with `section` as their `[backup]`. `{id}` in it is the node's id.
 fn serve_with(cluster: &mut Cluster, nodes: usize, section: &str) -> Vec<Serving> {
+    serve_with_each(cluster, nodes, |id| section.replace("{id}", &id.to_string()))
+}
+
+/// The same with a section for each id.
+fn serve_with_each(cluster: &mut Cluster, nodes: usize, section: impl Fn(usize) -> String) -> Vec<Serving> {
     cluster.stop();
     let start = |id: usize| {
         let path = cluster.data().join(format!("node-{id}.toml"));
         let config = fs::read_to_string(&path).unwrap();
-        let section = section.replace("{id}", &id.to_string());
+        let section = section(id);
         fs::write(path, format!("{config}\n[backup]\n{section}\n")).unwrap();
         Serving::start_node(cluster, id)
     };
@@ -94,6 +99,52 @@ fn a_node_that_cannot_write_hands_the_schedule_on() {
     let checked = run(&cluster, "serve --check-config --config data/node-1.toml");
     assert_eq!(checked.status.code(), Some(2));
     assert!(String::from_utf8_lossy(&checked.stderr).contains("backup.destination"));
+}
+
+#[test]
+fn a_node_without_keys_does_not_take_over_from_one_that_encrypts() {
+    let (directory, to) = destination();
+    fs::write(directory.path().join("1"), "not a directory").unwrap();
+    let mut cluster = Cluster::start(&["--nodes", "3", "--shards", "1"]);
+    fill(&cluster, "key:", 10);
+    json(&cluster, "backup keygen data/key");
+    let _nodes = serve_with_each(&mut cluster, 3, |id| {
+        let keys = if id == 1 { "recipients_file = \"key.pub\"" } else { "" };
+        format!("destination = \"{to}/{id}\"\ninterval = \"1s\"\n{keys}")
+    });
+    wait_until("a refusal", || cluster.errors().contains("node 1 encrypts its backups"));
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
+}
+
+#[test]
+fn no_node_writes_below_the_mount_point_of_a_volume_that_is_gone() {
+    let (directory, to) = destination();
+    let mount = || Mounted::new(directory.path(), &["-t", "tmpfs", "tmpfs"]);
+    let Some(mounted) = mount() else { return };
+    let mut cluster = Cluster::start(&["--nodes", "3", "--shards", "1"]);
+    fill(&cluster, "key:", 10);
+    let section = format!("destination = \"{to}/backups\"\ninterval = \"1s\"");
+    let nodes = serve_with(&mut cluster, 3, &section);
+    let backups = directory.path().join("backups");
+    wait_until("a backup, and every node's record of the volume", || {
+        let is_recorded = |id| cluster.node(id).join("backup-volume").exists();
+        (1..=3).all(is_recorded) && backups.exists() && !complete(&cluster, &backups).is_empty()
+    });
+
+    // As after a reboot on which the mount has failed.
+    drop(nodes);
+    drop(mounted);
+    let _nodes = [1, 2, 3].map(|id| Serving::start_node(&cluster, id));
+    wait_until("a failure of the last node to take over", || {
+        let error = &schedule(&cluster)["last_error"];
+        error["node"] == 3 && error["message"].to_string().contains("is no longer mounted")
+    });
+    assert!(!backups.exists());
+
+    let _mounted = mount();
+    wait_until("another backup", || {
+        backups.exists() && !complete(&cluster, &backups).is_empty()
+    });
 }
 
 #[test]

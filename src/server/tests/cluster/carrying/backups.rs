@@ -72,10 +72,8 @@ fn collections_are_restored_into_another_shape_if_they_fit() {
 fn postgres_holds_collections_and_its_views_name_their_types() {
     let mut server = Postgres::new();
     server.start_on_socket();
-    let (cluster, to) = (
-        Cluster::start(&["--durability", "memory"]),
-        server.socket_url("sslmode=disable"),
-    );
+    let cluster = Cluster::start(&["--durability", "memory"]);
+    let to = server.socket_url("sslmode=disable");
     let mut connection = redis(&cluster);
     ask::<()>(&mut connection, "SET text v; SELECT 3; SADD set x; SELECT 0");
     let elements = ["a", "b", "c"].map(|text| text.repeat(200_000));

@@ -70,7 +70,8 @@ fn the_client_refuses_lists_and_carries_collections_through_a_failover() {
         assert_eq!(refused.unwrap_err().code(), "value_too_large");
 
         // The replica that retains the version dies after a change, so the read begins again.
-        let (leader, mut offsets) = (cluster.leader(0), Vec::new());
+        let leader = cluster.leader(0);
+        let mut offsets = Vec::new();
         let read = client.collection("text").timeout(WAIT_TIMEOUT);
         let last = read.for_each_page(|page| {
             if offsets.is_empty() {
@@ -157,7 +158,8 @@ fn http_refuses_lists_and_shows_collections() {
             json!([hash["key"], hash["type"], hash["value"]]),
             json!(["hash", "hash", null])
         );
-        let (mut cursor, mut count) = (json!("0.0"), 0);
+        let mut cursor = json!("0.0");
+        let mut count = 0;
         while let Some(at) = cursor.as_str() {
             let mut page = list(&format!("limit=3&cursor={at}"));
             let len = page["entries"].as_array().unwrap().len();

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use super::wire::{Api, encode};
+use super::{keyed, senders, setups};
 use crate::processes::wait_until;
 
 pub(super) fn every_key_works(nodes: &[Api]) {
@@ -21,7 +22,8 @@ pub(super) fn every_key_works(nodes: &[Api]) {
         &every_byte,
     ];
     for (n, key) in keys.iter().enumerate() {
-        let (path, value) = (encode(key), [key, &b"\0\xff"[..]].concat());
+        let path = encode(key);
+        let value = [key, &b"\0\xff"[..]].concat();
         // nginx refuses a path with a zero byte.
         let route = if nodes[0].is_proxy && key.contains(&0) {
             "/v1/kv?key="
@@ -95,16 +97,22 @@ pub(super) fn counters_and_consistency(nodes: &[Api]) {
         .ask(&format!("POST /v1/incr/n?by={}", i64::MIN))
         .assert_error(409, "overflow");
     nodes[0].ask("POST /v1/incr/%25").assert_error(409, "not_a_number");
+}
+
+/// Increments the counter of [`counters_and_consistency`].
+pub(super) fn idempotency_keys(nodes: &[Api]) {
     let once = ["Idempotency-Key: a"];
+    if setups::is_cache() {
+        return nodes[0]
+            .send("POST /v1/incr/n", &once, b"")
+            .assert_error(400, "invalid_argument");
+    }
     for node in nodes {
         assert_eq!(node.send("POST /v1/incr/n", &once, b"").ok_json()["value"], "-41");
     }
     nodes[0]
         .send("POST /v1/incr/n?by=2", &once, b"")
         .assert_error(422, "idempotency_key_reused");
-    let status = nodes[2].ask("GET /v1/status").ok_json();
-    assert_eq!(status["nodes"].as_array().unwrap().len(), 4);
-    assert_eq!(status["shards"][3]["replicas"].as_array().unwrap().len(), 3);
 }
 
 pub(super) fn batch(node: &Api, headers: &[&str], operations: &Value) -> Vec<Value> {
@@ -137,8 +145,8 @@ pub(super) fn batches(nodes: &[Api]) {
     let increments: Value = (0..300)
         .map(|n| json!({"op": "incr", "key": format!("{{b}}{}", n % 100)}))
         .collect();
-    for node in &nodes[..2] {
-        let results = batch(node, &["Idempotency-Key: batch"], &increments);
+    for node in senders(&nodes[..2]) {
+        let results = batch(node, &keyed("Idempotency-Key: batch"), &increments);
         let expected = |(n, result): (usize, &Value)| result["value"] == (n / 100 + 1).to_string().as_str();
         assert!(results.iter().enumerate().all(expected), "{results:?}");
     }

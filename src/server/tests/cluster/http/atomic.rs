@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use super::api::batch;
 use super::wire::{Api, Response};
+use super::{keyed, senders};
 
 fn txn(node: &Api, headers: &[&str], document: &Value) -> Response {
     node.send("POST /v1/txn", headers, document.to_string().as_bytes())
@@ -48,15 +49,14 @@ pub(super) fn options(nodes: &[Api]) {
 
     // A retry gets the whole value.
     put("", &vec![b'v'; 100_000]).ok();
-    let take = || {
-        nodes[1].send(
+    for node in senders(&nodes[1..3]) {
+        let taken = node.send(
             "DELETE /v1/kv/opt?previous=true&timeout=1m",
-            &["Idempotency-Key: take"],
+            &keyed("Idempotency-Key: take"),
             b"",
-        )
-    };
-    assert_eq!(take().ok_json()["previous_value"].as_str().unwrap().len(), 100_000);
-    assert_eq!(take().ok_json()["previous_value"].as_str().unwrap().len(), 100_000);
+        );
+        assert_eq!(taken.ok_json()["previous_value"].as_str().unwrap().len(), 100_000);
+    }
 }
 
 pub(super) fn batch_options(nodes: &[Api]) {
@@ -70,8 +70,8 @@ pub(super) fn batch_options(nodes: &[Api]) {
         {"op": "delete", "key": "bo:n", "previous": true},
         {"op": "touch", "key": "bo:n", "expires_at_ms": 4_102_444_800_000_u64},
     ]);
-    for node in &nodes[..2] {
-        let results = batch(node, &["Idempotency-Key: batch-options"], &operations);
+    for node in senders(&nodes[..2]) {
+        let results = batch(node, &keyed("Idempotency-Key: batch-options"), &operations);
         let codes: Vec<_> = results
             .iter()
             .map(|result| result["error"]["code"].as_str().unwrap_or(""))
@@ -112,8 +112,8 @@ pub(super) fn transactions(nodes: &[Api]) {
         "then": [{"op": "incr", "key": "{t}:orders", "by": 5}, {"op": "put", "key": "{t}:order", "value": "placed"}],
         "else": [{"op": "get", "key": "{t}:order"}],
     });
-    for node in nodes {
-        let reply = txn(node, &["Idempotency-Key: order"], &order).ok_json();
+    for node in senders(nodes) {
+        let reply = txn(node, &keyed("Idempotency-Key: order"), &order).ok_json();
         assert!(
             reply["succeeded"] == true && reply["results"][0]["value"] == "5",
             "{reply}"
@@ -151,9 +151,10 @@ pub(super) fn prefixes(nodes: &[Api]) {
     let counted = nodes[1].ask("DELETE /v1/keys?prefix=tmp:&dry_run=true&timeout=1m");
     assert_eq!(counted.ok_json(), json!({"count": 20, "dry_run": true}));
     let delete = |node: &Api, headers: &[&str]| node.send("DELETE /v1/keys?prefix=tmp:&timeout=1m", headers, b"");
-    assert_eq!(delete(&nodes[2], &["Idempotency-Key: sweep"]).ok_json()["count"], 20);
-    nodes[0].ask("PUT /v1/kv/tmp:new").ok();
-    assert_eq!(delete(&nodes[3], &["Idempotency-Key: sweep"]).ok_json()["count"], 20);
+    for node in senders(&nodes[2..]) {
+        assert_eq!(delete(node, &keyed("Idempotency-Key: sweep")).ok_json()["count"], 20);
+        nodes[0].ask("PUT /v1/kv/tmp:new").ok();
+    }
     assert_eq!(
         delete(&nodes[3], &[]).ok_json()["count"],
         1,

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use super::wire::Api;
+use super::{keyed, setups};
 use crate::backups::{assert_fails, json};
 use crate::processes::{Cluster, wait_until};
 
@@ -27,7 +28,7 @@ fn commands_carry_any_bytes_and_name_their_errors() {
     assert_eq!(result(json!(["XREAD", "BLOCK", 10, "STREAMS", "s", "$"])), Value::Null);
     post(r#"["XREAD", "BLOCK", 0, "STREAMS", "l", "$"]"#, &[]).assert_error(409, "wrong_type");
     post(r#"["GET", "l"]"#, &[]).assert_error(409, "wrong_type");
-    post(r#"["PUBLISH", "c", "m"]"#, &["Idempotency-Key: p"]).assert_error(400, "command_failed");
+    assert_eq!(result(json!(["LPOP", "none"])), Value::Null);
     for body in [
         "",
         "[]",
@@ -41,7 +42,7 @@ fn commands_carry_any_bytes_and_name_their_errors() {
     }
     assert_fails(&cluster, "kv call GET l", 1, "WRONGTYPE");
 
-    let pop = || post(r#"["BLPOP", "q", 0]"#, &["Idempotency-Key: once"]).ok_json();
+    let pop = || post(r#"["BLPOP", "q", 0]"#, &keyed("Idempotency-Key: once")).ok_json();
     std::thread::scope(|scope| {
         let first = scope.spawn(pop);
         wait_until("the wait", || {
@@ -52,6 +53,10 @@ fn commands_carry_any_bytes_and_name_their_errors() {
         json(&cluster, "kv call --exactly-once RPUSH q a b");
         assert_eq!(first.join().unwrap(), json!({"result": ["q", "a"]}));
     });
+    if setups::is_cache() {
+        return;
+    }
+    post(r#"["PUBLISH", "c", "m"]"#, &["Idempotency-Key: p"]).assert_error(400, "command_failed");
     assert_eq!(
         (pop(), result(json!(["LLEN", "q"]))),
         (json!({"result": ["q", "a"]}), json!(1))

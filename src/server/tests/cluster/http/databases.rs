@@ -2,8 +2,8 @@
 
 use serde_json::json;
 
-use super::run;
 use super::wire::Api;
+use super::{keyed, run};
 use crate::processes::Cluster;
 
 pub(super) fn every_route_names_one(nodes: &[Api]) {
@@ -23,13 +23,13 @@ pub(super) fn every_route_names_one(nodes: &[Api]) {
     for (n, (request, body, value)) in writes.into_iter().enumerate() {
         let once = format!("Idempotency-Key: db-{n}");
         nodes[n % 4]
-            .send(&format!("{request}database=7"), &[&once], body.as_bytes())
+            .send(&format!("{request}database=7"), &keyed(&once), body.as_bytes())
             .ok();
         assert_eq!(nodes[1].ask("GET /v1/kv/db?database=7").ok(), value.as_bytes());
         assert_eq!(watches[1].event().0["value"], value);
     }
     // The same idempotency key does not make a write to another database pass for a repetition.
-    let other = nodes[0].send("PUT /v1/kv/db?database=8", &["Idempotency-Key: db-0"], b"1");
+    let other = nodes[0].send("PUT /v1/kv/db?database=8", &keyed("Idempotency-Key: db-0"), b"1");
     assert_eq!(
         other.status == 200,
         nodes[0].ask("GET /v1/kv/db?database=8").status == 200

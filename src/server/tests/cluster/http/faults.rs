@@ -119,7 +119,8 @@ fn a_flood_causes_no_election() {
 
 /// Small and large reads and writes and batches, from 150 connections, for 4 s.
 fn flood(cluster: &Cluster) {
-    let (stop, served) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let stop = AtomicBool::new(false);
+    let served = AtomicUsize::new(0);
     let large = vec![7; 1 << 20];
     let gets = serde_json::json!({ "operations": (0..500).map(|n| serde_json::json!({"op": "get", "key": n.to_string()})).collect::<Value>() });
     let gets = gets.to_string();

@@ -1,6 +1,7 @@
 //! `Idempotency-Key` on every route that takes it.
 
 use std::fs;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::{Value, json};
 
@@ -11,7 +12,8 @@ use crate::processes::{Cluster, wait_until};
 
 /// Repeats a request as the manual says: until nothing of it is unsent or in doubt.
 fn settle(api: &Api, request: &str, key: &str, body: &[u8]) -> Response {
-    let (key, mut response) = (format!("Idempotency-Key: {key}"), Response::default());
+    let key = format!("Idempotency-Key: {key}");
+    let mut response = Response::default();
     wait_until(request, || {
         response = api.once(request, &[&key], body).unwrap_or_default();
         let text = String::from_utf8_lossy(&response.body);
@@ -21,28 +23,10 @@ fn settle(api: &Api, request: &str, key: &str, body: &[u8]) -> Response {
     response
 }
 
-/// The status and the value of an increment, through a node with the token `secret`.
-pub(crate) fn increment(address: &str, key: &str, by: i64) -> (u16, Value) {
-    let request = format!("POST /v1/incr/keyed?by={by}");
-    let response = settle(&Api::at(address, "secret"), &request, key, b"");
-    (response.status, response.json()["value"].take())
-}
-
-/// The first nodes of a new cluster learn its format within moments.
-fn wait_for_claims(api: &Api) {
-    let mut keys = (0..).map(|n| format!("probe-{n}"));
-    wait_until("the refusal of a reused key", || {
-        let key = keys.next().unwrap();
-        settle(api, "DELETE /v1/kv/probe", &key, b"");
-        settle(api, "DELETE /v1/kv/other", &key, b"").status == 422
-    });
-}
-
 #[test]
 fn every_route_repeats_its_first_reply_through_any_node_after_a_failover_and_a_restart() {
     let mut cluster = Cluster::start(&["--nodes", "3", "--shards", "4"]);
     let nodes = |cluster: &Cluster| [1, 2, 3].map(|id| Api::of(cluster, id));
-    nodes(&cluster).iter().for_each(wait_for_claims);
     let api = Api::of(&cluster, 1);
     for key in ["long", "read", "gone", "tmp:1", "tmp:2"] {
         settle(&api, &format!("PUT /v1/kv/{key}?ttl=1h"), key, &vec![b'v'; 100_000]).ok();
@@ -119,7 +103,6 @@ fn every_route_repeats_its_first_reply_through_any_node_after_a_failover_and_a_r
 fn a_repetition_gets_its_reply_although_its_script_or_function_is_gone() {
     let cluster = Cluster::start(&["--shards", "2"]);
     let api = Api::of(&cluster, 1);
-    wait_for_claims(&api);
     let plain = |words: Value| {
         let response = api.send("POST /v1/command", &[], words.to_string().as_bytes());
         response.ok_json()["result"].take()
@@ -183,7 +166,6 @@ fn an_identity_that_takes_all_its_room_leaves_room_for_others() {
     fs::write(path, format!("{config}\n[sessions]\nidempotency_memory = \"1MiB\"\n")).unwrap();
     cluster.restart_well(1);
     let api = Api::of(&cluster, 1);
-    wait_for_claims(&api);
     run(
         &cluster,
         &["access", "role", "set", "app", "--grant", "read,write:app/"],
@@ -220,13 +202,10 @@ fn an_identity_that_takes_all_its_room_leaves_room_for_others() {
 fn a_write_is_not_executed_again_after_its_database_has_changed_its_placement() {
     let cluster = Cluster::start(&["--nodes", "1", "--shards", "4"]);
     let api = Api::of(&cluster, 1);
-    wait_for_claims(&api);
     for placement in ["--unsharded", "--sharded"] {
         let increment = |n| {
-            let (request, key) = (
-                format!("POST /v1/incr/n{n}?database=3"),
-                format!("Idempotency-Key: {placement}{n}"),
-            );
+            let request = format!("POST /v1/incr/n{n}?database=3");
+            let key = format!("Idempotency-Key: {placement}{n}");
             api.send(&request, &[&key], b"")
         };
         (0..8).for_each(|n| assert_eq!(increment(n).status, 200));
@@ -238,4 +217,78 @@ fn a_write_is_not_executed_again_after_its_database_has_changed_its_placement() 
             0
         );
     }
+}
+
+/// Attempts without permission keep their claims alive, and do not reach their receipts. A command's attempts do reach theirs, so the
+/// commands are denied from the start. A shard cannot tell that from a receipt that has expired.
+#[test]
+fn every_route_says_that_the_outcome_is_unknown_once_a_claim_has_outlived_its_receipts() {
+    const CLAIM_BYTES: usize = 56;
+    let cluster = Cluster::start(&["--shards", "2"]);
+    let admin = Api::of(&cluster, 1);
+    let set_role = |grant: &str| run(&cluster, &["access", "role", "set", "app", "--grant", grant]);
+    set_role("read,write:app/none");
+    let created = run(&cluster, &["access", "token", "create", "app", "--role", "app"]);
+    let app = admin.with_token(created["token"].as_str().unwrap());
+    wait_until("the token", || app.ask("GET /v1/kv/app/none").status == 404);
+    let permit = |is_permitted: bool| {
+        set_role(if is_permitted {
+            "read,write:app/"
+        } else {
+            "read,write:app/none"
+        });
+        wait_until("the policy", || {
+            (app.ask("GET /v1/kv/app/n").status != 403) == is_permitted
+        });
+    };
+    let increment = json!([{"op": "incr", "key": "app/n"}]);
+    let script = "return redis.call('incr', KEYS[1])";
+    let requests = [
+        ("POST /v1/command", json!(["INCR", "app/n"]).to_string()),
+        ("POST /v1/command", json!(["HINCRBY", "app/hash", "f", 1]).to_string()),
+        ("POST /v1/command", json!(["EVAL", script, 1, "app/n"]).to_string()),
+        ("PUT /v1/kv/app/put", "1".to_owned()),
+        ("DELETE /v1/kv/app/put", String::new()),
+        ("POST /v1/touch/app/put?ttl=1h", String::new()),
+        ("POST /v1/incr/app/n", String::new()),
+        ("POST /v1/txn", json!({"then": increment}).to_string()),
+        ("POST /v1/batch", json!({"operations": increment}).to_string()),
+        ("DELETE /v1/keys?prefix=app/put", String::new()),
+    ];
+    let send = |key: usize| {
+        let (request, body) = &requests[key];
+        app.send(request, &[&format!("Idempotency-Key: {key}")], body.as_bytes())
+    };
+    (0..3).for_each(|key| assert_eq!(send(key).status, 403));
+    permit(true);
+    for (key, (request, body)) in requests.iter().enumerate().skip(3) {
+        settle(&app, request, &key.to_string(), body.as_bytes());
+    }
+    permit(false);
+
+    let is_permitted = AtomicBool::new(false);
+    let is_unknown = |key| {
+        let is_final = is_permitted.load(Ordering::Relaxed);
+        let response = send(key);
+        let reply = response.json();
+        let is_batch = reply["results"].is_array();
+        let error = &if is_batch { &reply["results"][0] } else { &reply }["error"];
+        assert!(error.is_object(), "{key}: {reply}");
+        is_final
+            && (is_batch || response.status == 410)
+            && [&error["code"], &error["state"]] == ["outcome_unknown", "in_doubt"]
+    };
+    std::thread::scope(|scope| {
+        for (key, (request, _)) in requests.iter().enumerate() {
+            scope.spawn(move || wait_until(request, || is_unknown(key)));
+        }
+        run(&cluster, &["cluster", "config", "set", "session_idle_timeout", "10s"]);
+        wait_until("the receipts to expire", || {
+            admin.metric("generation_idempotency_keys_bytes") <= (requests.len() * CLAIM_BYTES) as f64
+        });
+        permit(true);
+        is_permitted.store(true, Ordering::Relaxed);
+    });
+    assert_eq!(admin.ask("GET /v1/kv/app/n").ok(), b"3");
+    assert_eq!(admin.ask("GET /v1/kv/app/hash").status, 404);
 }

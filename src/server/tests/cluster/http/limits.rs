@@ -20,7 +20,7 @@ fn every_limit_refuses_clearly_and_recovers() {
          idle_timeout = \"6s\"\nhosts = [\"cache.test\"]\n"
     );
     let config = fs::read_to_string(&path).unwrap().replace("[http]\n", &limits);
-    fs::write(&path, config.replace("[memory]\n", "[memory]\npolicy = \"no-evict\"\n")).unwrap();
+    fs::write(&path, config).unwrap();
     cluster.restart_well(1);
     let api = Api::of(&cluster, 1);
     api.send("PUT /v1/kv/big", &["Host: cache.test:80"], &vec![b'x'; 5 << 20])

@@ -61,10 +61,8 @@ fn proxies_and_other_origins_count_only_if_they_are_listed() {
         preflight.headers["access-control-allow-headers"],
         "authorization,if-match"
     );
-    let (written, refused) = (
-        api.send("PUT /v1/kv/a", &page, b""),
-        anonymous.send("POST /v1/incr/a", &page, b""),
-    );
+    let written = api.send("PUT /v1/kv/a", &page, b"");
+    let refused = anonymous.send("POST /v1/incr/a", &page, b"");
     assert_eq!((written.status, refused.status), (200, 401));
     for response in [preflight, written, refused] {
         assert_eq!(response.headers["access-control-allow-origin"], "https://app.test");

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::api::batch;
-use super::run;
 use super::wire::Api;
+use super::{run, setups};
 use crate::processes::Cluster;
 
 fn lines(node: &Api, request: &str) -> Vec<Value> {
@@ -48,7 +48,8 @@ pub(super) fn scans(nodes: &[Api]) {
         all
     );
 
-    let (mut paged, mut cursor) = (Vec::new(), json!("0.0"));
+    let mut paged = Vec::new();
+    let mut cursor = json!("0.0");
     for node in nodes.iter().cycle() {
         let Some(at) = cursor.as_str() else { break };
         let page = lines(node, &format!("GET /v1/keys?prefix=s:&limit=300&cursor={at}"));
@@ -72,7 +73,8 @@ pub(super) fn pages_and_patterns(nodes: &[Api]) {
         ("match=s:*7", 30, 200),
         ("prefix=s:1&match=*:[12]?", 3, 10),
     ] {
-        let (mut found, mut cursor) = (Vec::new(), json!("0.0"));
+        let mut found = Vec::new();
+        let mut cursor = json!("0.0");
         while let Some(at) = cursor.as_str() {
             let mut page = page(found.len(), &format!("/v1/keys?{query}&limit={limit}&cursor={at}"));
             let entries = page["entries"].as_array().unwrap();
@@ -170,8 +172,13 @@ pub(super) fn the_policy_applies(cluster: &Cluster, nodes: &[Api]) {
     let mut shared = app.connect().unwrap();
     let admin = format!("Authorization: Bearer {}", nodes[1].token);
     let once = "Idempotency-Key: k";
-    for (headers, value) in [(&[once][..], "1"), (&[once, &admin], "2"), (&[once], "1")] {
-        let response = shared.call("POST /v1/incr/app/n?timeout=1m", headers, b"").unwrap();
+    let attempts = if setups::is_cache() {
+        vec![(vec![], "1"), (vec![&*admin], "2")]
+    } else {
+        vec![(vec![once], "1"), (vec![once, &admin], "2"), (vec![once], "1")]
+    };
+    for (headers, value) in attempts {
+        let response = shared.call("POST /v1/incr/app/n?timeout=1m", &headers, b"").unwrap();
         assert_eq!(response.ok_json()["value"], value);
     }
     assert_eq!(shared.call("GET /v1/kv/n", &[], b"").unwrap().status, 403);

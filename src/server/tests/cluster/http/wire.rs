@@ -190,7 +190,8 @@ impl Connection {
 
     /// The data and the id of the next server-sent event.
     pub(crate) fn event(&mut self) -> (Value, String) {
-        let (mut data, mut id) = (Value::Null, String::new());
+        let mut data = Value::Null;
+        let mut id = String::new();
         loop {
             let line = self.line().unwrap().unwrap();
             match line.split_once(':') {

@@ -28,7 +28,8 @@ pub(super) fn cache_limited_to(nodes: usize, limit: u64) -> Cluster {
     ]);
     for id in 1..=nodes {
         let path = cluster.data().join(format!("node-{id}.toml"));
-        let (text, budget) = (fs::read_to_string(&path).unwrap(), format!("budget = {}", 16 * MIB));
+        let text = fs::read_to_string(&path).unwrap();
+        let budget = format!("budget = {}", 16 * MIB);
         fs::write(path, text.replace(&budget, &format!("limit = {limit}"))).unwrap();
         cluster.restart_well(id);
     }
@@ -55,7 +56,8 @@ pub(super) fn client(cluster: &Cluster, id: usize) -> RedisResult<Connection> {
 fn a_cache_fills_its_free_memory_and_gives_it_back_to_a_long_command_and_to_a_budget_that_is_set() {
     let cluster = limited_cache(1);
     assert_eq!(number(&cluster.status()["nodes"][0]["memory"]["bound_bytes"]), LIMIT);
-    let (mut connection, value) = (client(&cluster, 1).unwrap(), vec![7_u8; VALUE_BYTES]);
+    let mut connection = client(&cluster, 1).unwrap();
+    let value = vec![7_u8; VALUE_BYTES];
     for batch in 0..LIMIT as usize / VALUE_BYTES / 250 {
         let mut pipeline = redis::pipe();
         for number in 0..250 {

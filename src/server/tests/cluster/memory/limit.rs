@@ -36,7 +36,8 @@ fn drift(cluster: &Cluster, written: &AtomicUsize, budget: usize, goes_on: impl 
     while goes_on() {
         let at = written.load(Ordering::Relaxed);
         let value = vec![7_u8; [4_000, 100_000, 12_000, 1_500, 40_000, 300_000][at / (budget / 4) % 6]];
-        let (mut pipeline, count) = (redis::pipe(), (1 << 20) / value.len());
+        let mut pipeline = redis::pipe();
+        let count = (1 << 20) / value.len();
         for number in 0..count {
             pipeline.set(format!("drift-{at}-{number}"), &value).ignore();
         }
@@ -100,7 +101,7 @@ fn a_full_node_stays_within_its_limit_under_all_pressure_and_through_a_resync_an
     let files = generation_host::preflight::raise_open_files();
     let cluster = static_cluster(|cluster, id| {
         format!(
-            "shards = 4\nmemory.limit = {LIMIT}\njournal = {{ size = '512MiB', snapshot_after = '64MiB' }}\n\
+            "shards = 4\nmemory.limit = {LIMIT}\nmemory.policy = 'lru'\njournal = {{ size = '512MiB', snapshot_after = '64MiB' }}\n\
              access.bootstrap_token_sha256 = '{TOKEN_SHA256}'\nredis = {{ listen = '{}', tls = false }}\n",
             cluster.redis(id)
         )
@@ -115,7 +116,8 @@ fn a_full_node_stays_within_its_limit_under_all_pressure_and_through_a_resync_an
 
     let mut peaks = Vec::new();
     let mut note_peak = |node: &Serving| peaks.push(status_bytes(node.pid(), "VmHWM:") / MIB);
-    let (written, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let written = AtomicUsize::new(0);
+    let is_over = AtomicBool::new(false);
     let goes_on = || !is_over.load(Ordering::Relaxed);
     let write_more = |bytes: usize| {
         for _ in 0..8 {
@@ -176,8 +178,10 @@ fn a_cache_of_256_mib_stays_within_its_limit_under_all_pressure_and_through_a_mo
 fn cache_stays_within(limit: u64) {
     let files = generation_host::preflight::raise_open_files();
     let mut cluster = cache_limited_to(3, limit);
-    let (written, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));
-    let (goes_on, all_bytes) = (|| !is_over.load(Ordering::Relaxed), 3 * limit as usize);
+    let written = AtomicUsize::new(0);
+    let is_over = AtomicBool::new(false);
+    let goes_on = || !is_over.load(Ordering::Relaxed);
+    let all_bytes = 3 * limit as usize;
     let write_more = |bytes: usize| {
         for _ in 0..8 {
             let goal = written.load(Ordering::Relaxed) + bytes / 8;

@@ -26,7 +26,8 @@ fn write(connection: &mut Connection, batch: usize) -> bool {
 
 /// Writes so many bytes of values under new keys, and returns the batches that this took.
 fn fill(cluster: &Cluster, first_batch: usize, bytes: u64) -> usize {
-    let (mut connection, batches) = (client(cluster, 1).unwrap(), bytes as usize / VALUE_BYTES / BATCH);
+    let mut connection = client(cluster, 1).unwrap();
+    let batches = bytes as usize / VALUE_BYTES / BATCH;
     for batch in first_batch..first_batch + batches {
         wait_until("a batch to be stored", || write(&mut connection, batch));
     }
@@ -94,7 +95,8 @@ fn a_split_of_a_full_cache_evicts_nothing() {
     let cluster = limited_cache(1);
     let written = fill(&cluster, 0, LIMIT) * BATCH;
     // Entries that have overshot their target are cut back for 2 s, and a cut takes another second.
-    let (mut before, mut changed_at) = (written, Instant::now());
+    let mut before = written;
+    let mut changed_at = Instant::now();
     wait_until("the loan to settle", || {
         let now = count(&cluster);
         if std::mem::replace(&mut before, now) != now {

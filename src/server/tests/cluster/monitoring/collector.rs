@@ -35,7 +35,8 @@ pub(super) struct Collector {
 impl Collector {
     pub(super) fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let (address, shared) = (listener.local_addr().unwrap(), Arc::<Shared>::default());
+        let address = listener.local_addr().unwrap();
+        let shared = Arc::<Shared>::default();
         let serving = Arc::clone(&shared);
         std::thread::spawn(move || {
             for stream in listener.incoming() {
@@ -62,7 +63,8 @@ impl Collector {
 }
 
 fn serve(mut stream: &TcpStream, shared: &Shared) -> io::Result<()> {
-    let (mut reader, mut head) = (BufReader::new(stream), String::new());
+    let mut reader = BufReader::new(stream);
+    let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         if reader.read_line(&mut head)? == 0 {
             return Ok(());
@@ -92,7 +94,8 @@ fn serve(mut stream: &TcpStream, shared: &Shared) -> io::Result<()> {
             panic!("the instance is not a string");
         };
         for span in of_node.scope_spans.into_iter().flat_map(|scope| scope.spans) {
-            let (start, end) = (span.start_time_unix_nano, span.end_time_unix_nano);
+            let start = span.start_time_unix_nano;
+            let end = span.end_time_unix_nano;
             let age_s = UNIX_EPOCH.elapsed().unwrap().as_secs().abs_diff(end / 1_000_000_000);
             assert!(start <= end && age_s < 600, "{span:?}");
             spans.push(Received {

@@ -39,7 +39,8 @@ fn a_role_is_slowed_and_then_refused_on_every_front_end() {
     });
 
     // The commands of a pipeline count one by one, also those that reach the leader together.
-    let (mut connection, since) = (redis(&cluster, &over_redis).unwrap(), Instant::now());
+    let mut connection = redis(&cluster, &over_redis).unwrap();
+    let since = Instant::now();
     for round in 1..=11 {
         let mut pipeline = redis::pipe();
         for _ in 0..5 {
@@ -57,7 +58,8 @@ fn a_role_is_slowed_and_then_refused_on_every_front_end() {
     assert_eq!(other.ask("GET /v1/kv/count").ok(), b"55");
 
     block_on(async {
-        let (client, since) = (client(&cluster, "slow", "slow").await, Instant::now());
+        let client = client(&cluster, "slow", "slow").await;
+        let since = Instant::now();
         for number in 0..50 {
             client.put(format!("key-{number}"), "v").await.unwrap();
         }

@@ -19,7 +19,8 @@ fn scripts_and_node_wide_commands_do_not_reach_other_identities() {
 
 fn a_short_script_passes_the_long_ones_of_another(cluster: &Cluster, greedy: &Api, other: &Api) {
     const LONG: &str = "for i = 1, 1000000 do end return redis.call('incr', KEYS[1])";
-    let (is_over, running) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let is_over = AtomicBool::new(false);
+    let running = AtomicUsize::new(0);
     let counts = thread::scope(|scope| {
         for _ in 0..8 {
             scope.spawn(|| {

@@ -55,7 +55,8 @@ impl<'a> Session<'a> {
 
     /// Writes a value of `len` bytes, and reads it back.
     async fn round_trip(&self, key: &str, len: usize) {
-        let (path, value) = (format!("/v1/kv?key={key}"), "x".repeat(len));
+        let path = format!("/v1/kv?key={key}");
+        let value = "x".repeat(len);
         read_until(&mut self.send("PUT", &path, value.clone().into()).await, "}").await;
         read_until(&mut self.send("GET", &path, Bytes::new()).await, &value).await;
     }

@@ -37,7 +37,7 @@ fn a_split_is_made_only_if_every_piece_fits_its_part_of_a_quota() {
     let cluster = start("--nodes 3 --shards 1");
     json(&cluster, "database set 1 --unsharded --quota 64KiB");
     store_list(&cluster);
-    for line in ["cluster split --to 4", "cluster split --to 4 --force --dry-run"] {
+    for line in ["cluster split --to 4", "cluster split --to 4 --dry-run"] {
         assert_fails(&cluster, line, 1, ADVICE);
     }
 
@@ -53,7 +53,7 @@ fn a_split_is_made_only_if_every_piece_fits_its_part_of_a_quota() {
     split(&cluster, 4);
     assert_list_is_whole(&cluster);
 
-    let other = start("--nodes 3 --shards 4");
+    let other = start("--nodes 3 --shards 4 --evict");
     let line = format!("backup restore {}", cluster.data().join("backups").display());
     follow(&other, &String::from_utf8_lossy(&run(&other, &line).stderr));
     json(&other, &line);
@@ -74,7 +74,7 @@ fn a_list_that_fitted_before_the_splits_is_stored_and_restored_after_them() {
 #[test]
 fn a_cache_at_its_quota_is_split_and_keeps_its_size() {
     const QUOTA: usize = 1 << 20;
-    let cluster = start("--nodes 3 --shards 1");
+    let cluster = start("--nodes 3 --shards 1 --evict");
     json(&cluster, "database set 0 --quota 1MiB");
     let count = || entries(&cluster).len();
     fill(&cluster, "key:", QUOTA / 100);

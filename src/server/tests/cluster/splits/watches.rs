@@ -52,10 +52,8 @@ fn a_watch_that_resumes_or_starts_with_a_map_from_before_a_split_neither_repeats
     let cluster = start("--nodes 1 --shards 1");
     block_on(async {
         let config = cluster.config();
-        let (client, late) = (
-            connect(&config).await.exactly_once(),
-            join_all([(); 3].map(|()| connect(&config))).await,
-        );
+        let client = connect(&config).await.exactly_once();
+        let late = join_all([(); 3].map(|()| connect(&config))).await;
         let mut through = client.watch(KEY).patience(WAIT_TIMEOUT).start().await.unwrap();
         // The clients do not run meanwhile, so the late ones keep their maps.
         split(&cluster, 2);

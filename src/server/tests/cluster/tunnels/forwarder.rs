@@ -23,7 +23,8 @@ struct Shared {
 impl Forwarder {
     pub(super) fn to(node: SocketAddr) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", generation_testkit::ports::free_port())).unwrap();
-        let (addr, shared) = (listener.local_addr().unwrap(), Arc::<Shared>::default());
+        let addr = listener.local_addr().unwrap();
+        let shared = Arc::<Shared>::default();
         let state = Arc::clone(&shared);
         thread::spawn(move || {
             for client in listener
@@ -33,7 +34,8 @@ impl Forwarder {
             {
                 let Ok(server) = TcpStream::connect(node) else { continue };
                 state.accepted.lock().unwrap().push(client.try_clone().unwrap());
-                let (answers, answered) = (server.try_clone().unwrap(), client.try_clone().unwrap());
+                let answers = server.try_clone().unwrap();
+                let answered = client.try_clone().unwrap();
                 let state = Arc::clone(&state);
                 thread::spawn(move || copy(&client, &server));
                 thread::spawn(move || {

@@ -103,7 +103,8 @@ fn run(cluster: &Cluster, line: &str) {
 #[test]
 fn a_node_relays_only_between_a_valid_certificate_and_the_members() {
     let cluster = Cluster::start(&["--nodes", "2", "--shards", "1", "--log", "warn,audit=info"]);
-    let (port, api) = (Forwarder::to(http_port(&cluster, 1)), Api::of(&cluster, 1));
+    let port = Forwarder::to(http_port(&cluster, 1));
+    let api = Api::of(&cluster, 1);
     run(&cluster, "certs client web --ca data/certs --out web");
     run(&cluster, "certs ca --cluster dev --out other");
     run(&cluster, "certs client web --ca other --out other");
@@ -117,7 +118,8 @@ fn a_node_relays_only_between_a_valid_certificate_and_the_members() {
         std::fs::write(&path, text).unwrap();
         path
     };
-    let (web, other) = (config_with("web"), config_with("other"));
+    let web = config_with("web");
+    let other = config_with("other");
 
     let mut anonymous = tls(&web);
     anonymous.client_auth_cert_resolver = Arc::new(NoCertificate);
@@ -128,7 +130,8 @@ fn a_node_relays_only_between_a_valid_certificate_and_the_members() {
 
     let mut tunnel = Tunnel::open(port.addr, tls(&web));
     assert_eq!(tunnel.next().unwrap(), Heard::Ready(1));
-    let (of_client, of_node) = (first_datagram(&[0; 16]), first_datagram(b"0123456789abcdefpeer"));
+    let of_client = first_datagram(&[0; 16]);
+    let of_node = first_datagram(b"0123456789abcdefpeer");
     for (node, payload) in [(3, &of_client), (0, &of_client), (2, &of_node), (2, &of_client)] {
         tunnel.send(TunnelFrame::Datagram { node, payload });
     }

@@ -32,9 +32,10 @@ fn every_database_is_unsharded_and_kept_until_it_is_set_otherwise() {
 #[test]
 fn an_evicted_queue_is_a_warning_and_the_refusal_to_unshard_says_how_to_move_the_keys() {
     for kind in KINDS {
-        let node = Node::start(&[kind, &["--shards", "2"]].concat());
+        let node = Node::start(&[kind, &["--evict", "--shards", "2"]].concat());
         node.must("database set 0 --quota 128KiB");
-        let (mut client, value) = (node.redis(1, 0), "x".repeat(8_000));
+        let mut client = node.redis(1, 0);
+        let value = "x".repeat(8_000);
         let mut fill = |command: &str| {
             for number in 0..40 {
                 ask::<()>(&mut client, &format!("{command}{number} {value}"));
@@ -70,7 +71,8 @@ fn an_evicted_queue_is_a_warning_and_the_refusal_to_unshard_says_how_to_move_the
 
 #[test]
 fn a_node_with_a_journal_and_no_controller_points_to_its_file() {
-    let (mut site, address) = (Site::new(), format!("127.0.0.1:{}", free_port()));
+    let mut site = Site::new();
+    let address = format!("127.0.0.1:{}", free_port());
     site.configure(1, &format!("listen = \"{address}\"\nshards = 1"));
     site.seeds(&[address]);
     site.start(1);

@@ -70,7 +70,8 @@ fn a_cluster_that_is_not_there_is_unavailable() {
 
 #[test]
 fn a_node_of_another_authority_is_not_talked_to() {
-    let (node, other) = (Node::shared(), Node::start(&[]));
+    let node = Node::shared();
+    let other = Node::start(&[]);
     let stranger = other.config().with_file_name("stranger.toml");
     let ours = fs::read_to_string(node.config()).unwrap();
     let seeds = ours.lines().find(|line| line.starts_with("seeds")).unwrap();

@@ -60,10 +60,8 @@ fn digest(server: &Valkey) -> (String, Vec<Value>) {
 
 #[test]
 fn a_round_trip_through_dump_files_changes_nothing() {
-    let (directory, options) = (
-        tempfile::tempdir().unwrap(),
-        format!("{SMALL_NODES} --enable-debug-command yes"),
-    );
+    let directory = tempfile::tempdir().unwrap();
+    let options = format!("{SMALL_NODES} --enable-debug-command yes");
     let Some(old) = Valkey::start(directory.path(), &options) else {
         return;
     };
@@ -72,7 +70,8 @@ fn a_round_trip_through_dump_files_changes_nothing() {
     // Earlier servers store this length differently.
     old.ask::<()>(&format!("XADD large:stream * f {}", "z".repeat(16_378)));
     old.ask::<()>("SAVE");
-    let (node, file) = (Node::start(&["--shards", "2"]), directory.path().join("dump.rdb"));
+    let node = Node::start(&["--shards", "2"]);
+    let file = directory.path().join("dump.rdb");
     let path = file.to_str().unwrap();
 
     let summary = import(&node, path, &[], 0).json();
@@ -165,6 +164,10 @@ fn a_dump_is_checked_whole_before_anything_is_written() {
             .stderr
             .contains(named)
     );
+    // Only the array is missing.
+    let verify = ["--verify", "--database", "1", "--expiry-tolerance", "10m"];
+    assert_eq!(import(&node, &extras, &verify, 1).error()["code"], "unsupported");
+    import(&node, &extras, &[&verify[..], &["--allow-loss"]].concat(), 0);
     let mut queues = node.redis(1, 1);
     let fields = ["packed", "table"].map(|key| {
         ask::<Vec<bool>>(
@@ -200,8 +203,9 @@ fn values_are_exchanged_with_dump_and_restore() {
     Valkey::each(SMALL_NODES, |server, _| {
         server.fill();
         add_large_values(server);
-        let (mut theirs, mut ours, mut back) =
-            (server.connect(0).unwrap(), node.redis(1, 0), server.connect(1).unwrap());
+        let mut theirs = server.connect(0).unwrap();
+        let mut ours = node.redis(1, 0);
+        let mut back = server.connect(1).unwrap();
         // Redis before 7.2 cannot load all of a stream's consumers.
         let is_old = server.ask::<String>("INFO server").contains("redis_version:6");
         let copy = |key: &[u8], from: &mut redis::Connection, to: &mut redis::Connection| {
@@ -281,7 +285,8 @@ fn restore_answers_as_valkey_does() {
 fn fields_keep_their_expiries_to_and_from_every_server_that_has_them() {
     const TIMES: &str = "HPEXPIRETIME small FIELDS 2 a b";
     let node = Node::start(&["--shards", "2"]);
-    let (ours, times) = (&mut node.redis(1, 0), vec![4_000_000_000_123_i64, -1]);
+    let ours = &mut node.redis(1, 0);
+    let times = vec![4_000_000_000_123_i64, -1];
     ask::<()>(ours, "HSET small a 1 b 2; HPEXPIREAT small 4000000000123 FIELDS 1 a");
     let mut fill = redis::pipe();
     for number in 0..3_000_u64 {
@@ -294,8 +299,10 @@ fn fields_keep_their_expiries_to_and_from_every_server_that_has_them() {
     }
     fill.exec(ours).unwrap();
     Valkey::each("--enable-debug-command yes", |server, directory| {
-        let (url, dump) = (server.url(), directory.join("dump.rdb"));
-        let (warnings, path) = (node.must(&format!("kv export {url}")).stderr, dump.to_str().unwrap());
+        let url = server.url();
+        let dump = directory.join("dump.rdb");
+        let warnings = node.must(&format!("kv export {url}")).stderr;
+        let path = dump.to_str().unwrap();
         if server.ask::<Vec<Value>>("COMMAND INFO HEXPIRE") == [Value::Nil] {
             assert!(warnings.contains("without their expiry times"), "{warnings}");
             return assert_eq!(differences(&node, &url, &[]), ["0 large value", "0 small value"]);
@@ -340,7 +347,10 @@ fn fields_keep_their_expiries_to_and_from_every_server_that_has_them() {
 fn an_export_fills_a_server_and_leaves_out_no_database_silently() {
     let node = Node::start(&["--shards", "2"]);
     import(&node, &format!("{RELEASES}/redis-8.8.rdb"), &[], 0);
-    assert!(node.must("kv export all.ndjson").stderr.contains("keys in database 5"));
+    let run = node.run("kv export all.ndjson");
+    assert!(run.code == 1 && run.stderr.contains("keys in database 5"), "{run:?}");
+    let run = node.must("kv export all.ndjson --prefix s");
+    assert!(run.stderr.contains("keys in database 5"), "{run:?}");
     assert_eq!(node.must("kv export all.ndjson --database 0").stderr, "");
     Valkey::each("", |server, _| {
         let url = server.url();

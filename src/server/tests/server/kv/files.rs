@@ -30,10 +30,8 @@ fn real_data_goes_in_and_comes_out_the_same() {
         "JSON that is no string is stored as it is written"
     );
 
-    let (first, second) = (
-        node.directory().join("all.ndjson"),
-        node.directory().join("again.ndjson"),
-    );
+    let first = node.directory().join("all.ndjson");
+    let second = node.directory().join("again.ndjson");
     let summary = node.json(&["export", first.to_str().unwrap()]);
     assert_eq!(summary["exported"], 7884);
     assert!(!first.with_extension("ndjson.partial").exists());

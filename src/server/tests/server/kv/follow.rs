@@ -126,7 +126,8 @@ fn nothing_is_applied_twice_or_in_part_through_broken_connections_restarts_and_a
     let node = Node::start(&["--nodes", "3", "--shards", "2"]);
     // It is refused until every shard answers.
     wait_until("the database", || node.run("database set 1 --unsharded").code == 0);
-    let (url, is_ending) = (valkey.url(), AtomicBool::new(false));
+    let url = valkey.url();
+    let is_ending = AtomicBool::new(false);
     // Returns once the follower has gone on, and checks that blocks are whole.
     let goes_on = || {
         let then: Option<u64> = valkey.ask("SELECT 1; GET count");
@@ -189,7 +190,8 @@ fn it_stops_at_what_it_cannot_do_and_says_how_to_go_on() {
     let Some(valkey) = Valkey::start(directory.path(), "--repl-diskless-sync no") else {
         return;
     };
-    let (node, url) = (Node::start(&["--shards", "1"]), format!("{}/0", valkey.url()));
+    let node = Node::start(&["--shards", "1"]);
+    let url = format!("{}/0", valkey.url());
     valkey.ask::<()>("HSET hash f v; ACL SETUSER hosted on >s3cr3t ~* +@all -psync -sync");
     Follower::start(&node, &format!("redis://hosted:s3cr3t@127.0.0.1:{}", valkey.port), "").fails(1, "plain import");
     node.must("kv put mine 1 --database 3");
@@ -252,18 +254,18 @@ fn whoever_may_read_and_write_a_whole_database_may_follow_with_it() {
     let Some(valkey) = Valkey::start(directory.path(), AT_ONCE) else {
         return;
     };
-    let (node, url) = (Node::start(&["--shards", "2"]), format!("{}/0", valkey.url()));
+    let node = Node::start(&["--shards", "2"]);
+    let url = format!("{}/0", valkey.url());
     node.must("access role set mover --grant read,write@1 --grant read@2 --grant write@2:generation:");
-    node.must("access bind client/mover mover");
     node.must("access unbind client/*");
+    node.must("access bind client/mover mover");
     let data = node.cluster().data();
     let issue = ["certs", "client", "mover", "--ca", "certs"];
     assert!(generation(&data).args(issue).output().unwrap().status.success());
     let config = std::fs::read_to_string(node.config()).unwrap();
     let path = data.join("mover.toml");
     std::fs::write(&path, config.replace("certs/client.", "certs/client-mover.")).unwrap();
-    // `--via` is what earlier releases need.
-    let options = format!("--config {} --via {} --into-database", path.display(), node.url(1));
+    let options = format!("--config {} --into-database", path.display());
 
     Follower::start(&node, &url, &format!("{options} 2")).fails(1, "may not write every key");
     Follower::start(&node, &url, &format!("{options} 1")).fails(1, "database set 1 --quota");
@@ -281,9 +283,11 @@ fn a_write_that_no_frame_holds_is_followed() {
     let Some(valkey) = Valkey::start(directory.path(), AT_ONCE) else {
         return;
     };
-    let (node, url) = (Node::start(&["--shards", "1"]), valkey.url());
+    let node = Node::start(&["--shards", "1"]);
+    let url = valkey.url();
     let follower = Follower::attach(&node, &url, "");
-    let (mut writes, long) = (redis::pipe(), vec![b'x'; 9 << 20]);
+    let mut writes = redis::pipe();
+    let long = vec![b'x'; 9 << 20];
     writes.set_ex("string", &long, 3_600);
     writes.rpush("list", &[&long[..], b"last"]).lpop("list", None);
     let fields: Vec<(u32, u32)> = (0..5_000).map(|number| (number, number)).collect();

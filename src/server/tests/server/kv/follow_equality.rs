@@ -16,7 +16,9 @@ const WRITES: &str = include_str!("../../../../../tests/data/every-write.redis")
 
 /// Runs a line of [`WRITES`]. Returns whether the server has accepted all of it.
 fn run_line(server: &Valkey, (number, line): (usize, &str)) -> bool {
-    let (mut connection, mut payload, mut is_accepted) = (server.connect(0).unwrap(), Vec::new(), true);
+    let mut connection = server.connect(0).unwrap();
+    let mut payload = Vec::new();
+    let mut is_accepted = true;
     for command in line
         .trim_start_matches(['~', '!'])
         .replace('%', &number.to_string())
@@ -164,7 +166,8 @@ fn only_the_source_removes_keys(options: &[&str]) {
     let Some(valkey) = Valkey::start(directory.path(), &format!("{AT_ONCE} --enable-debug-command yes")) else {
         return;
     };
-    let (node, url) = (Node::start(options), valkey.url());
+    let node = Node::start(options);
+    let url = valkey.url();
     // The snapshot has keys that have expired, as a slow one does.
     valkey.ask::<()>("DEBUG SET-ACTIVE-EXPIRE 0; SET stale 1 PX 1; SADD gone x; PEXPIRE gone 1; SELECT 1; SET kept 1; SET unseen 5 PX 1");
     let mut follower = Follower::attach(&node, &url, "");
@@ -202,8 +205,10 @@ fn only_the_source_removes_fields() {
     let Some(valkey) = Valkey::start(directory.path(), AT_ONCE) else {
         return;
     };
-    let (node, url) = (Node::start(&["--shards", "1"]), valkey.url());
-    let (mut follower, mut ours) = (Follower::attach(&node, &url, ""), node.redis(1, 0));
+    let node = Node::start(&["--shards", "1"]);
+    let url = valkey.url();
+    let mut follower = Follower::attach(&node, &url, "");
+    let mut ours = node.redis(1, 0);
     // They must outlast the next step at the source, also on a slow machine.
     valkey.ask::<()>("HSETEX online PX 5000 FIELDS 2 ada 1 bob 1; WAIT 1 60000");
     wait_until("the fields", || ask::<u32>(&mut ours, "HLEN online") == 2);
@@ -223,7 +228,8 @@ fn what_does_not_fit_is_an_error_and_an_emptied_copy_is_not_resumed() {
     let Some(valkey) = Valkey::start(directory.path(), AT_ONCE) else {
         return;
     };
-    let (node, url) = (Node::start(&["--shards", "1"]), valkey.url());
+    let node = Node::start(&["--shards", "1"]);
+    let url = valkey.url();
     node.must("database set 1 --policy evict --quota 256KiB");
     let follower = Follower::attach(&node, &url, "--max-buffer 1MiB");
     let mut fill = redis::pipe();
@@ -306,7 +312,10 @@ fn a_checkpoint_goes_with_its_history_and_a_replica_needs_its_primary() {
 
 /// A few commands on short-lived keys, some of which leave their trace in lasting ones.
 fn random_commands(random: &mut impl FnMut(u64) -> u64) -> String {
-    let (key, other, ttl_ms, number) = (random(40), random(40), 50 + random(1_950), random(1_000));
+    let key = random(40);
+    let other = random(40);
+    let ttl_ms = 50 + random(1_950);
+    let number = random(1_000);
     let commands = match random(12) {
         0 => format!("SET limit:{key} 0 PX {ttl_ms} NX; INCR limit:{key}"),
         1 => format!("MULTI; HSET session:{key} f{number} 1; PEXPIRE session:{key} {ttl_ms}; EXEC"),
@@ -338,7 +347,9 @@ fn a_random_workload_with_short_lives_ends_as_on_a_replica_through_kills_of_ever
     let replica = successor.replica(directory.path(), AT_ONCE);
     let node = Node::start(&["--nodes", "3", "--shards", "2"]);
     wait_until("the database", || node.run("database set 1 --unsharded").code == 0);
-    let (url, rounds, is_ending) = (Mutex::new(first.url()), AtomicU64::new(0), AtomicBool::new(false));
+    let url = Mutex::new(first.url());
+    let rounds = AtomicU64::new(0);
+    let is_ending = AtomicBool::new(false);
     let mut state: u64 = std::env::var("TEST_SEED").map_or(1, |seed| seed.parse().expect("TEST_SEED is a number"));
     println!("TEST_SEED={state}");
     let mut random = |bound: u64| {

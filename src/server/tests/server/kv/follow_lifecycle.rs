@@ -61,7 +61,8 @@ fn an_import_of_release_0_5_0_is_resumed() {
     let Some(valkey) = Valkey::start(directory.path(), AT_ONCE) else {
         return;
     };
-    let (node, url) = (Node::start(&["--shards", "1"]), format!("{}/0", valkey.url()));
+    let node = Node::start(&["--shards", "1"]);
+    let url = format!("{}/0", valkey.url());
     // This leaves the database followed, and gives the source a backlog.
     Follower::attach(&node, &url, "").0.kill();
     let [saved, marked, _] = [(); 3].map(|()| {

@@ -5,7 +5,8 @@ use super::valkey::ask;
 
 /// Repeats a write with a value of each length in turn, until it has been refused several times. `#` becomes a new number each time.
 fn fill(node: &Node, command: &str, lengths: &[usize]) {
-    let (mut connection, mut numbers) = (node.redis(1, 0), 0..);
+    let mut connection = node.redis(1, 0);
+    let mut numbers = 0..;
     for len in lengths {
         let is_refused = |number: &u32| {
             let command = command.replace('#', &number.to_string());

@@ -154,15 +154,18 @@ fn the_way_back_leaves_the_server_equal_or_fails() {
     let Some(valkey) = Valkey::start(directory.path(), "") else {
         return;
     };
-    let (node, url) = (Node::start(&["--shards", "1"]), valkey.url());
+    let node = Node::start(&["--shards", "1"]);
+    let url = valkey.url();
     valkey.ask::<()>("SET page cached; SELECT 1; RPUSH queue job");
     node.must("database set 1 --unsharded");
     import(&node, &url, &[], 0);
     ask::<()>(&mut node.redis(1, 1), "LPOP queue");
     let mut fill = redis::pipe();
     for number in 0..4_000 {
-        fill.hset("long", number, vec![b'x'; 1_000])
-            .set_ex(number, vec![b'y'; 1_000], 3_600);
+        fill.hset("long", number, vec![b'x'; 1_000]);
+    }
+    for number in 0..4_000 {
+        fill.set_ex(format!("{{{}}}{number}", number / 100), vec![b'y'; 1_000], 3_600);
     }
     fill.expire("long", 3_600).exec(&mut node.redis(1, 0)).unwrap();
     assert!(
@@ -187,4 +190,9 @@ fn the_way_back_leaves_the_server_equal_or_fails() {
     valkey.ask::<()>("FLUSHALL; CONFIG SET maxmemory 4mb maxmemory-policy allkeys-lru");
     let run = node.run(&format!("kv export {url} --replace"));
     assert!(run.code == 1 && run.stderr.contains("evicted"), "{run:?}");
+    for (options, code) in [("--merge", 1), ("--merge --allow-eviction", 0)] {
+        valkey.ask::<()>("FLUSHALL");
+        let run = node.run(&format!("kv export {url} {options}"));
+        assert!(run.code == code && run.stderr.contains("evicted"), "{run:?}");
+    }
 }

@@ -11,6 +11,7 @@ mod follow_equality;
 mod follow_lifecycle;
 mod full_restores;
 mod holdings;
+mod losses;
 mod mistakes;
 mod node;
 mod redis;

@@ -132,7 +132,8 @@ fn collections_of_every_type_are_copied_whole() {
         return;
     };
     let node = Node::start_without_long_values(&["--shards", "2"]);
-    let (mut fill, numbers) = (redis::pipe(), |count| (0..count).collect::<Vec<u32>>());
+    let mut fill = redis::pipe();
+    let numbers = |count| (0..count).collect::<Vec<u32>>();
     fill.rpush("list", numbers(100_000)).sadd("set", numbers(20_000));
     for n in 1..=1_100 {
         fill.hset("hash", n, 2 * n)
@@ -271,7 +272,7 @@ fn an_import_warns_of_what_it_does_not_carry_over() {
     let Some(valkey) = Valkey::start(directory.path(), "") else {
         return;
     };
-    let node = Node::start(&["--max-records", "100"]);
+    let node = Node::start(&[]);
     let warnings = |database: u8| -> Vec<Value> {
         let run = import(&node, &format!("{}/{database}", valkey.url()), &[], 0);
         let lines = run
@@ -285,9 +286,6 @@ fn an_import_warns_of_what_it_does_not_carry_over() {
     assert_eq!(warnings(3), ["empty_database"]);
     valkey.ask::<()>("HEXPIRE session 600 FIELDS 1 a");
     assert!(warnings(0).is_empty());
-    let many: Vec<String> = (0..500).map(|number| format!("SET key:{number} 1")).collect();
-    valkey.ask::<()>(&format!("SELECT 1; {}", many.join(";")));
-    assert_eq!(warnings(1), ["evicted"]);
 
     let run = import(&node, valkey.url().trim_start_matches("redis://"), &[], 2);
     assert!(run.stderr.contains("redis://"), "{run:?}");

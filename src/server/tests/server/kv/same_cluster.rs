@@ -23,7 +23,8 @@ const WITH_OWN_INFO: Rewrite = &[
 /// Starts a proxy to a node's listener, and returns its URL.
 fn proxy(node: &Node, id: usize, rewrite: Rewrite) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (address, upstream) = (listener.local_addr().unwrap(), node.cluster().redis(id).to_owned());
+    let address = listener.local_addr().unwrap();
+    let upstream = node.cluster().redis(id).to_owned();
     std::thread::spawn(move || {
         for client in listener.incoming().map(Result::unwrap) {
             let server = TcpStream::connect(&upstream).unwrap();
@@ -104,7 +105,6 @@ fn assert_refused(run: &Run, exit: i32, code: &str) {
 /// Every kind of copy between `node` and `url` must be refused, and leave the keys of [`filled`].
 #[track_caller]
 fn assert_every_copy_is_refused(node: &Node, url: &str) {
-    let via = node.url(1);
     for line in [
         format!("export {url}/1 --database 1 --replace"),
         format!("export {url} --merge"),
@@ -112,8 +112,8 @@ fn assert_every_copy_is_refused(node: &Node, url: &str) {
         format!("import {url}"),
         format!("import {url}/1 --into-database 2"),
         format!("import {url}/1 --verify"),
-        format!("import {url}/1 --follow --via {via} --replace"),
-        format!("import {url}/1 --into-database 2 --follow --via {via}"),
+        format!("import {url}/1 --follow --replace"),
+        format!("import {url}/1 --into-database 2 --follow"),
     ] {
         let run = node.run(&format!("kv {line} --json"));
         assert_eq!(sizes(node), [KEYS, 0], "{line}: {run:?}");
@@ -169,7 +169,8 @@ fn the_check_needs_no_permission_at_either_end() {
 
 #[test]
 fn clusters_with_the_same_name_ids_and_keys_are_copied_to_each_other() {
-    let (node, other) = (filled("1"), filled("1"));
+    let node = filled("1");
+    let other = filled("1");
     restrict(&node, "read");
     let url = other.url(1);
     for line in [
@@ -186,7 +187,8 @@ fn clusters_with_the_same_name_ids_and_keys_are_copied_to_each_other() {
 
 #[test]
 fn another_cluster_is_copied_to_while_the_node_of_its_id_is_down() {
-    let (node, other) = (filled("3"), Node::start(&["--shards", "1"]));
+    let node = filled("3");
+    let other = Node::start(&["--shards", "1"]);
     node.kill(1);
     node.must(&format!("kv export {}/1", other.url(1)));
     assert_eq!(sizes(&other), [KEYS, 0]);

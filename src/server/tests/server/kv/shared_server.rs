@@ -9,7 +9,8 @@ fn replace_empties_a_drained_queue_and_spares_a_database_that_was_only_preset() 
     let Some(valkey) = Valkey::start(directory.path(), "") else {
         return;
     };
-    let (node, url) = (Node::start(&["--as-redis", "--shards", "2"]), valkey.url());
+    let node = Node::start(&["--as-redis", "--shards", "2"]);
+    let url = valkey.url();
     valkey.ask::<()>("SET page cached; SELECT 1; RPUSH queue job; SELECT 5; SET order 1");
     for database in [0, 1] {
         import(&node, &format!("{url}/{database}"), &[], 0);
@@ -40,8 +41,10 @@ fn a_library_with_other_code_is_named_and_replaced_only_on_request() {
     let Some(valkey) = Valkey::start(directory.path(), "") else {
         return;
     };
-    let (node, url) = (Node::start(&["--shards", "1"]), valkey.url());
-    let (mut theirs, export) = (valkey.connect(0).unwrap(), format!("kv export {url} --replace"));
+    let node = Node::start(&["--shards", "1"]);
+    let url = valkey.url();
+    let mut theirs = valkey.connect(0).unwrap();
+    let export = format!("kv export {url} --replace");
     valkey.ask::<()>("SET key 1");
     load(&mut theirs, "billing", "1").unwrap();
     import(&node, &url, &[], 0);

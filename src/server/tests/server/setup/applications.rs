@@ -114,7 +114,8 @@ fn a_node_is_not_ready_and_refuses_no_password_until_the_password_is_stored() {
     );
     let _node = start(&site, 1, port);
     // As if the command were interrupted before its last step.
-    let (preset, hidden) = (site.path("prod/admin/init.toml"), site.path("hidden"));
+    let preset = site.path("prod/admin/init.toml");
+    let hidden = site.path("hidden");
     fs::rename(&preset, &hidden).unwrap();
     site.ok("cluster init --join-seeds --wait 1m --timeout 1m");
     site.ok("kv put key value --timeout 1m");
@@ -123,7 +124,8 @@ fn a_node_is_not_ready_and_refuses_no_password_until_the_password_is_stored() {
         readiness().contains("has yet to store it")
     });
     let authenticate = || {
-        let (url, root_cert) = (format!("rediss://localhost:{port}"), site.read("prod/client/ca.pem"));
+        let url = format!("rediss://localhost:{port}");
+        let root_cert = site.read("prod/client/ca.pem");
         let certificates = redis::TlsCertificates {
             client_tls: None,
             root_cert: Some(root_cert.into()),
@@ -144,7 +146,10 @@ fn an_own_certificate_is_shown_and_a_repeated_init_undoes_nothing() {
     let port = free_port();
     let options = "--as-redis --redis-certificate own.crt --redis-key own.key --set shards=2";
     let (site, said) = set_up(1, &format!("{options} --load-balancer localhost:{port}"));
-    assert!(said.ends_with(&site.read("prod/client/redis-url")), "{said}");
+    assert!(
+        said.ends_with(&format!("rediss://:PASSWORD@localhost:{port}/0\n")),
+        "{said}"
+    );
     let _node = start(&site, 1, port);
     site.ok("cluster init --timeout 1m");
     let mut application = connect(&site, "own.crt").unwrap();
@@ -213,7 +218,8 @@ fn risks_are_warned_of_and_mistakes_write_nothing() {
     );
     site.fails("setup --out ported db1:6379", 0, "name the hosts without a port");
     fs::write(site.path("weak"), "hunter2").unwrap();
-    let (mut expired, key) = (rcgen::CertificateParams::default(), rcgen::KeyPair::generate().unwrap());
+    let mut expired = rcgen::CertificateParams::default();
+    let key = rcgen::KeyPair::generate().unwrap();
     expired.not_after = rcgen::date_time_ymd(2001, 2, 3);
     fs::write(site.path("old.crt"), expired.self_signed(&key).unwrap().pem()).unwrap();
     fs::write(site.path("old.key"), key.serialize_pem()).unwrap();

@@ -5,7 +5,7 @@ use std::net::{TcpListener, UdpSocket};
 use std::os::unix::net::UnixDatagram;
 use std::process::Command;
 
-use generation_server::config::gossip_port;
+use generation_host::config::gossip_port;
 use serde_json::{Value, json};
 
 use super::{BINARY, HANG, Site, outcome, wait_until};

@@ -3,15 +3,15 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
-use generation_server::config::Config;
-use generation_server::tls::check::facts;
-use generation_server::tls::issue::{Holder, certificate_blocks};
+use generation_host::config::Config;
+use generation_host::tls::check::facts;
+use generation_host::tls::issue::{Holder, certificate_blocks};
 
 use super::Site;
 
 #[test]
 fn every_directory_is_ready_and_none_has_the_key_of_the_ca() {
-    let site = Site::new(3, "--zones a,b,c --set memory.policy=no-evict");
+    let site = Site::new(3, "--zones a,b,c --evict");
     let steps = site.ok("setup --cluster prod --add 127.0.0.1:9 --zones d");
     assert!(
         steps.contains("node-4/install") && steps.contains("cluster join 127.0.0.1:9"),
@@ -27,6 +27,7 @@ fn every_directory_is_ready_and_none_has_the_key_of_the_ca() {
     }
     let [first, added] = [1, 4].map(|id| Config::load(&site.path(&format!("prod/node-{id}/node.toml"))).unwrap());
     assert_eq!((added.cluster.id, &added.memory), (first.cluster.id, &first.memory));
+    assert_eq!(added.memory.policy, Some(generation_host::config::Policy::Lru));
     assert_eq!([first.cluster.zone, added.cluster.zone], ["a", "d"]);
     assert_eq!(added.gossip.seeds.len(), 3);
     assert!(
@@ -126,7 +127,8 @@ fn a_mistake_is_named_and_writes_nothing() {
 fn a_renewal_keeps_identity_hosts_and_key_and_signs_no_foreign_certificate() {
     let site = Site::new(1, "--days 10");
     let leaf = || certificate_blocks(&site.read("prod/node-1/node.pem")).next().unwrap().1;
-    let (old, key) = (leaf(), site.read("prod/node-1/node.key"));
+    let old = leaf();
+    let key = site.read("prod/node-1/node.key");
     site.ok("certs ca --cluster prod --out foreign");
     site.ok("certs admin intruder --ca foreign --out prod/client");
     let foreign = site.read("prod/client/admin-intruder.pem");

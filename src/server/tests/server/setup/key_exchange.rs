@@ -116,7 +116,8 @@ fn a_native_client_gets_x25519() {
     let node = Node::start();
     let mut config = node.config(&TLS13, &[X25519, secp256r1, secp384r1]);
     config.alpn_protocols = vec![generation_proto::tunnel::ALPN.to_vec()];
-    let (mut client, mut socket) = (begin(config), connect(node.listeners[1].0));
+    let mut client = begin(config);
+    let mut socket = connect(node.listeners[1].0);
     client.complete_io(&mut socket).unwrap();
     assert_eq!(client.alpn_protocol(), Some(generation_proto::tunnel::ALPN));
     assert_eq!(client.handshake_kind(), Some(HandshakeKind::Full));

@@ -18,7 +18,8 @@ const HOLDERS: [&str; 4] = ["node-1", "node-2", "node-3", "client"];
 /// Publishes each holder's directory as Kubernetes updates a volume: a new copy, then one symbolic link is swapped.
 fn publish(site: &Site, version: usize) {
     for holder in HOLDERS {
-        let (volume, copy) = (site.path(holder), format!("..{version}"));
+        let volume = site.path(holder);
+        let copy = format!("..{version}");
         fs::create_dir_all(volume.join(&copy)).unwrap();
         for file in fs::read_dir(site.path(&format!("prod/{holder}")))
             .unwrap()
@@ -110,7 +111,8 @@ fn a_new_cluster_changes_its_ca_without_a_failed_request() {
             .into_iter()
             .collect()
     };
-    let (stopped, acknowledged) = (AtomicBool::new(false), AtomicU64::new(0));
+    let stopped = AtomicBool::new(false);
+    let acknowledged = AtomicU64::new(0);
     let is_running = |_: &u64| !stopped.load(Relaxed);
     let keys = || (0..16).cycle().take_while(is_running);
     std::thread::scope(|scope| {
@@ -134,7 +136,8 @@ fn a_new_cluster_changes_its_ca_without_a_failed_request() {
             }));
         }
         let go_on = |seconds| {
-            let (start, before) = (std::time::Instant::now(), acknowledged.load(Relaxed));
+            let start = std::time::Instant::now();
+            let before = acknowledged.load(Relaxed);
             wait_until("the load has gone on", || {
                 assert!(loads.iter().all(|load| !load.is_finished()), "a request has failed");
                 start.elapsed().as_secs() >= seconds && acknowledged.load(Relaxed) > before + 100

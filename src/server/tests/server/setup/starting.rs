@@ -1,9 +1,11 @@
 //! What supervisors see of a long start, and of a stop.
 
-use std::fs;
+use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
+use std::os::fd::AsRawFd as _;
 use std::os::unix::net::UnixDatagram;
+use std::path::Path;
 
 use generation_testkit::Process;
 use generation_testkit::ports::free_port;
@@ -27,32 +29,41 @@ pub(super) fn response(mut stream: TcpStream) -> String {
     response
 }
 
+/// Takes a write lease on a file. Another process that opens it waits until the result is dropped, or for the kernel's `lease-break-time`.
+fn hold(path: &Path) -> File {
+    let file = File::open(path).unwrap();
+    // SAFETY: the descriptor is open, and both commands below take an integer.
+    let control = |command, argument: libc::c_int| unsafe { libc::fcntl(file.as_raw_fd(), command, argument) };
+    wait_until("the lease", || control(libc::F_SETLEASE, libc::F_WRLCK) == 0);
+    // The lease's owner would be sent SIGIO, which ends a process.
+    assert_eq!(control(libc::F_SETOWN, 0), 0);
+    file
+}
+
 #[test]
 fn a_long_start_reports_its_progress_and_is_alive_but_not_ready() {
     let site = Site::new(1, "");
-    let node = site.launch(
-        site.command(SERVE).env("GENERATION_CLUSTER_MAX_FORMAT", "8"),
-        "first.log",
-    );
+    let node = site.launch(&mut site.command(SERVE), "first.log");
     site.ok("cluster init --join-seeds --wait 1m");
     site.ok("kv put key value --timeout 1m");
+    site.ok("snapshot now --timeout 1m");
     drop(node);
     wait_until("the directory is free", || {
         !site.ok(&format!("{SERVE} --check-config")).contains("is serving")
     });
 
-    let (notifications, port) = (UnixDatagram::bind(site.path("notify")).unwrap(), free_port());
+    let notifications = UnixDatagram::bind(site.path("notify")).unwrap();
+    let port = free_port();
     notifications.set_read_timeout(Some(HANG)).unwrap();
     let notification = || {
         let mut message = [0; 512];
         let len = notifications.recv(&mut message).unwrap();
         String::from_utf8_lossy(&message[..len]).into_owned()
     };
+    let mut snapshots = fs::read_dir(site.path("prod/node-1/data/core-0/snapshots")).unwrap();
+    let held = hold(&snapshots.next().unwrap().unwrap().path());
     let mut serve = site.command(SERVE);
-    // At format 8 it waits six heartbeat intervals for the leases of earlier releases to end.
     serve
-        .env("GENERATION_CLUSTER_LEASE_READS", "true")
-        .env("GENERATION_CLUSTER_HEARTBEAT", "2s")
         .env("GENERATION_HTTP_METRICS_LISTEN", format!("127.0.0.1:{port}"))
         .env("GENERATION_HTTP_METRICS_TLS", "false")
         .env("NOTIFY_SOCKET", site.path("notify"));
@@ -63,7 +74,8 @@ fn a_long_start_reports_its_progress_and_is_alive_but_not_ready() {
         report = notification();
     }
     assert!(report.contains("\nEXTEND_TIMEOUT_USEC="), "{report}");
-    let (live, ready) = (response(ask(port, "/livez")), response(ask(port, "/readyz")));
+    let live = response(ask(port, "/livez"));
+    let ready = response(ask(port, "/readyz"));
     assert!(live.starts_with("HTTP/1.1 200"), "{live}");
     assert!(
         ready.starts_with("HTTP/1.1 503") && ready.contains("the node is starting: "),
@@ -71,7 +83,9 @@ fn a_long_start_reports_its_progress_and_is_alive_but_not_ready() {
     );
 
     // Other requests wait.
-    let metrics = response(ask(port, "/metrics"));
+    let waiting = ask(port, "/metrics");
+    drop(held);
+    let metrics = response(waiting);
     assert!(metrics.starts_with("HTTP/1.1 200"), "{metrics}");
     while !notification().starts_with("READY=1") {}
     let log = fs::read_to_string(site.path("second.log")).unwrap();

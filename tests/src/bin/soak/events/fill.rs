@@ -21,7 +21,8 @@ const BATCHES: usize = 10;
 
 /// Writes entries of the applications' sizes, until every shard evicts.
 pub(super) fn fill(site: &Site, seed: u64) -> Result<(), LoadError> {
-    let (began, mut traffic) = (Instant::now(), Traffic::new(seed));
+    let began = Instant::now();
+    let mut traffic = Traffic::new(seed);
     block_on(async {
         let client = connect_patiently(&site.admin_config(), TIMEOUT).await?;
         let mut before = evictions(&client).await;

@@ -67,7 +67,8 @@ impl<'a> Markers<'a> {
 
     /// The number of those that have their first value for a Redis client of `node`.
     fn count_unchanged_at(&self, node: usize) -> Result<usize, LoadError> {
-        let (mut pipeline, began) = (redis::pipe(), Instant::now());
+        let mut pipeline = redis::pipe();
+        let began = Instant::now();
         for key in &self.keys {
             pipeline.get(key);
         }
@@ -111,7 +112,8 @@ impl<'a> Markers<'a> {
     ) -> Result<Vec<T>, LoadError> {
         block_on(async move {
             let client = connect_patiently(&self.site.client_config(), TIMEOUT).await?;
-            let (database, mut replies) = (client.in_database(MARKERS).exactly_once(), Vec::new());
+            let database = client.in_database(MARKERS).exactly_once();
+            let mut replies = Vec::new();
             for keys in self.keys[range].chunks(BATCH) {
                 let began = Instant::now();
                 replies.extend(loop {

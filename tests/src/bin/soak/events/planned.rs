@@ -20,7 +20,10 @@ pub(super) fn add_node(site: &Site) -> Result<(), LoadError> {
 
 /// Keeps the applications' entries within a quarter of one node's limit during `work`, so that any node has room for the shards it gets.
 fn with_room(site: &Site, work: impl FnOnce() -> Result<(), LoadError>) -> Result<(), LoadError> {
-    site.command(&format!("database set {CACHE} --quota {}B", site.limit_bytes / 4))?;
+    site.command(&format!(
+        "database set {CACHE} --quota {}B --allow-eviction",
+        site.limit_bytes / 4
+    ))?;
     let outcome = flush(site).and_then(|()| work());
     site.command(&format!("database set {CACHE} --quota none")).and(outcome)
 }

@@ -31,7 +31,8 @@ pub(super) fn wipe(site: &Site, node: usize) -> Result<(), LoadError> {
     site.wipe(node)?;
     site.start_node(node)?;
     // It is refused until the cluster has noticed that the node's former self is gone.
-    let (join, began) = (format!("cluster join {}:7400 --wait 3m", address(node)), Instant::now());
+    let join = format!("cluster join {}:7400 --wait 3m", address(node));
+    let began = Instant::now();
     loop {
         match site.command(&join) {
             Err(_) if began.elapsed() < TIMEOUT => thread::sleep(Duration::from_secs(1)),

@@ -38,10 +38,12 @@ const BACKOFF: Duration = Duration::from_millis(100);
 /// Overloads the cache with writes.
 pub(super) fn overload(site: &Site) -> Result<(), LoadError> {
     let written = [const { Cell::new(0_u64) }; PERIODS];
-    let (refused, in_doubt) = (Cell::new(0_u64), Cell::new(0_u64));
+    let refused = Cell::new(0_u64);
+    let in_doubt = Cell::new(0_u64);
     block_on(async {
         let client = connect_patiently(&site.client_config(), WRITE_TIMEOUT).await?;
-        let (began, value) = (Instant::now(), vec![b'o'; VALUE_BYTES]);
+        let began = Instant::now();
+        let value = vec![b'o'; VALUE_BYTES];
         let write = async |writer: u32| {
             tokio::time::sleep(WRITE_TIMEOUT * writer / WRITERS).await;
             while let Some(period) = written.get((began.elapsed().as_secs() / PERIOD_SECONDS) as usize) {
@@ -59,7 +61,9 @@ pub(super) fn overload(site: &Site) -> Result<(), LoadError> {
         client.close().await;
         Ok(())
     })?;
-    let (written, refused, in_doubt) = (written.map(Cell::into_inner), refused.get(), in_doubt.get());
+    let written = written.map(Cell::into_inner);
+    let refused = refused.get();
+    let in_doubt = in_doubt.get();
     println!("         written in each {PERIOD_SECONDS} s: {written:?}; {refused} refused, {in_doubt} in doubt");
     if written.contains(&0) {
         return Err(LoadError::Client(format!("no write succeeded for {PERIOD_SECONDS} s")));

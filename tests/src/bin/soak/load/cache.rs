@@ -99,7 +99,8 @@ pub(super) fn native(shared: &Shared<'_>, tally: &mut Tally) {
 }
 
 pub(super) fn redis(shared: &Shared<'_>, tally: &mut Tally) {
-    let (mut traffic, mut client) = (Traffic::new(2), Redis::new(shared.site, 0, CACHE));
+    let mut traffic = Traffic::new(2);
+    let mut client = Redis::new(shared.site, 0, CACHE);
     for _ in shared.ticks(INTERVAL_MS) {
         let (writes, reads) = traffic.step(shared);
         let mut pipeline = redis::pipe();

@@ -8,7 +8,8 @@ use crate::site::SESSIONS;
 pub(super) fn run(shared: &Shared<'_>, tally: &mut Tally) {
     let mut queue = 0_u64;
     shared.natively(tally, 50, async |client, job, tally| {
-        let (client, key) = (client.in_database(SESSIONS).exactly_once(), format!("jobs:{queue}"));
+        let client = client.in_database(SESSIONS).exactly_once();
+        let key = format!("jobs:{queue}");
         let pass = async || -> Result<Option<u64>, CommandError> {
             let (popped, pushed) = tokio::join!(
                 client

@@ -89,7 +89,8 @@ pub(super) fn sessions(shared: &Shared<'_>, tally: &mut Tally) {
 }
 
 pub(super) fn long_scripts(shared: &Shared<'_>, tally: &mut Tally) {
-    let (mut client, mut count) = (Redis::new(shared.site, 2, QUEUES), Count::default());
+    let mut client = Redis::new(shared.site, 2, QUEUES);
+    let mut count = Count::default();
     let mut command = redis::cmd("EVAL");
     command.arg(LONG_SCRIPT).arg(1).arg("report");
     for _ in shared.ticks(3_000) {
@@ -110,7 +111,8 @@ mod tests {
     #[test]
     fn an_increment_without_an_answer_may_count_or_not_and_one_with_an_answer_counts_once() {
         let is_right = |answers: &[Option<i64>]| {
-            let (mut count, mut tally) = (Count::default(), Tally::new("", std::time::Instant::now()));
+            let mut count = Count::default();
+            let mut tally = Tally::new("", std::time::Instant::now());
             for answer in answers {
                 count.add(*answer, "k", &mut tally);
             }

@@ -12,7 +12,8 @@ const COUNTERS: u64 = 16;
 const READS: usize = 3;
 
 pub(super) fn run(shared: &Shared<'_>, tally: &mut Tally) {
-    let (mut writer, mut increments) = (Redis::new(shared.site, 1, LEASED), tally.fork());
+    let mut writer = Redis::new(shared.site, 1, LEASED);
+    let mut increments = tally.fork();
     shared.natively(tally, 30, async |client, step, tally| {
         // It stays with a key for a while, so that the lease of its shard spans writes.
         let key = format!("leased:{}", step / 100 % COUNTERS);

@@ -38,7 +38,8 @@ pub(super) fn scripts(shared: &Shared<'_>, tally: &mut Tally) {
 }
 
 pub(super) fn channels(shared: &Shared<'_>, tally: &mut Tally) {
-    let (mut subscriber, mut publisher) = (Redis::new(shared.site, 0, CACHE), Redis::new(shared.site, 1, CACHE));
+    let mut subscriber = Redis::new(shared.site, 0, CACHE);
+    let mut publisher = Redis::new(shared.site, 1, CACHE);
     for number in shared.ticks(100) {
         let channel = format!("room:{number}");
         let received = subscriber.with(tally, |connection| {

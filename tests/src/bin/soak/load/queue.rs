@@ -21,7 +21,8 @@ const JOB_BYTES: usize = 200;
 
 pub(super) fn run(shared: &Shared<'_>, tally: &mut Tally) {
     // The worker's answers count: it gets no job while the producer has no answer.
-    let (mut own_tally, has_ended) = (tally.fork(), AtomicBool::new(false));
+    let mut own_tally = tally.fork();
+    let has_ended = AtomicBool::new(false);
     let mut acknowledged = Vec::new();
     let done = thread::scope(|scope| {
         scope.spawn(|| {
@@ -48,7 +49,8 @@ pub(super) fn run(shared: &Shared<'_>, tally: &mut Tally) {
 ///
 /// A job takes the worker three requests and the producer one, so a slow machine leaves a backlog. That is no loss.
 fn work(shared: &Shared<'_>, tally: &mut Tally, has_ended: &AtomicBool) -> BTreeSet<u64> {
-    let (mut worker, mut done) = (Redis::new(shared.site, 1, QUEUES), BTreeSet::new());
+    let mut worker = Redis::new(shared.site, 1, QUEUES);
+    let mut done = BTreeSet::new();
     let mut answered_at = Instant::now();
     loop {
         let is_draining = has_ended.load(Ordering::Acquire);

@@ -98,7 +98,9 @@ impl Keys {
 pub(super) fn native(shared: &Shared<'_>, tally: &mut Tally) {
     let mut keys = Keys::new("native");
     shared.natively(tally, INTERVAL_MS, async |client, step, tally| {
-        let (client, values, mut hits) = (client.in_database(SESSIONS), keys.values(step), 0);
+        let client = client.in_database(SESSIONS);
+        let values = keys.values(step);
+        let mut hits = 0;
         let due = keys.due(step);
         let reads = join_all(due.iter().map(|(key, _)| client.get(key).send())).await;
         let write = async |key: &str, value: Option<u64>| match value {
@@ -125,14 +127,14 @@ pub(super) fn native(shared: &Shared<'_>, tally: &mut Tally) {
 
 /// Reads through one node and writes through another, so that a node which serves a shard that it has lost is noticed.
 pub(super) fn redis(shared: &Shared<'_>, tally: &mut Tally) {
-    let (mut reader, mut writer) = (
-        Redis::new(shared.site, 2, SESSIONS),
-        Redis::new(shared.site, 0, SESSIONS),
-    );
+    let mut reader = Redis::new(shared.site, 2, SESSIONS);
+    let mut writer = Redis::new(shared.site, 0, SESSIONS);
     let mut keys = Keys::new("redis");
     for step in shared.ticks(INTERVAL_MS) {
         let values = keys.values(step);
-        let (due, mut reads, mut changes) = (keys.due(step), redis::pipe(), redis::pipe());
+        let due = keys.due(step);
+        let mut reads = redis::pipe();
+        let mut changes = redis::pipe();
         for ((key, _), value) in due.iter().zip(values) {
             reads.get(key);
             match value {
@@ -161,7 +163,8 @@ mod tests {
     #[test]
     fn a_read_may_miss_or_see_a_failed_write_but_not_a_replaced_or_deleted_value() {
         let is_right = |changes: &[(Option<u64>, bool)], reads: &[Option<&str>]| {
-            let (mut history, mut tally) = (History::default(), Tally::new("", std::time::Instant::now()));
+            let mut history = History::default();
+            let mut tally = Tally::new("", std::time::Instant::now());
             for (value, is_acknowledged) in changes {
                 history.write(*value, *is_acknowledged);
             }
@@ -170,7 +173,9 @@ mod tests {
             }
             tally.failures().count() == 0
         };
-        let (first, second, failed) = ((Some(1), true), (Some(2), true), (Some(3), false));
+        let first = (Some(1), true);
+        let second = (Some(2), true);
+        let failed = (Some(3), false);
         assert!(is_right(&[first, second], &[Some("2"), None]));
         assert!(is_right(&[first, failed], &[Some("1"), Some("3"), Some("3")]));
         assert!(is_right(&[first, (None, false)], &[Some("1")]));

@@ -117,7 +117,9 @@ impl Tally {
 
 impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (name, answered, failed) = (self.name, self.answered, self.failed.len());
+        let name = self.name;
+        let answered = self.answered;
+        let failed = self.failed.len();
         let gap = self.longest_gap.as_secs_f64();
         write!(f, "{name:20}{answered:10}{failed:9}{gap:16.1}")
     }

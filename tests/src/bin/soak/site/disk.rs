@@ -1,7 +1,7 @@
 //! A disk that can hang.
 //!
 //! The node's file system is in a file of a second one. Freezing the second makes writes hang below the node's file system, as a device
-//! does. A process that waits for a frozen file system cannot be killed, so `tests/soak` thaws it if this program is killed.
+//! does. A process that waits for a frozen file system cannot be killed, so `tests/faults/soak` thaws it if this program is killed.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -21,7 +21,7 @@ pub(crate) struct HangingDisk {
 impl HangingDisk {
     /// Mounts a new disk at `at`. Its files are in `directory`.
     pub(super) fn new(directory: &Path, at: &Path, len_bytes: u64) -> Result<Self, LoadError> {
-        // `tests/soak` knows this name.
+        // `tests/faults/soak` knows this name.
         let device = directory.join("device");
         let lower = Disk::new(directory.join("device.ext4"), device.clone(), len_bytes + len_bytes / 4);
         let lower = lower.map_err(LoadError::Program)?;

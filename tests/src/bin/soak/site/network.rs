@@ -25,7 +25,8 @@ pub(crate) struct Network {
 impl Network {
     /// Also returns the clients' machine.
     pub(crate) fn new() -> io::Result<(Self, Machine)> {
-        let (mut machines, mut devices) = (Vec::new(), Vec::new());
+        let mut machines = Vec::new();
+        let mut devices = Vec::new();
         for address in (0..=NODES).map(address) {
             let (machine, device) = Machine::isolated(address)?;
             // A node's backups and HTTP routes are its own clients.

@@ -219,7 +219,8 @@ mod tests {
         };
         let layout = layout(&map);
         let place_of_slot = |slot: usize| layout.owner[slot].map(|index| layout.places[usize::from(index)]);
-        let (first, second) = (node(1).addr, node(2).addr);
+        let first = node(1).addr;
+        let second = node(2).addr;
         assert_eq!(place_of_slot(0), Some(Place { addr: second, core: 1 }));
         assert_eq!(place_of_slot(15), None);
         assert_eq!(place_of_slot(16_383), Some(Place { addr: first, core: 0 }));

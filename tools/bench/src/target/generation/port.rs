@@ -289,7 +289,9 @@ impl Port {
     }
 
     fn closed(&self, reason: &CloseReason) -> TargetError {
-        let (name, addr, message) = ("generation".to_owned(), self.addr, reason.to_string());
+        let name = "generation".to_owned();
+        let addr = self.addr;
+        let message = reason.to_string();
         match reason {
             _ if self.greeted => TargetError::Lost { name, addr, message },
             CloseReason::TimedOut | CloseReason::HandshakeTimeout => TargetError::Unreachable { name, addr, message },
@@ -301,7 +303,9 @@ impl Port {
     fn read(&mut self, completions: &mut Vec<Completion>, greeting: &mut Greeting) -> Result<(), TargetError> {
         let addr = self.addr;
         let Some(stream) = self.stream else { return Ok(()) };
-        let (decoder, greeted, connection) = (&mut self.decoder, &mut self.greeted, self.connection);
+        let decoder = &mut self.decoder;
+        let greeted = &mut self.greeted;
+        let connection = self.connection;
         let mut failed = None;
         let read = self.driver.read(self.key, stream, usize::MAX, |bytes| {
             decoder.feed(bytes);

@@ -71,7 +71,8 @@ fn outcome(reply: &Reply<'_>) -> Result<Outcome, String> {
             version: reply.meta.version,
         },
         Status::Ok if reply.opcode == Opcode::MultiGet.code() => {
-            let (mut hits, mut misses) = (0, 0);
+            let mut hits = 0;
+            let mut misses = 0;
             for result in MultiResult::decode_all(reply.body) {
                 let result = result.map_err(|error| error.to_string())?;
                 match Status::from_code(result.status) {

@@ -25,7 +25,7 @@ remove() {
     replication=$(ask "$remaining" config get replication) || fail "$replication"
     [ "$nodes" -ge "${replication#* }" ] || fail "$nodes nodes are too few for $replication"
     estimate=$(ask "$remaining" decommission "$id" --dry-run) || fail "$estimate"
-    echo "$estimate" | grep -q 'evicts nothing' || fail "$estimate; to accept that, $advice"
+    echo "$estimate" | grep -q 'evicts nothing' || fail "$estimate; to accept that, $advice, with --allow-eviction"
     # In the background, so that the trap need not wait for it.
     ask "$remaining" decommission "$id" --wait 24h &
     wait $! || exit 1
@@ -34,7 +34,7 @@ remove() {
 for certificate in /etc/generation/certs/node-*.pem; do
     pod=${certificate##*-} && pod=${pod%.pem}
     [ "$pod" -gt "$nodes" ] || continue
-    id=$(cat "${certificate%.pem}.id" 2>/dev/null || echo "$pod")
+    id=$(cat "${certificate%.pem}.id")
     advice="run \`generation cluster decommission $id --wait 1h\` first"
     answer=$(ask "$remaining" can-stop "$id")
     case $? in

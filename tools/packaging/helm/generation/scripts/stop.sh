@@ -19,16 +19,12 @@ EOF
 # An uninstall deletes the Service. Only DNS's answer that there is no such name shows that, and a failed look-up does not.
 is_uninstalled() { ! getent hosts "$domain." >/dev/null && can_stop "\"$domain.:7400\"" 2>&1 | grep -q 'Name or service not known'; }
 
-# Earlier secrets have no ids, and earlier images lack options.
-id=$(cat "/etc/generation/certs/node-$NODE_ID.id" 2>/dev/null || echo "$NODE_ID")
-for option in "--reserve=$reserve" --accept-unavoidable; do
-    if generation cluster can-stop --help | grep -q -e "${option%=*}"; then set -- "$@" "$option"; fi
-done
+id=$(cat "/etc/generation/certs/node-$NODE_ID.id")
 
 deadline=$(($(date +%s) + wait_s)) failures=0
 while [ "$(date +%s)" -lt $deadline ] && [ $failures -lt 5 ]; do
     # The pod's own name is in its hosts file, so it resolves without DNS.
-    can_stop "\"$GENERATION_ADVERTISE\", \"$domain:7400\"" "$@"
+    can_stop "\"$GENERATION_ADVERTISE\", \"$domain:7400\"" "--reserve=$reserve" --accept-unavoidable
     case $? in
     0 | 3) exit 0 ;;
     4) if is_uninstalled; then failures=$((failures + 1)); else failures=0; fi ;;

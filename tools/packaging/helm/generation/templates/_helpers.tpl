@@ -20,7 +20,7 @@ app.kubernetes.io/component: node
 
 {{/* Sets the values that `asRedis` implies. Each template that reads `redis` includes it first. */}}
 {{- define "generation.imply" -}}
-{{- if .Values.asRedis }}{{ $_ := set .Values "redis" (merge (dict "enabled" true) (.Values.redis | default dict)) }}{{ end }}
+{{- if .Values.asRedis }}{{ $_ := set .Values "redis" (merge (dict "enabled" true) .Values.redis) }}{{ end }}
 {{- end }}
 
 {{- define "generation.config" -}}
@@ -31,21 +31,25 @@ app.kubernetes.io/component: node
   "tls.ca" "/etc/generation/certs/ca.pem" "gossip.key_file" "/etc/generation/certs/gossip.keys"
   "gossip.seeds" (list (printf "%s:17400" (include "generation.domain" .)))
   "http.listen" (printf "%s:7400" $any) "http.metrics_listen" (printf "%s:9400" $any) "http.metrics_tls" false }}
+{{- if .Values.evict }}
+{{- if or .Values.asCache .Values.asRedis }}{{ fail "evict excludes asCache and asRedis" }}{{ end }}
+{{- $_ := set $own "memory.policy" "lru" }}
+{{- end }}
 {{- if .Values.asCache }}
 {{- if .Values.asRedis }}{{ fail "asCache and asRedis exclude each other" }}{{ end }}
 {{- $_ := set $own "durability" "cache" }}{{ $_ := set $own "memory.policy" "s3-fifo" }}
 {{- else if .Values.storage.ephemeral }}{{ fail "storage.ephemeral needs asCache" }}
 {{- end }}
-{{- if (.Values.redis).enabled }}{{ $_ := set $own "redis.listen" (printf "%s:6379" $any) }}{{ end }}
-{{- if (.Values.redis).cluster }}
+{{- if .Values.redis.enabled }}{{ $_ := set $own "redis.listen" (printf "%s:6379" $any) }}{{ end }}
+{{- if .Values.redis.cluster }}
 {{- if not .Values.redis.enabled }}{{ fail "redis.cluster needs redis.enabled" }}{{ end }}
 {{- $_ := set $own "redis.cluster_listen" (printf "%s:7000" $any) }}
 {{- end }}
-{{- if (.Values.redis).sentinel }}
+{{- if .Values.redis.sentinel }}
 {{- if not .Values.redis.enabled }}{{ fail "redis.sentinel needs redis.enabled" }}{{ end }}
 {{- $_ := set $own "redis.sentinel_listen" (printf "%s:26379" $any) }}
 {{- end }}
-{{- if (.Values.redis).role }}
+{{- if .Values.redis.role }}
 {{- if not .Values.redis.enabled }}{{ fail "redis.role needs redis.enabled" }}{{ end }}
 {{- $_ := set $own "redis.role_listen" (printf "%s:16379" $any) }}
 {{- end }}
@@ -64,17 +68,22 @@ key = "/etc/generation/certs/admin.key"
 {{- end }}
 
 {{- define "generation.serviceAccount" -}}
-{{ (.Values.serviceAccount).name | default ((.Values.serviceAccount).create | default false | ternary .Release.Name "default") }}
+{{ .Values.serviceAccount.name | default (.Values.serviceAccount.create | ternary .Release.Name "default") }}
 {{- end }}
 
-{{/* `helm upgrade --reuse-values` leaves out the values that an earlier chart lacked. */}}
-{{- define "generation.stopWait" -}}
-{{ hasKey .Values "stopWaitSeconds" | ternary .Values.stopWaitSeconds 3600 | int }}
+{{/* Refuses an upgrade that cannot work, before a pod stops. `helm upgrade --reuse-values` takes no default from this chart. */}}
+{{- define "generation.check" -}}
+{{- if and .Values.maxFormat (lt (int .Values.maxFormat) 11) }}
+{{- fail "a cluster below format 11 cannot be upgraded one pod at a time: see \"Upgrade from a release before 0.8.0\" in docs/deployment.md" }}
+{{- end }}
+{{- range list "job" "redis" "seccompProfile" "serviceAccount" "stopWaitSeconds" }}
+{{- if not (hasKey $.Values .) }}{{ fail (printf "the value %s is missing: upgrade with --reset-then-reuse-values" .) }}{{ end }}
+{{- end }}
 {{- end }}
 
 {{/*
 The size of a node's volume. Kubernetes refuses to change it in a StatefulSet. Without a connection, `lookup` returns an empty map and
-not an empty list, and the size is the one that releases of earlier charts have.
+not an empty list, and the size is fixed, so that it does not change with `memory`.
 */}}
 {{- define "generation.storageSize" -}}
 {{- $size := .Values.storage.size }}
@@ -108,8 +117,8 @@ securityContext:
   fsGroup: 10001
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile:
-    {{- $profile := (.Values.seccompProfile).localhostProfile }}
-    {{- $type := (.Values.seccompProfile).type | default (empty $profile | ternary "RuntimeDefault" "Localhost") }}
+    {{- $profile := .Values.seccompProfile.localhostProfile }}
+    {{- $type := .Values.seccompProfile.type | default (empty $profile | ternary "RuntimeDefault" "Localhost") }}
     type: {{ $type }}
     {{- if eq $type "Localhost" }}
     localhostProfile: {{ $profile | default "generation.json" | quote }}

@@ -24,7 +24,7 @@ template:
         args: [cluster, init, --join-seeds, --wait, 10m{{ if .Values.asRedis }}, --as-redis{{ end }}{{ with .Values.replicationFactor }}, --replication-factor={{ int . }}{{ end }}]
         env:
           - {name: GENERATION_CONFIG, value: /etc/generation/config/client.toml}
-        resources: {{ (.Values.job).resources | default dict | toJson }}
+        resources: {{ .Values.job.resources | default dict | toJson }}
         volumeMounts:
           - {name: config, mountPath: /etc/generation/config, readOnly: true}
           - {name: certs, mountPath: /etc/generation/certs, readOnly: true}

@@ -13,16 +13,16 @@ spec:
     - {name: quic, port: 7400, protocol: UDP}
     - {name: gossip, port: 17400, protocol: UDP}
     - {name: metrics, port: 9400}
-    {{- if (.Values.redis).enabled }}
+    {{- if .Values.redis.enabled }}
     - {name: redis, port: 6379}
     {{- end }}
-    {{- if (.Values.redis).cluster }}
+    {{- if .Values.redis.cluster }}
     - {name: redis-cluster, port: 7000}
     {{- end }}
-    {{- if (.Values.redis).sentinel }}
+    {{- if .Values.redis.sentinel }}
     - {name: sentinel, port: 26379}
     {{- end }}
-    {{- if (.Values.redis).role }}
+    {{- if .Values.redis.role }}
     - {name: redis-role, port: 16379}
     {{- end }}
 ---
@@ -36,7 +36,7 @@ spec:
     {{- include "generation.selector" . | nindent 4 }}
   ports:
     - {name: https, port: 7400}
-{{- if (.Values.redis).enabled }}
+{{- if .Values.redis.enabled }}
 ---
 # Redis, on any node that is ready.
 apiVersion: v1
@@ -51,7 +51,7 @@ spec:
     {{- if .Values.redis.cluster }}
     - {name: redis-cluster, port: 7000}
     {{- end }}
-    {{- if (.Values.redis).sentinel }}
+    {{- if .Values.redis.sentinel }}
     - {name: sentinel, port: 26379}
     {{- end }}
 {{- end }}

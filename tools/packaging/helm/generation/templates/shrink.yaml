@@ -18,7 +18,7 @@ spec:
     metadata:
       annotations: {{ .Values.podAnnotations | default dict | toJson }}
     spec:
-      {{- if not (.Values.serviceAccount).create }}
+      {{- if not .Values.serviceAccount.create }}
       serviceAccountName: {{ include "generation.serviceAccount" . | quote }}
       {{- end }}
       {{- include "generation.pod" . | nindent 6 }}
@@ -34,7 +34,7 @@ spec:
               action={{ $action }} nodes={{ int .Values.nodes }} remaining='{{ include "generation.addresses" (list . 7400) }}'
               {{- .Files.Get "scripts/shrink.sh" | trim | nindent 14 }}
           terminationMessagePolicy: FallbackToLogsOnError
-          resources: {{ (.Values.job).resources | default dict | toJson }}
+          resources: {{ .Values.job.resources | default dict | toJson }}
           volumeMounts:
             - {name: certs, mountPath: /etc/generation/certs, readOnly: true}
             - {name: admin, mountPath: /etc/generation/admin, readOnly: true}

@@ -1,3 +1,4 @@
+{{- include "generation.check" . -}}
 {{- include "generation.imply" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -23,7 +24,7 @@ spec:
     spec:
       serviceAccountName: {{ include "generation.serviceAccount" . | quote }}
       {{- include "generation.pod" . | nindent 6 }}
-      terminationGracePeriodSeconds: {{ add (include "generation.stopWait" .) 60 (.Values.asCache | default false | ternary 60 0) }}
+      terminationGracePeriodSeconds: {{ add (int .Values.stopWaitSeconds) (empty .Values.asCache | ternary 60 120) }}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: topology.kubernetes.io/zone
@@ -63,7 +64,6 @@ spec:
             - name: GENERATION_MEMORY_LIMIT
               value: {{ .Values.memory | quote }}
             {{- end }}
-            # An image without one of the next settings ignores its variable, but would refuse the key in its file.
             {{- if not (hasKey $config "limits.stop_delay") }}
             # Each machine's kube-proxy takes a moment to drop a deleted pod from the Services.
             - name: GENERATION_LIMITS_STOP_DELAY
@@ -74,7 +74,7 @@ spec:
               {{- if .Values.asRedis }}
               value: "true"
               {{- else }}
-              valueFrom: {secretKeyRef: {name: {{ .Release.Name }}-nodes, key: await-policy, optional: true}}
+              valueFrom: {secretKeyRef: {name: {{ .Release.Name }}-nodes, key: await-policy}}
               {{- end }}
             {{- end }}
             {{- with .Values.maxFormat }}
@@ -89,16 +89,16 @@ spec:
             - {name: quic, containerPort: 7400, protocol: UDP}
             - {name: gossip, containerPort: 17400, protocol: UDP}
             - {name: metrics, containerPort: 9400}
-            {{- if (.Values.redis).enabled }}
+            {{- if .Values.redis.enabled }}
             - {name: redis, containerPort: 6379}
             {{- end }}
-            {{- if (.Values.redis).cluster }}
+            {{- if .Values.redis.cluster }}
             - {name: redis-cluster, containerPort: 7000}
             {{- end }}
-            {{- if (.Values.redis).sentinel }}
+            {{- if .Values.redis.sentinel }}
             - {name: sentinel, containerPort: 26379}
             {{- end }}
-            {{- if (.Values.redis).role }}
+            {{- if .Values.redis.role }}
             - {name: redis-role, containerPort: 16379}
             {{- end }}
           lifecycle:
@@ -109,9 +109,9 @@ spec:
                   - -c
                   - |
                     cluster={{ .Values.cluster | default .Release.Name }} domain={{ include "generation.domain" . }}
-                    wait_s={{ include "generation.stopWait" . }} reserve={{ if .Values.asCache }}3m{{ else }}2m{{ end }}
+                    wait_s={{ int .Values.stopWaitSeconds }} reserve={{ if .Values.asCache }}3m{{ else }}2m{{ end }}
                     {{- .Files.Get "scripts/stop.sh" | trim | nindent 20 }}
-          # A start loads all data, and /livez passes for as long as that makes progress. Older images answer only afterwards.
+          # A start loads all data, and /livez passes for as long as that makes progress.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 1

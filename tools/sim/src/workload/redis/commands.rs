@@ -226,7 +226,7 @@ impl Author {
     }
 
     /// Reads of everything that Redis clients write, and a block and a script that write.
-    pub(super) fn audit(&mut self, setup: &WorkloadSetup, scripts_at_leader: bool) -> Vec<Command> {
+    pub(super) fn audit(&mut self, setup: &WorkloadSetup) -> Vec<Command> {
         let counters = || (0..setup.counters).map(|number| Command::plain(read(setup.counter(number))));
         let keys = (0..setup.keys).map(|number| Command::plain(read(setup.key(number))));
         let mut pipeline: Vec<Command> = keys.chain(counters()).collect();
@@ -234,7 +234,7 @@ impl Author {
         pipeline.extend(txns::audits(Transactions::Bank).into_iter().flat_map(transaction));
         let commands = self.atomic(setup, 0).into_iter().map(Command::plain);
         pipeline.extend(block(commands.collect(), Failure::Never));
-        pipeline.push(Command::script(self.atomic(setup, 0), !scripts_at_leader));
+        pipeline.push(Command::script(self.atomic(setup, 0), false));
         pipeline
     }
 
@@ -243,7 +243,8 @@ impl Author {
         match self.dice.below(100) {
             0..10 => self.mixture(setup, slot),
             10..25 => {
-                let (key, counter) = (self.key(setup, slot), self.counter(setup, slot));
+                let key = self.key(setup, slot);
+                let counter = self.counter(setup, slot);
                 plain((0..=self.dice.below(6)).map(|_| self.op(&key, &counter)).collect())
             }
             25..30 => {
@@ -287,9 +288,11 @@ impl Author {
 
     /// Reads of every form of request, also across slots, among more or fewer writes.
     fn mixture(&mut self, setup: &WorkloadSetup, slot: u64) -> Vec<Command> {
-        let (len, writes_per_mille) = (2 + self.dice.below(10), 250 * self.dice.below(3));
+        let len = 2 + self.dice.below(10);
+        let writes_per_mille = 250 * self.dice.below(3);
         let command = |_| {
-            let (key, counter) = (self.key(setup, slot), self.counter(setup, slot));
+            let key = self.key(setup, slot);
+            let counter = self.counter(setup, slot);
             let is_write = self.dice.chance(writes_per_mille);
             match self.dice.below(4) {
                 0 | 1 if is_write => Command::plain(self.put(key, None)),
@@ -343,7 +346,8 @@ impl Author {
         let len = 2 + self.dice.below(4) as usize;
         let mut ops: Vec<Op> = Vec::new();
         while ops.len() < len {
-            let (key, counter) = (self.key(setup, slot), self.counter(setup, slot));
+            let key = self.key(setup, slot);
+            let counter = self.counter(setup, slot);
             let op = self.op(&key, &counter);
             if !op.is_write() || !ops.iter().any(|other| other.is_write() && other.key() == op.key()) {
                 ops.push(op);
@@ -353,7 +357,8 @@ impl Author {
     }
 
     fn op(&mut self, key: &str, counter: &str) -> Op {
-        let (key, counter) = (key.to_owned(), counter.to_owned());
+        let key = key.to_owned();
+        let counter = counter.to_owned();
         match self.dice.below(100) {
             0..20 => read(key),
             20..50 => self.put(key, None),

@@ -60,7 +60,8 @@ fn range(item: &Resp) -> (i64, i64, (usize, Port)) {
 
 fn listener(host: &str, port: &str) -> (usize, Port) {
     let found = || {
-        let (ip, number): (IpAddr, u16) = (host.parse().ok()?, port.parse().ok()?);
+        let ip: IpAddr = host.parse().ok()?;
+        let number: u16 = port.parse().ok()?;
         let port = Port::ALL.into_iter().find(|port| port.number() == number)?;
         match host_of(SocketAddr::new(ip, node_addr(0).port()))? {
             Host::Node(node) => Some((node, port)),

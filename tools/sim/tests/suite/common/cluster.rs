@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use generation_node::{Durability, Membership, Replication, Timing};
+use generation_env::types::config::{Durability, Membership, Replication, Timing};
 use generation_proto::reply::Stat;
 use generation_proto::{Map, Operation, RequestOptions, SlotTable, Status};
 use generation_sim::{Kill, NodeSetup, Response, Sim, Weather};
@@ -135,7 +135,8 @@ impl Cluster {
 
     /// Waits until every node has a voter of every shard, and knows that of the others.
     pub fn wait_until_whole(&mut self) {
-        let (nodes, shards) = (self.setup.nodes, self.setup.shards);
+        let nodes = self.setup.nodes;
+        let shards = self.setup.shards;
         self.eventually("every node has a voter", |cluster| {
             let mut replicas = (0..nodes).flat_map(|node| (0..shards).map(move |shard| (node, shard)));
             let is_whole = |(node, shard)| {

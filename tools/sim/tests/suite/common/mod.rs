@@ -40,7 +40,8 @@ pub fn lane(sim: &mut Sim, client: usize, core: u8) -> Lane {
 
 /// A new connection of a client to core 0 of a node, `Hello` said.
 pub fn lane_of(sim: &mut Sim, client: usize, node: usize) -> Lane {
-    let (now, addr) = (sim.now(), sim.addr(node));
+    let now = sim.now();
+    let addr = sim.addr(node);
     let key = sim.clients[client].connect(now, addr, 0);
     sim.until(|sim| sim.clients[client].is_connected(key).then_some(()));
     let stream = sim.clients[client].open(key).unwrap();
@@ -57,7 +58,8 @@ fn greet(sim: &mut Sim, lane: Lane) -> Lane {
 
 /// A new connection that has said nothing yet.
 pub fn silent_lane(sim: &mut Sim, client: usize, core: u8) -> Lane {
-    let (now, addr) = (sim.now(), sim.addr(0));
+    let now = sim.now();
+    let addr = sim.addr(0);
     let key = sim.clients[client].connect(now, addr, core);
     sim.until(|sim| sim.clients[client].is_connected(key).then_some(()));
     let stream = sim.clients[client].open(key).unwrap();
@@ -138,6 +140,12 @@ pub fn stat(sim: &mut Sim, lane: Lane, name: &str) -> u64 {
     let found: Vec<_> = stats.filter(|stat| stat.name == name).map(|stat| stat.value).collect();
     assert_eq!(found.len(), 1, "{name}");
     found[0]
+}
+
+/// Waits until the nodes have exchanged their announcements, and the node of `lane` uses the newest format.
+pub fn await_newest_format(sim: &mut Sim, lane: Lane) {
+    let newest = u64::from(generation_proto::format::NEWEST);
+    eventually(sim, |sim| (stat(sim, lane, "node.format") == newest).then_some(()));
 }
 
 /// Polls until `ask` returns something, for at most a simulated minute.

@@ -1,22 +1,26 @@
 //! How soon the controller's access policy reaches the nodes, and what a node does without the controller.
 
+use generation_env::types::paths::RECORDS_FILE;
 use generation_proto::access::Verb as Access;
 use generation_proto::close_code::UNAUTHORIZED;
-use generation_sim::{GossipSetup, Host};
+use generation_sim::{GossipSetup, Host, Resp, RespConnection};
 
 use super::*;
+use crate::unconfirmed as redis;
 
 const WEB: &str = "generation://sim/client/web";
 
-/// Replaces `version` with the default policy, but for one revoked name.
+/// Replaces `version` with the default policy, but for one revoked name and a client's token `abc`.
 fn revoke(sim: &mut Sim, lane: Lane, version: u64, name: &str) -> String {
     let body = format!(
         r#"{{"version":{version},"policy":{{
-            "roles":{{"admin":[{{"allow":["admin"]}}],"client":[{{"allow":["read","write"]}}]}},
+            "roles":{{"admin":[{{"allow":["admin"]}}],"client":[{{"allow":["read","write","watch"]}}]}},
+            "tokens":{{"app":{{"sha256":"ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad","roles":["client"]}}}},
             "bindings":{{"admin/*":["admin"],"client/*":["client"]}},
             "revoked":{{"names":["{name}"]}}}}}}"#
     );
-    let (verb, body) = (Access::Write, body.as_bytes());
+    let verb = Access::Write;
+    let body = body.as_bytes();
     let response = call(sim, lane, Operation::Access { verb, body });
     assert_eq!(status(&response), Status::Ok, "{:?}", response.message);
     String::from_utf8(response.body.to_vec()).unwrap()
@@ -33,7 +37,9 @@ fn is_closed(sim: &Sim, lane: Lane) -> bool {
 
 /// Whether a core of a node turns a new connection away.
 fn is_refused(sim: &mut Sim, uri: &'static str, node: usize, core: u8) -> bool {
-    let (client, now, addr) = (client(sim, uri), sim.now(), sim.addr(node));
+    let client = client(sim, uri);
+    let now = sim.now();
+    let addr = sim.addr(node);
     let key = sim.clients[client].connect(now, addr, core);
     sim.run_for(Duration::from_millis(500));
     let reason = sim.clients[client].closed(key);
@@ -94,6 +100,121 @@ fn a_node_that_is_cut_off_enforces_its_last_policy_and_reports_its_age() {
         (stat(sim, lane, "node.access_policy_age_ms") == 0).then_some(())
     });
     assert!(!is_refused(&mut sim, WEB, 2, 0) && !is_refused(&mut sim, WEB, 2, 1));
+}
+
+/// Whether a node tells a client to try again, because it lacks the newest policy.
+fn is_told_to_retry(sim: &mut Sim, lane: Lane) -> bool {
+    let options = RequestOptions {
+        consistency: Consistency::Stale { max_age_ms: u32::MAX },
+        ..RequestOptions::default()
+    };
+    let response = call_with(sim, lane, Operation::Get { key: b"k" }, options);
+    status(&response) == Status::NoQuorum
+        && response
+            .message
+            .is_some_and(|message| message.contains("access policy"))
+}
+
+/// A connection that has the role `client`, by its token.
+fn redis_client(sim: &mut Sim, node: usize, core: u16) -> RespConnection {
+    let connection = RespConnection::open(sim, 0, node, core);
+    sim.until(|sim| connection.reply(sim));
+    assert_eq!(
+        redis::call(sim, connection, "AUTH abc"),
+        Resp::SimpleString("OK".into())
+    );
+    connection
+}
+
+/// Three nodes with a policy, and on the last one a client that watches a prefix and a Redis client that has subscribed.
+fn cluster_with_listeners() -> (Sim, Vec<Lane>, Lane, RespConnection) {
+    let setup = NodeSetup {
+        redis_timeout: Some(Duration::from_secs(20)),
+        ..setup(2)
+    };
+    let (mut sim, admins) = cluster_of(&setup, 2, 3, 3);
+    revoke(&mut sim, admins[0], 0, "client/old");
+    sim.run_for(Duration::from_secs(2));
+    let watching = client(&mut sim, "generation://sim/client/db");
+    let watcher = lane_of(&mut sim, watching, 2);
+    let watch = Operation::Access {
+        verb: Access::AuthorizeWatch,
+        body: b"\0k",
+    };
+    assert_eq!(status(&call(&mut sim, watcher, watch)), Status::Ok);
+    let subscriber = redis_client(&mut sim, 2, 1);
+    assert!(matches!(
+        redis::call(&mut sim, subscriber, "SUBSCRIBE news"),
+        Resp::Array(_)
+    ));
+    (sim, admins, watcher, subscriber)
+}
+
+#[test]
+fn a_node_that_returns_serves_only_administrators_until_it_has_the_newer_policy() {
+    let (mut sim, admins, watcher, _) = cluster_with_listeners();
+    let [revoked, kept] = [WEB, "generation://sim/client/db"].map(|uri| {
+        let client = client(&mut sim, uri);
+        lane_of(&mut sim, client, 2)
+    });
+    let app = redis_client(&mut sim, 2, 1);
+    let others = [Host::Node(0), Host::Node(1)];
+    sim.partition(&[Host::Node(2)], &others);
+    sim.run_for(Duration::from_secs(5));
+    // The policy is so long that it takes several round trips more than the notice.
+    let mut names: Vec<String> = (0..8_000).map(|number| format!("client/old-{number}")).collect();
+    names.push("client/web".to_owned());
+    revoke(&mut sim, admins[0], 1, &names.join(r#"",""#));
+    sim.run_for(Duration::from_secs(1));
+    assert!(!is_told_to_retry(&mut sim, revoked) && !is_closed(&sim, watcher));
+
+    // The partition returns as soon as the notice has arrived, so the node cannot fetch the policy.
+    sim.heal();
+    sim.slow_link(&others, &[Host::Node(2)], Duration::from_millis(100));
+    while stat(&mut sim, admins[2], "node.access_policy_error") == 0 {
+        assert_eq!(stat(&mut sim, admins[2], "node.access_policy_version"), 1);
+        sim.run_for(Duration::from_millis(5));
+    }
+    sim.partition(&[Host::Node(2)], &others);
+    sim.run_for(Duration::from_secs(3));
+    assert_eq!(stat(&mut sim, admins[2], "node.access_policy_version"), 1);
+    assert!(is_told_to_retry(&mut sim, revoked) && is_told_to_retry(&mut sim, kept));
+    assert!(!is_told_to_retry(&mut sim, admins[2]) && is_closed(&sim, watcher));
+    for (command, code) in [
+        ("FLUSHDB", "TRYAGAIN"),
+        ("FUNCTION FLUSH", "TRYAGAIN"),
+        ("AUTH new", "LOADING"),
+    ] {
+        let reply = redis::call(&mut sim, app, command);
+        assert!(
+            matches!(&reply, Resp::Error(error) if error.starts_with(code)),
+            "{command}: {reply:?}"
+        );
+    }
+
+    app.send(&mut sim, &["SET", "k", "v"]);
+    sim.heal();
+    assert_eq!(sim.until(|sim| app.reply(sim)), Resp::SimpleString("OK".into()));
+    eventually(&mut sim, |sim| is_closed(sim, revoked).then_some(()));
+    assert!(!is_told_to_retry(&mut sim, kept));
+}
+
+#[test]
+fn an_ordinary_change_refuses_no_client_of_a_node_that_gets_it_late() {
+    let (mut sim, admins, watcher, subscriber) = cluster_with_listeners();
+    sim.slow_link(
+        &[Host::Node(0), Host::Node(1)],
+        &[Host::Node(2)],
+        Duration::from_millis(100),
+    );
+    for version in 1..4 {
+        revoke(&mut sim, admins[0], version, &format!("client/old-{version}"));
+        while stat(&mut sim, admins[2], "node.access_policy_version") == version {
+            assert!(!is_told_to_retry(&mut sim, watcher));
+            sim.run_for(Duration::from_millis(20));
+        }
+    }
+    assert!(!is_closed(&sim, watcher) && !subscriber.is_closed(&sim));
 }
 
 #[test]
@@ -173,7 +294,7 @@ fn a_node_that_has_its_data_but_has_lost_its_policy_serves_no_client() {
     sim.run_for(Duration::from_secs(5));
     sim.kill(node, Kill::Process);
     let files = sim.disk_image(node).paths();
-    let records = files.iter().find(|path| path.ends_with(generation_node::RECORDS_FILE));
+    let records = files.iter().find(|path| path.ends_with(RECORDS_FILE));
     sim.flip(node, records.unwrap(), 40, 1);
     sim.start(node);
     sim.run_for(Duration::from_secs(1));

@@ -9,8 +9,8 @@ mod precopy;
 mod recreation;
 mod unlogged;
 
-use generation_node::Policy;
-use generation_node::records::cache::REPLACE_AFTER_MS;
+use generation_engine::Policy;
+use generation_placement::cluster::cache::REPLACE_AFTER_MS;
 use generation_sim::Host;
 use generation_sim::runner::{Omission, replay_line, run};
 use generation_sim::scenario::Scenario;
@@ -87,8 +87,10 @@ fn a_lost_nodes_shards_start_empty_elsewhere_and_the_others_serve_on() {
         // One of them leads the controller.
         for lost in 0..3 {
             let (mut sim, mut lanes) = cache(1, 1, 1);
-            let (key, next) = (key_on(&mut sim, lanes[0], lost), (lost + 1) % 3);
-            let (kept, survivor) = (key_on(&mut sim, lanes[0], next), lanes[next]);
+            let key = key_on(&mut sim, lanes[0], lost);
+            let next = (lost + 1) % 3;
+            let kept = key_on(&mut sim, lanes[0], next);
+            let survivor = lanes[next];
             let old = put(&mut sim, lanes[lost], &key, b"old").meta.version;
             put(&mut sim, survivor, &kept, b"kept");
             sim.kill(lost, Kill::Power);
@@ -218,7 +220,8 @@ fn a_rolling_restart_and_a_drain_keep_the_entries() {
         let (mut sim, mut lanes) = cache(9, 2, 1);
         write_all(&mut sim, &lanes, 0);
         // Several times what is in transit at once.
-        let (long_key, long) = (|number| format!("long-{number}").into_bytes(), vec![7; 50_000]);
+        let long_key = |number| format!("long-{number}").into_bytes();
+        let long = vec![7; 50_000];
         (0..120).for_each(|number| write(&mut sim, &lanes, 0, &long_key(number), &long));
         for node in 0..3 {
             sim.stop(node);
@@ -335,14 +338,16 @@ fn a_resting_cache_heals_as_soon_as_its_lost_node_is_given_up() {
     for lost in 0..3 {
         let (mut sim, mut lanes) = cache(13, 1, 1);
         let next = (lost + 1) % 3;
-        let (key, kept) = (key_on(&mut sim, lanes[0], lost), key_on(&mut sim, lanes[0], next));
+        let key = key_on(&mut sim, lanes[0], lost);
+        let kept = key_on(&mut sim, lanes[0], next);
         let survivor = lanes[next];
         put(&mut sim, survivor, &kept, b"kept");
         // The kills fall into different parts of a round.
         sim.run_for(SETTLED + Duration::from_millis(80) * lost as u32);
         sim.kill(lost, Kill::Power);
         lanes.remove(lost);
-        let (killed_at, mut noticed) = (sim.now(), None);
+        let killed_at = sim.now();
+        let mut noticed = None;
         let is_healed =
             |sim: &mut Sim, lane: &Lane| status(&call(sim, *lane, Operation::Get { key: &key })) == Status::NotFound;
         while !lanes.iter().any(|lane| is_healed(&mut sim, lane)) {
@@ -387,7 +392,8 @@ fn a_resting_cache_removes_expired_entries_as_fast_as_one_with_copies() {
 #[test]
 fn seeds_keep_the_promise() {
     for name in ["cache-faults", "cache-planned", "cache-scaled", "cache-scaled-faults"] {
-        let (scenario, omission) = (Scenario::of_name(name).unwrap(), Omission::default());
+        let scenario = Scenario::of_name(name).unwrap();
+        let omission = Omission::default();
         for seed in 1..4 {
             let run = run(scenario, seed, &omission);
             assert_eq!(run.violations, [], "{}", replay_line(scenario, seed, &omission));

@@ -1,6 +1,6 @@
 //! Members that stay alive with a full or failed disk.
 
-use generation_node::failpoints;
+use generation_env::types::failpoints;
 use generation_sim::{Ambush, DiskWeather, Strike};
 
 use super::*;
@@ -79,7 +79,8 @@ fn a_leader_that_changes_cores_does_not_hand_over_to_a_failed_journal() {
     };
     let shard = (0..SHARDS).find(prefers_node_3).unwrap();
     fail_journal(&mut sim, &lanes, (shard + 2) % SHARDS);
-    let (leader, core) = (map.shards[usize::from(shard)].leader, 1 - shard % 2);
+    let leader = map.shards[usize::from(shard)].leader;
+    let core = 1 - shard % 2;
     let begun = sim.elapsed();
     let moved = call(
         &mut sim,
@@ -112,7 +113,8 @@ fn a_promotion_takes_no_vote_by_outdated_records() {
     sim.run_for(Duration::from_secs(1));
 
     // A follower's replica is moving to node 4. Its leader stores no more records, so it misses that the move is called off.
-    let (map, moving) = (map_of(&mut sim, lanes[0]), records(&mut sim, lanes[0]));
+    let map = map_of(&mut sim, lanes[0]);
+    let moving = records(&mut sim, lanes[0]);
     let (shard, leader) = (0..SHARDS)
         .map(|shard| (shard, map.shards[usize::from(shard)].leader))
         .find(|(shard, leader)| {

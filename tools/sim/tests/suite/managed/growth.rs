@@ -1,9 +1,9 @@
 //! What works in a small cluster works after joins and splits.
 
-use generation_node::raft::replica::Replica;
-use generation_node::records::growth::{AUTO_SETTING, REQUEST_SETTING};
+use generation_placement::cluster::growth::{AUTO_SETTING, REQUEST_SETTING};
 use generation_proto::cluster::encode_setting;
 use generation_proto::{NoticeKind, Place};
+use generation_raft::replica::Replica;
 use generation_sim::Resp;
 
 use super::disks::{progress, records};
@@ -17,7 +17,7 @@ use crate::watches::{Watching, place};
 pub(super) fn configure(sim: &mut Sim, lane: Lane, name: &str, value: &str) {
     let mut body = BytesMut::new();
     encode_setting(name, value, &mut body);
-    // It is refused until the nodes have agreed on their format.
+    // It is refused while the controller has no leader.
     eventually(sim, |sim| {
         (status(&ask(sim, lane, Verb::Configure, &body)) == Status::Ok).then_some(())
     });
@@ -103,7 +103,8 @@ fn a_watch_resumes_after_every_replica_of_its_shard_has_moved() {
         let (mut sim, lanes) = cluster_of(&one_shard(), 83, 3, 1);
         come_to_rest(&mut sim, lanes[0]);
         let old = map_of(&mut sim, lanes[0]).shards[0].leader;
-        let (holder, witness) = (lanes[old as usize - 1], lanes[old as usize % 3]);
+        let holder = lanes[old as usize - 1];
+        let witness = lanes[old as usize % 3];
         let watching = Watching::begin(&mut sim, holder, b"key-", [place(0)]);
         let start = watching.until(&mut sim, |reported| !reported.is_empty())[0].place;
         write_all(&mut sim, &lanes, 0);
@@ -146,7 +147,8 @@ fn a_subscriber_gets_the_events_of_the_shards_that_its_node_lacks() {
         let sim = &mut sim;
         configure(sim, lanes[0], "notify_keyspace_events", "E$x");
         sim.run_for(Duration::from_secs(2));
-        let (writer, subscribers) = (connect(sim, 0), [0, 1, 2, 3].map(|node| connect(sim, node)));
+        let writer = connect(sim, 0);
+        let subscribers = [0, 1, 2, 3].map(|node| connect(sim, node));
         for subscriber in subscribers {
             let reply = redis::call(sim, subscriber, &["PSUBSCRIBE", "__keyevent@0__:*"]);
             assert!(matches!(reply, Resp::Array(_)), "{reply:?}");
@@ -177,7 +179,8 @@ fn a_subscriber_misses_no_expiry_when_the_node_that_it_is_fetched_from_fails() {
     let mut shards = map_of(sim, lanes[0]).shards.into_iter();
     let lacking = shards.find(|shard| shard.replicas.iter().all(|replica| replica.node != 1));
     let source = lacking.unwrap().leader as usize - 1;
-    let (writer, subscriber) = (connect(sim, 0), connect(sim, 0));
+    let writer = connect(sim, 0);
+    let subscriber = connect(sim, 0);
     run(sim, subscriber, "SUBSCRIBE __keyevent@0__:expired");
     // The other nodes promise that they have nothing to publish.
     sim.run_for(Duration::from_secs(5));
@@ -211,7 +214,8 @@ fn listen_throughout(
     };
     let listeners: Vec<_> = nodes.iter().flat_map(listen).collect();
     begin(sim);
-    let (mut written, mut rounds_after) = (Vec::new(), 0);
+    let mut written = Vec::new();
+    let mut rounds_after = 0;
     while rounds_after < 20 {
         assert!(written.len() < 1_500, "it does not end");
         rounds_after += usize::from(rounds_after > 0 || is_over(sim));
@@ -313,7 +317,8 @@ fn subscribers_miss_nothing_when_the_only_replica_moves_to_another_core() {
 fn a_cache_of_keys_in_shards_that_its_node_lacks_is_invalidated_by_their_changes_alone() {
     let (mut sim, _) = grown_redis_cluster();
     let sim = &mut sim;
-    let (writer, [reader, target]) = (connect(sim, 0), tracking(sim, 3, &[]));
+    let writer = connect(sim, 0);
+    let [reader, target] = tracking(sim, 3, &[]);
     let [_, by_prefix] = tracking(sim, 3, &["BCAST", "PREFIX", "session:"]);
     for key in session_keys() {
         run(sim, reader, &format!("GET {key}"));
@@ -346,14 +351,15 @@ fn the_shards_of_a_split_share_the_room_that_their_parent_had_under_a_quota() {
         let table = SlotTable::new(&map.ranges, map.shards.len()).unwrap();
         let fits = |key: &String| {
             let leader = map.shards[usize::from(table.shard_of(key.as_bytes()))].leader;
-            let (key, value) = (key.as_bytes(), &VALUE[..]);
+            let key = key.as_bytes();
+            let value = &VALUE[..];
             let status = status(&call(sim, lanes[leader as usize - 1], Operation::Put { key, value }));
             assert!(matches!(status, Status::Ok | Status::OutOfMemory), "{status:?}");
             status == Status::Ok
         };
         (0..400).map(name).take_while(fits).count()
     }
-    guards_against(Mutant::PoolOvercommitted, || {
+    guards_against(Mutant::QuotaOvercommitted, || {
         let (mut sim, lanes) = cluster_of(&one_shard(), 85, 3, 3);
         let sim = &mut sim;
         configure(sim, lanes[0], "database.0.policy", "no-evict");
@@ -371,7 +377,8 @@ fn the_shards_of_a_split_share_the_room_that_their_parent_had_under_a_quota() {
                 assert_eq!(status(&deleted), Status::Ok);
             }
         };
-        let (first_tag, second_tag) = (|number| format!("{{a}}{number}"), |number| format!("{{b}}{number}"));
+        let first_tag = |number| format!("{{a}}{number}");
+        let second_tag = |number| format!("{{b}}{number}");
         let before = fill(sim, &lanes, first_tag);
         assert!(before * VALUE.len() > QUOTA * 9 / 10 && before * VALUE.len() < QUOTA);
         delete(sim, &first_tag, before);

@@ -1,6 +1,6 @@
 //! The load that leaders report.
 
-use generation_node::records::rate_of;
+use generation_placement::cluster::rate_of;
 use generation_sim::{Resp, RespConnection};
 
 use super::*;

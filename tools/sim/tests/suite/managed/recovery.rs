@@ -1,6 +1,6 @@
 //! Clusters and shards that have lost their majority for good.
 
-use generation_node::failpoints;
+use generation_env::types::failpoints;
 use generation_proto::cluster::Survivor;
 use generation_sim::{Ambush, Host, Strike};
 
@@ -161,7 +161,8 @@ fn a_recovery_that_loses_power_at_any_point_keeps_the_data() {
         sim.run_for(LOST);
         let lane = admin(&mut sim, 0);
         ambush(&mut sim, Some(0), Some(point), skip);
-        let (verb, body) = (Verb::Found, &recovery_of(0)[..]);
+        let verb = Verb::Found;
+        let body = &recovery_of(0)[..];
         send(
             &mut sim,
             lane,

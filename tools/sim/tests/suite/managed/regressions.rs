@@ -22,7 +22,8 @@ fn replaced_member_catches_up(is_leader: bool, leave: impl Fn(&mut Sim, usize), 
     let members = |sim: &mut Sim, lane| records(sim, lane).controller().unwrap().targets.clone();
     let is_chosen = |node: &u64| (*node == leader) == is_leader;
     let absent = members(&mut sim, lanes[0]).into_iter().find(is_chosen).unwrap();
-    let (node, witness) = (absent as usize - 1, lanes[absent as usize % 4]);
+    let node = absent as usize - 1;
+    let witness = lanes[absent as usize % 4];
     leave(&mut sim, node);
     eventually(&mut sim, |sim| (!members(sim, witness).contains(&absent)).then_some(()));
     sim.run_for(Duration::from_secs(5));

@@ -1,7 +1,7 @@
 //! Faults that all nodes share or that end by themselves, for which nothing is rebuilt. `replace_after` is 10 s.
 
-use generation_node::failpoints;
-use generation_node::records::records::Cause;
+use generation_env::types::failpoints;
+use generation_placement::cluster::records::Cause;
 use generation_proto::diagnostics::{Reason, Report, Topic};
 use generation_sim::runner::{Omission, run};
 use generation_sim::scenario::SCENARIOS;
@@ -23,10 +23,8 @@ fn quiet_cluster(seed: u64, nodes: usize) -> (Sim, Vec<Lane>, Map) {
 fn write_for(sim: &mut Sim, lanes: &[Lane], map: &Map, shards: u16, seconds: u64) {
     for _ in 0..seconds * 4 {
         for shard in 0..shards {
-            let (key, lane) = (
-                &key_of(map, shard),
-                lanes[map.shards[usize::from(shard)].leader as usize - 1],
-            );
+            let key = &key_of(map, shard);
+            let lane = lanes[map.shards[usize::from(shard)].leader as usize - 1];
             send(
                 sim,
                 lane,
@@ -66,7 +64,8 @@ fn replicas_begun(sim: &Sim) -> u64 {
 fn a_stall_of_shared_storage_rebuilds_nothing_although_one_disk_returns_late() {
     guards_against(Mutant::SharedFaultCounted, || {
         let (mut sim, lanes, map) = quiet_cluster(71, 5);
-        let ((leader, others), begun) = (controller_leader(&mut sim, &lanes), replicas_begun(&sim));
+        let (leader, others) = controller_leader(&mut sim, &lanes);
+        let begun = replicas_begun(&sim);
         // The controller's leader hangs last and recovers first, so that it stays, and sees the whole stall.
         for nodes in [&others[..], &[leader]] {
             set_hung(&mut sim, nodes, true);
@@ -132,7 +131,8 @@ fn a_replacement_is_cancelled_when_the_node_returns() {
         let lane = lanes[*others[1..].iter().find(|node| **node != successor).unwrap()];
         sim.start(others[0]);
         sim.run_for(Duration::from_secs(5));
-        let (after, successor) = (records(&mut sim, lane), successor as u64 + 1);
+        let after = records(&mut sim, lane);
+        let successor = successor as u64 + 1;
         let is_new = |number| !before.shard(number).unwrap().targets.contains(&successor);
         let mut candidates = after.shards().filter(|shard| is_new(shard.number));
         assert!(candidates.all(|shard| !shard.targets.contains(&successor) || shard.cause != Cause::Dead));

@@ -1,7 +1,7 @@
 //! A node that is restored from a copy of its disk in which it is the only voter.
 
-use generation_node::raft::shards::Shards;
 use generation_proto::cluster::{Survivor, encode_setting};
+use generation_raft::shards::Shards;
 use generation_sim::{DiskImage, Host};
 
 use super::*;
@@ -73,7 +73,8 @@ impl Restorable {
 
     /// Waits until all nodes have the same records, and the targets of each shard, and no others, have voting replicas in one state.
     fn wait_until_whole(&mut self) {
-        let (lanes, replicas) = (&self.lanes, self.replicas);
+        let lanes = &self.lanes;
+        let replicas = self.replicas;
         let deadline = self.sim.elapsed() + Duration::from_mins(1);
         eventually(&mut self.sim, |sim| {
             assert!(sim.elapsed() < deadline, "the cluster does not converge");

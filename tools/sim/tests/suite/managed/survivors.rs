@@ -1,6 +1,6 @@
 //! Shards that have lost their majority, and restart from a replica that has survived.
 
-use generation_node::records::remains::{Remnant, most_advanced};
+use generation_placement::cluster::remains::{Remnant, most_advanced};
 use generation_proto::cluster::ShardSources;
 use generation_proto::reply::Stat;
 use generation_sim::Host;
@@ -68,7 +68,8 @@ fn remnants(sim: &mut Sim, lanes: &[Lane], shard: u16) -> Vec<Remnant> {
 fn recover_all(sim: &mut Sim, lanes: &[Lane]) -> usize {
     let source = |shard| (shard, most_advanced(&remnants(sim, lanes, shard)).map(|best| best.node));
     let sources: Vec<_> = (0..SHARDS).map(source).collect();
-    let (first, mut body) = (sources[0].1.unwrap(), BytesMut::new());
+    let first = sources[0].1.unwrap();
+    let mut body = BytesMut::new();
     ShardSources { skips: true, sources }.encode(&mut body);
     assert_eq!(order(sim, lanes[0], Verb::Recover, &body)[..2], [0, 0]);
     first as usize - 1
@@ -78,7 +79,7 @@ fn wait_for_recovery(sim: &mut Sim, lane: Lane) {
     eventually(sim, |sim| {
         let is_done = !records(sim, lane)
             .shards()
-            .any(generation_node::records::records::Shard::is_restoring);
+            .any(generation_placement::cluster::records::Shard::is_restoring);
         is_done.then_some(())
     });
 }
@@ -122,7 +123,8 @@ fn a_shard_keeps_the_data_of_its_only_survivor_and_issues_higher_versions() {
 fn a_survivor_that_has_freed_its_entries_for_a_snapshot_restarts_the_shard_from_that() {
     guards_against(Mutant::EmptiedSurvivorSeeded, || {
         let (mut sim, mut lanes, holders) = settled_cluster(71, Durability::Sync, 3);
-        let (key, survivor) = (key_of(&map_of(&mut sim, lanes[0]), 0), holders[2]);
+        let key = key_of(&map_of(&mut sim, lanes[0]), 0);
+        let survivor = holders[2];
         let later = [&b"{"[..], &key, b"}"].concat();
         sim.kill(survivor, Kill::Power);
         for _ in 0..200 {
@@ -160,7 +162,9 @@ fn a_survivor_that_has_freed_its_entries_for_a_snapshot_restarts_the_shard_from_
 fn a_shard_restarts_from_the_survivor_with_the_latest_term_and_not_the_longest_log() {
     guards_against(Mutant::SurvivorChosenByLength, || {
         let (mut sim, mut lanes, holders) = settled_cluster(72, Durability::Memory, 5);
-        let (key, deposed, follower) = (key_of(&map_of(&mut sim, lanes[0]), 0), holders[0], holders[1]);
+        let key = key_of(&map_of(&mut sim, lanes[0]), 0);
+        let deposed = holders[0];
+        let follower = holders[1];
         let others: Vec<Host> = holders[1..].iter().map(|node| Host::Node(*node)).collect();
         put(&mut sim, lanes[deposed], &key, b"old");
         sim.partition(&[Host::Node(deposed)], &others);
@@ -208,7 +212,7 @@ fn a_second_survivor_is_kept_until_the_first_has_restarted_the_shard() {
             ask(sim, lanes[asker], Verb::Recover, &body);
             records(sim, lanes[asker])
                 .shards()
-                .all(generation_node::records::records::Shard::is_restoring)
+                .all(generation_placement::cluster::records::Shard::is_restoring)
                 .then_some(())
         });
         sim.run_for(Duration::from_secs(3));

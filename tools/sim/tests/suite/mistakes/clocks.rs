@@ -54,7 +54,8 @@ fn a_clock_that_is_a_day_off_for_a_moment_changes_no_time_to_live() {
 fn put_for_an_hour(cluster: &mut Cluster, keys: [&str; 2]) {
     cluster.put_for(keys[0], 3_600_000);
     let expiry = Expiry::At(cluster.get(keys[0]).meta.server_time_ms + 3_600_000);
-    let (value, pin) = (&b"v"[..], true);
+    let value = &b"v"[..];
+    let pin = true;
     let program = Program {
         then: &[Step::new(keys[1].as_bytes(), Action::Put { value, expiry, pin })],
         ..Program::default()

@@ -1,6 +1,6 @@
 //! Disks that are restored from an older copy.
 
-use generation_node::failpoints;
+use generation_env::types::failpoints;
 use generation_sim::DiskImage;
 
 use super::*;
@@ -124,7 +124,8 @@ fn a_founder_that_restarts_as_the_only_voter_needs_only_a_majority_of_the_nodes(
 /// down, and the follower that forgot.
 fn lose_writes(cluster: &mut Cluster, later_writes: usize) -> (usize, usize) {
     let leader = cluster.leader();
-    let (absent, forgetful) = ((leader + 1) % 3, (leader + 2) % 3);
+    let absent = (leader + 1) % 3;
+    let forgetful = (leader + 2) % 3;
     cluster.fill("a", 10);
     cluster.pass(1);
     let older = cluster.sim.disk_image(forgetful);

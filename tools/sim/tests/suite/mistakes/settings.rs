@@ -1,6 +1,6 @@
 //! Configuration files that change, where they decide: on a lone node and with a fixed node list.
 
-use generation_node::settings::Key;
+use generation_engine::settings::Key;
 
 use super::*;
 

@@ -10,7 +10,8 @@ const SHARDS: u16 = 2;
 
 /// Begins a watch on a stream of its own; returns its request id.
 fn watch(sim: &mut Sim, lane: Lane, prefix: &[u8], places: &[Place]) -> u64 {
-    let (lane, mut buffer) = (sibling(sim, lane), BytesMut::new());
+    let lane = sibling(sim, lane);
+    let mut buffer = BytesMut::new();
     let watch = Watch {
         prefix,
         is_key: false,
@@ -22,7 +23,8 @@ fn watch(sim: &mut Sim, lane: Lane, prefix: &[u8], places: &[Place]) -> u64 {
 
 /// Waits for a mark of every shard. Returns the marks, and the keys of the changes before them.
 fn catch_up(sim: &mut Sim, lane: Lane, id: u64) -> (Vec<Place>, Vec<Vec<u8>>) {
-    let (mut marks, mut keys) = (Vec::new(), Vec::new());
+    let mut marks = Vec::new();
+    let mut keys = Vec::new();
     sim.until(|sim| {
         for reply in sim.clients[lane.client].reported(lane.key, id) {
             for notice in Notice::decode_all(&reply.body).map(Result::unwrap) {

@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use generation_node::{Policy, failpoints};
+use generation_engine::Policy;
+use generation_env::types::failpoints;
 use generation_proto::{Operation, RequestOptions, SlotTable, Status};
 use generation_sim::NodeSetup;
 
@@ -86,12 +87,15 @@ impl Load {
 
     /// Writes a value of `len` bytes to each key, beside a client with short writes, none of which may be refused.
     fn write(&mut self, keys: impl Iterator<Item = usize>, len: usize) -> Written {
-        let (mut keys, value) = (keys.peekable(), vec![7; len]);
+        let mut keys = keys.peekable();
+        let value = vec![7; len];
         let mut written = Written::default();
         // With when it was sent, if it is the other client's, and the number of its key otherwise.
         let mut in_flight: Vec<(Lane, u64, Option<Instant>, usize)> = Vec::new();
-        let (mut probes, mut sent) = (0_usize, 0_usize);
-        let (mut refused, mut resumes_at) = (Vec::new(), self.cluster.sim.now());
+        let mut probes = 0_usize;
+        let mut sent = 0_usize;
+        let mut refused = Vec::new();
+        let mut resumes_at = self.cluster.sim.now();
         while keys.peek().is_some() || !refused.is_empty() || !in_flight.is_empty() {
             if (keys.peek().is_some() || !refused.is_empty()) && in_flight.iter().all(|write| write.2.is_none()) {
                 probes += 1;
@@ -262,7 +266,8 @@ fn a_follower_with_slow_snapshots_does_not_slow_the_majority_down() {
             .set_disk_weather(2, |disk| disk.append_bytes_per_second = append_bytes_per_second);
         let slow = load.cluster.lane(2).client;
         let keys = (0..200).filter(|number| load.lane(&key(*number)).client != slow);
-        let (keys, began) = (keys.collect::<Vec<_>>(), load.cluster.sim.now());
+        let keys = keys.collect::<Vec<_>>();
+        let began = load.cluster.sim.now();
         for number in keys.iter().cycle().take(400) {
             let lane = load.lane(&key(*number));
             put(&mut load.cluster.sim, lane, &key(*number), &[7; VALUE_BYTES]);
@@ -270,6 +275,7 @@ fn a_follower_with_slow_snapshots_does_not_slow_the_majority_down() {
         }
         load.cluster.sim.now() - began
     };
-    let (healthy, impaired) = (took(0), took(256 << 10));
+    let healthy = took(0);
+    let impaired = took(256 << 10);
     assert!(impaired < 2 * healthy, "{impaired:?} against {healthy:?}");
 }

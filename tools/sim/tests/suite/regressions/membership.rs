@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use generation_node::raft::runtime::{ambient, within};
-use generation_node::raft::types::{Place, ReplicaId};
 use generation_proto::{Operation, Status};
+use generation_raft::runtime::{ambient, within};
+use generation_raft::types::{Place, ReplicaId};
 use generation_sim::{DiskImage, Host, Sim};
 use openraft::ChangeMembers;
 

@@ -4,9 +4,9 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use generation_node::failpoints;
-use generation_node::raft::runtime::{ambient, within};
+use generation_env::types::failpoints;
 use generation_proto::{Consistency, Operation, RequestOptions, Status};
+use generation_raft::runtime::{ambient, within};
 use generation_sim::{Ambush, Host, Kill, Sim, Strike};
 
 use crate::common::*;
@@ -144,10 +144,8 @@ fn a_leadership_that_nobody_takes_is_offered_again() {
         cluster.fill("a", 1);
         cluster.pass(10);
         let [leader, target, _] = roles(&mut cluster);
-        let (id, term) = (
-            cluster.stat(target, "shard.0.replica"),
-            cluster.stat(leader, "shard.0.term"),
-        );
+        let id = cluster.stat(target, "shard.0.replica");
+        let term = cluster.stat(leader, "shard.0.term");
         cluster.kill(target);
         cluster.pass(10);
         let replica = cluster.sim.replicas(leader)[0].replica(0).unwrap();
@@ -195,7 +193,8 @@ fn a_follower_that_has_caught_up_by_a_snapshot_gets_the_next_entry_at_once() {
         let [leader, absent, other] = roles(&mut cluster);
         crate::replicated::catch_up_by_snapshot(&mut cluster, leader, absent);
         cluster.sim.freeze(other, false);
-        let (lane, begun) = (cluster.lane(leader), cluster.sim.now());
+        let lane = cluster.lane(leader);
+        let begun = cluster.sim.now();
         put(&mut cluster.sim, lane, b"k", b"v");
         let took = cluster.sim.now() - begun;
         assert!(took < Duration::from_millis(100), "{took:?}");
@@ -208,7 +207,8 @@ fn what_a_stopping_node_leaves_unanswered_was_not_executed() {
     guards_against(Mutant::ShutdownUnheeded, || {
         let mut cluster = Cluster::new(1, setup(3));
         let leader = cluster.leader();
-        let (lane, sim) = (cluster.lane(leader), &mut cluster.sim);
+        let lane = cluster.lane(leader);
+        let sim = &mut cluster.sim;
         sim.stop(leader);
         let mut sent = Vec::new();
         while !sim.clients[lane.client].is_shut_down(lane.key) {
@@ -238,7 +238,8 @@ fn a_read_does_not_share_a_confirmation_that_began_before_it() {
     guards_against(Mutant::ReadSharesLate, || {
         let mut cluster = Cluster::new(1, setup(3));
         let [leader, follower, _] = roles(&mut cluster);
-        let (writer, sim) = (cluster.lane(leader), &mut cluster.sim);
+        let writer = cluster.lane(leader);
+        let sim = &mut cluster.sim;
         put(sim, writer, b"k", b"old");
         sim.slow_link(
             &[Host::Node(leader)],
@@ -246,7 +247,8 @@ fn a_read_does_not_share_a_confirmation_that_began_before_it() {
             Duration::from_millis(50),
         );
         let read = |sim: &mut Sim| {
-            let (replica, seen) = (sim.replicas(follower)[0].replica(0).unwrap(), Rc::new(Cell::new(None)));
+            let replica = sim.replicas(follower)[0].replica(0).unwrap();
+            let seen = Rc::new(Cell::new(None));
             let result = Rc::clone(&seen);
             let read = async move {
                 replica.linearize().await.unwrap();

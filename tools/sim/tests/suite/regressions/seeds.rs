@@ -10,7 +10,8 @@ const SEARCHED_SEEDS: u64 = 200;
 
 /// Replays a seed, which must hold.
 fn replay(scenario: &str, seed: u64) {
-    let (scenario, whole) = (Scenario::of_name(scenario).unwrap(), Omission::default());
+    let scenario = Scenario::of_name(scenario).unwrap();
+    let whole = Omission::default();
     let run = run(scenario, seed, &whole);
     assert_eq!(run.violations, [], "{}", replay_line(scenario, seed, &whole));
 }

@@ -65,12 +65,14 @@ fn every_shard_with_input_is_served_in_the_same_turn_and_frame() {
 #[test]
 fn appends_and_confirmations_that_are_lost_are_repeated() {
     let mut cluster = Cluster::new(1, setup(3));
-    let (leader, terms) = (cluster.leader(), cluster.terms());
+    let leader = cluster.leader();
+    let terms = cluster.terms();
     // Every commit and every read needs the other follower.
     cluster.kill((leader + 1) % 3);
     cluster.sim.set_weather(|weather| weather.loss_per_mille = 50);
     for round in 0..200_u8 {
-        let (lane, value) = (cluster.lane(leader), [round]);
+        let lane = cluster.lane(leader);
+        let value = [round];
         assert_eq!(status(&put(&mut cluster.sim, lane, b"k", &value)), Status::Ok);
         assert_eq!(get(&mut cluster.sim, lane, b"k").unwrap(), value);
     }

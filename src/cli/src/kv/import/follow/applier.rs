@@ -57,7 +57,8 @@ pub(super) struct Applier {
 impl Applier {
     /// Applies batches until its gauge asks it to end. It blocks.
     pub(super) fn run(mut self, batches: &Receiver<Result<Batch, Failure>>) -> Result<Checkpoint, Failure> {
-        let (mut saved_at, mut saved_offset) = (Instant::now(), self.checkpoint.position.offset);
+        let mut saved_at = Instant::now();
+        let mut saved_offset = self.checkpoint.position.offset;
         while !self.gauge.is_ending.load(Ordering::SeqCst) {
             let (round, failure) = self.gather(batches);
             self.prepare(&round)?;
@@ -144,7 +145,8 @@ impl Applier {
     }
 
     fn cross(&self, crossing: &Crossing) -> Result<(), Failure> {
-        let (offset, mut is_stored) = (crossing.first_offset(), false);
+        let offset = crossing.first_offset();
+        let mut is_stored = false;
         for (lane, _) in crossing.places.iter().filter(|_| offset <= self.resumed_offset) {
             is_stored |= self
                 .runtime
@@ -192,7 +194,8 @@ impl Applier {
             }
             Outcome::Applied { changes } => {
                 self.gauge.changes.fetch_add(changes, Ordering::SeqCst);
-                let (count, block) = (sent.len(), sent[sent.len() - 1].block);
+                let count = sent.len();
+                let block = sent[sent.len() - 1].block;
                 backlog.writes.drain(..count);
                 backlog.stops = 0;
                 if backlog.writes.first().is_some_and(|next| next.block == block)
@@ -203,7 +206,8 @@ impl Applier {
                 }
             }
             Outcome::Stopped(reason) => {
-                let (count, block) = (sent.len(), sent[0].block);
+                let count = sent.len();
+                let block = sent[0].block;
                 let is_one_block = sent[count - 1].block == block;
                 if is_one_block && backlog.stops + 1 == ATTEMPTS && count == 1 {
                     return Err(sent[0].refusal(&reason));
@@ -245,7 +249,8 @@ impl Backlog {
 
     /// The writes of the next call: at least one, and whole blocks where that is possible.
     fn next(&self) -> &[Write] {
-        let (mut bytes, mut last_start) = (0, 0);
+        let mut bytes = 0;
+        let mut last_start = 0;
         for (index, write) in self.writes.iter().enumerate() {
             let is_start =
                 index > 0 && (self.writes[index - 1].block != write.block || self.cuttable == Some(write.block));
@@ -283,7 +288,8 @@ mod tests {
             let next = || (!backlog.writes.is_empty()).then(|| backlog.writes.drain(..backlog.next().len()).len());
             std::iter::from_fn(next).collect::<Vec<_>>()
         };
-        let (short, long) = ([(1, 1), (2, 1), (2, 1), (2, 1), (3, 1)], MAX_CALL_BYTES / 2 - 4);
+        let short = [(1, 1), (2, 1), (2, 1), (2, 1), (3, 1)];
+        let long = MAX_CALL_BYTES / 2 - 4;
         assert_eq!(lens(&short, 2, None), [4, 1]);
         assert_eq!(lens(&short, 2, Some(2)), [2, 2, 1]);
         assert_eq!(lens(&[(1, 1), (2, long), (2, long), (2, long)], 9, None), [1, 2, 1]);

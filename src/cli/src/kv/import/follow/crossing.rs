@@ -4,7 +4,7 @@
 //! then perhaps one of its source, which depends on nothing else. The first has the offset before the command's end. If any of its lanes
 //! has a marker at or after that, the first has been applied, and what could be read by now does not matter.
 
-use generation_redis::procedure::follower::Routine;
+use generation_commands::procedure::follower::Routine;
 
 use super::leaders::Leaders;
 use super::writes::{Crossing, Kind, Place, SYNTAX_ERROR, Write, lacks_option, needs_snapshot, refusal};
@@ -21,7 +21,8 @@ impl Crossing {
 
     /// Reads its keys, and returns the writes of its destination. It blocks.
     pub(super) fn destination_writes(&self, leaders: &Leaders) -> Result<Vec<Write>, Failure> {
-        let (from, to) = (&self.places[0], &self.places[1]);
+        let from = &self.places[0];
+        let to = &self.places[1];
         let missing = || refusal(&self.name, "because the key that it takes from is missing here");
         match &self.kind {
             Kind::Value { .. } => match read(from, leaders)? {

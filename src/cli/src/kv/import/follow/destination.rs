@@ -194,7 +194,8 @@ impl Destination {
         let table = SlotTable::new(&map.ranges, map.shards.len());
         let table = table
             .map_err(|error| Failure::new(Exit::Unavailable, format!("the cluster's map is not usable: {error}")))?;
-        let (mut lanes, mut shards) = (Lane::all(&self.client.placement(), database), BTreeSet::new());
+        let mut lanes = Lane::all(&self.client.placement(), database);
+        let mut shards = BTreeSet::new();
         lanes.retain(|lane| shards.insert(lane.slot.map(|slot| table.shard_of_slot(slot))));
         Ok(lanes)
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use generation_redis::libraries::{Change, Libraries, Policy, Refusal};
+use generation_commands::libraries::{Change, Libraries, Policy, Refusal};
 
 use super::rewrite::is_any;
 

@@ -109,7 +109,9 @@ pub(super) fn sample(
 ) {
     let mut probes: Vec<Probe> = addresses.iter().map(|_| Probe::default()).collect();
     for number in (0..SLOT_CHECK_SAMPLES).cycle() {
-        let (taken_at, mut moved, mut cut_off) = (Instant::now(), None, None);
+        let taken_at = Instant::now();
+        let mut moved = None;
+        let mut cut_off = None;
         let ask = |(address, probe): (&Address, &mut Probe)| {
             let mut link = probe.link.take().or_else(|| source.connect(address, 0).ok())?;
             let info: String = link.ask(&["INFO", "replication"]).ok()?;
@@ -167,7 +169,8 @@ struct Status {
 
 impl fmt::Display for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (bytes, seconds) = (HumanBytes(self.lag_bytes), self.lag_ms as f64 / 1000.0);
+        let bytes = HumanBytes(self.lag_bytes);
+        let seconds = self.lag_ms as f64 / 1000.0;
         write!(f, "{} writes applied; ", HumanCount(self.applied))?;
         match self.state {
             Phase::Disconnected => write!(
@@ -316,7 +319,8 @@ mod tests {
 
     #[test]
     fn a_write_that_is_applied_late_is_no_sign_of_a_running_application() {
-        let (gauge, start) = (Arc::new(Gauge::new(String::new(), 0)), Instant::now());
+        let gauge = Arc::new(Gauge::new(String::new(), 0));
+        let start = Instant::now();
         let mut monitor = Monitor::new(vec![Arc::clone(&gauge)], true);
         let mut is_written_after_5_s = |seconds, offset, applied| {
             gauge.changes.store(applied, Ordering::SeqCst);
@@ -336,7 +340,8 @@ mod tests {
 
     #[test]
     fn a_replica_vouches_only_for_the_time_before_it_last_heard_from_its_primary() {
-        let (mut probe, start) = (Probe::default(), Instant::now());
+        let mut probe = Probe::default();
+        let start = Instant::now();
         let mut covers = |role: &str, offset: u64, seconds| {
             probe.read(
                 &format!("role:{role}\r\nmaster_repl_offset:{offset}\r\n"),

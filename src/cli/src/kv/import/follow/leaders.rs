@@ -1,7 +1,7 @@
 //! Applies the writes of a followed Redis server to the cluster exactly once, despite lost replies and changes of leader.
 //!
 //! `kv import --follow` groups the source's writes by *lane*, which is one slot of a sharded database or a whole unsharded database. This
-//! module sends the writes of a lane to its shard's leader as one atomic [block](generation_redis::procedure::follower).
+//! module sends the writes of a lane to its shard's leader as one atomic [block](generation_commands::procedure::follower).
 //!
 //! The block also sets the lane's *marker*, a key that holds the replication offset of the last write applied. The leader skips a block
 //! whose first write the marker already covers. A block can therefore be resent safely, and is resent until it gets a reply or has failed
@@ -13,9 +13,9 @@ use std::time::Instant;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use generation_client::{Client, Error};
+use generation_commands::procedure::follower::{Block, Progress};
 use generation_proto::procedure::ProcedureReply;
 use generation_proto::txn::Outcome as Refusal;
-use generation_redis::procedure::follower::{Block, Progress};
 use redis::{FromRedisValue, Value};
 use tokio::runtime::Handle;
 
@@ -97,11 +97,13 @@ impl Leaders {
     }
 
     async fn apply_one(&self, Call { marker, writes }: &Call<'_>) -> Result<Outcome, Failure> {
-        let (first, last) = (&writes[0], &writes[writes.len() - 1]);
+        let first = &writes[0];
+        let last = &writes[writes.len() - 1];
         let mut block = Block::new(first.lane.database, Some((marker.as_bytes(), first.offset)));
         // The index of each write's first command. A deletion takes two commands, because a `PTTL` first finds out whether the key had
         // expired.
-        let (mut places, mut count) = (Vec::with_capacity(writes.len()), 0);
+        let mut places = Vec::with_capacity(writes.len());
+        let mut count = 0;
         for write in *writes {
             places.push(count);
             count += 1 + usize::from(write.effect == Effect::Deletion);
@@ -151,7 +153,8 @@ impl Leaders {
         }
         let mut block = Block::new(writes[0].lane.database, None);
         for write in writes.iter().filter(|write| write.effect == Effect::FieldDeletion) {
-            let (key, fields) = (&write.words[1], &write.words[2..]);
+            let key = &write.words[1];
+            let fields = &write.words[2..];
             let count = fields.len().to_string();
             let mut words: Vec<&[u8]> = vec![b"HPTTL", key, b"FIELDS", count.as_bytes()];
             words.extend(fields.iter().map(Vec::as_slice));
@@ -166,9 +169,11 @@ impl Leaders {
 
     async fn send(&self, lane: Lane, mut block: Block) -> Result<Result<Value, Aborted>, Failure> {
         let slot = lane.slot.or_else(|| self.client.placement().home(lane.database));
-        let (place, mut failing_since) = ((lane.database, slot.unwrap_or_default()), None);
+        let place = (lane.database, slot.unwrap_or_default());
+        let mut failing_since = None;
         loop {
-            let (program, sent_at) = (block.program(|| getrandom::u64().unwrap_or(1)), Instant::now());
+            let program = block.program(|| getrandom::u64().unwrap_or(1));
+            let sent_at = Instant::now();
             let problem = match self.client.ask_procedure(place, &program).await {
                 Ok(body) => {
                     let reply = ProcedureReply::decode(&body).map_err(|error| unreadable(&error))?;

@@ -82,9 +82,11 @@ async fn import(log: Log, target: &Target<'_>) -> Result<Exit, Failure> {
         warns: None,
         ..source_rules.clone()
     };
-    let (rules, checked) = (quiet.clone(), parts.clone());
+    let rules = quiet.clone();
+    let checked = parts.clone();
     let (mut databases, flushed, translator) = blocking(move || {
-        let (mut databases, mut flushed) = (BTreeSet::new(), BTreeSet::new());
+        let mut databases = BTreeSet::new();
+        let mut flushed = BTreeSet::new();
         let translator = translate(&checked, rules, |batch| {
             databases.extend(batch.databases());
             if let Some(Barrier::Flush(database)) = batch.barrier {
@@ -125,7 +127,8 @@ async fn import(log: Log, target: &Target<'_>) -> Result<Exit, Failure> {
         )
         .await?;
     let (sender, batches) = std::sync::mpsc::sync_channel(QUEUED_BATCHES);
-    let (gauge, rules) = (Arc::new(Gauge::new(String::new(), 0)), source_rules);
+    let gauge = Arc::new(Gauge::new(String::new(), 0));
+    let rules = source_rules;
     spawn_blocking(move || {
         if let Err(failure) = translate(&parts, rules, |batch| sender.send(Ok(batch)).map_err(|_| stopped())) {
             // The applier is gone only if it has failed too.
@@ -142,7 +145,7 @@ async fn import(log: Log, target: &Target<'_>) -> Result<Exit, Failure> {
     );
     while gauge.applied.load(Ordering::SeqCst) < translator.position.offset {
         if let Ok(failure) = tokio::time::timeout(POLL, replica.failure()).await {
-            return Err(failure);
+            return Err(replica.abort(failure).await);
         }
     }
     replica.finish().await?;

@@ -22,6 +22,7 @@ use crate::connection::Connection;
 use crate::kv::bulk::Bulk;
 use crate::kv::import::Args;
 use crate::kv::import::dump::Dump;
+use crate::kv::import::evictions::{EVICTED, Evictions};
 use crate::kv::import::keys::{self, Expired, Mapping};
 use crate::kv::import::libraries::LibraryImporter;
 use crate::kv::progress::Progress;
@@ -35,6 +36,8 @@ pub(super) struct Target<'a> {
     pub(super) client: Client,
     pub(super) store: Store,
     pub(super) mapping: Mapping,
+    /// A followed database evicts nothing, but it can displace the others.
+    evictions: Evictions,
     pub(super) args: &'a Args,
     pub(super) json: bool,
 }
@@ -50,6 +53,7 @@ impl<'a> Target<'a> {
         let client = Bulk { timeout }.connect(connection).await?;
         let store = Store::new(&client, mapping);
         Ok(Self {
+            evictions: Evictions::start(&client, &[], args, json).await,
             client,
             store,
             mapping,
@@ -104,7 +108,8 @@ pub(super) struct Replica<'a> {
 impl<'a> Replica<'a> {
     fn new(target: &'a Target<'a>, run: String, databases: BTreeSet<u8>) -> Self {
         let destination = Arc::new(Destination::new(&target.client, run, databases));
-        let (checked, mut checks) = (Arc::clone(&destination), JoinSet::new());
+        let checked = Arc::clone(&destination);
+        let mut checks = JoinSet::new();
         checks.spawn(async move {
             loop {
                 tokio::time::sleep(CHECK_INTERVAL).await;
@@ -165,7 +170,13 @@ impl<'a> Replica<'a> {
         (source, slots): (String, SlotRanges),
         (history, position): (String, Position),
     ) -> Result<Checkpoint, Failure> {
-        let Target { client, args, json, .. } = self.target;
+        let Target {
+            client,
+            evictions,
+            args,
+            json,
+            ..
+        } = self.target;
         let libraries = dump.as_ref().map_or_default(|dump| names(&dump.libraries));
         if let Some(dump) = dump {
             let used = dump.used.clone();
@@ -173,7 +184,8 @@ impl<'a> Replica<'a> {
                 .await?;
             let progress = Progress::new(Some(dump.len_bytes()));
             let receiver = keys::spawn(move |sender| dump.keeping_expired().read(sender));
-            let (summary, failure) = keys::store(client, (receiver, progress), Expired::Stored, args, *json).await;
+            let (summary, failure) =
+                keys::store(client, (receiver, progress), Expired::Stored, evictions, args, *json).await;
             summary.print(failure.as_ref(), *json)?;
             let unfit = (summary.bad_keys > 0 && !args.allow_loss).then(|| {
                 let message = format!(
@@ -217,13 +229,22 @@ impl<'a> Replica<'a> {
         self.gauges.push(gauge);
     }
 
-    /// Waits until an applier or a check fails.
+    /// Waits until an applier or a check fails, or the cluster evicts.
     pub(super) async fn failure(&mut self) -> Failure {
         let ended = tokio::select! {
             Some(ended) = self.appliers.join_next() => ended.map(|result| result.err().unwrap_or_else(super::stopped)),
             Some(ended) = self.checks.join_next() => ended,
+            failure = self.target.evictions.occurred() => Ok(failure),
         };
         ended.unwrap_or_else(|error| internal(&error))
+    }
+
+    /// Ends the run with a failure. After an eviction the appliers still work, and are stopped so that they evict no more.
+    pub(super) async fn abort(mut self, failure: Failure) -> Failure {
+        if failure.code == EVICTED {
+            self.stop().await;
+        }
+        failure
     }
 
     /// Ends the appliers, and returns the result of each.
@@ -243,6 +264,9 @@ impl<'a> Replica<'a> {
     pub(super) async fn finish(mut self) -> Result<(), Failure> {
         let checkpoints = self.stop().await.into_iter().collect::<Result<Vec<_>, _>>()?;
         self.with(Destination::check).await?;
+        if let Some(failure) = self.target.evictions.conclude(None).await {
+            return Err(failure);
+        }
         for checkpoint in &checkpoints {
             self.target.store.remove(checkpoint).await?;
         }

@@ -105,8 +105,11 @@ fn expiry_in<'w, 'a>(mut options: &'w [&'a [u8]]) -> &'w [&'a [u8]] {
 
 /// `XADD` or `XTRIM`. The server has made a rough threshold exact, so its `LIMIT` no longer matters.
 fn trimming<'a>(words: &[&'a [u8]]) -> Rewritten<'a> {
-    let (mut kept, mut rest, mut loss) = (words[..2].to_vec(), &words[2..], None);
-    let (mut heeds_groups, mut trims) = (false, false);
+    let mut kept = words[..2].to_vec();
+    let mut rest = &words[2..];
+    let mut loss = None;
+    let mut heeds_groups = false;
+    let mut trims = false;
     while let [word, others @ ..] = rest {
         let (len, is_kept) = match &word.to_ascii_lowercase()[..] {
             b"maxlen" | b"minid" => {

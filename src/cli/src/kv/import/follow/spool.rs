@@ -46,10 +46,8 @@ impl Spool {
     /// Adds the start of `bytes`, and returns its length. That is 0 while the spool is full.
     pub(super) fn add(&self, bytes: &[u8]) -> Result<usize, Failure> {
         let mut ring = self.lock();
-        let (at, room) = (
-            ring.added % self.capacity_bytes,
-            self.capacity_bytes - (ring.added - ring.taken),
-        );
+        let at = ring.added % self.capacity_bytes;
+        let room = self.capacity_bytes - (ring.added - ring.taken);
         let len = room.min(self.capacity_bytes - at).min(bytes.len() as u64);
         self.file
             .write_all_at(&bytes[..len as usize], at)
@@ -99,7 +97,9 @@ mod tests {
 
     #[test]
     fn bytes_come_out_in_order_and_the_file_stays_within_its_capacity() {
-        let (spool, mut piece, mut taken) = (Spool::new(100_000).unwrap(), Vec::new(), Vec::<u8>::new());
+        let spool = Spool::new(100_000).unwrap();
+        let mut piece = Vec::new();
+        let mut taken = Vec::<u8>::new();
         let bytes: Vec<u8> = (0..200_000_u32).flat_map(u32::to_le_bytes).collect();
         let mut rest = &bytes[..];
         while !rest.is_empty() {

@@ -36,7 +36,8 @@ pub(super) const PAGE_KEYS: usize = 1_024;
 
 /// For each slot, the lowest number whose digits are a tag of it.
 static TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
-    let (mut tags, mut missing) = (vec![0; SLOTS.into()], SLOTS);
+    let mut tags = vec![0; SLOTS.into()];
+    let mut missing = SLOTS;
     for number in 1_u32.. {
         let tag = &mut tags[usize::from(slot_of(number.to_string().as_bytes()))];
         if *tag == 0 {
@@ -158,7 +159,8 @@ impl Store {
     /// All checkpoints, of any source.
     pub(super) async fn load(&self) -> Result<Vec<Checkpoint>, Failure> {
         let scan = self.client.entries().prefix(self.prefix.as_bytes());
-        let (mut found, mut cursor) = (Vec::new(), Some(scan.first()));
+        let mut found = Vec::new();
+        let mut cursor = Some(scan.first());
         while let Some(at) = cursor {
             let page = scan.listing(at).await?;
             found.extend(

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use generation_commands::command::WriteLayout;
+use generation_commands::parser::{ParseLimits, Parser};
 use generation_proto::limits::MAX_LONG_VALUE_LEN;
 use generation_proto::placement::Placement;
-use generation_redis::{ParseLimits, Parser, WriteLayout};
 
 use super::functions::Edit;
 use super::rewrite::{is_any, number, rewrite};
@@ -251,7 +252,8 @@ impl Translator {
         bytes: &[u8],
         send: &mut impl FnMut(Batch) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        let (mut input, mut parser) = (std::mem::take(&mut self.input), std::mem::take(&mut self.parser));
+        let mut input = std::mem::take(&mut self.input);
+        let mut parser = std::mem::take(&mut self.parser);
         input.extend_from_slice(bytes);
         let mut parsed = 0;
         let result = loop {
@@ -281,7 +283,8 @@ impl Translator {
 
     /// Takes the whole blocks so far.
     fn take(&mut self, barrier: Option<Barrier>) -> Batch {
-        let (writes, end) = (std::mem::take(&mut self.whole), self.position);
+        let writes = std::mem::take(&mut self.whole);
+        let end = self.position;
         Batch { writes, barrier, end }
     }
 
@@ -289,7 +292,8 @@ impl Translator {
     fn add(&mut self, words: &[&[u8]], len_bytes: usize) -> Result<Option<Barrier>, Failure> {
         self.offset += len_bytes as u64;
         let name = words.first().copied().unwrap_or_default().to_ascii_lowercase();
-        let (start, mut barrier) = (self.open.len(), None);
+        let start = self.open.len();
+        let mut barrier = None;
         match (&name[..], words) {
             // An append-only file has comments.
             (b"" | b"ping" | b"replconf" | [b'#', ..], _) => {}
@@ -316,7 +320,8 @@ impl Translator {
 
     fn end_block(&mut self) {
         if let Some(first) = self.open.first() {
-            let (lane, block) = (first.lane, first.offset);
+            let lane = first.lane;
+            let block = first.offset;
             if self.open.iter().any(|write| write.lane != lane) {
                 self.warn_of_lanes();
             }
@@ -339,7 +344,8 @@ impl Translator {
     }
 
     fn add_command(&mut self, name: &[u8], words: &[&[u8]]) -> Result<Option<Barrier>, Failure> {
-        let (mapping, selected) = (self.rules.mapping, self.database);
+        let mapping = self.rules.mapping;
+        let selected = self.database;
         let named = |word| mapping.destination(database_in(name, word)?);
         match (name, &words[1..]) {
             (b"function", words) => match Edit::new(words) {
@@ -429,7 +435,8 @@ impl Translator {
 
     fn crossing(&mut self, name: &[u8], places: Vec<Place>, kind: Kind) -> Barrier {
         self.warn_of_lanes();
-        let (offset, name) = (self.offset, name.to_vec());
+        let offset = self.offset;
+        let name = name.to_vec();
         Barrier::Crossing(Crossing {
             offset,
             name,
@@ -454,7 +461,8 @@ impl Translator {
                 &format!("Generation does not have this command ({advice})"),
             ));
         };
-        let (lane, key_at) = (self.lane_of(database, words[keys[0]]), keys[0]);
+        let lane = self.lane_of(database, words[keys[0]]);
+        let key_at = keys[0];
         let is_in_one_lane = keys[1..].iter().all(|at| self.lane_of(database, words[*at]) == lane);
         let write = |lane, words| Write {
             effect,
@@ -468,7 +476,9 @@ impl Translator {
             self.open.push(write(lane, words));
             return Ok(None);
         };
-        let (start, (head, rest), mut len_bytes) = (self.open.len(), words.split_at(head_len), 0);
+        let start = self.open.len();
+        let (head, rest) = words.split_at(head_len);
+        let mut len_bytes = 0;
         for group in rest.chunks(step) {
             let lane = if is_in_one_lane {
                 lane
@@ -490,10 +500,8 @@ impl Translator {
 
     /// Adds a command whose `keys` are in several slots. Those that write two keys are taken apart here, and the others store into one.
     fn add_crossing(&mut self, words: &[&[u8]], keys: &[usize], database: u8) -> Result<Option<Barrier>, Failure> {
-        let (mut places, mut marked) = (
-            Vec::new(),
-            words.iter().map(|word| (word.to_vec(), None)).collect::<Vec<_>>(),
-        );
+        let mut places = Vec::new();
+        let mut marked = words.iter().map(|word| (word.to_vec(), None)).collect::<Vec<_>>();
         for &at in keys {
             let place = self.place(database, words[at]);
             let known = places.iter().position(|known| *known == place);
@@ -549,7 +557,8 @@ mod tests {
 
     /// The last batch of these commands.
     fn feed(translator: &mut Translator, commands: &str) -> Result<Batch, Failure> {
-        let (bytes, mut last) = (commands.replace(';', "\n") + "\n", None);
+        let bytes = commands.replace(';', "\n") + "\n";
+        let mut last = None;
         translator.feed(bytes.as_bytes(), &mut |batch| {
             last = Some(batch);
             Ok(())

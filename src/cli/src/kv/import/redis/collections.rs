@@ -116,17 +116,13 @@ fn expiries_of(key: &[u8], page: &Value) -> Option<Cmd> {
 /// Sends such requests together. A reply is `None` without a request, for a key that has another type by now, and from
 /// a server whose fields cannot expire.
 fn ask_each(link: &mut Link, requests: Vec<Option<Cmd>>) -> Result<Vec<Option<Vec<i64>>>, Failure> {
-    let (is_asked, mut pipeline): (Vec<_>, _) =
-        (requests.iter().map(Option::is_some).collect(), redis::Pipeline::new());
+    let is_asked: Vec<_> = requests.iter().map(Option::is_some).collect();
+    let mut pipeline = redis::Pipeline::new();
     for request in requests.into_iter().flatten() {
         pipeline.add_command(request);
     }
     let mut replies = link.ask_all::<Value>("HPEXPIRETIME", &mut pipeline)?.into_iter();
-    let is_unknown = |error: &RedisError| {
-        let has = |words| error.detail().is_some_and(|detail| detail.contains(words));
-        // The second is the answer of a Generation cluster whose upgrade has not ended.
-        has("unknown command") || has("finish the upgrade")
-    };
+    let is_unknown = |error: &RedisError| error.detail().is_some_and(|detail| detail.contains("unknown command"));
     let each = |is_asked: bool| match is_asked.then(|| replies.next()).flatten().map(convert) {
         None => Ok(None),
         Some(Err(error)) if is_unknown(&error) => Ok(None),
@@ -157,10 +153,12 @@ fn scan(
     kind: Kind,
     (first, mut expiries): (RedisResult<Value>, Option<Vec<i64>>),
 ) -> Result<Option<Collected>, Failure> {
-    let (what, mut items) = (scan_name(kind), Collected::new(kind));
+    let what = scan_name(kind);
+    let mut items = Collected::new(kind);
     let mut page: Option<(String, Vec<Vec<u8>>)> = link.unless_gone(what, convert(first))?;
     while let Some((cursor, texts)) = page {
-        let (mut texts, mut times) = (texts.into_iter(), expiries.take().into_iter().flatten());
+        let mut texts = texts.into_iter();
+        let mut times = expiries.take().into_iter().flatten();
         while let Some(name) = texts.next() {
             items.push(match kind {
                 Kind::Set => CollectionItem::member(name),

@@ -34,7 +34,8 @@ pub(super) fn read(link: &mut Link, key: &[u8]) -> Result<Option<Collected>, Fai
         items.push(Record::Group(&name, group).into())?;
         read_group(link, key, &name, &mut items)?;
     }
-    let (mut start, mut count) = (Some(Id(0)), 0);
+    let mut start = Some(Id(0));
+    let mut count = 0;
     while let Some(from) = start {
         let mut range = redis::cmd("XRANGE");
         range
@@ -45,7 +46,8 @@ pub(super) fn read(link: &mut Link, key: &[u8]) -> Result<Option<Collected>, Fai
             .arg(PAGE_ENTRIES);
         // A vector of pairs would be read as a flat list.
         let page: Vec<Value> = link.ask_key("XRANGE", &range)?.unwrap_or_default();
-        let (is_full, mut last) = (page.len() == PAGE_ENTRIES, from);
+        let is_full = page.len() == PAGE_ENTRIES;
+        let mut last = from;
         for entry in page {
             let entry = <(String, Vec<Vec<u8>>)>::from_redis_value(entry);
             let (text, texts) = entry.map_err(|error| bad_key(format!("an entry cannot be read: {error}")))?;
@@ -77,7 +79,8 @@ fn read_group(link: &mut Link, key: &[u8], group: &[u8], items: &mut Collected) 
         link.ask_key("XINFO", redis::cmd("XINFO").arg("CONSUMERS").arg(key).arg(group))?;
     let mut known = BTreeSet::new();
     for mut info in consumers.into_iter().flatten() {
-        let (name, idle_ms) = (name(&mut info)?, field(&mut info, "idle").unwrap_or(0));
+        let name = name(&mut info)?;
+        let idle_ms = field(&mut info, "idle").unwrap_or(0);
         // -1 stands for never.
         let inactive_ms = field::<i64>(&mut info, "inactive").map_or(Some(idle_ms), |ms| ms.try_into().ok());
         let times = Consumer {
@@ -97,18 +100,18 @@ fn read_group(link: &mut Link, key: &[u8], group: &[u8], items: &mut Collected) 
             .arg("+")
             .arg(PAGE_ENTRIES);
         let page: Vec<Value> = link.ask_key("XPENDING", &range)?.unwrap_or_default();
-        let (is_full, mut last) = (page.len() == PAGE_ENTRIES, from);
+        let is_full = page.len() == PAGE_ENTRIES;
+        let mut last = from;
         for entry in page {
             let entry = <(String, Option<Vec<u8>>, i64, u64)>::from_redis_value(entry);
             let (text, consumer, idle_ms, deliveries) =
                 entry.map_err(|error| bad_key(format!("a pending entry cannot be read: {error}")))?;
             // An entry that was released (`XNACK`) has no consumer and an idle time of -1. Any consumer may claim it at once.
-            let (consumer, delivered_at_ms) = (
-                consumer.as_deref().unwrap_or_default(),
-                idle_ms.try_into().map_or(0, ago),
-            );
+            let consumer = consumer.as_deref().unwrap_or_default();
+            let delivered_at_ms = idle_ms.try_into().map_or(0, ago);
             if known.insert(consumer.to_vec()) {
-                let (seen_at_ms, active_at_ms) = (delivered_at_ms, delivered_at_ms);
+                let seen_at_ms = delivered_at_ms;
+                let active_at_ms = delivered_at_ms;
                 items.push(
                     Record::Consumer(
                         group,

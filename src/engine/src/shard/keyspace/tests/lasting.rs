@@ -1,9 +1,9 @@
 //! Pinned collections without an expiry, at a leader and at a follower that applies its effects.
 
-use generation_proto::txn::Expiry;
+use generation_proto::txn::{Action, ExpireIf, Expiry, Step};
 
 use super::{apply, config, copy, evict_all, pin};
-use crate::atomic::{Action, Bounds, EffectsWriter, ExpireIf, Stage, Step, StepContext};
+use crate::atomic::{Bounds, EffectsWriter, Stage, StepContext};
 use crate::collection::STREAM;
 use crate::databases::{Database, Retention, Rule};
 use crate::machine::Machine;
@@ -47,14 +47,15 @@ impl Replicas {
 
     fn run(&mut self, claim: Claim, work: impl FnOnce(&mut Unit, &mut Shard)) -> Result<(), Misfit> {
         self.leader.open_entry(1);
-        let (index, leader) = (self.leader.executed_index(), self.leader.shard_mut());
-        let (mut unit, mut effects) = (Unit::default(), EffectsWriter::default());
+        let index = self.leader.executed_index();
+        let leader = self.leader.shard_mut();
+        let mut unit = Unit::default();
+        let mut effects = EffectsWriter::default();
         unit.begin(leader);
         work(&mut unit, leader);
         let admission = Admission {
-            loan_bytes: u64::MAX,
+            borrow_above_bytes: u64::MAX,
             claim,
-            is_checked: false,
             max_bytes: usize::MAX,
         };
         let kept = unit.keep(leader, &mut effects, admission, None);
@@ -76,9 +77,11 @@ impl Replicas {
     /// Adds a job of this length unless that is 0, and pins the stream if `pins`.
     fn add(&mut self, claim: Claim, len: usize, pins: bool) -> Result<(), Misfit> {
         self.run(claim, |unit, shard| {
-            let (mut key, name) = (unit.open(shard, (0, KEY), false), shard.current_index().to_be_bytes());
+            let mut key = unit.open(shard, (0, KEY), false);
+            let name = shard.current_index().to_be_bytes();
             if len > 0 {
-                let (end, job) = (u64::MAX..u64::MAX, vec![7; len]);
+                let end = u64::MAX..u64::MAX;
+                let job = vec![7; len];
                 unit.splice(shard, (&mut key, STREAM), &end, &[(&name, &job)]).unwrap();
             }
             if pins {
@@ -89,7 +92,8 @@ impl Replicas {
     }
 
     fn step(&mut self, action: Action<'_>) {
-        let (database, bounds) = (0, Bounds::NONE);
+        let database = 0;
+        let bounds = Bounds::NONE;
         let kept = self.run(Claim::None, |unit, shard| {
             let result = unit.step(shard, StepContext { database, bounds }, &Step::new(KEY, action), |_| ());
             result.unwrap().unwrap();
@@ -162,10 +166,14 @@ fn a_collection_keeps_its_pin_without_an_expiry_and_a_string_does_not() {
                 .all(|shard| (shard.pinned().1, shard.lasting_pins().1) == pins)
         );
     }
-    let (mut copied, key, expires_at_ms) = (copy(&mut replicas.follower, |_| ()), KEY, 0);
+    let mut copied = copy(&mut replicas.follower, |_| ());
+    let key = KEY;
+    let expires_at_ms = 0;
     apply(&mut copied, &Command::Touch { key, expires_at_ms });
     assert!(copied.is_pinned(KEY));
-    let (value, expiry, pin) = (&b"text"[..], Expiry::Keep, false);
+    let value = &b"text"[..];
+    let expiry = Expiry::Keep;
+    let pin = false;
     replicas.step(Action::Put { value, expiry, pin });
     replicas.add(Claim::None, 0, true).unwrap();
     assert!(

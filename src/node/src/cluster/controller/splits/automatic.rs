@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use generation_engine::mutants::{Mutant, active};
+use generation_mutants::mutants::{Mutant, active};
 use generation_placement::cluster::Observed;
 use generation_placement::cluster::growth::{self, Request, Wanted, advice, quotas};
 use generation_placement::cluster::splits::Splits;
@@ -71,12 +71,8 @@ impl Splitting {
         let request = Request {
             wanted,
             is_dry_run: false,
-            is_forced: false,
         };
         growth::request(&self.group.records.get(), seen, request)?;
-        if let Some(clients) = self.old_clients().await {
-            return Err(format!("{clients}: upgrade them"));
-        }
         match self.quotas.fit(&self.group.records, wanted).await {
             Fit::Fits => {}
             Fit::Short(shortage) => return Err(quotas::refusal(&shortage)),

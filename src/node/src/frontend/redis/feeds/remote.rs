@@ -15,9 +15,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use generation_engine::format::Feature;
-use generation_engine::mutants::{Mutant, active};
-use generation_peers::{Kind, PeerId, Peers};
+use generation_env::types::ids::PeerId;
+use generation_mutants::mutants::{Mutant, active};
+use generation_peers::{Kind, Peers};
 use generation_proto::watch::{Notice, NoticeKind};
 use generation_raft::runtime::Runtime;
 use generation_redis::{Feed, Gateway};
@@ -189,7 +189,9 @@ impl RemoteFeeds {
         let Some(own) = service.groups().map(|context| context.node) else {
             return;
         };
-        let (mut returning, mut lost, mut silent) = (Vec::new(), Vec::new(), Vec::new());
+        let mut returning = Vec::new();
+        let mut lost = Vec::new();
+        let mut silent = Vec::new();
         for (&key, feed) in &mut self.feeds {
             let is_here = has_replica(service, own, key.1);
             let refused_since = feed.progress.refused_since.filter(|_| is_here);
@@ -267,9 +269,12 @@ impl RemoteFeeds {
             Position { database, place }.encode(&mut request);
         }
         self.serial += 1;
-        let (serial, began_at) = (self.serial, now + pause);
+        let serial = self.serial;
+        let began_at = now + pause;
         self.polls.insert(peer, Poll { serial, keys, began_at });
-        let (peers, arrivals, ready) = (self.peers.clone(), Rc::clone(&self.arrivals), Rc::clone(&context.ready));
+        let peers = self.peers.clone();
+        let arrivals = Rc::clone(&self.arrivals);
+        let ready = Rc::clone(&context.ready);
         context.shards.spawn(async move {
             if !pause.is_zero() {
                 Runtime::sleep(pause).await;
@@ -346,8 +351,7 @@ impl RemoteFeeds {
     }
 }
 
-/// Whether the other nodes answer polls.
+/// Whether this node has others to poll.
 pub(super) fn may_poll(service: &Service) -> bool {
-    let is_supported = |context: &Rc<GroupContext>| context.agreement.get().supports(Feature::RemoteChanges);
-    service.groups().is_some_and(is_supported) && !active(Mutant::ChangesUnpolled)
+    service.groups().is_some() && !active(Mutant::ChangesUnpolled)
 }

@@ -37,7 +37,8 @@ impl Asker {
 
     pub(super) fn answer(self, service: &mut Service, meta: ReplyMeta, outcome: Outcome, bytes: &[u8]) {
         let status = Status::Ok.code();
-        let (meta, body) = (ReplyMeta { status, ..meta }, [&[outcome as u8], bytes].concat());
+        let meta = ReplyMeta { status, ..meta };
+        let body = [&[outcome as u8], bytes].concat();
         service.answer_command(self.channel, self.id, meta, ReplyOptions::default(), &body);
     }
 }

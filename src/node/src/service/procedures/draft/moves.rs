@@ -1,12 +1,12 @@
-//! Executes the [steps of a move](generation_redis::procedure::moves) at a shard's leader.
+//! Executes the [steps of a move](generation_commands::procedure::moves) at a shard's leader.
 //!
 //! A step's change of the shard's [`Moves`](generation_engine::Moves) is logged directly behind its unit, in the same
 //! entry. A procedure that meets a locked key ends before that unit, and its gateway sends the rest again.
 
+use generation_commands::procedure::moves::{Action, CANCELLED, MoveStep, REFUSED};
+use generation_commands::procedure::{Access, Draft as _, Held, stopped};
 use generation_engine::atomic::Effects;
 use generation_engine::{Departure, Shard};
-use generation_redis::procedure::moves::{Action, CANCELLED, MoveStep, REFUSED};
-use generation_redis::procedure::{Access, Draft as _, Held, stopped};
 
 use super::{ProcedureDraft, disk_full};
 use crate::shard::entry::{Entry, of_procedure};
@@ -74,7 +74,8 @@ impl Moving {
     #[cold]
     pub(crate) fn log(&mut self, entry: &mut Entry<'_>) {
         let Some(change) = self.change.take() else { return };
-        let (mut moves, index) = (entry.shard().moves().clone(), entry.shard().current_index());
+        let mut moves = entry.shard().moves().clone();
+        let index = entry.shard().current_index();
         match change {
             Change::Lock(departure) => moves.departure = Some(departure),
             Change::Unlock => (moves.departure, moves.unlocked_index) = (None, index),
@@ -93,7 +94,8 @@ impl ProcedureDraft<'_, '_> {
     pub(super) fn execute_move_step(&mut self, database: u8, step: MoveStep<'_>) -> Result<i64, String> {
         let MoveStep { id, key, action } = step;
         let (_, shard) = self.admit((database, None), |_| Ok(()))?;
-        let (moves, index) = (shard.moves().clone(), shard.current_index());
+        let moves = shard.moves().clone();
+        let index = shard.current_index();
         let is_pinned = shard.in_database(database, |shard| shard.is_pinned(key));
         let holds_lock = moves.departure.as_ref().is_some_and(|departure| departure.id == id);
         self.work.moving.holds_lock = holds_lock;
@@ -106,7 +108,7 @@ impl ProcedureDraft<'_, '_> {
                     return Ok(REFUSED);
                 };
                 // The writes that wait for a lock go on only in an entry that ends without one.
-                if moves.departure.is_some() || moves.unlocked_index == index {
+                if moves.departure.is_some() || moves.unlocked_index == index || self.terms.holds_moves {
                     return Err(self.work.moving.block());
                 }
                 let departure = Departure {

@@ -113,7 +113,8 @@ proptest! {
         let mut were = BTreeSet::new();
         for factors in &jitter {
             world.loads = (0..).zip(means.iter().zip(factors).map(|(mean, factor)| mean * factor / 1000)).collect();
-            let (before, at) = (levels(&world), homes(&world));
+            let before = levels(&world);
+            let at = homes(&world);
             world.reconcile();
             world.hand_over();
             prop_assert!(counts_are_even(&world));

@@ -205,7 +205,8 @@ fn the_replicas_of_a_broken_disk_are_rebuilt_in_time_where_there_is_room() {
     let mut world = World::of(5, &[""], 10, 3);
     world.settle();
     let for_ms = world.cluster.config().unwrap().replace_after_ms;
-    let (broken, full) = (Storage::Broken { for_ms }, Storage::Full { for_ms });
+    let broken = Storage::Broken { for_ms };
+    let full = Storage::Full { for_ms };
     assert_eq!(
         steps_with(&world, &[(1, Storage::Broken { for_ms: for_ms - 1 })]),
         [""; 0]
@@ -447,6 +448,6 @@ fn twice_the_cores_take_twice_as_much() {
     assert_eq!(held(&world), [2, 2, 4, 8]);
 }
 
-generation_engine::planted! {
+generation_mutants::planted! {
     a_leaving_node_is_not_gone_while_a_group_may_go_by_an_older_record: GoneEarly,
 }

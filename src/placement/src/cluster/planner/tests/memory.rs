@@ -1,7 +1,5 @@
 //! Placement and removal by the nodes' memory budgets.
 
-use generation_engine::format;
-
 use super::world::World;
 use crate::cluster::memory::{budget_of, record};
 use crate::cluster::preflight::{Refusal, Removal, decommission, node_budget_setting, removal, set_config};
@@ -12,8 +10,7 @@ const MIB: u64 = 1 << 20;
 
 fn world(files: &[u64], policy: &str) -> World {
     let mut world = World::of(files.len() as u64, &[""], 16, 3);
-    world.set_config(|config| config.format = format::ATOMIC);
-    world.files = (1..).zip(files.iter().map(|mib| mib * MIB)).collect();
+    world.set_files((1..).zip(files.iter().map(|mib| mib * MIB)));
     set(&mut world, "policy", policy);
     world.settle();
     world
@@ -168,13 +165,23 @@ fn no_node_takes_more_replicas_in_a_removal_than_it_must() {
 
 #[test]
 fn a_full_cache_repairs_a_lost_node_and_a_full_store_waits_for_memory() {
-    for (policy, is_repaired) in [("lru", true), ("no-evict", false)] {
+    // In the last case, databases that do not evict hold nearly everything.
+    for (policy, unevictable_bytes, is_repaired) in [
+        ("lru", 0, true),
+        ("no-evict", 0, false),
+        ("lru", MIB / 2, true),
+        ("lru", MIB - 1_000, false),
+    ] {
         let mut world = world(&[12; 4], policy);
         world.kill(4);
         world.pass(world.config().replace_after_ms);
         let mut seen = world.observe();
         for node in seen.nodes.values_mut() {
             node.used_bytes = 12 * MIB;
+        }
+        for shard in seen.shards.values_mut() {
+            shard.bytes = MIB;
+            shard.pinned_bytes = unevictable_bytes;
         }
         let steps = plan(&world.cluster, &seen).steps;
         assert_eq!(

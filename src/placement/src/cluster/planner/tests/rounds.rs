@@ -22,7 +22,8 @@ fn check(memo: &mut Memo, cluster: &Cluster, seen: &Observed) -> (Plan, usize) {
 
 /// A settled cluster, and a memo that has found it idle.
 fn idle() -> (World, Memo) {
-    let (mut world, mut memo) = (World::of(7, &["a", "b", "c"], 21, 3), Memo::default());
+    let mut world = World::of(7, &["a", "b", "c"], 21, 3);
+    let mut memo = Memo::default();
     world.loads = (0..21).map(|shard| (shard, 10_000)).collect();
     world.settle();
     assert!(check(&mut memo, &world.cluster, &world.observe()).1 > 21);
@@ -46,7 +47,8 @@ fn nothing_is_planned_while_only_sizes_rates_and_times_drift() {
 #[test]
 fn other_records_of_the_same_version_are_planned_anew() {
     let (mut world, mut memo) = idle();
-    let (mut other, seen) = (world.clone(), world.observe());
+    let mut other = world.clone();
+    let seen = world.observe();
     world.set_state(1, NodeState::Up);
     other.set_state(1, NodeState::Leaving);
     assert_eq!(check(&mut memo, &world.cluster, &seen).0.steps, []);
@@ -66,7 +68,8 @@ fn a_move_that_lacks_room_is_planned_once_the_sizes_allow_it() {
 
 #[test]
 fn an_exchange_that_pays_by_levels_is_planned_once_the_rates_confirm_it() {
-    let (mut world, mut memo) = (World::of(3, &[""], 6, 3), Memo::default());
+    let mut world = World::of(3, &[""], 6, 3);
+    let mut memo = Memo::default();
     world.loads = (0..6).map(|shard| (shard, 100_000)).collect();
     world.settle();
     let busy: Vec<Shard> = world
@@ -98,7 +101,8 @@ fn a_small_cluster_is_planned_in_one_step_and_many_moves_in_many() {
     for zone in ["a", "b", "c"].repeat(10) {
         world.join(zone, 1);
     }
-    let (mut memo, seen) = (Memo::default(), world.observe());
+    let mut memo = Memo::default();
+    let seen = world.observe();
     let mut round = memo.begin(&world.cluster, &seen);
     let (planned, steps) = (1..).find_map(|steps| Some((round.step()?, steps))).unwrap();
     assert!(
@@ -109,7 +113,8 @@ fn a_small_cluster_is_planned_in_one_step_and_many_moves_in_many() {
 
 /// Changes one observation of a node or a shard.
 fn disturb(seen: &mut Observed, (kind, choice, amount): (u8, usize, u64)) {
-    let (nodes, shards) = (seen.nodes.len(), seen.shards.len());
+    let nodes = seen.nodes.len();
+    let shards = seen.shards.len();
     let node = seen.nodes.values_mut().nth(choice % nodes).unwrap();
     let shard = seen.shards.values_mut().nth(choice % shards).unwrap();
     let other = 1 + amount % nodes as u64;
@@ -141,7 +146,8 @@ proptest! {
         shards in 1_u16..24,
         events in vec((0_u8..8, any::<usize>(), vec((0_u8..15, any::<usize>(), 0_u64..1_000_000), 0..4)), 1..12),
     ) {
-        let (mut world, mut memo) = (World::of(nodes, &["a", "b", "c"], shards, 3), Memo::default());
+        let mut world = World::of(nodes, &["a", "b", "c"], shards, 3);
+        let mut memo = Memo::default();
         for (event, choice, disturbances) in events {
             let node = 1 + choice as u64 % nodes;
             match event {

@@ -2,16 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use generation_proto::format;
+
 use crate::cluster::placement::tests::node;
 use crate::cluster::placement::{Layout, controller_size, found, without};
 use crate::cluster::planner::{Plan, plan};
 use crate::cluster::records::{
-    Cause, Config, Controller, Node, NodeState, Record, RecordKey, Shard, key_of, parse_key,
+    Cause, Config, Controller, Node, NodeState, RECORD_VERSION, Record, RecordKey, Shard, key_of, parse_key,
 };
 use crate::cluster::{Cluster, GroupSeen, NodeSeen, Observed, Step, leaders, memory};
 
 /// Bytes of a replica.
 pub(in crate::cluster) const REPLICA_BYTES: u64 = 100;
+
+/// The budget of a node for each of its cores, in a world without configuration files.
+const CORE_BUDGET_BYTES: u64 = 1 << 20;
 
 /// A node that answers, or how long it has not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,8 +33,9 @@ pub(in crate::cluster) struct World {
     pub(in crate::cluster) voters: BTreeMap<RecordKey, BTreeSet<u64>>,
     /// Whether members are exchanged in one change; otherwise one is added, then one removed.
     pub(in crate::cluster) swaps: bool,
+    /// The limit of every node, in a world without configuration files. 0: none.
     pub(in crate::cluster) limit_bytes: u64,
-    /// The budgets in the nodes' configuration files.
+    /// The budgets in the nodes' configuration files. Without any, the recorded budgets follow the cores and limit nothing.
     pub(in crate::cluster) files: BTreeMap<u64, u64>,
     pub(in crate::cluster) loads: BTreeMap<u16, u64>,
     /// Nodes whose clocks are wrong.
@@ -45,7 +51,10 @@ pub(in crate::cluster) struct World {
 impl World {
     pub(in crate::cluster) fn new(nodes: &[Node], shards: u16, replication: u8) -> Self {
         let mut cluster = Cluster::new();
-        let config = Config::new("test", 1, shards, replication);
+        let config = Config {
+            format: format::NEWEST,
+            ..Config::new("test", 1, shards, replication)
+        };
         let mut voters = BTreeMap::new();
         for (record, version) in found(&config, nodes, 1).unwrap().into_iter().zip(1..) {
             match &record {
@@ -57,7 +66,7 @@ impl World {
             let key = key_of(record.key());
             cluster.apply(&key, &record.encode().unwrap(), version).unwrap();
         }
-        Self {
+        let mut world = Self {
             cluster,
             lives: nodes.iter().map(|node| (node.id, Life::Alive)).collect(),
             voters,
@@ -69,7 +78,28 @@ impl World {
             leaders: BTreeMap::new(),
             leaderless_ms: 0,
             replica_bytes: REPLICA_BYTES,
+        };
+        for node in nodes {
+            world.record_budget(node.id, node.cores);
         }
+        world
+    }
+
+    /// Records the budget of a node, in a world without configuration files.
+    fn record_budget(&mut self, id: u64, cores: u16) {
+        let bytes = u64::from(cores) * CORE_BUDGET_BYTES;
+        let step = memory::set(&self.cluster, [id].into_iter(), bytes, String::new());
+        if let Some(step) = step.filter(|_| self.files.is_empty()) {
+            let version = self.cluster.version() + 1;
+            self.cluster.apply(&step.key, &step.value, version).unwrap();
+        }
+    }
+
+    /// Gives the nodes configuration files, from which the planner has yet to record their budgets.
+    pub(in crate::cluster) fn set_files(&mut self, files: impl Iterator<Item = (u64, u64)>) {
+        self.files = files.collect();
+        let version = self.cluster.version() + 1;
+        self.cluster.apply(memory::KEY, &[RECORD_VERSION], version).unwrap();
     }
 
     /// Nodes 1 to `count` with these zones, in turn.
@@ -92,6 +122,7 @@ impl World {
     pub(in crate::cluster) fn join(&mut self, zone: &str, cores: u16) -> u64 {
         let id = self.cluster.nodes().map(|node| node.id).max().unwrap_or(0) + 1;
         self.put(&Record::Node(node(id, zone, cores)));
+        self.record_budget(id, cores);
         self.lives.insert(id, Life::Alive);
         id
     }
@@ -186,6 +217,7 @@ impl World {
                 Life::Alive => 0,
                 Life::Dead { for_ms } => *for_ms,
             };
+            let budget = memory::budget_of(&self.cluster, *id).filter(|_| !self.files.is_empty());
             let seen = NodeSeen {
                 alive: *life == Life::Alive,
                 dead_for_ms,
@@ -195,7 +227,7 @@ impl World {
                 has_failed: false,
                 storage: crate::cluster::Storage::Working,
                 used_bytes: self.used(*id),
-                limit_bytes: memory::budget_of(&self.cluster, *id).unwrap_or(self.limit_bytes),
+                limit_bytes: budget.unwrap_or(self.limit_bytes),
                 file_budget_bytes: self.files.get(id).copied().unwrap_or(0),
                 ceiling_bytes: None,
                 records: self.cluster.version(),

@@ -16,13 +16,13 @@ struct Server {
 }
 
 impl Server {
-    fn new(has_pool: bool) -> Self {
+    fn new(has_provided: bool) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let ring = TcpRing::new().unwrap();
         ring.listen(vec![listener]);
-        if !has_pool {
-            std::mem::forget(ring.inner.borrow_mut().pool.take());
+        if !has_provided {
+            std::mem::forget(ring.inner.borrow_mut().provided.take());
         }
         Self {
             ring,
@@ -34,7 +34,8 @@ impl Server {
     }
 
     fn connect(&mut self) -> (TcpStream, SocketId) {
-        let (client, count) = (TcpStream::connect(self.address).unwrap(), self.accepted.len());
+        let client = TcpStream::connect(self.address).unwrap();
+        let count = self.accepted.len();
         client.set_nodelay(true).unwrap();
         self.until(&[], |server| server.accepted.len() > count);
         let id = self.accepted[count];
@@ -67,8 +68,8 @@ impl Server {
         self.ring.inner.borrow().connections[id].receiving
     }
 
-    fn has_pool(&self) -> bool {
-        self.ring.inner.borrow().pool.is_some()
+    fn has_provided(&self) -> bool {
+        self.ring.inner.borrow().provided.is_some()
     }
 }
 
@@ -77,18 +78,20 @@ fn short_and_long_requests_arrive_whole_and_in_order() {
     if lacks_io_uring() {
         return;
     }
-    for has_pool in [true, false] {
-        let mut server = Server::new(has_pool);
+    for has_provided in [true, false] {
+        let mut server = Server::new(has_provided);
         let (mut client, id) = server.connect();
         let mut sent = Vec::new();
-        let lens = [10, pool::BUFFER_BYTES, 20, 50_000, 3_000].into_iter().chain([30; 12]);
+        let lens = [10, provided::BUFFER_BYTES, 20, 50_000, 3_000]
+            .into_iter()
+            .chain([30; 12]);
         for bytes in lens.map(pattern) {
             client.write_all(&bytes).unwrap();
             sent.extend(bytes);
             server.until(&[id], |server| server.received[id].len() >= sent.len());
         }
         assert_eq!(server.received[id], sent);
-        assert_eq!(server.receiving(id) == Receiving::Multishot, server.has_pool());
+        assert_eq!(server.receiving(id) == Receiving::Multishot, server.has_provided());
         drop(client);
         server.until(&[id], |server| server.ended == [id]);
     }
@@ -113,12 +116,12 @@ fn a_connection_that_does_not_ask_is_paused_and_loses_nothing() {
 }
 
 #[test]
-fn paused_connections_that_hold_the_whole_pool_stop_nobody_and_give_it_back() {
+fn paused_connections_that_hold_all_provided_buffers_stop_nobody_and_give_them_back() {
     if lacks_io_uring() {
         return;
     }
     let mut server = Server::new(true);
-    if !server.has_pool() {
+    if !server.has_provided() {
         return;
     }
     let held = |server: &Server| {

@@ -237,7 +237,8 @@ impl Service {
     }
 
     async fn count_through_adapter(&self, choice: usize) -> Outcome {
-        let (counter, mut redis) = (&self.counters[choice % KEYS], Connection::new(self.once.clone()));
+        let counter = &self.counters[choice % KEYS];
+        let mut redis = Connection::new(self.once.clone());
         counter.begin(1);
         let script = "return redis.call('incr', KEYS[1])";
         counter.acknowledge(
@@ -253,10 +254,8 @@ impl Service {
     }
 
     async fn count_in_transaction(&self, choice: usize) -> Outcome {
-        let (counter, transaction) = (
-            &self.counters[choice % KEYS],
-            Transaction::new().then(Op::incr(key(choice), 1)),
-        );
+        let counter = &self.counters[choice % KEYS];
+        let transaction = Transaction::new().then(Op::incr(key(choice), 1));
         counter.begin(1);
         counter.acknowledge(
             self.once.transaction(&transaction).await.unwrap().results[0]
@@ -300,7 +299,8 @@ impl Service {
     }
 
     async fn scan(&self, _: usize) -> Outcome {
-        let (since, mut entries) = (Instant::now(), self.client.entries().prefix("n:").stream());
+        let since = Instant::now();
+        let mut entries = self.client.entries().prefix("n:").stream();
         while let Some(entry) = entries.try_next().await? {
             let counter = &self.counters[usize::try_from(number(Some(&entry.key[2..])))?];
             counter.check(number(Some(&entry.value)), since);
@@ -343,7 +343,8 @@ impl Service {
     }
 
     async fn load_from(&self, cache: &Cache<Json<u64>>, choice: usize) -> Outcome {
-        let (since, row) = (Instant::now(), &self.rows[choice % KEYS]);
+        let since = Instant::now();
+        let row = &self.rows[choice % KEYS];
         let loader = || async {
             let value = row.begun.get();
             sleep(Duration::from_millis(choice as u64 % 20)).await;

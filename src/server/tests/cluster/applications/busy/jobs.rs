@@ -104,7 +104,8 @@ impl Jobs {
             }
         };
         join_all([(); 16].map(|()| work(self.queue.worker()))).await;
-        let (dead_letters, mut dead) = (self.queue.dead_letters(), BTreeSet::new());
+        let dead_letters = self.queue.dead_letters();
+        let mut dead = BTreeSet::new();
         let mut worker = dead_letters.worker();
         while dead_letters.backlog().await.unwrap() > 0 {
             let job = worker.recv().await.unwrap();
@@ -193,7 +194,8 @@ impl Jobs {
     }
 
     fn spawn(self: &Rc<Self>, work: impl Future<Output = ()> + 'static) {
-        let (this, task) = (Rc::clone(self), spawn_local(work));
+        let this = Rc::clone(self);
+        let task = spawn_local(work);
         spawn_local(async move {
             if let Err(error) = task.await {
                 this.failure.replace(Some(error.to_string()));

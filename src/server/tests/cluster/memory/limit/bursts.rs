@@ -24,7 +24,8 @@ fn entries(cluster: &Cluster) -> u64 {
 
 /// Fills a cache with short entries, and stores the long values.
 fn fill(cluster: &Cluster, limit: u64) {
-    let (mut connection, value) = (client(cluster, 1).unwrap(), vec![7_u8; 4_000]);
+    let mut connection = client(cluster, 1).unwrap();
+    let value = vec![7_u8; 4_000];
     for batch in 0..limit / ENTRY_BYTES / 200 {
         let mut pipeline = redis::pipe();
         for number in 0..250 {
@@ -77,7 +78,8 @@ fn redis_writes(cluster: &Cluster, clients: usize, len_bytes: u64) {
 }
 
 fn native_reads(cluster: &Cluster) {
-    let (config, frozen) = (cluster.config(), frozen_readers(&cluster.config(), 4));
+    let config = cluster.config();
+    let frozen = frozen_readers(&cluster.config(), 4);
     block_on(join_all((0..KEYS).map(async |number| {
         let client = connect(&config).await;
         let read = async {

@@ -101,11 +101,13 @@ fn a_command_of_many_words_is_refused_before_they_take_memory() {
 fn a_full_cache_and_its_sockets_stay_within_the_limit_when_clients_stall() {
     let files = generation_host::preflight::raise_open_files();
     let cluster = limited_cache(1);
-    let (mut connection, value) = (client(&cluster, 1).unwrap(), vec![7_u8; 100_000]);
+    let mut connection = client(&cluster, 1).unwrap();
+    let value = vec![7_u8; 100_000];
     for number in 0..LIMIT as usize / value.len() {
         wait_until("a write", || connection.set::<_, _, ()>(number, &value).is_ok());
     }
-    let (mut peak, long) = (0, vec![7_u8; 4 << 20]);
+    let mut peak = 0;
+    let long = vec![7_u8; 4 << 20];
     let mut measure = || peak = peak.max(status_bytes(cluster.pid(1), "VmRSS:") + queued_bytes(&cluster));
 
     // A whole upload makes the kernel enlarge the receive buffer, which the next one fills while the node does not read it.

@@ -1,9 +1,9 @@
 //! Caches whose settings and access policy come from their files, and which start without an administrator.
 
-use generation_node::policy::Policy as AccessPolicy;
-use generation_node::policy::messages::{self, Current, Versioned};
-use generation_node::records::admission;
-use generation_node::records::declared::{self, Files};
+use generation_access::Policy as AccessPolicy;
+use generation_access::messages::{self, Current, Versioned};
+use generation_placement::cluster::admission;
+use generation_placement::cluster::declared::{self, Files};
 use generation_proto::access::Verb as AccessVerb;
 use generation_proto::cluster::{Survivor, encode_setting};
 
@@ -53,7 +53,8 @@ fn started(sim: &mut Sim, nodes: usize) -> Vec<Lane> {
             .collect();
         let lanes: Vec<Lane> = (0..nodes).map(|node| admin(sim, node)).collect();
         if histories[0] != 0 && histories.iter().all(|history| *history == histories[0]) {
-            let (shares, each) = (shares(&map_of(sim, lanes[0])), usize::from(SHARDS) / nodes);
+            let shares = shares(&map_of(sim, lanes[0]));
+            let each = usize::from(SHARDS) / nodes;
             let votes = lanes[..3].iter().all(|lane| stat(sim, *lane, "controller.votes") == 1);
             if votes && shares.len() == nodes && shares.values().all(|share| *share == (each, each)) {
                 sim.run_for(Duration::from_secs(2));
@@ -84,7 +85,8 @@ fn wipe(sim: &mut Sim, nodes: &[usize]) {
 }
 
 fn enforced(sim: &mut Sim, node: usize) -> Current {
-    let (lane, verb) = (admin(sim, node), AccessVerb::Enforced);
+    let lane = admin(sim, node);
+    let verb = AccessVerb::Enforced;
     messages::decode(&call(sim, lane, Operation::Access { verb, body: &[] }).body).unwrap()
 }
 
@@ -173,13 +175,11 @@ fn it_refuses_to_change_online_what_its_files_declare() {
         ..
     } = enforced(&mut sim, 1);
     policy.revoked.names.insert("client/web".parse().unwrap());
-    let (verb, body) = (
-        AccessVerb::Write,
-        messages::encode(&Versioned {
-            version: of_policy,
-            policy,
-        }),
-    );
+    let verb = AccessVerb::Write;
+    let body = messages::encode(&Versioned {
+        version: of_policy,
+        policy,
+    });
     let refused = call(&mut sim, lanes[1], Operation::Access { verb, body: &body });
     assert!(refused.message.unwrap().contains("nodes' files"));
     // A script that sets what is set already goes on.

@@ -1,10 +1,8 @@
 //! A cache forgets the nodes that stay down, and lets them join again.
 
-use generation_node::format;
-use generation_node::records::departures::FORGET_AFTER_MS;
-use generation_sim::OldRelease;
+use generation_placement::cluster::departures::FORGET_AFTER_MS;
 
-use super::joining::{JOINED, gossiping};
+use super::joining::{JOINED, closed_cache, gossiping};
 use super::members::{add, assert_kept, cache_in, reconnect, records_of, settle, stop_all};
 use super::*;
 
@@ -18,19 +16,7 @@ fn forgotten(sim: &mut Sim, at: usize) -> Vec<u64> {
 
 #[test]
 fn forgotten_nodes_of_an_upgraded_cache_return_unless_they_were_decommissioned() {
-    let old = NodeSetup {
-        old_release: Some(OldRelease {
-            format: format::CACHES,
-            until: Duration::from_secs(1),
-        }),
-        ..of_cache(1)
-    };
-    let (mut sim, mut lanes) = cache_in(gossiping(1), &old, 1, 3);
-    sim.kill(0, Kill::Process);
-    restart(&mut sim, &mut lanes, 0);
-    eventually(&mut sim, |sim| {
-        (records_of(sim, 0).config()?.format == format::NEWEST).then_some(())
-    });
+    let (mut sim, mut lanes) = closed_cache(1);
     (1..5).for_each(|_| add(&mut sim, &mut lanes, 0));
     settle(&mut sim, 0, 5);
     reconnect(&mut sim, &mut lanes);

@@ -1,8 +1,12 @@
 //! Nodes that join a cache without an administrator.
 
-use generation_node::format;
-use generation_sim::{GossipSetup, OldRelease};
+use generation_placement::cluster::admission;
+use generation_proto::cluster::Survivor;
+use generation_proto::format;
+use generation_sim::GossipSetup;
 
+use super::growth::configure;
+use super::members::{records_of, settle};
 use super::*;
 
 /// The time within which a node joins, if it may.
@@ -24,6 +28,21 @@ fn bootstrapped(seed: u64, setup: &NodeSetup) -> (Sim, Vec<Lane>) {
     let lanes: Vec<Lane> = nodes.iter().map(|node| admin(&mut sim, *node)).collect();
     found(&mut sim, lanes[0], 1);
     (sim, lanes)
+}
+
+/// A cache of one node, with three copies, that admits no node by itself, like one that was created with format 10.
+pub(super) fn closed_cache(seed: u64) -> (Sim, Vec<Lane>) {
+    let mut sim = gossiping(seed);
+    let node = sim.node(&of_cache(1));
+    let lane = admin(&mut sim, node);
+    // Unlike a bootstrap, the recovery of a node without records writes no record of admission.
+    let mut body = BytesMut::new();
+    Survivor { node: 1 }.encode(&mut body);
+    order(&mut sim, lane, Verb::Found, &body);
+    configure(&mut sim, lane, "replace_after", &format!("{REPLACE_AFTER_MS}ms"));
+    settle(&mut sim, node, 1);
+    assert!(!admission::is_open(&records_of(&mut sim, node)));
+    (sim, vec![lane])
 }
 
 fn has_joined(sim: &mut Sim, node: usize) -> bool {
@@ -76,32 +95,18 @@ fn no_node_joins_a_store_or_an_upgraded_cache_by_itself() {
     let (mut sim, _) = bootstrapped(3, &setup(1));
     assert!(!has_joined(&mut sim, 1));
 
-    let old = NodeSetup {
-        old_release: Some(OldRelease {
-            format: format::CACHES,
-            until: Duration::from_secs(1),
-        }),
-        ..of_cache(1)
-    };
-    let (mut sim, mut lanes) = bootstrapped(4, &old);
-    sim.run_for(Duration::from_secs(1));
-    for node in 0..3 {
-        sim.kill(node, Kill::Process);
-        restart(&mut sim, &mut lanes, node);
-    }
-    eventually(&mut sim, |sim| {
-        let records = Records::decode(&order(sim, lanes[0], Verb::Records, &[])).unwrap();
-        (records.config()?.format == format::NEWEST).then_some(())
-    });
+    let (mut sim, _) = closed_cache(4);
+    sim.node(&of_cache(1));
     assert!(!has_joined(&mut sim, 1));
 }
 
 #[test]
 fn a_node_of_another_cache_or_an_older_format_stays_out() {
     let (mut sim, _) = bootstrapped(5, &of_cache(1));
-    let (mut foreign, mut capped) = (of_cache(1), of_cache(1));
+    let mut foreign = of_cache(1);
+    let mut capped = of_cache(1);
     foreign.replication.as_mut().unwrap().cluster = 2 << 8;
-    capped.node_limits.max_format = Some(format::CACHES);
+    capped.node_limits.max_format = Some(format::PINS);
     for setup in [foreign, capped] {
         let node = sim.node(&setup);
         assert!(!has_joined(&mut sim, node));

@@ -45,7 +45,8 @@ pub(super) fn records_of(sim: &mut Sim, node: usize) -> Records {
 
 /// Waits until a cache of `running` nodes has the controller that it should, each node leads a shard, and nothing moves.
 pub(super) fn settle(sim: &mut Sim, at: usize, running: usize) {
-    let (lane, voters) = (admin(sim, at), [1, 2, 3, 3, 5][running.min(5) - 1]);
+    let lane = admin(sim, at);
+    let voters = [1, 2, 3, 3, 5][running.min(5) - 1];
     eventually(sim, |sim| {
         sim.run_for(Duration::from_millis(200));
         let progress = Progress::decode(&ask(sim, lane, Verb::Progress, &[]).body)?;
@@ -237,7 +238,8 @@ fn either_of_two_nodes_serves_its_half_until_the_other_returns() {
         let (mut sim, mut lanes) = cache_of(8, 2, 2, 1);
         reconnect(&mut sim, &mut lanes);
         let left = 1 - dead;
-        let (lost, kept) = (key_on(&mut sim, lanes[0], dead), key_on(&mut sim, lanes[0], left));
+        let lost = key_on(&mut sim, lanes[0], dead);
+        let kept = key_on(&mut sim, lanes[0], left);
         put(&mut sim, lanes[dead], &lost, b"lost");
         put(&mut sim, lanes[left], &kept, b"kept");
         sim.kill(dead, Kill::Power);
@@ -282,7 +284,8 @@ fn a_member_of_two_stops_serving_if_its_log_may_have_recreated_a_shard() {
     guards_against(Mutant::UnappliedRecreationIgnored, || {
         let (mut sim, mut lanes) = cache_of(10, 2, 1, 1);
         let follower = usize::from(sim.controller(0).unwrap().leads());
-        let (leader, old) = (1 - follower, records_of(&mut sim, follower).version());
+        let leader = 1 - follower;
+        let old = records_of(&mut sim, follower).version();
         sim.kill(follower, Kill::Process);
         restart(&mut sim, &mut lanes, follower);
         reconnect(&mut sim, &mut lanes);
@@ -296,7 +299,7 @@ fn a_member_of_two_stops_serving_if_its_log_may_have_recreated_a_shard() {
             sim.until(|_| (replica.last_log_id() > before).then_some(()));
             sim.cut(&[Host::Node(leader)], &[Host::Node(follower)]);
             sim.run_for(Duration::from_millis(20));
-            if generation_node::records::cache::recoveries(&records_of(&mut sim, leader)) > 0 {
+            if generation_placement::cluster::cache::recoveries(&records_of(&mut sim, leader)) > 0 {
                 break;
             }
             sim.heal();
@@ -334,7 +337,8 @@ fn a_member_that_has_handed_over_its_vote_does_not_revive_the_controller() {
         sim.kill(1, Kill::Process);
         sim.run_for(Duration::from_secs(12));
         reconnect(&mut sim, &mut lanes);
-        let (survivor, mut body) = (Survivor { node: 1 }, BytesMut::new());
+        let survivor = Survivor { node: 1 };
+        let mut body = BytesMut::new();
         survivor.encode(&mut body);
         let refused = ask(&mut sim, lanes[0], Verb::Found, &body);
         assert!(refused.message.unwrap().contains("--others-are-stopped"));

@@ -1,8 +1,7 @@
 //! What clients see of a shard between the failure of its node and its return or recreation.
 
-use generation_node::format;
 use generation_proto::outage::Outage;
-use generation_sim::{OldRelease, Resp, RespConnection};
+use generation_sim::{Resp, RespConnection};
 
 use super::*;
 use crate::chains::{connect, replies};
@@ -55,6 +54,27 @@ fn bulk(text: &str) -> Resp {
 
 fn outage(sim: &mut Sim, lane: Lane, key: &str) -> Option<Outage> {
     Outage::of(&call(sim, lane, Operation::Get { key: key.as_bytes() }).meta)
+}
+
+#[test]
+fn a_write_that_changes_nothing_is_answered_by_an_idle_cache() {
+    for copies in [1, 3] {
+        let (mut sim, _, key) = with_key_on(0, copies);
+        for node in 0..3 {
+            let connection = connect(&mut sim, node, 0);
+            for (command, expected) in [
+                (format!("LPOP {{{key}}}list"), Resp::Null),
+                (format!("HDEL {{{key}}}hash field"), Resp::Integer(0)),
+                (
+                    format!("EVAL return(redis.call('del',KEYS[1])) 1 {{{key}}}lock"),
+                    Resp::Integer(0),
+                ),
+            ] {
+                sim.run_for(SECOND);
+                assert_eq!(at_once(&mut sim, connection, &command), expected);
+            }
+        }
+    }
 }
 
 fn failure_misses(sim: &mut Sim, lanes: &[Lane]) -> u64 {
@@ -136,7 +156,8 @@ fn an_owner_that_has_seen_the_suspension_serves_nothing_under_its_new_lease() {
         let map = map_of(&mut sim, lanes[0]);
         let owner = |shard: &generation_proto::map::Shard| (shard.leader as usize - 1, shard.replicas[0].core);
         let shard = map.shards.iter().position(|shard| owner(shard).1 == 0).unwrap();
-        let (node, key) = (owner(&map.shards[shard]).0, key_of(&map, shard as u16));
+        let node = owner(&map.shards[shard]).0;
+        let key = key_of(&map, shard as u16);
         // No node may take the shard over.
         let others = (0..3).filter(|other| *other != node);
         others.for_each(|other| drop(order(&mut sim, lanes[0], Verb::Drain, &node_body(other as u64 + 1))));
@@ -262,26 +283,4 @@ fn a_node_that_starts_waits_for_its_peers_and_neither_misses_nor_refuses() {
         let refused = call(&mut sim, lanes[2], Operation::Get { key: key.as_bytes() });
         assert_ne!(status(&refused), Status::NoQuorum);
     }
-}
-
-#[test]
-fn a_cache_of_format_10_recreates_a_shard_without_a_suspension() {
-    guards_against(Mutant::SuccessorUnfenced, || {
-        let (format, until) = (format::CACHES, Duration::MAX);
-        let setup = NodeSetup {
-            old_release: Some(OldRelease { format, until }),
-            ..of_cache(1)
-        };
-        let (mut sim, lanes) = cache_with(24, &setup, 1);
-        let key = key_on(&mut sim, lanes[0], 2);
-        put(&mut sim, lanes[2], &key, b"old");
-        sim.partition(&[Host::Node(2)], &[Host::Node(0), Host::Node(1)]);
-        write_among(&mut sim, &lanes[..2], &key, b"new");
-        assert_ne!(
-            status(&call(&mut sim, lanes[2], Operation::Get { key: &key })),
-            Status::Ok
-        );
-        let records = Records::decode(&order(&mut sim, lanes[0], Verb::Records, &[])).unwrap();
-        assert!(records.shards().all(|shard| shard.suspension.times == 0));
-    });
 }

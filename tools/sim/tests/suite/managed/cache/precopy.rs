@@ -1,9 +1,8 @@
 //! A shard moves, and a follower catches up, while the shard is written faster than its link carries.
 
-use generation_engine::format;
 use generation_proto::reply::Stat;
 use generation_proto::{Notice, NoticeKind, Place, PlaceList, Watch};
-use generation_sim::{Bandwidth, Bottleneck, OldRelease, Response};
+use generation_sim::{Bandwidth, Bottleneck, Response};
 
 use super::*;
 
@@ -72,11 +71,14 @@ impl Busy {
 
     /// Writes the next keys at the first node. Returns `false` once that leads the shard no more.
     fn write(&mut self) -> bool {
-        let (lane, due) = (self.lanes[0], self.sim.now() + INTERVAL);
+        let lane = self.lanes[0];
+        let due = self.sim.now() + INTERVAL;
         let sent: Vec<_> = (self.writes..self.writes + BATCH)
             .map(|write| {
-                let (number, round) = (write * 7 % KEYS, (write / KEYS) as u8);
-                let (key, value) = (&self.keys[number][..], &vec![round; VALUE_BYTES][..]);
+                let number = write * 7 % KEYS;
+                let round = (write / KEYS) as u8;
+                let key = &self.keys[number][..];
+                let value = &vec![round; VALUE_BYTES][..];
                 let id = send(
                     &mut self.sim,
                     lane,
@@ -172,7 +174,8 @@ fn a_stop_that_would_miss_its_deadline_evicts_the_unsent_entries_and_says_so() {
 fn stop_late(evacuation: Duration) {
     let mut cache = Busy::new(1, |setup| setup.node_limits.evacuation = evacuation);
     cache.fill();
-    let (watcher, mut buffer) = (sibling(&mut cache.sim, cache.lanes[0]), BytesMut::new());
+    let watcher = sibling(&mut cache.sim, cache.lanes[0]);
+    let mut buffer = BytesMut::new();
     let place = Place {
         shard: cache.shard,
         epoch: 0,
@@ -215,7 +218,8 @@ fn a_follower_with_no_room_for_two_states_catches_up_under_such_writes() {
     (0..80).for_each(|_| assert!(cache.write()));
     cache.sim.heal();
     cache.limit_links(&[2]);
-    let (end, mut was_vacant) = (cache.sim.now() + Duration::from_secs(20), false);
+    let end = cache.sim.now() + Duration::from_secs(20);
+    let mut was_vacant = false;
     let [snapshots, lag] = ["snapshots", "lag_bytes"].map(|name| format!("shard.{}.follower.3.{name}", cache.shard));
     while !was_vacant || cache.stat(2, &records) == 0 || cache.counters.get(&lag) > Some(&(MIB / 2)) {
         assert!(cache.write() && cache.sim.now() < end, "it does not catch up");
@@ -226,24 +230,5 @@ fn a_follower_with_no_room_for_two_states_catches_up_under_such_writes() {
     assert_eq!((cache.stat(2, &records), cache.stat(2, &replica)), (KEYS as u64, id));
     cache.sim.kill(0, Kill::Power);
     cache.sim.run_for(HEALED);
-    assert_eq!(cache.count_kept(), KEYS);
-}
-
-#[test]
-fn a_cache_of_an_older_format_moves_a_snapshot_and_its_log() {
-    let mut cache = Busy::new(1, |setup| {
-        setup.old_release = Some(OldRelease {
-            format: format::CACHES,
-            until: Duration::MAX,
-        });
-        setup.node_limits.log_bytes = 256 << 20;
-    });
-    cache.fill();
-    cache.limit_links(&[1, 2]);
-    cache.sim.stop(0);
-    cache.peak_bytes = 0;
-    (0..30).for_each(|_| assert!(cache.write()));
-    assert!(cache.peak_bytes > 7 * MIB, "{}", cache.peak_bytes);
-    cache.sim.until(|sim| sim.has_stopped(0).then_some(()));
     assert_eq!(cache.count_kept(), KEYS);
 }

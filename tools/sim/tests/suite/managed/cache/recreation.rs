@@ -1,6 +1,6 @@
 //! The versions and the budget that a recreated shard starts with.
 
-use generation_node::records::growth::REQUEST_SETTING;
+use generation_placement::cluster::growth::REQUEST_SETTING;
 
 use super::*;
 use crate::managed::growth::configure;

@@ -1,15 +1,15 @@
 //! Moments of a split that random faults seldom meet.
 
 use generation_engine::slots::slot_of;
-use generation_node::failpoints::{
+use generation_env::types::failpoints::{
     COPY_WHOLE, REPLICA_GIVEN, SPLIT_COMMITTED, SPLIT_PREPARED, SPLIT_SAVED, SPLIT_STARTED,
 };
-use generation_node::raft::replica::Replica;
-use generation_node::records::growth::REQUEST_SETTING;
-use generation_node::records::splits::Splits;
-use generation_node::{MemoryBound, MemoryProbe, Reserve};
+use generation_env::types::memory::{MemoryBound, MemoryProbe, Reserve};
+use generation_placement::cluster::growth::REQUEST_SETTING;
+use generation_placement::cluster::splits::Splits;
 use generation_proto::reply::{Page, Stat};
 use generation_proto::request::Scan;
+use generation_raft::replica::Replica;
 use generation_sim::{Ambush, Host, Strike};
 
 use super::*;
@@ -100,7 +100,8 @@ fn a_split_sends_no_entries() {
     begin_split(&mut sim, lanes[0]);
     await_split(&mut sim, lanes[0]);
     (0..3).for_each(|node| await_all_on(&mut sim, node));
-    let (to_fill, to_split) = (full - empty, received(&sim) - full);
+    let to_fill = full - empty;
+    let to_split = received(&sim) - full;
     assert!(
         to_split < to_fill / 10,
         "{to_split} datagrams, and {to_fill} to fill the shard"
@@ -240,7 +241,8 @@ fn purge_parent(sim: &mut Sim, lanes: &[Lane], leader: usize, map: &Map) {
 
 /// Waits until the child takes a write, and requires it to have its keys. Only the `up` nodes are asked.
 fn assert_child_serves(sim: &mut Sim, map: &Map, up: [usize; 2]) {
-    let (lanes, key) = (up.map(|node| admin(sim, node)), key_of(map, 1));
+    let lanes = up.map(|node| admin(sim, node));
+    let key = key_of(map, 1);
     let get = Operation::Get { key: &key };
     let deadline = sim.now() + Duration::from_secs(15);
     let lane = eventually(sim, |sim| {
@@ -261,7 +263,8 @@ fn a_node_that_crashed_at_the_division_completes_the_majority_of_the_child() {
     guards_against(Mutant::LateVoterUnused, || {
         let (mut sim, lanes) = filled(3, 3);
         let leader = map_of(&mut sim, lanes[0]).shards[0].leader as usize - 1;
-        let (absent, lost) = ((leader + 1) % 3, (leader + 2) % 3);
+        let absent = (leader + 1) % 3;
+        let lost = (leader + 2) % 3;
         let map = split_without(&mut sim, &lanes, leader, absent);
         purge_parent(&mut sim, &lanes, leader, &map);
         sim.kill(lost, Kill::Power);
@@ -328,10 +331,8 @@ fn a_full_cluster_splits_without_an_eviction() {
         }
         sim.run_for(Duration::from_secs(5));
         let sum = |sim: &mut Sim, name: &str| -> u64 {
-            let (response, names) = (
-                call(sim, lanes[0], Operation::Stats),
-                [0, 1].map(|shard| format!("shard.{shard}.{name}")),
-            );
+            let response = call(sim, lanes[0], Operation::Stats);
+            let names = [0, 1].map(|shard| format!("shard.{shard}.{name}"));
             let stats = Stat::decode_all(&response.body).map(Result::unwrap);
             stats
                 .filter(|stat| names.iter().any(|name| name == stat.name))
@@ -390,8 +391,10 @@ fn a_token_of_the_parent_does_not_satisfy_a_read_of_the_child() {
         await_split(&mut sim, lanes[0]);
         sim.run_for(Duration::from_secs(5));
         let map = settled(&mut sim, lanes[0], 3);
-        let (key, leader) = (key_of(&map, 1), map.shards[1].leader as usize - 1);
-        let (behind, other) = ((leader + 1) % 3, (leader + 2) % 3);
+        let key = key_of(&map, 1);
+        let leader = map.shards[1].leader as usize - 1;
+        let behind = (leader + 1) % 3;
+        let other = (leader + 2) % 3;
         let sources = [Host::Node(leader), Host::Node(other)];
         sim.slow_link(&sources, &[Host::Node(behind)], Duration::from_millis(50));
         let written = put(&mut sim, lanes[leader], &key, b"later").meta;
@@ -413,7 +416,8 @@ fn a_token_of_the_parent_does_not_satisfy_a_read_of_the_child() {
 fn a_token_of_the_child_does_not_satisfy_a_read_of_a_lagging_parent() {
     let (mut sim, lanes) = filled(3, 3);
     let leader = map_of(&mut sim, lanes[0]).shards[0].leader as usize - 1;
-    let (behind, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let behind = (leader + 1) % 3;
+    let other = (leader + 2) % 3;
     begin_split(&mut sim, lanes[leader]);
     let last_index = |sim: &Sim| sim.replicas(leader)[0].replica(0).unwrap().last_index();
     let before = eventually(&mut sim, |sim| {
@@ -454,7 +458,8 @@ fn a_listing_has_every_key_unless_its_map_shows_the_child() {
             prefix: b"",
         };
         begin_split(&mut sim, lane);
-        let (deadline, mut refused) = (sim.now() + Duration::from_secs(30), 0);
+        let deadline = sim.now() + Duration::from_secs(30);
+        let mut refused = 0;
         loop {
             let response = call(&mut sim, lane, Operation::Keys(scan));
             if map_of(&mut sim, lane).shards.len() > 1 {

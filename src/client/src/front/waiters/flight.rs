@@ -1,0 +1,241 @@
+//! The state that a client's callers of `get_or_load` for one key share: one task asks the cluster, one caller loads, and all get the result.
+//!
+//! # Invariants
+//! - A result has the time at which it was known to be current, and serves only calls that began before. So a call that begins after an
+//!   invalidation, by any process, never gets the result of an earlier load.
+//! - No waiter has a place that others queue behind. A free [`Turn`] goes to whichever waiter is polled first, and is then held by a task.
+//! - The right to load is offered to the newest waiter, which has the most time left before its caller gives up. If that one is not polled
+//!   soon, any waiter may accept.
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Poll, Waker};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use crate::core::error::Error;
+use crate::front::runtime::lifetime::OnDrop;
+
+/// How long only the newest waiter may accept an offer.
+const FIRST_REFUSAL: Duration = Duration::from_millis(50);
+
+/// How long all waiters may accept it after that.
+const OPEN_OFFER: Duration = Duration::from_secs(1);
+
+/// A result for all callers.
+#[derive(Clone)]
+pub(crate) enum Shared {
+    /// The codec's bytes, with their version if they were read from the cluster.
+    Value(Bytes, Option<u64>),
+    /// A loader's error.
+    Failed(Arc<dyn Any + Send + Sync>),
+    /// A request has failed.
+    Refused(Error),
+}
+
+/// The reason why a waiter goes on.
+pub(crate) enum Event {
+    /// A result, with the time at which it was current.
+    Published(Instant, Shared),
+    /// The item of a [`Flight::offer`].
+    Offered(Box<dyn Any + Send>),
+    /// Nobody is acting, so the waiter starts a task.
+    Turn(Turn),
+}
+
+struct Offer {
+    item: Box<dyn Any + Send>,
+    is_open: bool,
+    /// Closes when the offer ends.
+    _ended: oneshot::Sender<()>,
+}
+
+#[derive(Default)]
+struct State {
+    /// By the order of arrival.
+    waiters: BTreeMap<u64, Option<Waker>>,
+    arrivals: u64,
+    is_turn_taken: bool,
+    offer: Option<(u64, Offer)>,
+    offers: u64,
+    latest: Option<(Instant, Shared)>,
+}
+
+/// The callers of one key.
+#[derive(Default, Clone)]
+pub(crate) struct Flight(Arc<Mutex<State>>);
+
+impl Flight {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Changes the state, and wakes the `count` newest waiters.
+    fn update(&self, count: usize, change: impl FnOnce(&mut State)) {
+        let mut state = self.lock();
+        change(&mut state);
+        let wakers: Vec<Waker> = state
+            .waiters
+            .values_mut()
+            .rev()
+            .take(count)
+            .filter_map(Option::take)
+            .collect();
+        drop(state);
+        wakers.into_iter().for_each(Waker::wake);
+    }
+
+    /// Adds a waiter.
+    pub(crate) fn join(&self) -> Waiter {
+        let mut state = self.lock();
+        state.arrivals += 1;
+        let number = state.arrivals;
+        state.waiters.insert(number, None);
+        Waiter {
+            flight: self.clone(),
+            number,
+        }
+    }
+
+    pub(crate) fn has_waiters(&self) -> bool {
+        !self.lock().waiters.is_empty()
+    }
+
+    /// Takes the turn if it is free.
+    pub(crate) fn try_turn(&self) -> Option<Turn> {
+        let was_taken = std::mem::replace(&mut self.lock().is_turn_taken, true);
+        (!was_taken).then(|| Turn(self.clone()))
+    }
+
+    /// Gives a result to the calls that began before `as_of`, unless there is a later one.
+    pub(crate) fn publish(&self, as_of: Instant, result: Shared) {
+        self.update(usize::MAX, |state| {
+            if state.latest.as_ref().is_none_or(|(at, _)| *at <= as_of) {
+                state.latest = Some((as_of, result));
+            }
+        });
+    }
+
+    /// The latest result with its time, if that is after `since`.
+    pub(crate) fn result(&self, since: Instant) -> Option<(Instant, Shared)> {
+        self.lock().result(since)
+    }
+
+    /// Hands an item that holds the turn to one waiter. It is dropped if there is none, or none is polled.
+    pub(crate) async fn offer(&self, item: Box<dyn Any + Send>) {
+        let (sender, mut ended) = oneshot::channel();
+        let mut number = 0;
+        self.update(1, |state| {
+            state.offers += 1;
+            number = state.offers;
+            let offer = Offer {
+                item,
+                is_open: false,
+                _ended: sender,
+            };
+            state.offer = Some((number, offer));
+        });
+        let _withdrawn = OnDrop::new(|| {
+            let offer = self.lock().offer.take_if(|(its, _)| *its == number);
+            // Outside the lock, because that frees the turn.
+            drop(offer);
+        });
+        if self.has_waiters() && timeout(FIRST_REFUSAL, &mut ended).await.is_err() {
+            self.update(usize::MAX, |state| {
+                if let Some((_, offer)) = state.offer.as_mut().filter(|(its, _)| *its == number) {
+                    offer.is_open = true;
+                }
+            });
+            if self.has_waiters() {
+                drop(timeout(OPEN_OFFER, ended).await);
+            }
+        }
+    }
+}
+
+impl State {
+    fn result(&self, since: Instant) -> Option<(Instant, Shared)> {
+        self.latest.as_ref().filter(|(at, _)| *at > since).cloned()
+    }
+}
+
+/// The right to act for all callers of a key.
+pub(crate) struct Turn(Flight);
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        self.0.update(usize::MAX, |state| state.is_turn_taken = false);
+    }
+}
+
+/// A caller that waits for a key's value.
+pub(crate) struct Waiter {
+    flight: Flight,
+    number: u64,
+}
+
+impl Waiter {
+    /// Waits for a result that is later than `since`, or for something to do.
+    pub(crate) async fn next(&self, since: Instant) -> Event {
+        poll_fn(|context| {
+            let mut state = self.flight.lock();
+            if let Some((as_of, result)) = state.result(since) {
+                return Poll::Ready(Event::Published(as_of, result));
+            }
+            let is_newest = state.waiters.keys().next_back() == Some(&self.number);
+            if let Some((_, offer)) = state.offer.take_if(|(_, offer)| is_newest || offer.is_open) {
+                return Poll::Ready(Event::Offered(offer.item));
+            }
+            if !std::mem::replace(&mut state.is_turn_taken, true) {
+                return Poll::Ready(Event::Turn(Turn(self.flight.clone())));
+            }
+            state.waiters.insert(self.number, Some(context.waker().clone()));
+            Poll::Pending
+        })
+        .await
+    }
+}
+
+impl Drop for Waiter {
+    fn drop(&mut self) {
+        // An offer may have been waiting for this one.
+        let has_offer = self.flight.lock().offer.is_some();
+        self.flight
+            .update(has_offer.into(), |state| drop(state.waiters.remove(&self.number)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_offer_goes_to_the_newest_waiter_that_is_polled() {
+        let flight = Flight::default();
+        let since = Instant::now();
+        let [oldest, newer, newest] = [(); 3].map(|()| flight.join());
+        let mut offer = pin!(flight.offer(Box::new(flight.try_turn().unwrap())));
+        assert!(offer.as_mut().now_or_never().is_none());
+        drop(newest);
+        assert!(oldest.next(since).now_or_never().is_none());
+        assert!(matches!(newer.next(since).now_or_never(), Some(Event::Offered(_))));
+        offer.await;
+
+        let offer = flight.offer(Box::new(flight.try_turn().unwrap()));
+        let ((), event) = tokio::join!(offer, oldest.next(since));
+        assert!(matches!(event, Event::Offered(_)));
+        drop(event);
+
+        flight.offer(Box::new(flight.try_turn().unwrap())).await;
+        assert!(flight.try_turn().is_some(), "nobody has accepted it");
+    }
+}
