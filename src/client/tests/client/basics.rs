@@ -363,3 +363,22 @@ async fn values_that_do_not_fit_one_reply_come_in_several() {
     assert!(node.count(Opcode::MultiGet) >= 10, "a few at a time");
     assert_eq!(client.retries_left(), before, "that is no failure");
 }
+
+/// With one worker, the order of the tasks repeats.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn tasks_that_are_ready_together_share_a_batch_on_the_multi_threaded_runtime() {
+    let (_authority, node, client) = start().await;
+    client.get("k").await.unwrap();
+    let before = node.stream_frames();
+    let spawn_all = async move {
+        let mut tasks = tokio::task::JoinSet::new();
+        for _ in 0..128 {
+            let client = client.clone();
+            tasks.spawn(async move { client.get("k").await.unwrap() });
+        }
+        tasks.join_all().await;
+        node.stream_frames() - before
+    };
+    let frames = tokio::spawn(spawn_all).await.unwrap();
+    assert!(frames <= 16, "128 requests took {frames} frames");
+}

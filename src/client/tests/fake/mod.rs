@@ -492,6 +492,12 @@ impl FakeNode {
             .count()
     }
 
+    /// The QUIC `STREAM` frames that have arrived. A batch of short requests takes one.
+    pub(crate) fn stream_frames(&self) -> u64 {
+        let open = self.world.open.lock().unwrap();
+        open.iter().map(|connection| connection.stats().frame_rx.stream).sum()
+    }
+
     /// What is stored under `key`.
     pub(crate) fn stored(&self, key: &[u8]) -> Option<Vec<u8>> {
         self.world

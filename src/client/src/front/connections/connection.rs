@@ -7,7 +7,7 @@
 //!
 //! | task | work |
 //! |---|---|
-//! | writer | Hands the whole buffer to QUIC as one *batch*. Requests gather while it writes, so a busy connection batches without a timer. |
+//! | writer | Hands the whole buffer to QUIC as one *batch*. Other callers that are ready run first, so a busy connection batches without a timer. |
 //! | reader | Decodes the replies, and wakes their callers. |
 //! | sweeper | Times requests out, and detects a [silent](crate::core::silence) node. It also runs the [pacers](Pacer::run). |
 //!
@@ -25,28 +25,30 @@
 //! - When the connection ends, each request learns whether it may have been executed. That is so if it was handed to QUIC, unless the node
 //!   has sent the close code `shutting down`: such a node has answered every request that it executed.
 
+mod lane;
 mod send_permit;
 mod transfer;
 mod waits;
 
-use std::future::{Future, poll_fn};
+use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use futures_util::future::{FutureExt as _, join_all, select};
 use generation_proto::access::{RevokedSerials, Verb};
 use generation_proto::{
     Decoder, Frame, Limits, Operation, Reply, Request, RequestOptions, ShardLeader, Status, close_code,
 };
-use quinn::{ReadError, RecvStream, SendStream, VarInt};
+use quinn::{RecvStream, SendStream, VarInt};
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use self::lane::{read_lane, write_lane};
 pub(crate) use self::send_permit::SendPermit;
 use self::send_permit::{Freed, Held};
 use super::health::NodeHealth;
@@ -58,7 +60,7 @@ use crate::core::silence::{Hearing, LOOK, Silence, is_lost};
 use crate::front::transport::idle::{CHECK_INTERVAL, IdleTimer, now_ms};
 use crate::front::transport::probe::is_port_closed;
 use crate::front::transport::revocations::{REVOKED, Serial};
-use crate::front::transport::streams::{CancelOnDrop, Loss, code_name, describe};
+use crate::front::transport::streams::{CancelOnDrop, Loss, describe};
 use crate::front::transport::tunnel::Tunnel;
 
 /// The number of permits that the unanswered requests of one connection share.
@@ -71,20 +73,14 @@ const MAX_PERMITS: usize = IN_FLIGHT / 4;
 const UNPACED_PERMITS: usize = IN_FLIGHT / 16;
 /// The capacity that is reserved when the send buffer is nearly full.
 const BUFFER_BYTES: usize = 16 << 10;
-/// The most chunks that one read takes from QUIC.
-const READ_CHUNKS: usize = 32;
 /// The length from which a request gets a stream of its own.
 pub(crate) const LARGE_REQUEST_BYTES: usize = 64 << 10;
-/// The buffered length from which an incomplete reply counts as a large reply in transit.
-const ARRIVING_BYTES: usize = 8 << 10;
 /// How long an attempt goes on after the latest chunk of a large reply in transit.
 const ARRIVING_GRACE: Duration = Duration::from_secs(1);
 /// The round trips that are added to an attempt's time: the request's own, and those between the nodes, which may take as long.
 const ATTEMPT_ROUND_TRIPS: u32 = 3;
 /// The close code for an end that is no fault of the node.
 const NONE: VarInt = VarInt::from_u32(close_code::NONE);
-/// The close code for a reply that cannot be decoded.
-const PROTOCOL: VarInt = VarInt::from_u32(close_code::PROTOCOL);
 /// The close code of a node that stops after it has answered every request that it executed.
 const SHUTTING_DOWN: VarInt = VarInt::from_u32(close_code::SHUTTING_DOWN);
 /// The id of the `Leaders` request, which the node answers again whenever leaders change. [`Pending::next_id`] never returns it.
@@ -521,21 +517,6 @@ impl Connection {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the next batch, with the number of permits to return once it is written. `None`: nothing more will be sent.
-    fn poll_batch(&self, cx: &mut Context<'_>) -> Poll<Option<(Bytes, usize)>> {
-        let mut state = self.lock();
-        if state.closed.is_some() {
-            return Poll::Ready(None);
-        }
-        if state.out.is_empty() {
-            state.writer = Some(cx.waker().clone());
-            return Poll::Pending;
-        }
-        state.batch += 1;
-        let orphans = std::mem::take(&mut state.orphans);
-        Poll::Ready(Some((state.out.split().freeze(), orphans)))
-    }
-
     /// Stores each reply with its pending request, and wakes the callers after releasing the lock.
     fn complete(&self, frames: &mut Vec<Frame>, freed: &mut Freed) {
         let at = Instant::now();
@@ -825,96 +806,6 @@ impl Drop for InFlight<'_> {
         }
         drop(state);
         self.connection.give_back(waiting.held);
-    }
-}
-
-/// The writer task.
-async fn write_lane(connection: Arc<Connection>, mut send: SendStream) {
-    while let Some((batch, orphans)) = poll_fn(|cx| connection.poll_batch(cx)).await {
-        if let Err(error) = send.write_chunk(batch).await {
-            // The node may still answer earlier requests, so the reader goes on to the end of the lane.
-            let reason: Arc<str> = match error {
-                quinn::WriteError::ConnectionLost(error) => describe(&error).into(),
-                quinn::WriteError::Stopped(code) => {
-                    format!("the node accepts no more requests: {}", code_name(code)).into()
-                }
-                other => other.to_string().into(),
-            };
-            connection.stop_sending(&reason);
-            break;
-        }
-        if orphans > 0 {
-            connection.permits.add_permits(orphans);
-        }
-    }
-}
-
-/// The reader task. `stopped` completes with the node's code when the node stops reading the lane.
-async fn read_lane(
-    connection: Arc<Connection>,
-    stopped: impl Future<Output = Result<Option<VarInt>, quinn::StoppedError>>,
-    mut recv: RecvStream,
-    mut decoder: Decoder,
-) {
-    match read_frames(&connection, &mut recv, &mut decoder).await {
-        // The connection stays open, because replies on other streams may still be in transit.
-        End::Finished => {
-            let refused = tokio::select! {
-                code = stopped => matches!(code, Ok(Some(code)) if code == SHUTTING_DOWN),
-                () = connection.is_shut_down() => true,
-                () = sleep(LAST_WORD) => false,
-            };
-            let reason = if refused {
-                "the node is shutting down"
-            } else {
-                "the node ended the lane"
-            };
-            connection.fail(&reason.into(), refused);
-        }
-        End::Broken(code, reason) => {
-            connection.quic.close(code, b"");
-            connection.fail(&reason.into(), false);
-        }
-    }
-}
-
-/// The way in which the lane has ended.
-enum End {
-    /// The node has finished the stream.
-    Finished,
-    /// The stream has failed, or cannot be decoded. The fields are the close code to send, and the reason.
-    Broken(VarInt, String),
-}
-
-/// Decodes and delivers replies until the lane ends.
-async fn read_frames(connection: &Connection, recv: &mut RecvStream, decoder: &mut Decoder) -> End {
-    let mut chunks = [const { Bytes::new() }; READ_CHUNKS];
-    let mut frames = Vec::new();
-    let mut freed = Freed::default();
-    loop {
-        let count = match recv.read_chunks(&mut chunks).await {
-            Ok(Some(count)) => count,
-            Ok(None) => return End::Finished,
-            Err(ReadError::ConnectionLost(error)) => return End::Broken(NONE, describe(&error)),
-            Err(error) => return End::Broken(NONE, format!("the lane was reset: {error}")),
-        };
-        for chunk in &mut chunks[..count] {
-            decoder.feed(std::mem::take(chunk));
-            loop {
-                match decoder.next_frame() {
-                    Ok(Some(frame)) => frames.push(frame),
-                    Ok(None) => break,
-                    Err(error) => {
-                        connection.complete(&mut frames, &mut freed);
-                        return End::Broken(PROTOCOL, format!("protocol violation by the node: {error}"));
-                    }
-                }
-            }
-        }
-        if decoder.buffered_len() >= ARRIVING_BYTES {
-            connection.lock().arriving = Some(Instant::now());
-        }
-        connection.complete(&mut frames, &mut freed);
     }
 }
 
