@@ -55,7 +55,12 @@ impl Load {
         let sample = nanos(latency).max(1);
         let now = nanos(now);
         let average = self.latency_ns.load(Ordering::Relaxed);
-        let passed = now.saturating_sub(self.measured_ns.swap(now, Ordering::Relaxed));
+        let passed = now.saturating_sub(self.measured_ns.load(Ordering::Relaxed));
+        if passed == 0 && average != 0 {
+            // The replies of one batch arrive at the same time, and all but the first have no weight.
+            return;
+        }
+        self.measured_ns.store(now, Ordering::Relaxed);
         let next = if average == 0 {
             sample
         } else {

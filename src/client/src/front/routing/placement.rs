@@ -51,26 +51,33 @@ impl Inner {
     }
 
     /// Calls `send` with the key's route and the time that is left, and again whenever the route was outdated.
-    pub(crate) async fn routed<T, F: Future<Output = Result<T, Error>>>(
+    #[allow(
+        clippy::manual_async_fn,
+        reason = "an async function would store its arguments twice"
+    )]
+    #[inline]
+    pub(crate) fn routed<T, F: Future<Output = Result<T, Error>>>(
         self: &Arc<Self>,
         (database, key): (u8, &[u8]),
         mut timeout: Option<Duration>,
         send: impl Fn(Route, Option<Duration>) -> F,
-    ) -> Result<T, Error> {
-        if !self.first_map.is_known() {
-            timeout = Some(Box::pin(self.wait_for_map(timeout)).await?);
-        }
-        let deadline = Instant::now() + self.allowed(timeout);
-        loop {
-            let route = self.route(database, key);
-            match send(route, timeout).await {
-                Err(error) if is_misrouted(&error) => {
-                    if !Box::pin(self.relearn(route.shard, deadline)).await {
-                        return Err(error);
+    ) -> impl Future<Output = Result<T, Error>> {
+        async move {
+            if !self.first_map.is_known() {
+                timeout = Some(Box::pin(self.wait_for_map(timeout)).await?);
+            }
+            let deadline = Instant::now() + self.allowed(timeout);
+            loop {
+                let route = self.route(database, key);
+                match send(route, timeout).await {
+                    Err(error) if is_misrouted(&error) => {
+                        if !Box::pin(self.relearn(route.shard, deadline)).await {
+                            return Err(error);
+                        }
+                        timeout = Some(deadline.saturating_duration_since(Instant::now()));
                     }
-                    timeout = Some(deadline.saturating_duration_since(Instant::now()));
+                    result => return result,
                 }
-                result => return result,
             }
         }
     }
