@@ -8,6 +8,10 @@ use tokio::sync::Notify;
 
 use super::{Completion, TargetError};
 
+/// The most tasks that run before the generator has its next turn. With tokio's 61, the generator would replace the requests of a deep
+/// pipeline a few at a time, and they would reach the server in small batches.
+const TASKS_IN_TURN: u32 = 16_384;
+
 /// Completions that the generator has not taken yet.
 #[derive(Default)]
 struct Finished {
@@ -32,7 +36,10 @@ pub(super) struct Tasks {
 
 impl Tasks {
     pub(super) fn new() -> Result<Self, TargetError> {
-        let runtime = Builder::new_current_thread().enable_all().build();
+        let runtime = Builder::new_current_thread()
+            .event_interval(TASKS_IN_TURN)
+            .enable_all()
+            .build();
         Ok(Self {
             finished: Arc::default(),
             runtime: runtime.map_err(TargetError::Loop)?,
