@@ -5,10 +5,11 @@
 //! | new | an entry with the field `job` |
 //! | held | a pending entry of the group `workers`, whose consumer is the delivery's [owner](super::owner). Its idle time is the time since its lease was renewed. |
 //! | released | a pending entry of the consumer `worker:0000000000000000`, whose idle time reaches the lease when its pause ends |
-//! | delayed | a member of a sorted set: 16 random digits and the job, with the time at which it is due as its score |
+//! | paused, which is released for longer than the lease | an entry that is not pending, and a member of a sorted set: its id, a space and its deliveries, with the time at which it is due as its score |
+//! | delayed | a member of another sorted set: 16 random digits and the job, with the time at which it is due as its score |
 //! | dead | an entry of a second stream |
 //!
-//! The sorted set and the second stream are in the stream's slot. An empty group `delayed` tells workers that the sorted set is in use.
+//! The sorted sets and the second stream are in the stream's slot. The empty groups `paused` and `delayed` tell workers which sets are in use.
 //!
 //! Every request that may create one of these keys also pins it, so that no key holds a job while it can be evicted.
 //!
@@ -106,7 +107,8 @@ impl Options {
     /// The pause after the release of a job in its delivery of this number.
     fn pause(self, deliveries: u64, random: u64) -> Duration {
         let factor = 1_u32 << deliveries.saturating_sub(1).min(31);
-        jittered(self.backoff.saturating_mul(factor).min(self.lease), random)
+        let longest = self.lease.max(self.backoff).min(FOREVER);
+        jittered(self.backoff.saturating_mul(factor).min(longest), random)
     }
 }
 
@@ -192,17 +194,30 @@ impl Stream {
     ///
     /// If a dead letter was too long to move, the job may be past the limit of deliveries; see [`Stream::reject_if_exhausted`].
     pub(super) async fn check(&self, owner: &str, after: Option<&str>) -> Result<Checked, CommandError> {
-        match self.check_once(owner, after).await {
-            Err(error) if self.is_too_long(&error) => Box::pin(self.without_limit().check_once(owner, after)).await,
+        let paused_key = Some(self.paused_key());
+        match self.check_once(owner, after, paused_key).await {
+            Err(error) if self.is_too_long(&error) => {
+                Box::pin(self.without_limit().check_once(owner, after, paused_key)).await
+            }
+            // A paused job needs room to become pending. The jobs that are pending can be taken without it, and free some.
+            Err(CommandError::Server(refusal)) if refusal.code() == "OOM" => {
+                Box::pin(self.check_once(owner, after, None)).await
+            }
             checked => checked,
         }
     }
 
-    async fn check_once(&self, owner: &str, after: Option<&str>) -> Result<Checked, CommandError> {
+    async fn check_once(
+        &self,
+        owner: &str,
+        after: Option<&str>,
+        paused_key: Option<&[u8]>,
+    ) -> Result<Checked, CommandError> {
         let pins = self.pins().await?;
         let script = self.script_of(scripts::CHECK, owner).arg(whole_ms(self.options.lease));
         let script = script.arg(after.map_or_else(|| "-".to_owned(), |id| format!("({id}")));
         let script = script.arg(self.delayed_key()).arg(u8::from(self.known.begin_sweep()));
+        let script = script.args(paused_key);
         // The job does not pass through the script, whose memory is limited. Reading it counts its delivery.
         let read = self.read(owner, Duration::ZERO).arg("0");
         let commands = [Some(self.create()), pins.then(|| self.pin()), Some(script), Some(read)];
@@ -280,9 +295,9 @@ impl Stream {
                     self.command("XDEL").arg(id),
                     forget,
                 ];
-                // The last fails if the queue was deleted.
-                let (was_pending, (), _): (bool, (), Value) = client.block(commands).fetch().await?;
-                return Ok(was_pending);
+                // The last fails if the queue was deleted. A job that another worker has paused is stored, but not pending.
+                let (was_pending, was_stored, _): (bool, bool, Value) = client.block(commands).fetch().await?;
+                return Ok(was_pending || was_stored);
             }
             Ending::Released(_) if self.options.backoff.is_zero() => {
                 (release().args(["TIME", "1", "0"]), Some(Duration::ZERO))
@@ -290,7 +305,11 @@ impl Stream {
             Ending::Released(deliveries) => {
                 let pause = self.options.pause(*deliveries, client.inner.random());
                 let idle_ms = whole_ms(self.options.lease.saturating_sub(pause));
-                (release().arg("IDLE").arg(idle_ms).arg(0), Some(pause))
+                let mut release = release().arg("IDLE").arg(idle_ms).arg(0);
+                if pause > self.options.lease {
+                    release = release.arg(self.paused_key()).arg(whole_ms(pause));
+                }
+                (release, Some(pause))
             }
             Ending::Unreceived => (release().args(["TIME", "1", "1"]), None),
         };
@@ -323,6 +342,10 @@ impl Stream {
 
     fn delayed_key(&self) -> &[u8] {
         self.known.delayed_key.get_or_init(|| key_beside(&self.key, "delayed"))
+    }
+
+    fn paused_key(&self) -> &[u8] {
+        self.known.paused_key.get_or_init(|| key_beside(&self.key, "paused"))
     }
 
     /// The client for the requests of the queues' thread. A closing client opens no session.
@@ -420,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_doubles_up_to_the_lease() {
+    fn a_pause_doubles_up_to_the_lease_and_a_longer_backoff_is_kept() {
         let options = Options {
             lease: Duration::from_secs(30),
             backoff: Duration::from_secs(2),
@@ -429,5 +452,8 @@ mod tests {
         };
         let shortest = [1, 2, 3, 4, 5, u64::MAX].map(|deliveries| options.pause(deliveries, 0).as_secs());
         assert_eq!(shortest, [1, 2, 4, 8, 15, 15]);
+        let shortest = |backoff| [1, u64::MAX].map(|deliveries| Options { backoff, ..options }.pause(deliveries, 0));
+        assert_eq!(shortest(Duration::from_mins(5)), [Duration::from_secs(150); 2]);
+        assert_eq!(shortest(Duration::MAX), [FOREVER / 2; 2]);
     }
 }

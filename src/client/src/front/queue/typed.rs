@@ -49,7 +49,8 @@ impl<C: Codec> Queue<C> {
     }
 
     /// The pause before a job is delivered again after its first [release](super::Job::release); 1 s unless set. It doubles with each
-    /// delivery up to the [lease](Queue::lease), and is shortened at random by up to half. With zero, a released job is due at once.
+    /// delivery up to the [lease](Queue::lease). One that is longer than the lease is kept, and does not grow. Each pause is shortened at
+    /// random by up to half. With zero, a released job is due at once.
     pub const fn backoff(mut self, first_pause: Duration) -> Self {
         self.stream.options.backoff = first_pause;
         self

@@ -62,6 +62,8 @@ pub(crate) struct KnownQueue {
     swept_at: Mutex<Option<Instant>>,
     /// The key of its delayed jobs.
     pub(crate) delayed_key: OnceLock<Vec<u8>>,
+    /// The key of its jobs that were released for longer than the lease.
+    pub(crate) paused_key: OnceLock<Vec<u8>>,
     /// The key of its dead-letter queue.
     pub(crate) dead_key: OnceLock<Vec<u8>>,
     pub(crate) due_times: DueTimes,

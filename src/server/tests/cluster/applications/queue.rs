@@ -123,8 +123,15 @@ async fn failing_and_foreign_jobs_hold_up_no_other() {
     assert_eq!(*next(&mut worker).await.value(), 3);
 
     ask::<()>(&client, "SET text x").await;
-    let wrong = client.queue::<Utf8>("text").worker().recv().await.unwrap_err();
-    assert!(wrong.to_string().contains("WRONGTYPE"), "{wrong}");
+    let text = client.queue::<Utf8>("text").accept_loss();
+    let wrong = [
+        text.worker().recv().await.map(drop),
+        text.send(&String::new()).await.map(drop),
+        text.send_after(&String::new(), HOUR).await,
+    ];
+    for wrong in wrong.map(Result::unwrap_err) {
+        assert!(wrong.to_string().starts_with("WRONGTYPE"), "{wrong}");
+    }
     assert!(
         queue
             .lease(Duration::ZERO)
@@ -200,6 +207,65 @@ async fn a_failing_job_pauses_and_becomes_a_dead_letter() {
         let job = next(&mut dead.worker()).await;
         assert!(*job.value() == value && job.ack().await.unwrap());
     }
+}
+
+/// Ends the pauses of the queue `q` that are longer than its lease.
+pub(super) async fn end_pauses(client: &Client) {
+    let ids: Vec<String> = ask(client, "ZRANGE q:paused:{q} 0 -1").await;
+    let due = ids.iter().flat_map(|id| ["0", id]);
+    let end = client.command("ZADD").key("q:paused:{q}").arg("XX").args(due);
+    end.run().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_backoff_longer_than_the_lease_is_kept_with_the_id_and_the_deliveries() {
+    const LEASE: Duration = Duration::from_secs(1);
+    let cluster = start_in_memory();
+    let client = connect(&cluster).await;
+    let queue = client.queue::<Json<u32>>("q").accept_loss().lease(LEASE);
+    let queue = queue.backoff(LEASE * 3).max_deliveries(3);
+    let id = queue.send(&7).await.unwrap();
+    let job = next(&mut queue.worker()).await;
+    let began = Instant::now();
+    job.release().await.unwrap();
+
+    let mut worker = queue.clone().backoff(HOUR).worker();
+    let job = next(&mut worker).await;
+    assert!(began.elapsed() >= LEASE * 3 / 2);
+    assert_eq!((job.id(), job.deliveries()), (&id[..], 2));
+    job.release().await.unwrap();
+    assert!(timeout(LEASE * 2, worker.recv()).await.is_err());
+    assert_eq!((queue.backlog().await.unwrap(), queue.delayed().await.unwrap()), (1, 0));
+    // An older worker finds neither a pending job nor a new one.
+    assert_eq!(ask::<Vec<Value>>(&client, "XPENDING q workers - + 1").await, []);
+    let old: Option<Vec<Value>> = ask(&client, "XREADGROUP GROUP workers worker STREAMS q >").await;
+    assert_eq!(old, None);
+
+    end_pauses(&client).await;
+    let job = next(&mut worker).await;
+    assert_eq!((job.id(), *job.value(), job.deliveries()), (&id[..], 7, 3));
+    job.release().await.unwrap();
+    assert_eq!(queue.dead_letters().backlog().await.unwrap(), 1);
+    assert_eq!(ask::<u64>(&client, "EXISTS q:paused:{q}").await, 0);
+}
+
+#[tokio::test]
+async fn a_late_acknowledgement_removes_a_job_that_another_worker_has_paused() {
+    let cluster = start_in_memory();
+    let client = connect(&cluster).await;
+    let queue = client.queue::<Json<u32>>("q").lease(HOUR).backoff(HOUR * 24);
+    let id = queue.send(&1).await.unwrap();
+    let late = next(&mut queue.worker()).await;
+    ask::<()>(&client, &format!("XCLAIM q workers worker 0 {id} TIME 1 JUSTID")).await;
+    next(&mut queue.worker()).await.release().await.unwrap();
+    assert!(late.ack().await.unwrap());
+
+    queue.send(&2).await.unwrap();
+    next(&mut queue.worker()).await.release().await.unwrap();
+    end_pauses(&client).await;
+    let job = next(&mut queue.worker()).await;
+    assert_eq!((*job.value(), job.deliveries()), (2, 2));
+    assert_eq!(ask::<u64>(&client, "EXISTS q:paused:{q}").await, 0);
 }
 
 #[tokio::test]
@@ -383,9 +449,13 @@ async fn a_producer_needs_only_to_write_and_a_worker_to_read_and_write() {
     let worker = crate::access::client(&cluster, "view", "view").await;
     until(async || producer.get("q").await.is_err()).await;
     producer.queue::<Json<u32>>("q").send(&7).await.unwrap();
-    let mut worker = worker.queue::<Json<u32>>("q").backoff(Duration::ZERO).worker();
-    next(&mut worker).await.release().await.unwrap();
-    assert!(next(&mut worker).await.ack().await.unwrap());
+    let queue = worker.queue::<Json<u32>>("q");
+    for backoff in [Duration::ZERO, HOUR] {
+        let mut worker = queue.clone().backoff(backoff).worker();
+        next(&mut worker).await.release().await.unwrap();
+    }
+    end_pauses(&worker).await;
+    assert!(next(&mut queue.worker()).await.ack().await.unwrap());
 }
 
 #[test]

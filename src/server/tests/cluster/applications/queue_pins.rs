@@ -1,5 +1,6 @@
 //! Queues where memory is short: their pins, a full queue, and a cache, which cannot protect a queue.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -15,7 +16,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 
 use super::HOUR;
 use super::commands::ask;
-use super::queue::next;
+use super::queue::{end_pauses, next};
 use crate::backups::{json, run};
 use crate::load::{block_on, connect};
 use crate::processes::{Cluster, wait_until};
@@ -137,6 +138,38 @@ fn a_full_queue_refuses_jobs_and_is_drained_by_its_first_worker() {
             let count = fill_queue(&queue).await;
             assert!(count > 10 && queue.send_after(&"j".repeat(100), HOUR).await.is_err());
             drain(&queue, count).await;
+        }
+    });
+}
+
+#[test]
+fn a_full_queue_keeps_a_backoff_that_is_longer_than_the_lease() {
+    let cluster = Cluster::start(&["--shards", "1", "--durability", "memory"]);
+    json(&cluster, "database set 0 --policy evict --quota 2MiB");
+    json(&cluster, "database set 1 --policy no-evict --quota 512KiB");
+    block_on(async {
+        let client = connect(&cluster.config()).await;
+        for database in [0, 1] {
+            let client = client.in_database(database);
+            let queue = client.queue::<Utf8>("q").lease(HOUR).backoff(HOUR * 24);
+            let count = fill_queue(&queue).await;
+            let mut worker = queue.worker();
+            let mut receive = async || timeout(WAIT_TIMEOUT, worker.recv()).await.unwrap().unwrap();
+            let mut ids = BTreeSet::new();
+            for _ in 0..count {
+                let job = receive().await;
+                assert!(ids.insert(job.id().to_owned()));
+                job.release().await.unwrap();
+            }
+            if database == 0 {
+                fill(&client).await;
+            }
+            assert_eq!(ask::<u64>(&client, "ZCARD q:paused:{q}").await, count);
+            end_pauses(&client).await;
+            for _ in 0..count {
+                let job = receive().await;
+                assert!(ids.remove(job.id()) && job.deliveries() == 2 && job.ack().await.unwrap());
+            }
         }
     });
 }
