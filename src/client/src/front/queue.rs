@@ -17,7 +17,9 @@
 
 mod delivery;
 mod job;
+mod offer;
 mod owner;
+mod prefetch;
 mod scripts;
 mod search;
 mod stream;

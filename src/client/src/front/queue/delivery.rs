@@ -7,14 +7,15 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::owner::{Owner, spawn_on};
+use super::owner::{FirstAttempt, Owner};
 use super::stream::{Ending, Stream, Taken};
-use crate::core::command::CommandError;
-use crate::core::error::{Error, NotSent};
-use crate::front::runtime::lifetime::AbortOnDrop;
+use crate::front::runtime::deferred::Deferred;
 
 /// The part of a lease, as a divisor, by which the holder's count is shorter. It covers rounding, and clocks that run at different rates.
 const MARGIN: u32 = 50;
+
+/// The renewals in the time of one lease.
+const RENEWALS: u32 = 3;
 
 /// A job that has been taken. Its lease is renewed until this is dropped.
 pub(super) struct Delivery {
@@ -22,22 +23,23 @@ pub(super) struct Delivery {
     pub(super) job: Taken,
     /// The start of the last lease that was confirmed. The channel closes when the job is known to be lost.
     leased_at: watch::Receiver<Instant>,
-    _renewal: AbortOnDrop,
+    /// It starts with the first renewal, so a short job has no task.
+    _renewal: Deferred,
 }
 
 impl Delivery {
     /// `leased_at` is a time before the job was taken.
     pub(super) fn new(owner: Owner, job: Taken, leased_at: Instant) -> Self {
+        let stream = &owner.stream;
+        let due = leased_at + stream.options.lease / RENEWALS;
         let (confirmed, leased_at) = watch::channel(leased_at);
-        let renewal = spawn_on(
-            &owner.runtime,
-            renew(owner.stream.clone(), owner.name.clone(), confirmed),
-        );
+        let renewal = renew(stream.clone(), owner.name.clone(), confirmed);
+        let renewal = stream.client.inner.queues.deferred.spawn_at(due.into(), renewal);
         Self {
             owner,
             job,
             leased_at,
-            _renewal: AbortOnDrop(renewal),
+            _renewal: renewal,
         }
     }
 
@@ -64,12 +66,13 @@ impl Delivery {
     }
 
     /// See [`Owner::end`].
-    pub(super) async fn end(mut self, ending: Ending) -> Result<bool, CommandError> {
-        let first_attempt = self.owner.end(ending);
-        drop(self);
-        first_attempt
-            .await
-            .unwrap_or_else(|_| Err(Error::from(NotSent::Closed).into()))
+    pub(super) fn end(mut self, ending: Ending) -> FirstAttempt {
+        self.owner.end(ending)
+    }
+
+    /// The ending of a job that is done.
+    pub(super) fn acknowledged(&self) -> Ending {
+        Ending::Acknowledged(self.job.id.clone())
     }
 }
 
@@ -78,7 +81,7 @@ async fn renew(stream: Stream, owner: String, confirmed: watch::Sender<Instant>)
     let lease = stream.options.lease;
     let renewing = async {
         loop {
-            let delay = (lease / 3).saturating_sub(confirmed.borrow().elapsed());
+            let delay = (lease / RENEWALS).saturating_sub(confirmed.borrow().elapsed());
             sleep(delay).await;
             let sent_at = Instant::now();
             match Box::pin(stream.renew(&owner)).await {
@@ -92,7 +95,9 @@ async fn renew(stream: Stream, owner: String, confirmed: watch::Sender<Instant>)
         }
     };
     tokio::select! {
-        () = renewing => {}
+        biased;
+        () = confirmed.closed() => {}
         () = stream.client.inner.closing.raised() => {}
+        () = renewing => {}
     }
 }

@@ -1,13 +1,16 @@
 //! A job that a worker has received, and the errors of a queue.
 
 use std::fmt;
+use std::sync::Weak;
 
 use bytes::Bytes;
 
 use super::delivery::Delivery;
+use super::owner::FirstAttempt;
+use super::prefetch::Prefetch;
 use super::stream::Ending;
 use crate::core::command::CommandError;
-use crate::core::error::Error;
+use crate::core::error::{Error, NotSent};
 use crate::front::cache::CodecError;
 
 /// Why an operation of a [`Queue`](super::Queue) failed.
@@ -44,6 +47,8 @@ impl From<Error> for QueueError {
 pub struct Job<T> {
     pub(super) value: T,
     pub(super) delivery: Delivery,
+    /// It ends with the worker that has received the job.
+    pub(super) prefetch: Weak<Prefetch>,
 }
 
 impl<T> Job<T> {
@@ -77,9 +82,21 @@ impl<T> Job<T> {
     ///
     /// Once this has been polled, the client sends the acknowledgement whatever becomes of the call. If the cluster is out of reach, the call
     /// fails after the client's timeout, and the client goes on trying until it is closed or the lease has been over for ten minutes.
+    ///
+    /// The same request may take the next job for this job's worker. That job goes back to the queue uncounted unless
+    /// [`recv`](super::Worker::recv) follows within 100 ms.
     pub async fn ack(self) -> Result<bool, QueueError> {
-        let ending = Ending::Acknowledged(self.delivery.job.id.clone());
-        Ok(self.delivery.end(ending).await?)
+        let first_attempt = if let Some(prefetch) = self.prefetch.upgrade() {
+            prefetch.acknowledge(self.delivery)
+        } else {
+            let ending = self.delivery.acknowledged();
+            self.delivery.end(ending)
+        };
+        let result = result_of(first_attempt).await;
+        if let Some(prefetch) = self.prefetch.upgrade() {
+            prefetch.note_acknowledged();
+        }
+        result
     }
 
     /// Gives the job back, so that it is delivered again after a [pause](super::Queue::backoff), or becomes a
@@ -88,9 +105,13 @@ impl<T> Job<T> {
     /// As with [`Job::ack`], the client goes on trying after an outage has failed the call.
     pub async fn release(self) -> Result<(), QueueError> {
         let ending = Ending::Released(self.delivery.job.deliveries);
-        self.delivery.end(ending).await?;
+        result_of(self.delivery.end(ending)).await?;
         Ok(())
     }
+}
+
+async fn result_of(first_attempt: FirstAttempt) -> Result<bool, QueueError> {
+    Ok(first_attempt.await.map_err(|_| Error::from(NotSent::Closed))??)
 }
 
 /// Leaves out the value, which may be secret or long.

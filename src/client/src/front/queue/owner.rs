@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use super::stream::{Ending, Stream};
@@ -19,12 +18,19 @@ use crate::core::error::{Error, NotSent};
 use crate::core::retry::jittered;
 use crate::front::command::is_transient;
 use crate::front::runtime::tasks;
+use crate::front::state::Inner;
 
 /// The longest pause after a request that has failed.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Time for which an acknowledgement is retried, in addition to one lease. It is useful until another worker has taken the job.
 const LATE_ACKNOWLEDGEMENTS: Duration = Duration::from_mins(10);
+
+/// Receives the result of the first attempt to end a delivery, which takes at most the client's timeout.
+pub(super) type FirstAttempt = oneshot::Receiver<Result<bool, CommandError>>;
+
+/// The sender of a [`FirstAttempt`].
+pub(super) type Report = oneshot::Sender<Result<bool, CommandError>>;
 
 /// The owner of one delivery. Dropping it releases any job that it may have taken, unless the application has [received](Owner::hand_over)
 /// the job.
@@ -67,14 +73,18 @@ impl Owner {
 
     /// Acknowledges or releases the job in a background task, which a closing client waits for.
     ///
-    /// The receiver gets the result of the first attempt, which takes at most the client's timeout. If that attempt fails with a transient
-    /// error, the task keeps retrying.
-    pub(super) fn end(&mut self, ending: Ending) -> oneshot::Receiver<Result<bool, CommandError>> {
+    /// If the first attempt fails with a transient error, the task keeps retrying.
+    pub(super) fn end(&mut self, ending: Ending) -> FirstAttempt {
+        let (report, first_attempt) = oneshot::channel();
+        self.end_with(ending, Some(report));
+        first_attempt
+    }
+
+    /// As [`Owner::end`], for a caller that has its channel, or needs none.
+    pub(super) fn end_with(&mut self, ending: Ending, report: Option<Report>) {
         self.gives_back = false;
-        let (report, first) = oneshot::channel();
         let work = deliver(self.stream.clone(), self.name.clone(), ending, report);
-        spawn_on(&self.runtime, self.stream.client.inner.cleanups.track(work));
-        first
+        spawn_on(&self.runtime, &self.stream.client.inner, work);
     }
 }
 
@@ -86,15 +96,14 @@ impl Drop for Owner {
     }
 }
 
-/// Spawns a task on another runtime, in the caller's span and trace.
-pub(super) fn spawn_on(runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+/// Spawns a task that a closing client waits for on another runtime, in the caller's span and trace.
+pub(super) fn spawn_on(runtime: &Handle, inner: &Inner, work: impl Future<Output = ()> + Send + 'static) {
     let _entered = runtime.enter();
-    tasks::spawn(work)
+    tasks::spawn(inner.cleanups.track(work));
 }
 
-async fn deliver(stream: Stream, owner: String, ending: Ending, report: oneshot::Sender<Result<bool, CommandError>>) {
+async fn deliver(stream: Stream, owner: String, ending: Ending, mut report: Option<Report>) {
     let inner = &stream.client.inner;
-    let mut report = Some(report);
     let deadline = Instant::now()
         + match ending {
             Ending::Acknowledged(_) => stream.options.lease + LATE_ACKNOWLEDGEMENTS,

@@ -164,16 +164,17 @@ impl Stream {
             let reason = format!("{IS_CACHE}, or call `Queue::accept_loss`");
             return Err(Error::from(Rejected::InvalidArgument(reason)).into());
         }
-        let commands = [Some(command), create, pins.then(|| self.pin())];
-        let replies = self.client.block(commands.into_iter().flatten()).fetch::<Vec<Value>>();
-        let sent = replies.await.and_then(|replies| {
-            let reply = match replies.first() {
-                Some(Value::Error(error)) => return Err(error.clone().into()),
-                reply => reply.cloned().unwrap_or(Value::Nil),
-            };
+        let sent = if pins || create.is_some() {
+            let commands = [Some(command), create, pins.then(|| self.pin())];
+            let replies = self.client.block(commands.into_iter().flatten()).fetch::<Vec<Value>>();
+            let first = |replies: Vec<Value>| replies.into_iter().next().unwrap_or(Value::Nil).convert();
+            replies.await.and_then(first)
+        } else {
+            self.client.call(command).fetch().await
+        };
+        if sent.is_ok() {
             self.known.has_group.store(true, Ordering::Relaxed);
-            Ok(reply)
-        });
+        }
         if pins && matches!(&sent, Err(CommandError::Server(error)) if error.code() == "OOM") {
             // The pin was refused with the job. Alone it is never refused, and it protects the jobs that are there.
             drop(self.client.call(self.pin()).run().await);
@@ -286,21 +287,12 @@ impl Stream {
         let release = || self.script_of(scripts::RELEASE, owner);
         let (release, pause) = match ending {
             Ending::Acknowledged(id) => {
-                let forget = Command::new("XGROUP")
-                    .arg("DELCONSUMER")
-                    .key(&*self.key)
-                    .args([GROUP, owner]);
-                let commands = [
-                    self.command("XACK").args([GROUP, id]),
-                    self.command("XDEL").arg(id),
-                    forget,
-                ];
-                // The last fails if the queue was deleted. A job that another worker has paused is stored, but not pending.
-                let (was_pending, was_stored, _): (bool, bool, Value) = client.block(commands).fetch().await?;
+                let replies = client.block(self.acknowledgement(owner, id)).fetch();
+                let (was_pending, was_stored, _): (bool, bool, Value) = replies.await?;
                 return Ok(was_pending || was_stored);
             }
             Ending::Released(_) if self.options.backoff.is_zero() => {
-                (release().args(["TIME", "1", "0"]), Some(Duration::ZERO))
+                (release().args(["TIME", "1", "0"]), Duration::ZERO)
             }
             Ending::Released(deliveries) => {
                 let pause = self.options.pause(*deliveries, client.inner.random());
@@ -309,15 +301,41 @@ impl Stream {
                 if pause > self.options.lease {
                     release = release.arg(self.paused_key()).arg(whole_ms(pause));
                 }
-                (release, Some(pause))
+                (release, pause)
             }
-            Ending::Unreceived => (release().args(["TIME", "1", "1"]), None),
+            Ending::Unreceived => (release().args(["TIME", "1", "1"]), Duration::ZERO),
         };
         let had_job: bool = client.call(release).fetch().await?;
-        if let Some(pause) = pause.filter(|_| had_job) {
+        if had_job {
             self.due_times().add(pause);
         }
         Ok(had_job)
+    }
+
+    /// Acknowledges the job `id` of `owner`, and in the same write gives `next_owner` the oldest job that was never delivered. Returns the
+    /// results of [`Stream::end`] and of [`Stream::take_new`]. It is not safe to repeat.
+    pub(super) async fn acknowledge_and_take(
+        &self,
+        owner: &str,
+        id: &str,
+        next_owner: &str,
+    ) -> Result<(bool, Result<Option<Taken>, CommandError>), CommandError> {
+        let read = self.read(next_owner, Duration::ZERO).arg(">");
+        let commands = self.acknowledgement(owner, id).into_iter().chain([read]);
+        let client = self.worker_client();
+        let (was_pending, was_stored, _, next): (bool, bool, Value, Value) = client.block(commands).fetch().await?;
+        Ok((was_pending || was_stored, Taken::of_reply(next, 1)))
+    }
+
+    /// The commands that remove a job and its owner. They reply whether the job was pending, and whether it was stored: one that another
+    /// worker has paused is only stored. The last fails if the queue was deleted.
+    fn acknowledgement(&self, owner: &str, id: &str) -> [Command; 3] {
+        let forget = Command::new("XGROUP").arg("DELCONSUMER").key(&*self.key);
+        [
+            self.command("XACK").args([GROUP, id]),
+            self.command("XDEL").arg(id),
+            forget.args([GROUP, owner]),
+        ]
     }
 
     /// Whether an error may be that of a script that was stopped while it moved a dead letter.

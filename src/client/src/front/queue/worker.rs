@@ -10,6 +10,7 @@ use std::time::Duration;
 use super::delivery::Delivery;
 use super::job::{Job, QueueError};
 use super::owner::Owner;
+use super::prefetch::{Prefetch, Stored};
 use super::search::{Running, Search};
 use super::stream::Stream;
 use crate::core::error::{Error, NotSent, Rejected};
@@ -17,25 +18,22 @@ use crate::front::cache::Codec;
 
 const LEASES: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_hours(24);
 
-enum State {
-    Unused,
-    Idle(Box<Search>),
-    Searching(Running),
-}
-
 /// Receives jobs; see [`Queue::worker`](super::Queue::worker).
 pub struct Worker<C> {
     stream: Stream,
     codec: Arc<C>,
-    state: State,
+    /// The search that `recv` waits for, or has waited for when it was cancelled.
+    running: Option<Running>,
+    prefetch: Arc<Prefetch>,
 }
 
 impl<C: Codec> Worker<C> {
-    pub(super) const fn new(stream: Stream, codec: Arc<C>) -> Self {
+    pub(super) fn new(stream: Stream, codec: Arc<C>) -> Self {
         Self {
             stream,
             codec,
-            state: State::Unused,
+            running: None,
+            prefetch: Arc::default(),
         }
     }
 
@@ -49,39 +47,49 @@ impl<C: Codec> Worker<C> {
             return Err(Error::from(Rejected::InvalidArgument(message)).into());
         }
         loop {
-            let running = match &mut self.state {
-                State::Searching(running) => running,
-                state => {
-                    let search = if let State::Idle(search) = std::mem::replace(state, State::Unused) {
-                        *search
-                    } else {
-                        let runtime = self.stream.client.inner.queues.runtime().map_err(Error::from)?;
-                        Search::new(Owner::new(self.stream.clone(), runtime))
-                    };
-                    *state = State::Searching(search.start());
-                    continue;
-                }
-            };
-            let ended = running.ended().await;
-            self.state = State::Unused;
+            let running = self.running.take().map_or_else(|| self.next_search(), Ok)?;
+            let ended = self.running.insert(running).ended().await;
+            self.running = None;
             let (mut search, found) = ended.ok_or_else(|| Error::from(NotSent::Closed))?;
-            let delivery = found.map(|offer| search.accept(&offer?));
-            self.state = State::Idle(Box::new(search));
+            let delivery = found.map(|offer| search.accept(offer?));
+            self.prefetch.store_search(search);
             if let Some(delivery) = delivery? {
                 return self.decode(delivery);
             }
         }
     }
 
+    /// Starts a search, unless an acknowledgement has started one.
+    fn next_search(&self) -> Result<Running, Error> {
+        let inner = &self.stream.client.inner;
+        Ok(match self.prefetch.take_search() {
+            Some(Stored::Started(running)) => running,
+            Some(Stored::Idle(search)) => search.start(),
+            None => {
+                let owner = Owner::new(self.stream.clone(), inner.queues.runtime(&inner.closing)?);
+                Box::new(Search::new(owner)).start()
+            }
+        })
+    }
+
     fn decode(&self, mut delivery: Delivery) -> Result<Job<C::Value>, QueueError> {
         delivery.owner.hand_over();
+        let prefetch = Arc::downgrade(&self.prefetch);
         let bytes = delivery.job.bytes.take();
         let decoded = bytes.as_ref().map(|bytes| self.codec.decode_shared(bytes));
         match decoded.unwrap_or_else(|| Err("the entry has no field `job`".into())) {
-            Ok(value) => Ok(Job { value, delivery }),
+            Ok(value) => Ok(Job {
+                value,
+                delivery,
+                prefetch,
+            }),
             Err(cause) => {
                 let value = bytes.unwrap_or_default();
-                let job = Box::new(Job { value, delivery });
+                let job = Box::new(Job {
+                    value,
+                    delivery,
+                    prefetch,
+                });
                 Err(QueueError::Decode { job, cause })
             }
         }

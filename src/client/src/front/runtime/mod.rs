@@ -1,5 +1,6 @@
 //! The tasks and threads of a client: how they are started, how they end, and which work must not depend on its caller.
 
+pub(super) mod deferred;
 pub(super) mod lifetime;
 pub(super) mod runtime_thread;
 pub(super) mod tasks;

@@ -1,4 +1,4 @@
-//! The times at which the jobs that a client has released or delayed are due, so that its workers need not wait for their next check.
+//! The times at which the jobs that a client has released, delayed or given back are due, so that its workers need not wait for their next check.
 //!
 //! Each time wakes one worker. A time that is forgotten only leaves its job to the regular check.
 

@@ -13,6 +13,8 @@ use tokio::runtime::Handle;
 use super::due_times::DueTimes;
 use super::sessions::Sessions;
 use crate::core::error::ConnectError;
+use crate::front::runtime::deferred::DeferredTasks;
+use crate::front::runtime::lifetime::Signal;
 use crate::front::runtime::runtime_thread::RuntimeThread;
 
 /// The most queues that are remembered. Forgetting one only repeats its warning and its sweep, and leaves due jobs to the regular check.
@@ -31,17 +33,21 @@ pub(crate) struct QueueState {
     thread: Mutex<Option<RuntimeThread>>,
     /// The write sessions of that thread.
     pub(crate) sessions: Arc<Sessions>,
+    /// The tasks of that thread that only a slow job or worker needs: renewals, and returns of jobs that nobody has received.
+    pub(crate) deferred: Arc<DeferredTasks>,
     known: Mutex<HashMap<Name, Arc<KnownQueue>>>,
 }
 
 impl QueueState {
-    /// Returns the runtime of the background thread, which it starts if necessary.
-    pub(crate) fn runtime(&self) -> Result<Handle, ConnectError> {
+    /// Returns the runtime of the background thread, which it starts if necessary. `closing` is the client's signal.
+    pub(crate) fn runtime(&self, closing: &Signal) -> Result<Handle, ConnectError> {
         let mut thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner);
-        match &*thread {
-            Some(thread) => Ok(thread.handle.clone()),
-            None => Ok(thread.insert(RuntimeThread::start("generation-jobs")?).handle.clone()),
+        if let Some(thread) = &*thread {
+            return Ok(thread.handle.clone());
         }
+        let runtime = thread.insert(RuntimeThread::start("generation-jobs")?).handle.clone();
+        runtime.spawn(Arc::clone(&self.deferred).run(closing.raised()));
+        Ok(runtime)
     }
 
     pub(crate) fn known(&self, database: u8, key: &Arc<[u8]>) -> Arc<KnownQueue> {

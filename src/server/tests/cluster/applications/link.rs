@@ -65,9 +65,14 @@ impl Link {
 
     /// Loses all that the nodes answer for some time, while requests still arrive.
     pub(super) fn lose_replies(&self, time: Duration) {
-        self.loses_replies.store(true, Ordering::Relaxed);
+        self.set_loses_replies(true);
         std::thread::sleep(time);
-        self.loses_replies.store(false, Ordering::Relaxed);
+        self.set_loses_replies(false);
+    }
+
+    /// Begins or ends the loss of all that the nodes answer.
+    pub(super) fn set_loses_replies(&self, is_losing: bool) {
+        self.loses_replies.store(is_losing, Ordering::Relaxed);
     }
 }
 

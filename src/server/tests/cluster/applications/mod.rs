@@ -14,6 +14,7 @@ mod pipelines;
 mod processes;
 mod queue;
 mod queue_pins;
+mod queue_prefetch;
 mod refreshes;
 mod releases;
 mod service;
