@@ -101,6 +101,8 @@ pub struct Node {
     pub id: u64,
     /// The name and version of its software.
     pub software: String,
+    /// Its zone; empty if it has none.
+    pub zone: String,
     /// This core.
     pub core: u16,
     /// How many cores the node has.

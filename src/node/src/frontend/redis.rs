@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 
 use generation_commands::script::Sharing;
 use generation_env::tcp::{Event, SocketId, Tcp};
-use generation_env::types::config::{CoreConfig, Durability};
+use generation_env::types::config::{CoreConfig, Durability, Membership};
 use generation_env::types::identity::Credentials;
 use generation_env::types::memory::{Pool, Room};
 use generation_env::types::mesh::{BroadcastMail, ConnectionMail};
@@ -156,6 +156,10 @@ impl RedisFrontend {
         let node = Node {
             id: config.node,
             software: config.software.clone(),
+            zone: match replication.map(|replication| &replication.membership) {
+                Some(Membership::Managed { zone }) => zone.clone(),
+                Some(Membership::Fixed) | None => String::new(),
+            },
             core: env.core(),
             cores: env.cores(),
             shards: config.shards,

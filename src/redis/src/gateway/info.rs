@@ -17,6 +17,9 @@ use crate::value::Value;
 /// them.
 const LEAST_HELD_BYTES: u64 = 64 << 20;
 
+/// The field of `INFO` and `HELLO` that names the node's zone, as in Valkey.
+pub(super) const ZONE_FIELD: &str = "availability_zone";
+
 /// A node's counters: its own by name, and the sums over its replicas by `shard.NAME`.
 #[derive(Debug)]
 pub(super) struct Figures {
@@ -139,6 +142,8 @@ fn fields(section: &str, figures: &Figures, shared: &Shared) -> Vec<(&'static st
             ("server_time_usec", (shared.context.unix_ms * 1_000).to_string()),
             ("uptime_in_seconds", uptime_s.to_string()),
             ("uptime_in_days", (uptime_s / 86_400).to_string()),
+            // A line break would begin another field.
+            (ZONE_FIELD, shared.node.zone.replace(['\r', '\n'], " ")),
         ],
         "Clients" => vec![
             ("connected_clients", figure("redis_connections")),

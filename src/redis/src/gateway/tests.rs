@@ -101,6 +101,7 @@ impl Core {
         let node = Node {
             id: 1,
             software: String::new(),
+            zone: String::new(),
             core,
             cores: 2,
             shards: 1,

@@ -78,6 +78,7 @@ fn serve(data: &[u8]) {
     let node = Node {
         id: 1,
         software: String::new(),
+        zone: String::new(),
         core: 0,
         cores: 1,
         shards: 2,

@@ -8,7 +8,7 @@ use super::help::help_or_refusal;
 use super::labels::{LIBRARY, LIBRARY_VERSION, NAME};
 use super::modes::Replies;
 use crate::command::{Command, Word};
-use crate::gateway::info::{REDIS_VERSION, mode};
+use crate::gateway::info::{REDIS_VERSION, ZONE_FIELD, mode};
 use crate::gateway::{MAX_CLIENTS_REACHED, NO_POLICY_YET};
 use crate::number::parse_i64;
 use crate::parser::Args;
@@ -76,7 +76,7 @@ pub(super) fn hello(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'st
         Port::Sentinel => "sentinel",
         port => mode(port == Port::Cluster),
     };
-    Ok(Value::map([
+    let fields = [
         ("server", Value::bulk("redis")),
         ("version", Value::bulk(REDIS_VERSION)),
         ("proto", Value::Integer(protocol as i64)),
@@ -84,7 +84,10 @@ pub(super) fn hello(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'st
         ("mode", Value::bulk(mode)),
         ("role", Value::bulk(cx.role(None).name())),
         ("modules", Value::Array(Vec::new())),
-    ]))
+    ];
+    let zone = &cx.shared.node.zone;
+    let zone = (!zone.is_empty()).then(|| (ZONE_FIELD, Value::bulk(zone.clone())));
+    Ok(Value::map(fields.into_iter().chain(zone)))
 }
 
 /// The password is a token. It says who the client is, so the user name matters only to
