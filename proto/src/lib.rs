@@ -22,6 +22,7 @@ pub mod credit;
 pub mod diagnostics;
 mod error;
 mod extra_option;
+pub mod follower_reads;
 pub mod format;
 pub mod forward;
 pub mod frame;

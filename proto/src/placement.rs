@@ -5,6 +5,7 @@
 
 use bytes::{BufMut as _, BytesMut};
 
+use crate::follower_reads::FollowerReads;
 use crate::frame::Frame;
 use crate::keyspace::DATABASES;
 use crate::limits::SLOTS;
@@ -15,12 +16,13 @@ use crate::slot::slot_of;
 /// The slot of a sharded database.
 const NO_SLOT: u16 = u16::MAX;
 
-/// Where the databases' keys are.
+/// Where the databases' keys are, and which replicas should read them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Placement {
     slots: [u16; DATABASES as usize],
     /// 0 until a shard is split.
     founding: u16,
+    follower_reads: FollowerReads,
 }
 
 impl Default for Placement {
@@ -35,6 +37,7 @@ impl Placement {
         Self {
             slots: slots.map(|slot| slot.filter(|slot| *slot < SLOTS).unwrap_or(NO_SLOT)),
             founding: 0,
+            follower_reads: FollowerReads::default(),
         }
     }
 
@@ -48,6 +51,18 @@ impl Placement {
     #[must_use]
     pub const fn founding(&self) -> Option<u16> {
         if self.founding == 0 { None } else { Some(self.founding) }
+    }
+
+    /// The same with the reads that a node advises its clients to send to the nearest replica.
+    #[must_use]
+    pub const fn with_follower_reads(self, follower_reads: FollowerReads) -> Self {
+        Self { follower_reads, ..self }
+    }
+
+    /// The reads that a follower serves as cheaply as its leader.
+    #[inline]
+    pub const fn follower_reads(&self) -> FollowerReads {
+        self.follower_reads
     }
 
     /// The slot of all keys of a database, if it is unsharded.
@@ -71,16 +86,21 @@ impl Placement {
             .map_or(database.min(!UNSHARDED), |_| database | UNSHARDED)
     }
 
-    /// Appends what follows a map, unless all databases are sharded and no shard was split: a `u16` slot for each, all ones if it is
-    /// sharded; then, after a split, the `u16` founding count.
+    /// Appends what follows a map: a `u16` slot for each database, all ones if it is sharded; the `u16` founding count; and the two `u16`
+    /// of [`FollowerReads`]. It ends after the last of these three parts that is not the default.
     pub fn encode(&self, out: &mut BytesMut) {
         if *self != Self::default() {
             for slot in self.slots {
                 out.put_u16_le(slot);
             }
         }
-        if let Some(founding) = self.founding() {
-            out.put_u16_le(founding);
+        let has_follower_reads = self.follower_reads != FollowerReads::default();
+        if self.founding != 0 || has_follower_reads {
+            out.put_u16_le(self.founding);
+        }
+        if has_follower_reads {
+            out.put_u16_le(self.follower_reads.requests);
+            out.put_u16_le(self.follower_reads.commands);
         }
     }
 
@@ -89,7 +109,13 @@ impl Placement {
         let (slots, _) = bytes.as_chunks();
         let field = |place: usize| slots.get(place).map(|field| u16::from_le_bytes(*field));
         let founding = field(DATABASES.into()).filter(|founding| usize::from(*founding) <= crate::limits::MAX_SHARDS);
-        Self::new(std::array::from_fn(field)).split_from(founding.unwrap_or(0))
+        let follower_reads = FollowerReads {
+            requests: field(usize::from(DATABASES) + 1).unwrap_or(0),
+            commands: field(usize::from(DATABASES) + 2).unwrap_or(0),
+        };
+        Self::new(std::array::from_fn(field))
+            .split_from(founding.unwrap_or(0))
+            .with_follower_reads(follower_reads)
     }
 }
 
@@ -200,5 +226,20 @@ mod tests {
         assert_eq!(Map::decode_placed(&body), Ok((map.clone(), Placement::default())));
         placement().encode(&mut body);
         assert_eq!(Map::decode_placed(&body), Ok((map, placement())));
+    }
+
+    #[test]
+    fn follower_reads_come_after_the_fields_of_earlier_versions() {
+        let reads = FollowerReads {
+            requests: 0xfffd,
+            commands: 0x7ffd,
+        };
+        for earlier in [Placement::default(), placement(), Placement::default().split_from(3)] {
+            let mut body = BytesMut::new();
+            earlier.with_follower_reads(reads).encode(&mut body);
+            assert_eq!(body[34..], [0xfd, 0xff, 0xfd, 0x7f]);
+            assert_eq!(Placement::decode(&body), earlier.with_follower_reads(reads));
+            assert_eq!(Placement::decode(&body[..34]), earlier);
+        }
     }
 }

@@ -740,7 +740,12 @@ impl<'t> Dispatcher<'_, 't> {
         self.map.refresh(self.shards, self.router, None);
         let mut body = BytesMut::new();
         self.map.for_client(self.replies.is_removed()).encode(&mut body);
-        self.router.routing().placement.encode(&mut body);
+        let routing = self.router.routing();
+        let follower_reads = self.shards.context().map(|groups| groups.follower_reads(routing));
+        let placement = routing
+            .placement
+            .with_follower_reads(follower_reads.unwrap_or_default());
+        placement.encode(&mut body);
         self.replies.ok(origin, &body);
     }
 

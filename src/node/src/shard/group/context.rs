@@ -9,7 +9,9 @@ use generation_env::types::cache::CacheMember;
 use generation_env::types::view::{View, Views};
 use generation_mutants::mutants::{Mutant, active};
 use generation_placement::cluster::records::Shard;
+use generation_proto::follower_reads::FollowerReads;
 use generation_proto::outage::Outage;
+use generation_proto::placement::Routing;
 use generation_raft::history::Histories;
 use generation_raft::replica::Replica;
 use generation_raft::runtime::current;
@@ -67,6 +69,23 @@ impl GroupContext {
     pub(crate) fn has_lost_lease(&self) -> bool {
         let has_ended = |member: CacheMember| current().since_boot() >= member.leased_until;
         self.views.cache().is_some_and(has_ended) && !active(Mutant::CacheServesUnleased)
+    }
+
+    /// The databases whose linearizable reads cost a leader a round trip, as they do a follower. A lease spares the leader that, and so
+    /// does being the only copy, whose map may list a second replica during a move. A cache is always read at its leaders.
+    pub(crate) fn follower_reads(&self, routing: &Routing) -> FollowerReads {
+        let has_one_copy = self.views.with(|view| {
+            let config = view.cluster.as_ref().and_then(|cluster| cluster.config());
+            config.is_some_and(|config| config.replication == 1)
+        });
+        if has_one_copy || self.views.cache().is_some() {
+            return FollowerReads::default();
+        }
+        let requests = !self.agreement.leases.databases();
+        FollowerReads {
+            requests,
+            commands: requests & !routing.session_reads,
+        }
     }
 
     /// Whether a majority of the controller's members seems alive. One of two holds a lease without that, but nothing can be reassigned.
