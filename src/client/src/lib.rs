@@ -43,8 +43,8 @@
 //!
 //! # Replicas and consistency
 //!
-//! Writes and linearizable reads go to the leader of the key's shard. Session and stale reads go to a replica with low latency, and also
-//! to a second replica if the first is slow:
+//! Writes go to the leader of the key's shard. So do linearizable reads, unless a follower in the client's zone can serve them. Session and
+//! stale reads go to a replica with low latency, and also to a second replica if the first is slow:
 //!
 //! ```
 //! # mod fake { include!(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fake/mod.rs")); }

@@ -31,3 +31,5 @@ pub mod silence;
 pub(crate) mod succession;
 pub mod transaction;
 pub mod watch;
+#[cfg(feature = "_front")]
+pub(crate) mod zone;

@@ -788,8 +788,8 @@ impl ClientBuilder {
         self
     }
 
-    /// Whether session and stale reads are spread over all replicas; `true` by default. If `false`, they go to the leader, and to a
-    /// follower only if the leader fails.
+    /// Whether session and stale reads are spread over all replicas, and linearizable ones stay in the [zone](Self::zone); `true` by
+    /// default. If `false`, they go to the leader, and to a follower only if the leader fails.
     #[must_use]
     pub const fn follower_reads(mut self, spread: bool) -> Self {
         self.follower_reads = spread;
@@ -797,6 +797,7 @@ impl ClientBuilder {
     }
 
     /// The client's zone, named as in the nodes' configuration. Session and stale reads prefer a responsive replica in the same zone.
+    /// So do linearizable reads and read-only commands, in a store with three copies and a database without leases.
     #[must_use]
     pub fn zone(mut self, zone: impl Into<String>) -> Self {
         self.zone = Some(zone.into());

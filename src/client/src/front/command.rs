@@ -17,6 +17,7 @@ mod execution;
 mod pipeline;
 mod requests;
 mod subscription;
+mod zone_read;
 
 pub(super) use self::execution::take_until;
 pub use self::requests::{Batch, Encoded, Request};

@@ -348,7 +348,7 @@ impl Scan {
             &self.client,
             (self.database, key),
             (start, false),
-            (consistency, self.timeout),
+            (Some(consistency), self.timeout),
         )
         .await?;
         Ok(found.map(|(answer, value)| ScanEntry {

@@ -11,6 +11,7 @@ pub(super) mod invalidations;
 pub(super) mod outages;
 pub(super) mod own_changes;
 pub(super) mod queue_state;
+mod read_commands;
 pub(super) mod running;
 pub(super) mod seeds;
 pub(super) mod sessions;
@@ -33,6 +34,7 @@ use self::invalidations::Invalidations;
 use self::outages::Outages;
 use self::own_changes::OwnChanges;
 use self::queue_state::QueueState;
+use self::read_commands::ReadCommands;
 use self::running::Running;
 use self::seeds::{Resolver, Seeds};
 use self::sessions::Sessions;
@@ -121,6 +123,7 @@ pub(crate) struct Inner {
     pub(super) closing: Signal,
     pub(super) running: Running,
     pub(super) command_keys: CommandKeys,
+    pub(super) read_commands: ReadCommands,
     pub(super) cleanups: Cleanups,
     /// Origin of [`Inner::now`].
     origin: Instant,
@@ -229,6 +232,7 @@ impl Inner {
             closing: Signal::default(),
             running: Running::default(),
             command_keys: CommandKeys::default(),
+            read_commands: ReadCommands::default(),
             cleanups: Cleanups::default(),
             origin,
         })

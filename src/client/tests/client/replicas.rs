@@ -114,6 +114,83 @@ async fn relaxed_reads_stay_in_the_zone_of_the_client_while_somebody_answers_the
     assert_ne!(client.get("k").stale(AGE).await.unwrap().meta.node, 3);
 }
 
+/// Reads linearizably with `get` or `multi_get`, and returns the node that has served.
+async fn serving(client: &Client, opcode: Opcode) -> u64 {
+    let reply = match opcode {
+        Opcode::Get => client.get("k").await,
+        _ => client.multi_get(["k"]).await.remove(0),
+    };
+    reply.unwrap().meta.node
+}
+
+/// Three nodes, and a client without a single retry whose linearizable reads go to the third.
+async fn three_with_zone(authority: &Authority, opcode: Opcode) -> (Vec<FakeNode>, Client) {
+    let (nodes, client) = three_for(authority, |builder| builder.zone("c")).await;
+    wait_until_served_by(3, &client, opcode).await;
+    (nodes, client)
+}
+
+async fn wait_until_served_by(node: u64, client: &Client, opcode: Opcode) {
+    let reading = async {
+        while serving(client, opcode).await != node {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), reading).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_linearizable_read_that_the_zone_does_not_serve_goes_to_the_leader_at_no_cost() {
+    let moved = Moved {
+        epoch: 1,
+        term: 1,
+        leader: 1,
+        core: 0,
+    };
+    let acts: [fn(Moved) -> Act; 4] = [
+        Act::Move,
+        |_| Act::Refuse(Status::NoQuorum, ReplyOptions::default()),
+        |_| Act::Never,
+        |_| Act::Close,
+    ];
+    for opcode in [Opcode::Get, Opcode::MultiGet] {
+        for act in acts {
+            let authority = Authority::new();
+            let (nodes, client) = three_with_zone(&authority, opcode).await;
+            nodes[2].script(move |_| act(moved));
+            assert_ne!(serving(&client, opcode).await, 3);
+            assert_eq!(client.metrics().retries, 0);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_follower_in_the_zone_that_fails_is_left_alone_for_a_while() {
+    for opcode in [Opcode::Get, Opcode::MultiGet] {
+        let authority = Authority::new();
+        let (nodes, client) = three_with_zone(&authority, opcode).await;
+        nodes[2].script(|_| Act::Refuse(Status::NoQuorum, ReplyOptions::default()));
+        let before = nodes[2].count(opcode);
+        for _ in 0..100 {
+            assert_eq!(serving(&client, opcode).await, 1);
+        }
+        let asked = nodes[2].count(opcode) - before;
+        assert!(asked < 10, "{asked}");
+        nodes[2].script(|_| Act::Serve);
+        wait_until_served_by(3, &client, opcode).await;
+    }
+}
+
+#[tokio::test]
+async fn linearizable_reads_leave_a_slow_follower_in_the_zone() {
+    let authority = Authority::new();
+    let (nodes, client) = three_with_zone(&authority, Opcode::Get).await;
+    nodes[2].script(|_| Act::Delay(Duration::from_millis(150)));
+    wait_until_served_by(1, &client, Opcode::Get).await;
+    nodes[2].script(|_| Act::Serve);
+    wait_until_served_by(3, &client, Opcode::Get).await;
+}
+
 #[tokio::test]
 async fn a_slow_replica_is_asked_seldom() {
     let authority = Authority::new();

@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::BytesMut;
 use generation_client::{Client, ClientBuilder, Credential};
+use generation_proto::follower_reads::FollowerReads;
 use generation_proto::limits::FRAME_OVERHEAD;
 use generation_proto::map::{Map, Node, NodeState, Replica, Shard, SlotRange};
 use generation_proto::options::{Moved, ReplyOptions};
@@ -986,9 +987,15 @@ impl World {
 
     fn encode_map(&self, body: &mut BytesMut) {
         self.map.lock().unwrap().encode(body);
-        if self.split.lock().unwrap().is_some() {
-            Placement::default().split_from(SHARDS).encode(body);
-        }
+        let founding = self.split.lock().unwrap().as_ref().map_or(0, |_| SHARDS);
+        let reads = FollowerReads {
+            requests: u16::MAX,
+            commands: 0,
+        };
+        Placement::default()
+            .split_from(founding)
+            .with_follower_reads(reads)
+            .encode(body);
     }
 
     fn multi_get(&self, keys: KeyList<'_>, body: &mut BytesMut) {

@@ -40,3 +40,4 @@ mod splits;
 mod stops;
 mod tunnels;
 mod upgrades;
+mod zones;

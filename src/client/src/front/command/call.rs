@@ -16,6 +16,7 @@ use generation_proto::{Opcode, Request, RequestOptions};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use super::zone_read::ZoneRead;
 use crate::core::command::{Exchange, Step};
 use crate::core::error::{Error, InDoubt, NotSent, Rejected, State};
 use crate::core::retry::{Attempts, Causes, jittered};
@@ -56,6 +57,8 @@ pub(super) struct Call<'c> {
     link: Option<(Arc<Connection>, Target)>,
     /// It has listened, so another exchange would hide that messages were missed.
     has_listened: bool,
+    /// Its next exchange is the first, and may go to a follower in the zone.
+    is_zone_read: bool,
     /// Must be polling before a blocking command takes an element.
     pub(super) caller: Option<&'c Caller>,
     /// How long other waiters wait for that.
@@ -98,6 +101,7 @@ impl<'c> Call<'c> {
             waits_until: None,
             link: None,
             has_listened: false,
+            is_zone_read: ZoneRead::is_possible(client, &placement, commands),
             caller: None,
             grace: GRACE,
             buffer: Vec::new(),
@@ -339,14 +343,20 @@ impl<'c> Call<'c> {
             return Box::pin(self.send_on(connection, target, options, times)).await;
         }
         let to = To::Shard(self.shard);
-        let target = inner.target(to, Opcode::Job, attempts.retries())?;
+        let zone_read = std::mem::take(&mut self.is_zone_read).then(|| ZoneRead::begin(self.client, self.shard));
+        let follower = zone_read.and_then(|read| read.follower);
+        let target = follower.map_or_else(|| inner.target(to, Opcode::Job, attempts.retries()), Ok)?;
+        let times = (deadline, zone_read.map_or(times.1, |read| read.until(times.1, allowed)));
         let operation = self
             .exchange
             .request(inner.random(), self.began.elapsed(), &mut self.buffer);
         let allowed = attempts.allowed((deadline - allowed).elapsed());
-        let answer = inner
+        let mut answer = inner
             .attempt(to, target, operation, request_len(&operation), options, times, allowed)
             .await;
+        if let Some(read) = zone_read {
+            answer = read.end(self.client, answer);
+        }
         match &answer {
             Ok(answer) => self.link = Some((Arc::clone(&answer.connection), target)),
             Err(failure) => self.exchange.lost(failure.error.state() == State::InDoubt),

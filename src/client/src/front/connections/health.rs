@@ -15,6 +15,7 @@ use crate::core::breaker::{Admission, Breaker, BreakerState};
 use crate::core::error::ConnectError;
 use crate::core::load::Load;
 use crate::core::metrics::NodeMetrics;
+use crate::core::zone::Pause;
 
 /// Silence that is shorter says nothing of a node: its callers were in a hurry.
 const TELLING_SILENCE: Duration = Duration::from_millis(250);
@@ -33,6 +34,7 @@ pub(crate) struct NodeHealth {
     node: u64,
     origin: Instant,
     load: Load,
+    zone_pause: Pause,
     answered_ns: AtomicU64,
     /// When the first request was sent that it was not waited for any longer, if it has not answered since; 0: none.
     silent_ns: AtomicU64,
@@ -70,6 +72,7 @@ impl Health {
                 node,
                 origin: self.origin,
                 load: Load::default(),
+                zone_pause: Pause::default(),
                 answered_ns: AtomicU64::new(0),
                 silent_ns: AtomicU64::new(0),
                 in_trouble: AtomicBool::new(false),
@@ -102,6 +105,10 @@ impl Health {
 impl NodeHealth {
     pub(crate) const fn load(&self) -> &Load {
         &self.load
+    }
+
+    pub(crate) const fn zone_pause(&self) -> &Pause {
+        &self.zone_pause
     }
 
     /// The time, as the core counts it.

@@ -85,7 +85,7 @@ impl<'c, K: AsRef<[u8]>> ReadCollection<'c, K> {
     ) -> Result<Option<Collection>, E> {
         let mut resume = Resume::default();
         let mut attempts = 1;
-        let mut consistency = self.wanted();
+        let mut consistency = Some(self.wanted());
         loop {
             match self.query(resume, u32::MAX, consistency).await {
                 Ok(Some(page)) => {
@@ -96,8 +96,8 @@ impl<'c, K: AsRef<[u8]>> ReadCollection<'c, K> {
                     resume = Resume { version, skip };
                 }
                 Err(Error::Rejected(Rejected::ConditionFailed { .. })) if attempts < READ_ATTEMPTS => {
-                    // The pages of a relaxed read may go to different replicas, and only one of them retains the version.
-                    (resume, attempts, consistency) = (Resume::default(), attempts + 1, &Consistency::Linearizable);
+                    // The pages may have gone to different replicas, of which only one retains the version. The leader gets them all.
+                    (resume, attempts, consistency) = (Resume::default(), attempts + 1, None);
                 }
                 Err(Error::Rejected(Rejected::ConditionFailed { .. })) => {
                     return Err(Error::from(NotSent::Conflict { attempts }).into());
@@ -114,7 +114,8 @@ impl<'c, K: AsRef<[u8]>> ReadCollection<'c, K> {
             skip: offset,
         };
         // The highest limit would make the node retain the version.
-        self.query(resume, limit.clamp(1, u32::MAX - 1), self.wanted()).await
+        self.query(resume, limit.clamp(1, u32::MAX - 1), Some(self.wanted()))
+            .await
     }
 
     fn wanted(&self) -> &Consistency {
@@ -123,7 +124,12 @@ impl<'c, K: AsRef<[u8]>> ReadCollection<'c, K> {
             .unwrap_or(&self.client.inner.settings.consistency)
     }
 
-    async fn query(&self, resume: Resume, limit: u32, consistency: &Consistency) -> Result<Option<Collection>, Error> {
+    async fn query(
+        &self,
+        resume: Resume,
+        limit: u32,
+        consistency: Option<&Consistency>,
+    ) -> Result<Option<Collection>, Error> {
         let inner = &self.client.inner;
         let key = self.key.as_ref();
         check_key(key)?;
@@ -134,7 +140,7 @@ impl<'c, K: AsRef<[u8]>> ReadCollection<'c, K> {
         let send = |route: Route, timeout| {
             let to = To::Shard(route.shard);
             let options = in_database(route.database);
-            inner.call(to, Operation::Query(query), options, Some(consistency), timeout)
+            inner.call(to, Operation::Query(query), options, consistency, timeout)
         };
         let answer = match inner.routed((self.client.database, key), self.timeout, send).await {
             Err(error) if pieces::is_too_long(&error) => return Box::pin(self.long_item(resume, consistency)).await,
@@ -157,14 +163,14 @@ impl<'c, K: AsRef<[u8]>> ReadCollection<'c, K> {
             &self.client.inner,
             name,
             (start, false),
-            (&Consistency::Linearizable, self.timeout),
+            (Some(&Consistency::Linearizable), self.timeout),
         )
         .await?;
         Ok(found.map(|(answer, value)| (value, answer.expires_at_ms, answer.meta)))
     }
 
     /// The page with only an item that no frame holds.
-    async fn long_item(&self, resume: Resume, consistency: &Consistency) -> Result<Option<Collection>, Error> {
+    async fn long_item(&self, resume: Resume, consistency: Option<&Consistency>) -> Result<Option<Collection>, Error> {
         let name = (self.client.database, self.key.as_ref());
         let Some((answer, bytes)) =
             pieces::read(&self.client.inner, name, (resume, true), (consistency, self.timeout)).await?

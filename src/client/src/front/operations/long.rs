@@ -32,7 +32,7 @@ pub(crate) async fn get(client: &Client, key: &[u8], timeout: Option<Duration>) 
             &client.inner,
             name,
             (start, false),
-            (&Consistency::Linearizable, timeout),
+            (Some(&Consistency::Linearizable), timeout),
         );
         if let Some((answer, value)) = read.await? {
             let entry = Entry {

@@ -10,6 +10,7 @@ use generation_proto::txn::{Txn, TxnReply};
 use generation_proto::{Operation, RequestOptions};
 use tokio::time::{Instant, sleep};
 
+use crate::core::consistency::Consistency;
 use crate::core::error::{Error, InDoubt, NotSent, Rejected};
 use crate::core::reply::{Entry, Meta};
 use crate::core::retry::{RetryPolicy, backoff, jittered};
@@ -205,7 +206,9 @@ async fn execute(client: &Client, txn: Txn<'_>, timeout: Option<Duration>) -> Re
         if txn.spans_slots() && !route.is_unsharded() {
             Err(Rejected::CrossSlot.into())
         } else if txn.is_read_only() {
-            inner.call(to, txn.operation(), options, None, timeout).await
+            inner
+                .call(to, txn.operation(), options, Some(&Consistency::Linearizable), timeout)
+                .await
         } else {
             write(client, route, &txn.operation(), None, timeout).await
         }

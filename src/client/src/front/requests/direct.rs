@@ -19,6 +19,7 @@ use crate::core::consistency::Consistency;
 use crate::core::error::Error;
 use crate::core::routing::Target;
 use crate::core::silence::Hearing;
+use crate::core::zone;
 use crate::front::connections::answer::{Answer, Failure};
 use crate::front::connections::connection::{Connection, Ended, InFlight, LARGE_REQUEST_BYTES};
 use crate::front::connections::manager::Key;
@@ -54,14 +55,18 @@ impl Inner {
     ) -> impl Future<Output = Result<Answer, Error>> + 'a {
         async move {
             let failed = 'first: {
-                let Some((target, connection)) = self.open_target(&call) else {
+                let Some((target, connection, is_in_zone)) = self.open_target(&call) else {
                     break 'first None;
                 };
                 let start = Instant::now();
                 let sent = poll_fn(|context| {
                     let operation = *call.operation;
                     let deadline = start + call.allowed;
-                    let times = (deadline, self.until(&operation, start, deadline));
+                    let times = if is_in_zone {
+                        (deadline, start + zone::attempt_timeout(call.allowed))
+                    } else {
+                        (deadline, self.until(&operation, start, deadline))
+                    };
                     let options = RequestOptions {
                         deadline_ms: Some(deadline_ms(call.allowed)),
                         ..self.options_of(&call)
@@ -97,6 +102,10 @@ impl Inner {
                         self.budget.deposit();
                         return Ok(answer);
                     }
+                    Err(failure) if is_in_zone => {
+                        let failure = self.leave_zone(target, start, failure);
+                        Some(Box::new(Failed { start, target, failure }))
+                    }
                     Err(failure) => Some(Box::new(Failed { start, target, failure })),
                 }
             };
@@ -104,8 +113,8 @@ impl Inner {
         }
     }
 
-    /// The node of the first attempt, if the request can be sent to it at once.
-    fn open_target(self: &Arc<Self>, call: &Call<'_>) -> Option<(Target, Arc<Connection>)> {
+    /// The node of the first attempt, if the request can be sent to it at once, and whether it is a follower in the zone.
+    fn open_target(self: &Arc<Self>, call: &Call<'_>) -> Option<(Target, Arc<Connection>, bool)> {
         // At that level a request has a span.
         if call.allowed.is_zero()
             || request_len(call.operation) >= LARGE_REQUEST_BYTES
@@ -115,6 +124,7 @@ impl Inner {
         }
         let routes = self.read_routes();
         let shard = call.route.shard;
+        let follower = self.zone_target(&routes, shard, call.route.database, call.consistency);
         let target = if call.is_any_replicas() {
             self.replica(&routes, shard, 0, None)
                 .ok()
@@ -122,14 +132,18 @@ impl Inner {
         } else if call.consistency.is_some() && self.settings.hedge.is_some_and(|policy| policy.linearizable) {
             return None;
         } else {
-            routes.leader(shard)?
+            follower.or_else(|| routes.leader(shard))?
         };
         drop(routes);
         let connection = self.connections.open_at(Key::of(target))?;
         let is_healthy = !connection.is(Hearing::Silent)
             && !connection.health.is_in_trouble()
             && !connection.pacer(call.consistency.is_none()).is_active();
-        (is_healthy && check_size(call.operation, &connection.peer.limits).is_ok()).then_some((target, connection))
+        (is_healthy && check_size(call.operation, &connection.peer.limits).is_ok()).then_some((
+            target,
+            connection,
+            follower.is_some(),
+        ))
     }
 
     fn options_of(&self, call: &Call<'_>) -> RequestOptions {

@@ -15,6 +15,7 @@ use crate::core::consistency::Consistency;
 use crate::core::error::{Error, Rejected};
 use crate::core::retry::{Attempts, Causes, Doubt, MAX_MISMATCHES};
 use crate::core::routing::Target;
+use crate::core::zone;
 use crate::front::connections::answer::{Answer, Failure, is_silence};
 use crate::front::state::Inner;
 
@@ -90,7 +91,11 @@ impl Inner {
                 options.consistency = self.on_wire(consistency, shard);
             }
             let number = attempts.retries();
+            let shard = to.shard().filter(|_| number == 0 && failed.is_none());
+            let follower =
+                shard.and_then(|at| self.zone_target(&self.read_routes(), at, options.database, consistency));
             let target = match to {
+                _ if let Some(follower) = follower => Ok(follower),
                 To::Shard(shard) if is_any_replicas => self.replica(&self.read_routes(), shard, number, asked),
                 // A leader that does not answer this client may still answer a follower.
                 To::Shard(shard) if is_read && is_silent => self.instead_of(shard, asked, number),
@@ -105,7 +110,9 @@ impl Inner {
                     asked = Some(target.node);
                     let len = request_len(&operation);
                     let begun = if number == 0 { start } else { Instant::now() };
-                    let times = (deadline, self.until(&operation, begun, deadline));
+                    let until = follower.map(|_| begun + zone::attempt_timeout(allowed));
+                    let until = until.unwrap_or_else(|| self.until(&operation, begun, deadline));
+                    let times = (deadline, until);
                     let answer = match (operation, hedged) {
                         (Operation::Get { key }, Some(policy)) => {
                             let read = Read {
@@ -122,6 +129,7 @@ impl Inner {
                     };
                     match answer {
                         Ok(answer) => return Ok(answer),
+                        Err(failure) if follower.is_some() => self.leave_zone(target, begun, failure),
                         Err(failure) => failure,
                     }
                 }

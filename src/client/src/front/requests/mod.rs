@@ -14,3 +14,4 @@ pub(super) mod options;
 pub(super) mod pieces;
 pub(super) mod scatter;
 mod targets;
+mod zone;

@@ -23,12 +23,13 @@ pub(crate) fn is_too_long(error: &Error) -> bool {
     matches!(error, Error::Rejected(Rejected::Other { status, .. }) if status == Status::ValueTooLarge.name())
 }
 
-/// Reads a key's string, or the page with only the item at `resume`. Returns it with the first answer, unless it is absent.
+/// Reads a key's string, or the page with only the item at `resume`. Returns it with the first answer, unless it is absent. Without a
+/// consistency it reads at the leader, as it does once a replica has lacked the version of the first piece.
 pub(crate) async fn read(
     inner: &Arc<Inner>,
     (database, key): (u8, &[u8]),
     (resume, wants_expiry): (Resume, bool),
-    (mut consistency, timeout): (&Consistency, Option<Duration>),
+    (mut consistency, timeout): (Option<&Consistency>, Option<Duration>),
 ) -> Result<Option<(Answer, Bytes)>, Error> {
     let mut first = None::<Answer>;
     let mut bytes = Vec::new();
@@ -42,7 +43,7 @@ pub(crate) async fn read(
         let send = |route: Route, timeout| {
             let to = To::Shard(route.shard);
             let options = in_database(route.database);
-            inner.call(to, Operation::Query(query), options, Some(consistency), timeout)
+            inner.call(to, Operation::Query(query), options, consistency, timeout)
         };
         let answer = match inner.routed((database, key), timeout, send).await {
             Ok(answer) if answer.found => answer,
@@ -51,7 +52,7 @@ pub(crate) async fn read(
                 if attempts == ATTEMPTS {
                     return Err(NotSent::Conflict { attempts }.into());
                 }
-                (first, attempts, consistency) = (None, attempts + 1, &Consistency::Linearizable);
+                (first, attempts, consistency) = (None, attempts + 1, None);
                 bytes.clear();
                 continue;
             }

@@ -28,6 +28,7 @@ use crate::core::refresh::Reason;
 use crate::core::reply::{Entry, GetReply, Meta, WriteReply};
 use crate::core::retry::{Attempts, is_hurried};
 use crate::core::routing::Target;
+use crate::core::zone;
 use crate::front::connections::answer::{Answer, is_silence, keep};
 use crate::front::routing::placement::is_misrouted;
 use crate::front::state::Inner;
@@ -98,6 +99,16 @@ impl PerKey {
     }
 }
 
+/// Where the keys of a shard go in one round.
+#[derive(Clone, Copy)]
+struct Destination {
+    target: Target,
+    /// The shard needs batches of its own.
+    is_apart: bool,
+    /// The target is a follower in the client's zone.
+    is_in_zone: bool,
+}
+
 /// A batch: keys of shards that one core owns.
 struct Batch {
     target: Target,
@@ -106,6 +117,8 @@ struct Batch {
     /// Positions in the source.
     members: Vec<usize>,
     bytes: usize,
+    /// The target is asked as a follower in the client's zone, for some of the keys.
+    is_in_zone: bool,
 }
 
 /// Whether a write has to be resent in its session to learn its outcome.
@@ -350,7 +363,7 @@ impl<'s> Scatter<'s> {
         for round in 0.. {
             attempts = attempts.tolerating_mismatches(if mismatches > 0 { u32::MAX } else { 0 });
             let mut has_mismatch = false;
-            let batches = self.batches(&left, round, silent.take(), &mut results);
+            let batches = self.batches(&left, round, attempts.retries() == 0, silent.take(), &mut results);
             left.clear();
             let mut delay = None;
             let mut failure = None;
@@ -371,7 +384,8 @@ impl<'s> Scatter<'s> {
                     if let Err(error) = &result
                         && matches!(error, Error::NotSent(_))
                         && !self.inner.ends_in_outage(error, !self.is_read())
-                        && let Some(again) = *wait.get_or_insert_with(|| self.again(&mut attempts, round, error))
+                        && let Some(again) =
+                            *wait.get_or_insert_with(|| self.again(&mut attempts, round, &batch, error))
                     {
                         delay = delay.max(Some(again));
                         failure.get_or_insert_with(|| error.clone());
@@ -409,12 +423,15 @@ impl<'s> Scatter<'s> {
         self.consistency.is_some_and(Consistency::is_any_replicas)
     }
 
-    fn again(&self, attempts: &mut Attempts, round: u32, error: &Error) -> Option<Duration> {
+    fn again(&self, attempts: &mut Attempts, round: u32, batch: &Batch, error: &Error) -> Option<Duration> {
         let inner = self.inner;
+        if batch.is_in_zone {
+            inner.note_zone_error(batch.target, self.start, error);
+        }
         let fell_back = self.is_any_replicas() && Turn::of_attempt(round) == Turn::Replica && falls_back(error);
         attempts.after(
             error,
-            fell_back,
+            fell_back || batch.is_in_zone,
             self.start.elapsed(),
             &inner.settings.retry,
             &inner.budget,
@@ -422,15 +439,22 @@ impl<'s> Scatter<'s> {
         )
     }
 
-    /// Groups `left` by target and cuts the groups into batches.
-    fn batches(&self, left: &[usize], round: u32, silent: Option<u64>, results: &mut [Option<Outcome>]) -> Vec<Batch> {
+    /// Groups `left` by target and cuts the groups into batches. `is_first`: no attempt has failed yet.
+    fn batches(
+        &self,
+        left: &[usize],
+        round: u32,
+        is_first: bool,
+        silent: Option<u64>,
+        results: &mut [Option<Outcome>],
+    ) -> Vec<Batch> {
         let per_shard = self.consistency.is_some_and(Consistency::is_per_shard);
         let most = if self.is_read() { BATCH_READS } else { BATCH_KEYS };
         let (limits, longest_frame) = self.inner.connections.limits();
         let most_bytes = BATCH_BYTES.min(longest_frame.saturating_sub(FRAME_OVERHEAD));
         let routes = self.inner.read_routes();
-        // For each shard, its target and whether it needs batches of its own.
-        let mut targets: Vec<Option<Result<(Target, bool), Error>>> = Vec::new();
+        // By shard.
+        let mut targets: Vec<Option<Result<Destination, Error>>> = Vec::new();
         targets.resize_with(usize::from(routes.shards()), || None);
         // For each target, the batch being filled.
         let mut open: HashMap<(Target, Option<u16>), usize> = HashMap::new();
@@ -446,17 +470,29 @@ impl<'s> Scatter<'s> {
             let shard = routes.shard_of_slot(self.placement.slot_of(self.database, item.key));
             let known = &mut targets[usize::from(shard)];
             let known = known.get_or_insert_with(|| {
+                let consistency = self.consistency.filter(|_| is_first);
+                let follower = self.inner.zone_target(&routes, shard, self.database, consistency);
                 let leader = || self.inner.leader_or_detour(&routes, shard, round);
-                let target = if self.is_any_replicas() {
+                let target = if let Some(follower) = follower {
+                    Ok(follower)
+                } else if self.is_any_replicas() {
                     self.inner.replica(&routes, shard, round, silent)
                 } else if self.is_read() && silent.is_some() {
                     self.inner.replica(&routes, shard, 0, silent).or_else(|_| leader())
                 } else {
                     leader()
                 }?;
-                Ok((target, per_shard || self.inner.is_detour(&routes, shard, target)))
+                Ok(Destination {
+                    target,
+                    is_apart: per_shard || self.inner.is_detour(&routes, shard, target),
+                    is_in_zone: follower.is_some(),
+                })
             });
-            let (target, is_apart) = match known {
+            let Destination {
+                target,
+                is_apart,
+                is_in_zone,
+            } = match known {
                 Ok(known) => *known,
                 Err(error) => {
                     results[n] = Some(Err(error.clone()));
@@ -475,11 +511,13 @@ impl<'s> Scatter<'s> {
                     shard,
                     members: Vec::new(),
                     bytes: 0,
+                    is_in_zone: false,
                 });
             }
             let batch = &mut batches[*place];
             batch.members.push(n);
             batch.bytes += bytes;
+            batch.is_in_zone |= is_in_zone;
         }
         batches
     }
@@ -507,7 +545,11 @@ impl<'s> Scatter<'s> {
         let mut buffer = BytesMut::with_capacity(batch.bytes);
         let operation = self.operation(&batch.members, &mut buffer);
         let deadline = self.start + self.allowed;
-        let until = self.inner.until(&operation, Instant::now(), deadline);
+        let until = if batch.is_in_zone {
+            deadline.min(Instant::now() + zone::attempt_timeout(self.allowed))
+        } else {
+            self.inner.until(&operation, Instant::now(), deadline)
+        };
         let to = To::Shard(batch.shard);
         let attempt = self.inner.attempt(
             to,

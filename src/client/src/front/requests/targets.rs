@@ -184,7 +184,7 @@ impl Inner {
     }
 
     /// Sees in the background whether a node answers again.
-    fn probe(self: &Arc<Self>, target: Target) {
+    pub(super) fn probe(self: &Arc<Self>, target: Target) {
         let inner = self.clone();
         let target = Target { core: 0, ..target };
         tokio::spawn(async move {
