@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use generation_proto::close_code;
-use generation_proto::map::NodeState;
+use generation_proto::map::{Map, Node, NodeState};
 use generation_proto::tunnel::{MAX_FRAME_LEN, MAX_PAYLOAD_LEN, TunnelFrame};
 use socket2::{Domain, Socket, Type};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -146,7 +146,11 @@ impl Relay {
         if node == self.state.node().id {
             return Some(self.own_address);
         }
-        let address = routes.map.node(node)?.addr;
+        let member = routes
+            .map
+            .node(node)
+            .filter(|member| !is_replaced(&routes.map, member))?;
+        let address = member.addr;
         Some(match (self.own_address, address) {
             (SocketAddr::V6(_), SocketAddr::V4(address)) => (address.ip().to_ipv6_mapped(), address.port()).into(),
             _ => address,
@@ -245,6 +249,12 @@ impl Relay {
             TunnelFrame::Datagram { node, payload }.encode(out);
         }
     }
+}
+
+/// Whether a member is down, and a running one has its address. Replies are attributed by their address, so only the latter is sent to.
+fn is_replaced(map: &Map, member: &Node) -> bool {
+    let runs_there = |other: &Node| other.addr == member.addr && other.state != NodeState::Down;
+    member.state == NodeState::Down && map.nodes.iter().any(runs_there)
 }
 
 fn bind(ip: IpAddr) -> io::Result<UdpSocket> {

@@ -1,10 +1,14 @@
 //! DNS names, IPv6, and nodes that return at other addresses. Names that change their address are tested by `tests/manual/operator-tasks`.
 
 use std::net::UdpSocket;
+use std::time::Duration;
 
+use futures_util::future::join;
+use generation_client::{Client, ClientConfig, Transport};
 use generation_host::config::gossip_port;
 
-use crate::load::{Load, assert_all_there};
+use crate::load::{Load, assert_all_there, block_on};
+use crate::processes::{WAIT_TIMEOUT, wait_until};
 use crate::site::{MANAGED, Site, free_ports};
 
 /// Starts nodes 1 to 3 at these ports of `host`, with gossip, and returns their addresses.
@@ -89,4 +93,51 @@ fn advertised_names_are_recorded_and_static_lists_take_names() {
     let load = Load::start(config.clone(), "static");
     load.wait_for_more(200);
     assert_all_there(&config, &load.finish());
+}
+
+#[test]
+fn a_node_at_the_address_of_a_stopped_one_is_reached_and_is_not_taken_for_it() {
+    let mut site = Site::new();
+    let addrs = free_ports::<3>().map(|port| format!("127.0.0.1:{port}"));
+    let start = |site: &mut Site, id, addr: &str| {
+        let http = format!("[http]\nlisten = \"{addr}\"");
+        site.configure(id, &format!("listen = \"{addr}\"\nshards = 1\n{MANAGED}{http}"));
+        site.start(id);
+    };
+    (1..).zip(&addrs).for_each(|(id, addr)| start(&mut site, id, addr));
+    let config = site.seeds(&addrs[..1]);
+    site.run("cluster init --timeout 30s");
+    site.run(&format!(
+        "cluster join {} {} --wait 2m --timeout 30s",
+        addrs[1], addrs[2]
+    ));
+    site.stop(3);
+    start(&mut site, 4, &addrs[2]);
+    // The address is refused until the controller has seen its previous node stop.
+    let joining = format!("cluster join {} --timeout 30s", addrs[2]);
+    wait_until("the join", || site.output(&joining).status.success());
+    site.wait_for_nodes(
+        "cluster status",
+        "liveness",
+        &["up", "up", "down", "up"].map(String::from),
+    );
+
+    for transport in [Transport::Udp, Transport::Tcp] {
+        let builder = Client::builder().config(ClientConfig::load(&config).unwrap());
+        let builder = builder.transport(transport).timeout(WAIT_TIMEOUT);
+        block_on(async {
+            let client = builder
+                .connect_timeout(Duration::from_secs(15))
+                .connect()
+                .await
+                .unwrap();
+            // First without a connection to the address, and then with one.
+            for _ in 0..2 {
+                let stopped = tokio::time::timeout(Duration::from_millis(500), client.stats_of(3));
+                let (stopped, running) = join(stopped, client.stats_of(4)).await;
+                assert!(!matches!(stopped, Ok(Ok(_))), "{transport:?}");
+                running.unwrap();
+            }
+        });
+    }
 }

@@ -1,5 +1,8 @@
-//! Connections by (address, core): opened when first needed, shared by all requests, opened again after a loss with a growing
+//! Connections by (node, address, core): opened when first needed, shared by all requests, opened again after a loss with a growing
 //! wait between attempts.
+//!
+//! The map may list a stopped node and its replacement at the same address. So each node has its own attempts and failures, and a request
+//! for one node never gets a connection to another.
 //!
 //! There is one UDP socket for each server core: a batch of datagrams that the kernel coalesces must not mix connection ids that
 //! belong to different cores. The core is chosen through the first byte of the initial destination connection id.
@@ -10,6 +13,7 @@
 mod fallback;
 
 use std::collections::HashMap;
+use std::hash::{Hash, Hasher};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -17,6 +21,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use generation_proto::map::Node;
 use generation_proto::reply::HelloReply;
 use generation_proto::request::Hello;
 use generation_proto::{Decoder, Limits, Operation, Reply, Request, RequestOptions, Side, Status};
@@ -49,10 +54,14 @@ const CID_LEN: usize = 16;
 const MIN_NODE_MINOR: u16 = 15;
 /// The reason with which a closing client ends its connections.
 const CLOSED: &str = "the client was closed";
+/// The reason with which a new connection is closed if its place is taken.
+const SUPERFLUOUS: &str = "another connection is used";
 
 /// A connection's place in the manager.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Key {
+    /// The node that must answer; `None` for a seed, at which any node may.
+    pub(crate) node: Option<u64>,
     pub(crate) addr: SocketAddr,
     pub(crate) core: u16,
 }
@@ -61,9 +70,36 @@ impl Key {
     /// The place of the connection to a target.
     pub(crate) const fn of(target: Target) -> Self {
         Self {
+            node: Some(target.node),
             addr: target.addr,
             core: target.core,
         }
+    }
+
+    /// The place of the connection to a node's first core.
+    pub(crate) const fn of_node(node: &Node) -> Self {
+        Self {
+            node: Some(node.id),
+            addr: node.addr,
+            core: 0,
+        }
+    }
+
+    /// The place of an attempt to connect to a seed.
+    pub(crate) const fn of_seed(addr: SocketAddr) -> Self {
+        Self {
+            node: None,
+            addr,
+            core: 0,
+        }
+    }
+}
+
+/// Every request hashes a key. The address is left out, because a node seldom has more than one.
+impl Hash for Key {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write_u64(self.node.unwrap_or(0));
+        state.write_u16(self.core);
     }
 }
 
@@ -144,7 +180,8 @@ impl OfRuntime {
     }
 }
 
-type Outcome = Option<Result<Arc<Connection>, ConnectError>>;
+type Connected = Result<Arc<Connection>, ConnectError>;
+type Outcome = Option<Connected>;
 
 enum Link {
     /// Somebody has been connecting since then; whoever else needs it waits for the same outcome.
@@ -152,8 +189,6 @@ enum Link {
     Open(Arc<Connection>),
     /// The last attempt failed; until then nobody tries again.
     Failed {
-        /// The node that was expected there.
-        node: Option<u64>,
         error: ConnectError,
         failures: u32,
         until: Instant,
@@ -221,15 +256,9 @@ impl ConnectionManager {
         *self.limits.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The connection to `key`, opened if need be; `node` is who should be there, if that is known. Another caller's attempt is
-    /// shared, and goes on when this future is dropped.
-    pub(crate) async fn get(
-        self: &Arc<Self>,
-        key: Key,
-        node: Option<u64>,
-        deadline: Instant,
-    ) -> Result<Arc<Connection>, Error> {
-        let mut outcome = match self.lookup(key, node)? {
+    /// The connection to `key`, opened if need be. Another caller's attempt is shared, and goes on when this future is dropped.
+    pub(crate) async fn get(self: &Arc<Self>, key: Key, deadline: Instant) -> Result<Arc<Connection>, Error> {
+        let mut outcome = match self.lookup(key)? {
             Found::Open(connection) => return Ok(connection),
             Found::Connecting(outcome) => outcome,
         };
@@ -260,9 +289,9 @@ impl ConnectionManager {
     }
 
     /// Whether the connection to `key` is open; if not, it is opened in the background.
-    pub(crate) fn is_ready(self: &Arc<Self>, key: Key, node: u64) -> bool {
+    pub(crate) fn is_ready(self: &Arc<Self>, key: Key) -> bool {
         // Whoever needs it learns why it cannot be opened.
-        matches!(self.lookup(key, Some(node)), Ok(Found::Open(_)))
+        matches!(self.lookup(key), Ok(Found::Open(_)))
     }
 
     /// Where there are open connections: for questions that every node answers.
@@ -309,18 +338,16 @@ impl ConnectionManager {
         }
     }
 
-    /// Records that a seed's address has led to a node whose own address is `own`, and uses the seed's connection for that node.
-    pub(crate) fn add_seed_route(&self, seed: Key, node: u64, own: SocketAddr) {
-        self.seed_routes.insert(node, seed.addr);
-        let own = Key { addr: own, ..seed };
+    /// Records that a seed's address has led to a node that has another address in the map, and uses the seed's connection for that node.
+    pub(crate) fn add_seed_route(&self, seed: SocketAddr, node: &Node) {
+        self.seed_routes.insert(node.id, seed);
+        let own = Key::of_node(node);
+        let seed = Key { addr: seed, ..own };
         if let Some(OfRuntime { links, .. }) = self.lock().current()
             && !links
                 .get(&own)
                 .is_some_and(|link| link.open().is_some() || matches!(link, Link::Connecting(..)))
-            && links
-                .get(&seed)
-                .and_then(Link::open)
-                .is_some_and(|open| open.peer.node == node)
+            && links.get(&seed).and_then(Link::open).is_some()
             && let Some(link) = links.remove(&seed)
         {
             links.insert(own, link);
@@ -329,7 +356,7 @@ impl ConnectionManager {
 
     /// Puts a new connection in the place of `old`, which stays open for what is under way. Fails if none could be opened.
     pub(crate) async fn replace(self: &Arc<Self>, key: Key, old: &Arc<Connection>) -> Result<(), ConnectError> {
-        let new = self.connect(key, Some(old.peer.node), false).await?;
+        let new = self.connect(key, false).await?;
         self.exchange(key, old, new);
         Ok(())
     }
@@ -337,7 +364,7 @@ impl ConnectionManager {
     fn exchange(&self, key: Key, old: &Arc<Connection>, new: Arc<Connection>) {
         match self.lock().link(key) {
             Some(Link::Open(open)) if Arc::ptr_eq(open, old) => *open = new,
-            _ => new.close("another connection is used"),
+            _ => new.close(SUPERFLUOUS),
         }
     }
 
@@ -348,12 +375,16 @@ impl ConnectionManager {
         }
     }
 
-    /// Closes what leads to addresses that `keep` refuses.
-    pub(crate) fn prune(&self, keep: impl Fn(SocketAddr) -> bool) {
+    /// Closes what leads to other nodes or addresses than those of `members`.
+    pub(crate) fn prune(&self, members: &[(u64, SocketAddr)]) {
+        let keep = |key: &Key| {
+            members.iter().any(|(_, addr)| *addr == key.addr)
+                && key.node.is_none_or(|node| members.iter().any(|(id, _)| *id == node))
+        };
         let mut closed = Vec::new();
         for runtime in &mut self.lock().runtimes {
             runtime.links.retain(|key, link| {
-                let keep = keep(key.addr) || matches!(link, Link::Connecting(..));
+                let keep = keep(key) || matches!(link, Link::Connecting(..));
                 if let (false, Link::Open(connection)) = (keep, &*link) {
                     closed.push(connection.clone());
                 }
@@ -413,65 +444,77 @@ impl ConnectionManager {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn lookup(self: &Arc<Self>, key: Key, node: Option<u64>) -> Result<Found, Error> {
+    fn lookup(self: &Arc<Self>, key: Key) -> Result<Found, Error> {
         if let Some(connection) = self.open_at(key) {
             return Ok(Found::Open(connection));
         }
         self.add_runtime();
         let mut state = self.lock();
         let links = &mut state.current().ok_or(NotSent::Closed)?.links;
+        let mut is_repeated = links.contains_key(&key);
+        if key.node.is_none() {
+            // A seed is whichever node has answered at its address.
+            for (_, link) in links.iter().filter(|(other, _)| Key { node: None, ..**other } == key) {
+                if let Some(connection) = link.open() {
+                    return Ok(Found::Open(connection.clone()));
+                }
+                is_repeated = true;
+            }
+        }
         let failures = match links.get(&key) {
             Some(Link::Open(connection)) if connection.is_open() => return Ok(Found::Open(connection.clone())),
             Some(Link::Connecting(outcome, _)) => return Ok(Found::Connecting(outcome.clone())),
-            // Nodes may have swapped addresses. Requests for the former one must not keep a seed at that address from being asked.
-            Some(Link::Failed {
-                node: expected,
-                error: ConnectError::ServerCertificate { .. },
-                failures,
-                ..
-            }) if expected.is_some() && *expected != node => *failures,
             Some(Link::Failed { error, until, .. }) if *until > Instant::now() => return Err(error.clone().into()),
             Some(Link::Failed { failures, .. }) => *failures,
             Some(Link::Open(_)) | None => 0,
         };
         let (report, outcome) = watch::channel(None);
-        let is_repeated = links
-            .insert(key, Link::Connecting(outcome.clone(), Instant::now()))
-            .is_some();
+        links.insert(key, Link::Connecting(outcome.clone(), Instant::now()));
         drop(state);
         let manager = self.clone();
         // A task of its own: the caller may go away, and others may be waiting for the same connection.
         tokio::spawn(async move {
             let result = tokio::select! {
-                result = manager.connect(key, node, is_repeated) => result,
+                result = manager.connect(key, is_repeated) => result,
                 () = manager.closed.raised() => return,
             };
             // A load balancer may lead each connection to another node. The node passes requests on between its cores.
-            let is_behind_seed = node.is_some_and(|node| manager.seed_routes.of(node).is_some());
+            let is_behind_seed = key.node.is_some_and(|node| manager.seed_routes.of(node).is_some());
             let result = result.or_else(|error| {
                 manager
                     .open_at(Key { core: 0, ..key })
                     .filter(|_| is_behind_seed)
                     .ok_or(error)
             });
-            manager.settle(key, node, failures, &result);
-            let _ = report.send(Some(result));
+            let _ = report.send(Some(manager.settle(key, failures, result)));
         });
         Ok(Found::Connecting(outcome))
     }
 
-    fn settle(&self, key: Key, node: Option<u64>, failures: u32, result: &Result<Arc<Connection>, ConnectError>) {
-        if let (Some(node), Err(error)) = (node, result) {
-            // Once an attempt, however many wait for it.
-            self.health.of(node).failed(error, (self.random)());
-        }
+    /// Records the result of an attempt, and returns the result for those who wait for it.
+    ///
+    /// A connection to a seed takes the place of the node that has answered. If a seed and its node were dialled at the same time, the
+    /// first connection is kept.
+    fn settle(&self, key: Key, failures: u32, result: Connected) -> Connected {
         let mut state = self.lock();
         let Some(OfRuntime { links, .. }) = state.current() else {
-            return;
+            return result;
         };
-        match result {
+        let node = result.as_ref().map_or(key.node, |new| Some(new.peer.node));
+        let place = Key { node, ..key };
+        if place != key {
+            links.remove(&key);
+        }
+        if let Some(first) = links.get(&place).and_then(Link::open).cloned() {
+            drop(state);
+            if let Some(second) = result.ok().filter(|new| !Arc::ptr_eq(new, &first)) {
+                second.close(SUPERFLUOUS);
+            }
+            return Ok(first);
+        }
+        match &result {
             Ok(connection) => {
-                links.insert(key, Link::Open(connection.clone()));
+                links.insert(place, Link::Open(connection.clone()));
             }
             Err(error) => {
                 tracing::debug!(addr = %key.addr, core = key.core, %error, "cannot connect");
@@ -479,41 +522,37 @@ impl ConnectionManager {
                 links.insert(
                     key,
                     Link::Failed {
-                        node,
                         error: error.clone(),
                         failures: failures.saturating_add(1),
                         until: Instant::now() + wait,
                     },
                 );
+                if let Some(node) = node {
+                    // Once an attempt, however many wait for it.
+                    self.health.of(node).failed(error, (self.random)());
+                }
             }
         }
+        result
     }
 
     /// Connects to a node at its own address, or at a seed that leads to it. The error is that of its own address.
-    async fn connect_over_udp(
-        &self,
-        key: Key,
-        node: Option<u64>,
-        is_repeated: bool,
-    ) -> Result<Arc<Connection>, ConnectError> {
+    async fn connect_over_udp(&self, key: Key, is_repeated: bool) -> Connected {
         let dial = async |(addr, delay): (SocketAddr, Duration)| {
             if !delay.is_zero() {
                 sleep(delay).await;
             }
-            (
-                addr,
-                self.dial(Key { addr, ..key }, node, Path::Udp { is_repeated }).await,
-            )
+            (addr, self.dial(Key { addr, ..key }, Path::Udp { is_repeated }).await)
         };
         let mut attempts = FuturesUnordered::new();
-        for candidate in self.seed_routes.candidates(node, key.addr) {
+        for candidate in self.seed_routes.candidates(key.node, key.addr) {
             attempts.push(dial(candidate));
         }
         let mut failure = interrupted(key);
         while let Some((addr, result)) = attempts.next().await {
             match result {
                 Ok(connection) => {
-                    match node {
+                    match key.node {
                         Some(node) if addr == key.addr => self.seed_routes.remove(node),
                         Some(node) => self.seed_routes.insert(node, addr),
                         None => {}
@@ -527,14 +566,14 @@ impl ConnectionManager {
         Err(failure)
     }
 
-    async fn dial(&self, key: Key, node: Option<u64>, path: Path<'_>) -> Result<Arc<Connection>, ConnectError> {
+    async fn dial(&self, key: Key, path: Path<'_>) -> Connected {
         let peer = key.addr.to_string();
         let no_answer = ConnectError::NoAnswer {
             peer: peer.clone(),
             after: self.connect_timeout,
         };
         let refused = Refused::default();
-        let opening = self.open(key, node, path, &peer, &refused);
+        let opening = self.open(key, path, &peer, &refused);
         let opened = timeout(self.connect_timeout, opening).await.unwrap_or(Err(no_answer));
         opened.map_err(
             |error| match refused.lock().unwrap_or_else(PoisonError::into_inner).take() {
@@ -544,14 +583,7 @@ impl ConnectionManager {
         )
     }
 
-    async fn open(
-        &self,
-        key: Key,
-        node: Option<u64>,
-        path: Path<'_>,
-        peer: &str,
-        refused: &Refused,
-    ) -> Result<Arc<Connection>, ConnectError> {
+    async fn open(&self, key: Key, path: Path<'_>, peer: &str, refused: &Refused) -> Connected {
         let failed = |error: quinn::ConnectionError| explain(peer, &error);
         let unreachable = |reason: String| ConnectError::Unreachable {
             peer: peer.to_owned(),
@@ -570,7 +602,7 @@ impl ConnectionManager {
                 Some(tunnel),
             ),
         };
-        let mut config = self.quic_config(key, node, refused.clone())?;
+        let mut config = self.quic_config(key, refused.clone())?;
         config.transport_config(Arc::new(transport));
         let connecting = endpoint.connect_with(config, addr, SERVER_NAME);
         let connecting = connecting.map_err(|error| unreachable(error.to_string()))?;
@@ -579,7 +611,7 @@ impl ConnectionManager {
             .peer_identity()
             .and_then(|chain| chain.downcast::<Vec<CertificateDer<'_>>>().ok());
         let certificate = chain.map_or_default(|chain| Serial::of(&chain));
-        if let Some(node) = node {
+        if let Some(node) = key.node {
             self.revocations().note_certificate(node, &certificate);
         }
         self.revocations().check(peer, &certificate)?;
@@ -716,8 +748,8 @@ impl ConnectionManager {
         })
     }
 
-    fn quic_config(&self, key: Key, node: Option<u64>, refused: Refused) -> Result<quinn::ClientConfig, ConnectError> {
-        let tls = self.identity.tls(node, refused)?;
+    fn quic_config(&self, key: Key, refused: Refused) -> Result<quinn::ClientConfig, ConnectError> {
+        let tls = self.identity.tls(key.node, refused)?;
         let tls = QuicClientConfig::try_from(tls).map_err(|error| ConnectError::Config(error.to_string()))?;
         let mut cid = [0; CID_LEN];
         self.identity.random(&mut cid)?;

@@ -57,7 +57,7 @@ impl Inner {
                 let connected = self.connections.open_keys();
                 let rank = |node: &&Node| {
                     // Every second attempt may need a connection, so that one node's refusals do not fail the request.
-                    let is_avoided = attempt.is_multiple_of(2) && connected.iter().all(|key| key.addr != node.addr);
+                    let is_avoided = attempt.is_multiple_of(2) && connected.iter().all(|key| key.node != Some(node.id));
                     (
                         self.health.of(node.id).is_down(),
                         node.state == NodeState::Down,
@@ -136,7 +136,7 @@ impl Inner {
             let health = self.health.of(target.node);
             match health.admit() {
                 Admission::Pass => {
-                    let is_ready = self.connections.is_ready(Key::of(target), target.node);
+                    let is_ready = self.connections.is_ready(Key::of(target));
                     let candidates = if is_ready { &mut connected } else { &mut others };
                     candidates.push(Candidate {
                         target,

@@ -62,7 +62,7 @@ impl Inner {
     #[cold]
     fn reach(self: &Arc<Self>, follower: Target) {
         match self.health.of(follower.node).admit() {
-            Admission::Pass => _ = self.connections.is_ready(Key::of(follower), follower.node),
+            Admission::Pass => _ = self.connections.is_ready(Key::of(follower)),
             Admission::Probe => self.probe(follower),
             Admission::Refuse => {}
         }

@@ -59,23 +59,22 @@ impl Inner {
         let mut others: Vec<(Key, u64)> = {
             let routes = self.read_routes();
             let others = routes.map().nodes.iter().filter(|node| node.id != silent);
-            let place = |addr| Key { addr, core: 0 };
-            others.map(|node| (place(node.addr), node.id)).collect()
+            others.map(|node| (Key::of_node(node), node.id)).collect()
         };
         let connected = self.connections.open_keys();
         if others.is_empty()
             || others
                 .iter()
-                .any(|(other, _)| connected.iter().any(|key| key.addr == other.addr))
+                .any(|(other, _)| connected.iter().any(|key| key.node == other.node))
         {
             return;
         }
         let first = self.random() as usize % others.len();
         others.rotate_left(first);
         others.sort_by_key(|(_, node)| self.health.of(*node).is_down());
-        for (key, node) in others.into_iter().take(FALLBACK_NODES) {
+        for (key, _) in others.into_iter().take(FALLBACK_NODES) {
             // Opened in the background.
-            self.connections.is_ready(key, node);
+            self.connections.is_ready(key);
         }
     }
 }

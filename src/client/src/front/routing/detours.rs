@@ -41,11 +41,7 @@ impl Inner {
     /// A node that can forward a shard's requests. A connected one is preferred, because the others may be out of reach too.
     pub(crate) fn detour(&self, routes: &Routes, shard: u16, attempt: u32) -> Option<Target> {
         let connected = self.connections.open_keys();
-        let is_connected = |node| {
-            routes
-                .node(node)
-                .is_some_and(|node| connected.iter().any(|key| key.addr == node.addr))
-        };
+        let is_connected = |node| connected.iter().any(|key| key.node == Some(node));
         let is_usable = |node| !self.health.of(node).is_down();
         // A connected node that keeps failing the request may be cut off itself.
         let near = routes.detour(shard, attempt, |node| {

@@ -73,7 +73,7 @@ impl Inner {
         target: Target,
         until: Instant,
     ) -> Option<Result<Arc<Connection>, Error>> {
-        let connecting = self.connections.get(Key::of(target), Some(target.node), until);
+        let connecting = self.connections.get(Key::of(target), until);
         let Some(shard) = shard.filter(|shard| !self.is_replaced(*shard, target)) else {
             return Some(connecting.await);
         };

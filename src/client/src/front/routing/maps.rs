@@ -94,10 +94,7 @@ impl Inner {
         let after = self.allowed(allowed);
         let caught_up = async {
             while self.read_routes().epoch() < meta.map_epoch {
-                let from = self.read_routes().node(meta.node).map(|node| Key {
-                    addr: node.addr,
-                    core: 0,
-                });
+                let from = self.read_routes().node(meta.node).map(Key::of_node);
                 if Box::pin(self.refresh(from)).await.is_err() || self.read_routes().epoch() < meta.map_epoch {
                     sleep(STAGGER).await;
                 }
@@ -116,9 +113,9 @@ impl Inner {
             .order(from)
             .into_iter()
             .enumerate()
-            .map(|(n, (key, node))| async move {
+            .map(|(n, key)| async move {
                 sleep(STAGGER * n as u32).await;
-                let connection = self.connections.get(key, node, Instant::now() + wait).await?;
+                let connection = self.connections.get(key, Instant::now() + wait).await?;
                 Ok(self.seeds.map_through(&self.connections, &connection).await?.1)
             })
             .collect();
@@ -132,34 +129,29 @@ impl Inner {
         Err(last)
     }
 
-    /// Returns the nodes to ask for the map, in order, each with its id if that is known.
-    fn order(&self, from: Option<Key>) -> Vec<(Key, Option<u64>)> {
-        let mut nodes: Vec<(Key, Option<u64>)> = {
-            let routes = self.read_routes();
-            let place = |addr| Key { addr, core: 0 };
-            let nodes = routes.map().nodes.iter();
-            nodes.map(|node| (place(node.addr), Some(node.id))).collect()
-        };
+    /// Returns the nodes to ask for the map, in order.
+    fn order(&self, from: Option<Key>) -> Vec<Key> {
+        let mut nodes: Vec<Key> = self.read_routes().map().nodes.iter().map(Key::of_node).collect();
         if !nodes.is_empty() {
             let first = self.random() as usize % nodes.len();
             nodes.rotate_left(first);
         }
-        let id_at = |key: Key| nodes.iter().find(|(at, _)| at.addr == key.addr).and_then(|at| at.1);
         let mut connected = self.connections.open_keys();
         if !connected.is_empty() {
             let first = self.random() as usize % connected.len();
             connected.rotate_left(first);
         }
-        let connected = connected.into_iter().map(|key| (key, id_at(key)));
-        let mut order: Vec<(Key, Option<u64>)> = Vec::new();
-        let first = from.map(|key| (key, id_at(key)));
-        for candidate in first.into_iter().chain(connected).chain(nodes.iter().copied()) {
-            if order.iter().all(|(have, _)| have.addr != candidate.0.addr) {
+        let mut order: Vec<Key> = Vec::new();
+        for candidate in from.into_iter().chain(connected).chain(nodes) {
+            if order
+                .iter()
+                .all(|have| (have.node, have.addr) != (candidate.node, candidate.addr))
+            {
                 order.push(candidate);
             }
         }
         // Nodes that are considered down come last. The sort is stable, so the order is otherwise kept.
-        order.sort_by_key(|(_, node)| node.is_some_and(|node| self.health.of(node).is_down()));
+        order.sort_by_key(|key| key.node.is_some_and(|node| self.health.of(node).is_down()));
         order.truncate(NODES_ASKED);
         order
     }
@@ -220,7 +212,7 @@ impl Inner {
         self.first_map.set_known();
         self.leaders_moved();
         if !nodes.is_empty() {
-            self.connections.prune(|addr| nodes.iter().any(|node| node.1 == addr));
+            self.connections.prune(&nodes);
             let is_member = |id| nodes.iter().any(|node| node.0 == id);
             self.health.retain(is_member);
             self.connections.revocations().retain(is_member);

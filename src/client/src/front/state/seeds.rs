@@ -179,10 +179,9 @@ impl Seeds {
             })
         };
         let others = map.0.nodes.iter().filter(|other| other.id != node).take(MEMBERS_ASKED);
-        let others: Vec<(u64, SocketAddr)> = others.map(|other| (other.id, other.addr)).collect();
-        let attempts = others.into_iter().map(|(id, addr)| async move {
-            let key = Key { addr, core: 0 };
-            let connection = manager.get(key, Some(id), Instant::now() + self.wait).await?;
+        let others: Vec<(u64, Key)> = others.map(|other| (other.id, Key::of_node(other))).collect();
+        let attempts = others.into_iter().map(|(id, key)| async move {
+            let connection = manager.get(key, Instant::now() + self.wait).await?;
             match fetch_map(&connection, self.wait).await? {
                 map if is_removed(id, &map.0) || (!was_removed && (map.0.epoch == 0 || is_cut_off(&map.0))) => {
                     Err(removed())
@@ -212,12 +211,11 @@ impl Seeds {
 
     async fn map_from(&self, manager: &Arc<ConnectionManager>, seed: &Seed) -> Result<Sent, ConnectError> {
         let attempts = self.locate(seed).await?.into_iter().map(|addr| async move {
-            let key = Key { addr, core: 0 };
             let map = async {
-                let connection = manager.get(key, None, Instant::now() + self.wait).await?;
+                let connection = manager.get(Key::of_seed(addr), Instant::now() + self.wait).await?;
                 let sent = self.map_through(manager, &connection).await?;
                 if let Some(node) = sent.1.0.node(connection.peer.node).filter(|node| node.addr != addr) {
-                    manager.add_seed_route(key, node.id, node.addr);
+                    manager.add_seed_route(addr, node);
                 }
                 Ok(sent)
             };

@@ -781,7 +781,7 @@ async fn subscribe(watch: &Spec, target: Target, places: Vec<Place>) -> Result<(
         Some(connection) => Some(Ok(connection)),
         None => {
             inner
-                .unless_bypassed(target, true, inner.connections.get(key, Some(target.node), deadline))
+                .unless_bypassed(target, true, inner.connections.get(key, deadline))
                 .await
         }
     };

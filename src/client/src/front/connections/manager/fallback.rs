@@ -19,7 +19,7 @@ use futures_util::stream::FuturesUnordered;
 use quinn::VarInt;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{ConnectionManager, Key, Link, Path};
+use super::{Connected, ConnectionManager, Key, Link, Path};
 use crate::core::error::ConnectError;
 use crate::core::silence::Hearing;
 use crate::front::connections::connection::Connection;
@@ -42,14 +42,9 @@ const DRAIN: Duration = Duration::from_mins(1);
 type Attempt<T> = Result<T, Option<ConnectError>>;
 
 impl ConnectionManager {
-    /// Connects to `key` over UDP or through a tunnel. `node` is who should be there; `None` stands for a seed.
-    pub(super) async fn connect(
-        self: &Arc<Self>,
-        key: Key,
-        node: Option<u64>,
-        is_repeated: bool,
-    ) -> Result<Arc<Connection>, ConnectError> {
-        let udp = self.connect_over_udp(key, node, is_repeated);
+    /// Connects to `key` over UDP or through a tunnel.
+    pub(super) async fn connect(self: &Arc<Self>, key: Key, is_repeated: bool) -> Connected {
+        let udp = self.connect_over_udp(key, is_repeated);
         let Some(tunnels) = self.tunnels().filter(|_| self.transport != Transport::Udp) else {
             return udp.await;
         };
@@ -63,7 +58,7 @@ impl ConnectionManager {
             if !is_at_once {
                 self.udp_is_silent().await;
             }
-            Box::pin(self.connect_over_tcp(&tunnels, key, node, is_at_once)).await
+            Box::pin(self.connect_over_tcp(&tunnels, key, is_at_once)).await
         };
         let tcp = async { timeout_at(deadline, tcp).await.unwrap_or(Err(None)) };
         if self.transport == Transport::Tcp {
@@ -121,20 +116,25 @@ impl ConnectionManager {
         self: &Arc<Self>,
         tunnels: &Arc<Tunnels>,
         key: Key,
-        node: Option<u64>,
         repeats: bool,
     ) -> Attempt<Arc<Connection>> {
-        let usable = self.tunnels_to(tunnels, key.addr, node, repeats).await?;
+        let usable = self.tunnels_to(tunnels, key.addr, key.node, repeats).await?;
         // A relay may be cut off from the member.
         let attempts = (0..).zip(&usable).map(|(turn, tunnel)| {
             Box::pin(async move {
                 if turn > 0 {
                     sleep(STAGGER * turn).await;
                 }
-                let node = node.unwrap_or_else(|| tunnel.relay().node);
-                self.dial(key, Some(node), Path::Tunnel(tunnel, node))
-                    .await
-                    .map_err(|error| (!tunnel.queues.is_finished()).then_some(error))
+                let node = key.node.unwrap_or_else(|| tunnel.relay().node);
+                self.dial(
+                    Key {
+                        node: Some(node),
+                        ..key
+                    },
+                    Path::Tunnel(tunnel, node),
+                )
+                .await
+                .map_err(|error| (!tunnel.queues.is_finished()).then_some(error))
             })
         });
         let (connection, _) = select_ok(attempts).await?;
@@ -257,7 +257,7 @@ impl ConnectionManager {
     /// Replaces one node's connections by ones over UDP, until an attempt fails. `is_repeated`: they take new sockets.
     async fn move_to_udp(&self, links: Vec<(Key, Arc<Connection>)>, is_repeated: bool) {
         for (key, old) in links {
-            let Ok(new) = self.connect_over_udp(key, Some(old.peer.node), is_repeated).await else {
+            let Ok(new) = self.connect_over_udp(key, is_repeated).await else {
                 return;
             };
             tracing::debug!(addr = %key.addr, core = key.core, "returned to UDP");
