@@ -5,11 +5,12 @@
 //! # Invariants
 //! - Nothing is relayed before a core has accepted the client's certificate, or after it has withdrawn that. A tunnel has a TLS
 //!   configuration of its own, so this holds on a plaintext listener too, and a token opens none.
-//! - Datagrams go only to the address that this node's map has for a member, and come only from such an address.
+//! - Datagrams go only to the address that this node's map has for a member, and come only from such an address or from this node.
 //! - No connection between nodes is relayed: it would take the priority and the share of handshakes of this node's own.
 //! - A tunnel is one of the listener's connections, and its buffers count against `http.buffer`.
 //! - The TCP connection is closed gently. `kubectl port-forward` ends when any of its connections is reset.
 
+mod own_address;
 mod relay;
 
 use std::io;

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -19,6 +19,7 @@ use tokio::net::UdpSocket;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
+use super::own_address::OwnAddress;
 use crate::backend::Closed;
 use crate::caller::Caller;
 use crate::mutex::lock;
@@ -54,8 +55,7 @@ pub(super) struct Relay {
     /// The node as its own client, for the map.
     own: Caller,
     socket: UdpSocket,
-    /// Where this node itself is reached.
-    own_address: SocketAddr,
+    own_address: OwnAddress,
     is_between_nodes: fn(&[u8]) -> bool,
     /// The members that datagrams were sent to, by address.
     members: Mutex<HashMap<SocketAddr, u64>>,
@@ -72,23 +72,17 @@ impl Relay {
     ) -> Result<Self, Closed> {
         let socket = bind(listen.ip())
             .map_err(|error| closed(close_code::CROWDED, format!("the node cannot open a socket: {error}")))?;
-        let own_ip = match listen.ip() {
-            IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Ipv4Addr::LOCALHOST.into(),
-            IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Ipv6Addr::LOCALHOST.into(),
-            ip => ip,
-        };
-        let relay = Self {
+        let routes = routes(state, &own).await?;
+        let advertised = routes.map.node(state.node().id).map_or(listen, |node| node.addr);
+        Ok(Self {
             state: state.clone(),
-            own,
+            own: own.with_timeout(MAP_TIMEOUT),
             socket,
-            own_address: SocketAddr::new(own_ip, listen.port()),
+            own_address: OwnAddress::new(listen, advertised.ip()),
             is_between_nodes,
             members: Mutex::default(),
             pinged: Notify::new(),
-        };
-        relay.routes().await?;
-        let own = relay.own.with_timeout(MAP_TIMEOUT);
-        Ok(Self { own, ..relay })
+        })
     }
 
     /// The port from which members get the client's datagrams.
@@ -129,29 +123,17 @@ impl Relay {
         ended.ok().and_then(|(reason, ())| reason)
     }
 
-    /// The map, which is at most a second old. A node that was removed relays nothing, since it learns of no revocation.
-    async fn routes(&self) -> Result<Arc<Routes>, Closed> {
-        let routes = self.state.routes(&self.own, 0).await;
-        let routes = routes.map_err(|error| closed(close_code::SHUTTING_DOWN, error.message))?;
-        match routes.map.node(self.state.node().id) {
-            Some(own) if own.state == NodeState::Down => {
-                Err(closed(close_code::WRONG_NODE, "the node was removed from its cluster"))
-            }
-            _ => Ok(routes),
-        }
-    }
-
     /// The address of a member's client port, in the form that the socket takes.
     fn address_of(&self, routes: &Routes, node: u64) -> Option<SocketAddr> {
         if node == self.state.node().id {
-            return Some(self.own_address);
+            return Some(self.own_address.destination());
         }
         let member = routes
             .map
             .node(node)
             .filter(|member| !is_replaced(&routes.map, member))?;
         let address = member.addr;
-        Some(match (self.own_address, address) {
+        Some(match (self.own_address.destination(), address) {
             (SocketAddr::V6(_), SocketAddr::V4(address)) => (address.ip().to_ipv6_mapped(), address.port()).into(),
             _ => address,
         })
@@ -179,7 +161,7 @@ impl Relay {
 
     /// Takes the complete frames off `bytes`.
     async fn send_frames(&self, bytes: &mut &[u8]) -> Result<(), Closed> {
-        let routes = self.routes().await?;
+        let routes = routes(&self.state, &self.own).await?;
         lock(&self.members).retain(|address, node| self.address_of(&routes, *node) == Some(*address));
         let malformed = |reason: String| closed(close_code::PROTOCOL, reason);
         while let Some(frame) = TunnelFrame::take(bytes).map_err(|error| malformed(error.to_string()))? {
@@ -241,13 +223,26 @@ impl Relay {
         while out.len() < BATCH_BYTES
             && let Ok((len, source)) = self.socket.try_recv_from(datagram)
         {
-            let Some(&node) = members.get(&source) else {
+            let own = || self.own_address.is_source(source).then(|| self.state.node().id);
+            let Some(node) = members.get(&source).copied().or_else(own) else {
                 self.state.counters().tunnel_datagrams_refused.fetch_add(1, Relaxed);
                 return;
             };
             let payload = &datagram[..len];
             TunnelFrame::Datagram { node, payload }.encode(out);
         }
+    }
+}
+
+/// The map, which is at most a second old. A node that was removed relays nothing, since it learns of no revocation.
+async fn routes(state: &AppState, own: &Caller) -> Result<Arc<Routes>, Closed> {
+    let routes = state.routes(own, 0).await;
+    let routes = routes.map_err(|error| closed(close_code::SHUTTING_DOWN, error.message))?;
+    match routes.map.node(state.node().id) {
+        Some(own) if own.state == NodeState::Down => {
+            Err(closed(close_code::WRONG_NODE, "the node was removed from its cluster"))
+        }
+        _ => Ok(routes),
     }
 }
 

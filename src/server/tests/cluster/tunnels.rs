@@ -2,6 +2,7 @@
 
 mod forwarder;
 mod guards;
+mod relays;
 
 use std::net::SocketAddr;
 use std::path::Path;
