@@ -3,14 +3,21 @@
 //! A live node acknowledges packets within milliseconds, however long its replies take. A node that sends nothing after a ping is
 //! therefore down or partitioned, which the client notices long before its requests time out. Silence alone fails no request, since
 //! the node may recover. The client stops waiting only once the shard has another leader.
+//!
+//! A client that is short of CPU sends and receives late, because a datagram passes several tasks and each waits for its turn. It would take
+//! its own delay for the node's silence, and add to its load with pings. Such a client's polls are late too, so a few late polls do not count.
 
 use std::time::Duration;
 
 /// The polling interval while requests are in flight.
 pub const LOOK: Duration = Duration::from_millis(50);
 
-/// What one look may count for, at most: a client that did not run for a while has not listened either.
-const MOST_COUNTED: Duration = Duration::from_millis(100);
+/// The time since the previous poll from which a poll is late. It is also the most that one poll counts for.
+const LATE: Duration = Duration::from_millis(100);
+
+/// The late polls that do not count as silence, before the ping and again after it. A request and its reply take up to four turns of the
+/// client's tasks.
+pub const EXCUSED_LOOKS: u8 = 3;
 
 /// How long a leader that was replaced, and is heard of, may take to say what became of what it was asked before. It answers at once, unless
 /// the others cannot reach it.
@@ -48,6 +55,8 @@ pub struct Silence {
     /// When it was looked last, since the node owes an answer.
     looked: Option<Duration>,
     lasted: Duration,
+    /// The late polls that were not counted, before the ping and after it.
+    excused: [u8; 2],
 }
 
 impl Silence {
@@ -62,19 +71,30 @@ impl Silence {
     pub fn look_with_rtt(&mut self, received_count: u64, now: Duration, rtt: Duration) -> Hearing {
         let looked = self.looked.replace(now);
         let passed = looked.map_or(Duration::ZERO, |looked| now.saturating_sub(looked));
-        if received_count == self.received_count {
-            self.lasted += passed.min(MOST_COUNTED);
-        } else {
-            self.received_count = received_count;
-            self.lasted = Duration::ZERO;
+        if received_count != self.received_count {
+            *self = Self {
+                received_count,
+                looked: self.looked,
+                ..Self::default()
+            };
+            return Hearing::Heard;
         }
-        Hearing::after(self.lasted.saturating_sub((rtt * 2).saturating_sub(LOOK)))
+        let after = |lasted: Duration| Hearing::after(lasted.saturating_sub((rtt * 2).saturating_sub(LOOK)));
+        let is_pinged = after(self.lasted) > Hearing::Heard;
+        let excused = &mut self.excused[usize::from(is_pinged)];
+        if passed >= LATE && *excused < EXCUSED_LOOKS {
+            *excused += 1;
+        } else {
+            self.lasted += passed.min(LATE);
+        }
+        after(self.lasted)
     }
 
     /// Records that no request is in flight.
     pub const fn rest(&mut self) {
         self.looked = None;
         self.lasted = Duration::ZERO;
+        self.excused = [0; 2];
     }
 }
 
@@ -135,8 +155,31 @@ mod tests {
     fn a_client_that_did_not_run_has_not_listened() {
         let mut silence = Silence::default();
         assert_eq!(silence.look(0, MS), Hearing::Heard);
-        assert_eq!(silence.look(0, LOOK * 1000), Hearing::Quiet);
-        assert_eq!(silence.look(1, LOOK * 1001), Hearing::Heard);
+        assert_eq!(silence.look(0, LOOK * 1000), Hearing::Heard);
+        assert_eq!(listen(&mut silence, 0, LOOK * 1001, 2), Hearing::Quiet);
+        assert_eq!(silence.look(1, LOOK * 1003), Hearing::Heard);
+    }
+
+    #[test]
+    fn only_a_client_whose_polls_are_late_waits_longer_and_it_still_finds_a_dead_node() {
+        let looks_until = |interval: Duration| {
+            [Hearing::Quiet, Hearing::Silent, Hearing::Gone].map(|hearing| {
+                let mut silence = Silence::default();
+                (0..100)
+                    .find(|&look| silence.look(0, interval * look) == hearing)
+                    .unwrap()
+            })
+        };
+        assert_eq!(looks_until(LOOK), [2, 5, 10]);
+        assert_eq!(looks_until(90 * MS), [2, 3, 6]);
+        assert_eq!(looks_until(LATE), [4, 9, 11]);
+        assert_eq!(looks_until(10 * LATE), [4, 9, 11]);
+    }
+
+    #[test]
+    fn a_client_that_is_short_of_cpu_pings_no_node_whose_replies_take_four_turns() {
+        let mut silence = Silence::default();
+        assert!((0..100).all(|look| silence.look((look / 4).into(), 3 * LATE * look) == Hearing::Heard));
     }
 
     #[test]

@@ -58,7 +58,7 @@ use super::watch_table::WatchTable;
 use crate::core::pending::Pending;
 use crate::core::silence::{Hearing, LOOK, Silence, is_lost};
 use crate::front::transport::idle::{CHECK_INTERVAL, IdleTimer, now_ms};
-use crate::front::transport::probe::is_port_closed;
+use crate::front::transport::probe::has_exited;
 use crate::front::transport::revocations::{REVOKED, Serial};
 use crate::front::transport::streams::{CancelOnDrop, Loss, describe};
 use crate::front::transport::tunnel::Tunnel;
@@ -812,7 +812,8 @@ impl Drop for InFlight<'_> {
 /// Checks whether the port of a quiet node is closed, which shows that its process has exited. `heard` is the count of received datagrams
 /// when the silence was noticed.
 async fn probe_port(connection: Arc<Connection>, heard: u64) {
-    if connection.peer.tunnel.is_none() && is_port_closed(connection.quic.remote_address()).await {
+    let has_answered = || connection.quic.stats().udp_rx.datagrams != heard;
+    if connection.peer.tunnel.is_none() && has_exited(connection.quic.remote_address(), has_answered).await {
         connection.lock().refused_at = Some(heard);
         connection.sweeper.notify_one();
     }

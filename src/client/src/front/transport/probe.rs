@@ -9,13 +9,34 @@ use std::time::Duration;
 
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use crate::core::silence::EXCUSED_LOOKS;
 
 /// How long the answer is waited for. By then the silence alone says as much.
 const TIMEOUT: Duration = Duration::from_millis(400);
 
+/// The time for a live node to answer a ping, which saves the probe.
+const PING_GRACE: Duration = Duration::from_millis(10);
+
+/// Whether the process of a node that has just been pinged has exited. `has_answered` tells whether anything has arrived from it since.
+pub(crate) async fn has_exited(addr: SocketAddr, has_answered: impl Fn() -> bool) -> bool {
+    for _ in 0..=EXCUSED_LOOKS {
+        let due = Instant::now() + PING_GRACE;
+        sleep_until(due).await;
+        if has_answered() {
+            return false;
+        }
+        // After a late timer, the ping or its answer may still be waiting in this process.
+        if due.elapsed() < PING_GRACE {
+            break;
+        }
+    }
+    is_port_closed(addr).await
+}
+
 /// Whether the host of `addr` answers that nothing listens there.
-pub(crate) async fn is_port_closed(addr: SocketAddr) -> bool {
+async fn is_port_closed(addr: SocketAddr) -> bool {
     matches!(timeout(TIMEOUT, refusal(addr)).await, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
@@ -43,6 +64,14 @@ mod tests {
         assert!(!is_port_closed(addr).await);
         // A connected socket keeps the port from other tests, and takes nothing from a third address.
         listener.connect(addr).await.unwrap();
-        assert!(is_port_closed(addr).await);
+        assert!(has_exited(addr, || false).await);
+    }
+
+    #[tokio::test]
+    async fn a_node_that_answers_its_ping_is_not_probed() {
+        let listener = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        listener.set_nonblocking(true).unwrap();
+        assert!(!has_exited(listener.local_addr().unwrap(), || true).await);
+        assert_eq!(listener.recv(&mut [0]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
     }
 }
