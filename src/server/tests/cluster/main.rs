@@ -17,6 +17,7 @@ mod commands;
 mod consent;
 mod cores;
 mod databases;
+mod delays;
 mod directories;
 mod disks;
 mod faults;

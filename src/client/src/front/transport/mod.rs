@@ -3,6 +3,7 @@
 //! Nothing here knows of shards or of the cluster map.
 
 mod acknowledgements;
+mod arrivals;
 pub(super) mod crypto;
 pub(super) mod idle;
 pub(super) mod mtu;

@@ -14,6 +14,7 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
+use super::arrivals::Arrivals;
 use crate::core::metrics::SocketMetrics;
 
 /// Largest UDP payload that is probed for and accepted. Loopback and jumbo networks carry far more than 1,500 bytes, and a
@@ -30,6 +31,7 @@ const MAX_BATCH_BYTES: usize = 65_507;
 #[derive(Debug, Default)]
 pub(crate) struct SocketCounters {
     refused_sends: AtomicU64,
+    pub(crate) arrivals: Arrivals,
 }
 
 impl SocketCounters {
@@ -159,6 +161,7 @@ impl AsyncUdpSocket for Socket {
                 Ok(())
             });
             if count > 0 {
+                self.counters.arrivals.note();
                 return Poll::Ready(Ok(count));
             }
         }

@@ -4,6 +4,10 @@
 //! node that is down causes none. Both share the attempt's timeout. While tunnels are in use there is no delay, and a task keeps trying
 //! UDP for their connections.
 //!
+//! A slow handshake is no reason for a tunnel, which would cost a busy node or client two more handshakes. So any datagram that arrives
+//! ends the attempt over TCP, even a mere Retry packet, and UDP gets half of the timeout. The path may still drop later datagrams, so a
+//! tunnel is tried in the other half.
+//!
 //! A node's HTTP port is taken to have the number of its UDP port. So a forwarded port is a seed like any other.
 
 use std::collections::BTreeMap;
@@ -17,17 +21,17 @@ use futures_util::StreamExt as _;
 use futures_util::future::{Either, join_all, select, select_ok};
 use futures_util::stream::FuturesUnordered;
 use quinn::VarInt;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::{Connected, ConnectionManager, Key, Link, Path};
 use crate::core::error::ConnectError;
-use crate::core::silence::Hearing;
+use crate::core::silence::{Hearing, LOOK, Silence};
 use crate::front::connections::connection::Connection;
 use crate::front::connections::seed_routes::STAGGER;
 use crate::front::runtime::lifetime::OnDrop;
 use crate::front::transport::tunnel::{Queues, Stream, Transport, Tunnel, Tunnels};
 
-/// The head start of UDP, unless a quarter of the attempt's timeout is less. It is also the pause between two attempts over TCP.
+/// The pause between two attempts over TCP, and between two checks whether a node is still heard over UDP.
 const FALLBACK_DELAY: Duration = Duration::from_millis(250);
 /// The most addresses at which a relay is looked for.
 const MAX_RELAYS: usize = 8;
@@ -54,11 +58,23 @@ impl ConnectionManager {
             after: self.connect_timeout,
         };
         let is_at_once = self.transport == Transport::Tcp || tunnels.is_in_use.load(Relaxed);
+        let arrived = self.sockets.arrivals.next();
+        let over_tcp = || Box::pin(self.connect_over_tcp(&tunnels, key, is_at_once));
         let tcp = async {
-            if !is_at_once {
-                self.udp_is_silent().await;
+            if is_at_once {
+                return over_tcp().await;
             }
-            Box::pin(self.connect_over_tcp(&tunnels, key, is_at_once)).await
+            let early = async {
+                let _ = timeout(self.connect_timeout / 4, head_start()).await;
+                self.udp_is_silent().await;
+                over_tcp().await
+            };
+            if let Either::Right((attempt, _)) = select(pin!(arrived), pin!(early)).await {
+                return attempt;
+            }
+            sleep_until(deadline - self.connect_timeout / 2).await;
+            self.udp_is_silent().await;
+            over_tcp().await
         };
         let tcp = async { timeout_at(deadline, tcp).await.unwrap_or(Err(None)) };
         if self.transport == Transport::Tcp {
@@ -103,9 +119,8 @@ impl ConnectionManager {
         self.open_connections().iter().any(is_heard)
     }
 
-    /// Completes when UDP has had its head start, and no node is heard over it.
+    /// Completes when no node is heard over UDP.
     async fn udp_is_silent(&self) {
-        sleep(FALLBACK_DELAY.min(self.connect_timeout / 4)).await;
         while self.hears_udp() {
             sleep(FALLBACK_DELAY).await;
         }
@@ -264,6 +279,15 @@ impl ConnectionManager {
             self.exchange(key, &old, new);
             tokio::spawn(drain(old));
         }
+    }
+}
+
+/// Waits for as long as it takes to suspect a node that sends nothing: 250 ms, or longer in a client that is short of CPU.
+async fn head_start() {
+    let began = Instant::now();
+    let mut silence = Silence::default();
+    while silence.look(0, began.elapsed()) < Hearing::Silent {
+        sleep(LOOK).await;
     }
 }
 
