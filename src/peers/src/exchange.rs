@@ -6,7 +6,7 @@
 //! | type | modules | mechanism |
 //! |---|---|---|
 //! | [`Connector`] | `connector`, `nodes`, `links`, `connections`, `timers`, `reporting` | tables and calls |
-//! | | `connecting`, `locating` | dialling and closing |
+//! | | `connecting`, `locating`, `warnings` | dialling and closing |
 //! | | `writing`, `linger`, `datagrams` | output |
 //! | [`Greeter`] | `greeting`, `certificates`, `strangers`, `expulsion`, `history` | authentication, hellos, unlisted nodes |
 //! | [`Monitor`] | `monitor`, `clock_sync` | failure detection, round trips, clock offsets |
@@ -37,6 +37,7 @@ mod reporting;
 mod routes;
 mod strangers;
 mod timers;
+mod warnings;
 mod writing;
 
 use std::sync::Arc;
@@ -315,15 +316,16 @@ impl Exchange {
             _ => None,
         };
         let id = self.connector.nodes[node].id;
+        let now = self.connector.now;
         self.greeter
             .expulsion
-            .note_closed(self.connector.now, &self.connector.nodes, id, reason);
-        self.connector.history.note_closed(self.connector.now, reason);
+            .note_closed(now, &self.connector.nodes, id, reason);
+        self.connector.history.note_closed(now, reason);
         match code {
-            Some(close_code::WRONG_NODE) => {
+            Some(close_code::WRONG_NODE) if self.connector.warnings.is_due(now, id, &reason.to_string()) => {
                 tracing::warn!(node = id, %reason, "a peer reports an identity mismatch with this node");
             }
-            Some(close_code::UNAUTHORIZED) if self.greeter.expulsion.keeps_refusing(id, self.connector.now) => {
+            Some(close_code::UNAUTHORIZED) if self.greeter.expulsion.keeps_refusing(id, now) => {
                 tracing::info!(node = id, %reason, "a peer refused this node");
             }
             _ => tracing::debug!(node = id, %reason, "peer connection ended"),

@@ -109,7 +109,10 @@ impl Connector {
         if let Some(connection) = self.connections.get_mut(key) {
             let node = connection.node;
             self.nodes[node].stats.violations += 1;
-            tracing::warn!(node = self.nodes[node].id, code, reason, "peer connection closed");
+            let node = self.nodes[node].id;
+            if self.warnings.is_due(self.now, node, reason) {
+                tracing::warn!(node, addr = ?driver.remote(key), code, reason, "peer connection closed");
+            }
             self.close(driver, key, code, reason);
         }
     }

@@ -22,6 +22,7 @@ use super::linger::Linger;
 use super::links::LinkTable;
 use super::nodes::NodeTable;
 use super::timers::Timers;
+use super::warnings::Warnings;
 use super::{Delivery, ReplyTo};
 use crate::calls::{Calls, Placed};
 use crate::lane::PROMPT;
@@ -60,6 +61,7 @@ pub(crate) struct Connector {
     pub(super) linger: Linger<ConnectionKey>,
     pub(super) datagrams: Datagrams,
     pub(super) timers: Timers,
+    pub(super) warnings: Warnings,
     /// State of the generator for the backoff between dials and the choice of relays.
     pub(super) random: u64,
     /// The time of the reactor's latest call.
@@ -96,6 +98,7 @@ impl Connector {
             linger: Linger::default(),
             datagrams: Datagrams::default(),
             timers: Timers::new(now),
+            warnings: Warnings::default(),
             random,
             now,
             format: generation_proto::format::FIRST,

@@ -120,7 +120,6 @@ impl Greeter {
             Err(reason) => Err(reason),
         };
         if let Err(reason) = found {
-            tracing::warn!(node = wanted, addr = ?driver.remote(key), reason, "dialled node has an unexpected id");
             return connector.violation(driver, key, close_code::WRONG_NODE, &reason);
         }
         for lane in 0..LANES {
