@@ -15,6 +15,7 @@ mod read_commands;
 pub(super) mod running;
 pub(super) mod seeds;
 pub(super) mod sessions;
+pub(super) mod turns;
 
 use std::fmt;
 use std::sync::atomic::AtomicU16;
@@ -38,6 +39,7 @@ use self::read_commands::ReadCommands;
 use self::running::Running;
 use self::seeds::{Resolver, Seeds};
 use self::sessions::Sessions;
+use self::turns::Turns;
 use super::connections::health::Health;
 use super::connections::manager::ConnectionManager;
 use super::runtime::lifetime::{Cleanups, Restartable, Signal};
@@ -125,6 +127,7 @@ pub(crate) struct Inner {
     pub(super) command_keys: CommandKeys,
     pub(super) read_commands: ReadCommands,
     pub(super) cleanups: Cleanups,
+    pub(super) turns: Turns,
     /// Origin of [`Inner::now`].
     origin: Instant,
 }
@@ -234,6 +237,7 @@ impl Inner {
             command_keys: CommandKeys::default(),
             read_commands: ReadCommands::default(),
             cleanups: Cleanups::default(),
+            turns: Turns::default(),
             origin,
         })
     }

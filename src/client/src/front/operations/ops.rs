@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use generation_proto::limits::DEFAULT_MAX_VALUE_LEN;
 use generation_proto::txn::Expiry;
 use generation_proto::{Condition as Wire, Operation, RequestOptions};
+use tokio::time::Instant;
 
 use super::long;
 use super::transaction::{self, execute_alone};
@@ -507,7 +508,11 @@ fn put_any<'c>(
         };
         match result {
             Err(refusal) if long::needs_pieces(value, &refusal) => {
-                Box::pin(long::put(client, &op, value, refusal, timeout)).await
+                // A put that depends on the previous entry would upload its value again after each other put of the key.
+                let turn = client.inner.turns.join(client.database, [key]);
+                turn.take(Instant::now() + client.inner.allowed(timeout)).await;
+                turn.keep(Box::pin(long::put(client, &op, value, refusal, timeout)))
+                    .await
             }
             result => result,
         }

@@ -21,6 +21,7 @@ use crate::front::requests::attempt::{To, request_len};
 use crate::front::requests::direct::Call;
 use crate::front::requests::options::{Sending, common_options, in_database};
 use crate::front::routing::placement::Route;
+use crate::front::state::turns::Turn;
 
 /// The execution of a transaction; see [`Client::transaction`].
 #[must_use = "a request is sent when it is awaited"]
@@ -84,7 +85,7 @@ impl<'c, K: AsRef<[u8]>> Update<'c, K> {
         }
     }
 
-    /// How long conflicts are retried; the client's timeout unless set. Each request also has this long.
+    /// How long conflicts are retried, and a turn is waited for; the client's timeout unless set. Each request also has this long.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self
@@ -92,7 +93,7 @@ impl<'c, K: AsRef<[u8]>> Update<'c, K> {
 
     /// Reads the keys atomically, and passes their entries to `change` in the order given. The operations that it adds to its second
     /// argument are committed if none of the keys has changed since. Otherwise all of this is repeated after a random delay, so `change`
-    /// should have no other effects.
+    /// should have no other effects. Calls of one client and its clones that write the same key take turns.
     ///
     /// It returns what the committed call of `change` returned. If `change` fails, nothing is written. Conflicts that outlast the timeout
     /// end in [`NotSent::Conflict`].
@@ -108,29 +109,49 @@ impl<'c, K: AsRef<[u8]>> Update<'c, K> {
             .iter()
             .map(Op::get)
             .fold(Transaction::new(), Transaction::then);
+        let mut turn: Option<Turn<'_>> = None;
         let mut attempts = 0;
         loop {
-            let reply = Transact::new(self.client, &read).timeout(allowed).await?;
+            let reading = Transact::new(self.client, &read).timeout(allowed).into_future();
+            let reply = match &turn {
+                Some(turn) => turn.keep(reading).await?,
+                None => reading.await?,
+            };
             let entries: Vec<_> = reply.results.into_iter().map(OpResult::into_entry).collect();
             let mut writes = Vec::new();
             let output = change(&entries, &mut writes)?;
             if writes.is_empty() {
                 return Ok(output);
             }
-            let mut commit = writes.into_iter().fold(Transaction::new(), Transaction::then);
-            for (key, entry) in self.keys.iter().zip(&entries) {
-                commit = commit.when(key, Condition::version(entry.as_ref().map_or(0, |entry| entry.version)));
-            }
-            if Transact::new(self.client, &commit).timeout(allowed).await?.succeeded {
-                return Ok(output);
-            }
-            let delay = jittered(backoff(&CONFLICT_BACKOFF, attempts), inner.random());
+            // Only the writes show which keys need a turn. Calls that merely read the same key do not conflict.
+            let has_waited = turn.is_some();
+            let turn = turn.get_or_insert_with(|| {
+                let is_written = |key: &&[u8]| writes.iter().any(|op| !op.is_get() && op.key() == *key);
+                let keys = self.keys.iter().map(AsRef::as_ref);
+                inner.turns.join(self.client.database, keys.filter(is_written))
+            });
             attempts += 1;
-            if Instant::now() + delay >= deadline {
-                return Err(Error::from(NotSent::Conflict { attempts }).into());
+            // Otherwise another call is about to change what this one has read.
+            if has_waited || turn.try_take() {
+                let mut commit = writes.into_iter().fold(Transaction::new(), Transaction::then);
+                for (key, entry) in self.keys.iter().zip(&entries) {
+                    commit = commit.when(key, Condition::version(entry.as_ref().map_or(0, |entry| entry.version)));
+                }
+                let committing = Transact::new(self.client, &commit).timeout(allowed).into_future();
+                if turn.keep(committing).await?.succeeded {
+                    return Ok(output);
+                }
+                let delay = jittered(backoff(&CONFLICT_BACKOFF, attempts - 1), inner.random());
+                if Instant::now() + delay >= deadline {
+                    break;
+                }
+                turn.keep(sleep(delay)).await;
             }
-            sleep(delay).await;
+            if !turn.take(deadline).await {
+                break;
+            }
         }
+        Err(Error::from(NotSent::Conflict { attempts }).into())
     }
 }
 

@@ -5,6 +5,7 @@ mod failover;
 mod locks;
 mod processes;
 mod requests;
+mod turns;
 
 #[path = "../../../../client/examples/fenced_lock.rs"]
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
