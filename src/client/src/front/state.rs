@@ -128,6 +128,8 @@ pub(crate) struct Inner {
     pub(super) read_commands: ReadCommands,
     pub(super) cleanups: Cleanups,
     pub(super) turns: Turns,
+    /// A random number, by which it recognizes its own locks.
+    pub(super) id: u64,
     /// Origin of [`Inner::now`].
     origin: Instant,
 }
@@ -221,6 +223,7 @@ impl Inner {
             latencies: Default::default(),
             counters: Counters::default(),
             is_replicated: AtomicBool::new(false),
+            id: next_random(&random),
             random,
             refresh: Mutex::default(),
             moved: Notify::new(),

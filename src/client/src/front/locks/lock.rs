@@ -1,7 +1,8 @@
 //! Acquiring a lock, and observing who holds it. Leader election is the same thing under another name.
 //!
 //! A lock is one pinned entry with a time to live. Its value is `ID OWNER`, where the id is unique to one attempt to acquire it, and the
-//! version of that write is the fencing token. [`super::lease`] keeps a lock once it is acquired.
+//! version of that write is the fencing token. [`super::lease`] keeps a lock once it is acquired, and [`super::wait_queue`] decides
+//! which waiter asks next.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -13,8 +14,9 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::lease::{Lease, LockGuard, RETRY_DELAY, is_transient};
+use super::wait_queue::{Place, RENEWAL_INTERVAL};
 use crate::core::error::{Error, NotSent, Rejected};
-use crate::core::retry::{backoff, jittered};
+use crate::core::retry::{RetryPolicy, backoff, jittered};
 use crate::core::transaction::{Condition, Op, OpResult, Transaction};
 use crate::front::handle::Client;
 use crate::front::operations::transaction::Transact;
@@ -26,11 +28,23 @@ const DEFAULT_TTL: Duration = Duration::from_secs(10);
 const TTLS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_hours(24);
 /// The longest owner, in bytes. Every renewal carries it.
 const MAX_OWNER_LEN: usize = 4096;
-/// The length of an id: 32 hexadecimal digits for the contender, and 8 for its attempt.
+/// The length of an id: 16 hexadecimal digits for the client, 16 for the contender, and 8 for its attempt.
 const ID_LEN: usize = 40;
+/// The length of the client's part of an id.
+const CLIENT_ID_LEN: usize = 16;
+/// How long a waiter that has become first watches the lock before it asks, and so learns when the holder expires.
+const UNKNOWN_TTL: Duration = Duration::from_millis(250);
+/// The delays of a waiter that has seen the lock free, and was too late. A holder that releases and acquires in a loop would otherwise
+/// cause a failed attempt in each round.
+const RACE_BACKOFF: RetryPolicy = RetryPolicy {
+    initial_backoff: Duration::from_millis(4),
+    max_backoff: Duration::from_millis(32),
+    budget_percent: 0,
+    budget_capacity: 0,
+};
 
-/// A named lock; see [`Client::lock`]. It is not reentrant. The waiters of one client are served in order, and those of different
-/// clients are not.
+/// A named lock; see [`Client::lock`]. It is not reentrant. The waiters of one client are served in order. Those of different
+/// clients queue too, but a call that finds the lock free takes it.
 #[must_use = "a lock does nothing until it is acquired"]
 #[derive(Debug, Clone)]
 pub struct Lock {
@@ -50,10 +64,10 @@ pub struct Holder {
     pub owner: Bytes,
 }
 
-/// The result of one attempt to acquire a lock.
-enum Attempt {
+/// The result of asking for a lock. `T` describes the entry of another holder.
+enum Answer<T> {
     Acquired(LockGuard),
-    Held(OpResult),
+    Held(T),
 }
 
 impl Lock {
@@ -111,14 +125,16 @@ impl Lock {
         let acquiring = claim(|| {
             let lock = self.clone();
             async move {
-                let state = lock.client.hints.of(lock.client.database, &lock.key);
+                // Under a name of its own, because waiters that held the lock's state would keep its watch running.
+                let name = [&lock.key[..], b":waiters"].concat();
+                let waiters = lock.client.hints.of(lock.client.database, &name);
                 // A waiter whose time ends in the queue still asks once, because the lock may be free at this moment.
                 let _turn = if wait.is_zero() {
                     None
                 } else {
-                    timeout_at(deadline, state.turn.lock()).await.ok()
+                    timeout_at(deadline, waiters.turn.lock()).await.ok()
                 };
-                lock.contend(&state, deadline, give_up).await
+                Contender::new(&lock, deadline, give_up)?.contend().await
             }
         });
         // A guard that nobody takes begins its release before this stops counting.
@@ -127,65 +143,6 @@ impl Lock {
             biased;
             () = inner.closing.raised() => Err(NotSent::Closed.into()),
             acquired = acquiring => acquired,
-        }
-    }
-
-    /// Asks for the lock whenever it may be free, until `deadline`. Failed requests are retried until `give_up`.
-    async fn contend(
-        &self,
-        state: &Arc<LockState>,
-        deadline: Instant,
-        give_up: Instant,
-    ) -> Result<Option<LockGuard>, Error> {
-        let inner = &self.client.inner;
-        let mut random = [0; 16];
-        inner.connections.fill_random(&mut random)?;
-        let contender = format!("{:032x}", u128::from_le_bytes(random));
-        let mut condition = Condition::Absent;
-        let mut hints = None;
-        let mut number = 0_u32;
-        let mut failures = 0;
-        loop {
-            number = number.wrapping_add(1);
-            let id = format!("{contender}{number:08x}");
-            let released = state.released.notified();
-            let held = match self
-                .attempt(state, &id, std::mem::replace(&mut condition, Condition::Absent))
-                .await
-            {
-                Ok(Attempt::Acquired(guard)) => return Ok(Some(guard)),
-                Ok(Attempt::Held(held)) => held,
-                Err(error) if is_transient(&error) && Instant::now() < give_up => {
-                    sleep(RETRY_DELAY + jittered(backoff(&inner.settings.retry, failures), inner.random())).await;
-                    failures += 1;
-                    continue;
-                }
-                Err(error) => return Err(error),
-            };
-            failures = 0;
-            let Some(value) = &held.value else { continue };
-            if value.starts_with(contender.as_bytes()) {
-                // An earlier attempt succeeded and its reply was lost. Its start is unknown, so it is replaced.
-                condition = Condition::version(held.version);
-                continue;
-            }
-            let Some(ttl) = held.ttl else {
-                let message =
-                    "the lock's key holds an entry that never expires: choose another name, or delete the entry";
-                return Err(Rejected::InvalidArgument(message.to_owned()).into());
-            };
-            let now = Instant::now();
-            if now >= deadline {
-                return Ok(None);
-            }
-            let hints = hints.get_or_insert_with(|| state.subscribe(inner));
-            // An expiry is acted on when it is due, without waiting for the shard's sweep to report it.
-            let expiry = now + ttl.clamp(RETRY_DELAY, FOREVER);
-            tokio::select! {
-                () = async { while matches!(hints.next().await, Hint::Value(_)) {} } => {}
-                () = released => {}
-                () = sleep_until(expiry.min(deadline)) => {}
-            }
         }
     }
 
@@ -220,45 +177,212 @@ impl Lock {
         Err(Rejected::InvalidArgument(message.to_owned()))
     }
 
-    /// Writes the entry if `condition` holds. It runs as a task, so that a lock acquired for a caller who has left is released.
-    async fn attempt(&self, state: &Arc<LockState>, id: &str, condition: Condition) -> Result<Attempt, Error> {
-        // A client that has connected lazily does not know yet whether its cluster is a cache.
-        if !self.client.inner.first_map.is_known() {
-            Box::pin(self.client.inner.wait_for_map(None)).await?;
+    /// The watch of the lock's key, which runs from its first subscription until the last user of this state is gone.
+    fn state(&self) -> Arc<LockState> {
+        self.client.hints.of(self.client.database, &self.key)
+    }
+}
+
+/// One call that asks the cluster for a lock.
+struct Contender<'l> {
+    lock: &'l Lock,
+    /// The start of the ids of its attempts.
+    id: String,
+    attempts: u32,
+    /// When it stops waiting for the holder.
+    deadline: Instant,
+    /// When it stops retrying failed requests.
+    give_up: Instant,
+    place: Option<Place>,
+    /// `false` once the queue's keys were refused, as by a full database.
+    may_queue: bool,
+    hints: Option<Subscription>,
+}
+
+impl<'l> Contender<'l> {
+    fn new(lock: &'l Lock, deadline: Instant, give_up: Instant) -> Result<Self, Error> {
+        let inner = &lock.client.inner;
+        let mut random = [0; 8];
+        inner.connections.fill_random(&mut random)?;
+        Ok(Self {
+            lock,
+            id: format!("{:016x}{:016x}", inner.id, u64::from_le_bytes(random)),
+            attempts: 0,
+            deadline,
+            give_up,
+            place: None,
+            may_queue: true,
+            hints: None,
+        })
+    }
+
+    /// Asks for the lock whenever it may be free, until the deadline.
+    async fn contend(mut self) -> Result<Option<LockGuard>, Error> {
+        let mut was_free = false;
+        let mut lost_races = 0;
+        loop {
+            let state = self.lock.state();
+            let released = state.released.notified();
+            let ttl = match self.ask(&state).await? {
+                Answer::Acquired(guard) => return Ok(Some(guard)),
+                Answer::Held(ttl) => ttl,
+            };
+            let now = Instant::now();
+            if now >= self.deadline {
+                return Ok(None);
+            }
+            let until = match self.place {
+                Some(_) => self.deadline.min(now + RENEWAL_INTERVAL),
+                None => self.deadline,
+            };
+            // An expiry is acted on when it is due, without waiting for the shard's sweep to report it.
+            let mut ask_at = until.min(now + ttl.clamp(RETRY_DELAY, FOREVER));
+            let behind = self.place.as_mut().filter(|place| place.is_behind());
+            if behind.is_none() && !was_free {
+                tokio::select! {
+                    is_free = self.watch(&state, ask_at) => was_free = is_free,
+                    () = released => {}
+                }
+                continue;
+            }
+            // A watch would cost two notices for each turn of the others.
+            drop(released);
+            drop((state, self.hints.take()));
+            if let Some(place) = behind {
+                if timeout_at(until, place.advance()).await.is_err() {
+                    was_free = false;
+                    continue;
+                }
+                ask_at = until.min(Instant::now() + UNKNOWN_TTL);
+            } else {
+                let delay = jittered(backoff(&RACE_BACKOFF, lost_races), self.lock.client.inner.random());
+                lost_races = lost_races.saturating_add(1);
+                sleep_until(ask_at.min(now + delay)).await;
+            }
+            was_free = self.watch(&self.lock.state(), ask_at).await;
         }
-        self.check()?;
+    }
+
+    /// Waits until the lock may be free, or for `until`. Returns whether the watch has shown it free.
+    async fn watch(&mut self, state: &Arc<LockState>, until: Instant) -> bool {
+        let hints = self
+            .hints
+            .get_or_insert_with(|| state.subscribe(&self.lock.client.inner));
+        loop {
+            match timeout_at(until, hints.next()).await {
+                Ok(Hint::Value(_)) => {}
+                hint => return hint == Ok(Hint::Absent),
+            }
+        }
+    }
+
+    /// Acquires the lock, or learns that another contender holds it. In that case it has a place in the queue, if it needs one.
+    async fn ask(&mut self, state: &Arc<LockState>) -> Result<Answer<Duration>, Error> {
+        let inner = &self.lock.client.inner;
+        let mut condition = Condition::Absent;
+        let mut failures = 0;
+        loop {
+            let attempt = self.attempt(state, std::mem::replace(&mut condition, Condition::Absent));
+            let held = match attempt.await {
+                Ok(Answer::Acquired(guard)) => return Ok(Answer::Acquired(guard)),
+                Ok(Answer::Held(held)) => held,
+                Err(error) if is_transient(&error) && Instant::now() < self.give_up => {
+                    self.place
+                        .take_if(|place| place.is_joining() && matches!(error, Error::InDoubt(_)));
+                    sleep(RETRY_DELAY + jittered(backoff(&inner.settings.retry, failures), inner.random())).await;
+                    failures += 1;
+                    continue;
+                }
+                Err(Error::Rejected(error)) if self.place.is_some() => {
+                    tracing::debug!(%error, "cannot queue for a lock; waiting for the lock itself");
+                    self.place = None;
+                    self.may_queue = false;
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
+            failures = 0;
+            let Some(value) = &held.value else { continue };
+            if value.starts_with(self.id.as_bytes()) {
+                // An earlier attempt succeeded and its reply was lost. Its start is unknown, so it is replaced.
+                condition = Condition::version(held.version);
+                continue;
+            }
+            let Some(ttl) = held.ttl else {
+                let message =
+                    "the lock's key holds an entry that never expires: choose another name, or delete the entry";
+                return Err(Rejected::InvalidArgument(message.to_owned()).into());
+            };
+            // A holder in this client wakes its successor without the cluster.
+            let is_held_here = value.starts_with(&self.id.as_bytes()[..CLIENT_ID_LEN]);
+            if self.place.is_some() || !self.may_queue || is_held_here || Instant::now() >= self.deadline {
+                return Ok(Answer::Held(ttl));
+            }
+            self.place = Some(Place::new(&self.lock.client, &self.lock.key));
+        }
+    }
+
+    /// Writes the entry if `condition` holds. It runs as a task, so that a lock or a place that was taken for a caller who has left is
+    /// given up.
+    async fn attempt(&mut self, state: &Arc<LockState>, condition: Condition) -> Result<Answer<OpResult>, Error> {
+        let Lock {
+            client,
+            key,
+            ttl,
+            owner,
+        } = self.lock;
+        // A client that has connected lazily does not know yet whether its cluster is a cache.
+        if !client.inner.first_map.is_known() {
+            Box::pin(client.inner.wait_for_map(None)).await?;
+        }
+        self.lock.check()?;
+        self.attempts = self.attempts.wrapping_add(1);
         let lease = Lease {
-            client: self.client.clone(),
-            key: self.key.clone(),
-            value: [id.as_bytes(), b" ", &self.owner].concat(),
-            ttl: self.ttl,
+            client: client.clone(),
+            key: key.clone(),
+            value: [format!("{}{:08x} ", self.id, self.attempts).as_bytes(), owner].concat(),
+            ttl: *ttl,
             state: Arc::clone(state),
         };
-        let attempt = async move {
-            let transaction = Transaction::new()
-                .when(&lease.key, condition)
-                .then(Op::put(&lease.key, &lease.value).ttl(lease.ttl).pinned())
-                .otherwise(Op::get(&lease.key));
-            // A later reply would leave too little time for the first renewal.
-            let allowed = lease.client.inner.allowed(None).min(lease.ttl / 2);
-            let sent = Instant::now();
-            let mut reply = Transact::new(&lease.client, &transaction).timeout(allowed).await?;
-            let result = reply.results.remove(0);
-            Ok(if reply.succeeded {
-                Attempt::Acquired(LockGuard::new(lease, result.version, sent))
-            } else {
-                Attempt::Held(result)
-            })
-        };
+        let mut place = self.place.take();
         let (sender, outcome) = oneshot::channel();
-        let cleanups = &self.client.inner.cleanups;
+        let cleanups = &client.inner.cleanups;
         // A guard that nobody takes begins its release before this task stops counting.
-        tokio::spawn(cleanups.track(async move { drop(sender.send(attempt.await)) }));
-        cleanups
-            .track(outcome)
-            .await
-            .unwrap_or_else(|_| Err(NotSent::Closed.into()))
+        tokio::spawn(cleanups.track(async move {
+            let answer = write_entry(lease, condition, &mut place).await;
+            drop(sender.send((answer, place)));
+        }));
+        let (answer, place) = cleanups.track(outcome).await.map_err(|_| NotSent::Closed)?;
+        self.place = place;
+        answer
     }
+}
+
+/// Sends one attempt, which leaves the queue if it succeeds, and else takes or renews the place.
+async fn write_entry(lease: Lease, condition: Condition, place: &mut Option<Place>) -> Result<Answer<OpResult>, Error> {
+    let mut transaction = Transaction::new()
+        .when(&lease.key, condition)
+        .then(Op::put(&lease.key, &lease.value).ttl(lease.ttl).pinned())
+        .otherwise(Op::get(&lease.key));
+    if let Some(place) = place {
+        transaction = place.leaving().into_iter().fold(transaction, Transaction::then);
+        transaction = place.staying().into_iter().fold(transaction, Transaction::otherwise);
+    }
+    // A later reply would leave too little time for the first renewal.
+    let allowed = lease.client.inner.allowed(None).min(lease.ttl / 2);
+    let sent = Instant::now();
+    let mut reply = Transact::new(&lease.client, &transaction).timeout(allowed).await?;
+    let result = reply.results.remove(0);
+    if reply.succeeded {
+        if let Some(place) = place.take() {
+            place.left();
+        }
+        return Ok(Answer::Acquired(LockGuard::new(lease, result.version, sent)));
+    }
+    if let Some(place) = place {
+        place.stayed(&reply.results[0]);
+    }
+    Ok(Answer::Held(result))
 }
 
 impl Holder {
@@ -291,7 +415,7 @@ impl Observer {
     /// The first call returns the current holder, and each later one waits for a change. A holder that came and went in between is skipped.
     /// It can be called again after an error.
     pub async fn changed(&mut self) -> Result<Option<Holder>, Error> {
-        let Lock { client, key, ttl, .. } = &self.lock;
+        let Lock { client, ttl, .. } = &self.lock;
         loop {
             let holder = self.lock.holder().await?;
             if std::mem::take(&mut self.is_due) || holder != self.last {
@@ -300,7 +424,7 @@ impl Observer {
             }
             let hints = self
                 .hints
-                .get_or_insert_with(|| client.hints.of(client.database, key).subscribe(&client.inner));
+                .get_or_insert_with(|| self.lock.state().subscribe(&client.inner));
             let differs = async {
                 loop {
                     match hints.next().await {

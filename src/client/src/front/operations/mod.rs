@@ -6,6 +6,6 @@ mod long;
 pub(super) mod multi;
 pub(super) mod ops;
 pub(super) mod prefix;
-mod staging;
+pub(super) mod staging;
 pub(super) mod transaction;
 mod upload;

@@ -127,9 +127,14 @@ fn describe(key: &[u8]) -> Op {
 
 /// A key that begins like `key`, has its slot, and is unique by `id`.
 fn staging_key(key: &[u8], id: u64) -> Vec<u8> {
+    companion_key(key, &format!(":staging:{id:016x}:"))
+}
+
+/// A key that begins like `key`, goes on with `label`, and has the slot of `key`. Clients that share a lock must derive the same one.
+pub(crate) fn companion_key(key: &[u8], label: &str) -> Vec<u8> {
     let slot = slot_of(key);
     let start = &key[..key.len().min(PREFIX_BYTES)];
-    let name = [start, format!(":staging:{id:016x}:").as_bytes()].concat();
+    let name = [start, label.as_bytes()].concat();
     // The key as a tag fits, unless it has stray braces or was cut.
     let mut candidate = [&name[..], b"{", start, b"}"].concat();
     let mut number = 0_u64;

@@ -6,6 +6,7 @@ mod locks;
 mod processes;
 mod requests;
 mod turns;
+mod waiters;
 
 #[path = "../../../../client/examples/fenced_lock.rs"]
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
