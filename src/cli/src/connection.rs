@@ -5,7 +5,7 @@ use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use generation_client::{Client, ClientConfig, ConnectError, Error, InDoubt, NotSent};
+use generation_client::{Client, ClientConfig, ConnectError, Error, NotSent};
 use generation_health::survey::{NOT_INITIALISED, NOT_STARTED};
 
 use super::client_config::Selection;
@@ -145,11 +145,7 @@ pub fn positive_duration(text: &str) -> Result<Duration, String> {
 /// The failure of an administrative request, without the client's advice for writes in doubt, which is to read the key.
 pub(crate) fn administrative(error: Error) -> Failure {
     let message = match &error {
-        Error::InDoubt(InDoubt::Timeout { after }) => format!("no reply within {}", humantime::format_duration(*after)),
-        Error::InDoubt(InDoubt::ConnectionLost { peer, reason }) => {
-            format!("the connection to {peer} broke ({reason})")
-        }
-        Error::InDoubt(InDoubt::Unknown { peer, message }) => format!("{peer}: {message}"),
+        Error::InDoubt(doubt) => doubt.cause(),
         Error::NotSent(NotSent::NoQuorum { .. }) => "the controller has no leader".to_owned(),
         other => other.to_string(),
     };
@@ -200,6 +196,7 @@ pub(crate) fn with_port(address: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use generation_client::InDoubt;
     use generation_client::Rejected;
 
     #[test]

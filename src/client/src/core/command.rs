@@ -4,6 +4,7 @@ mod argument;
 mod convert;
 mod error;
 mod exchange;
+mod reads;
 mod streams;
 mod value;
 mod words;
@@ -12,6 +13,7 @@ pub use self::argument::{Command, ToArg};
 pub use self::convert::FromValue;
 pub use self::error::CommandError;
 pub use self::exchange::{Exchange, Step};
+pub use self::reads::only_reads;
 pub use self::streams::StreamEnds;
 pub use self::value::{ServerError, Value};
 #[cfg(feature = "_front")]

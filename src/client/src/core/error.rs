@@ -285,6 +285,32 @@ pub enum InDoubt {
         "the write was executed, but its reply was lost, and the previous value was too long for the session to keep"
     )]
     PreviousValueLost,
+    /// An idempotent change, such as an invalidation, is in doubt for this reason. It is safe to repeat.
+    #[error("{}; the change may or may not have been made, and is safe to repeat", .0.cause())]
+    Idempotent(Box<Self>),
+}
+
+impl InDoubt {
+    const fn code(&self) -> &'static str {
+        match self {
+            Self::Timeout { .. } => "timeout",
+            Self::ConnectionLost { .. } => "connection_lost",
+            Self::Unknown { .. } => "in_doubt",
+            Self::PreviousValueLost => "previous_value_lost",
+            Self::Idempotent(doubt) => doubt.code(),
+        }
+    }
+
+    /// Describes what happened, without advice on what to do next.
+    pub fn cause(&self) -> String {
+        match self {
+            Self::Timeout { after } => format!("no reply within {}", Millis(after)),
+            Self::ConnectionLost { peer, reason } => format!("the connection to {peer} broke ({reason})"),
+            Self::Unknown { peer, message } => format!("{peer}: {message}"),
+            Self::PreviousValueLost => self.to_string(),
+            Self::Idempotent(doubt) => doubt.cause(),
+        }
+    }
 }
 
 /// Why the client could not connect to a node.
@@ -468,12 +494,7 @@ impl Error {
                     _ => "rejected",
                 },
             },
-            Self::InDoubt(error) => match error {
-                InDoubt::Timeout { .. } => "timeout",
-                InDoubt::ConnectionLost { .. } => "connection_lost",
-                InDoubt::Unknown { .. } => "in_doubt",
-                InDoubt::PreviousValueLost => "previous_value_lost",
-            },
+            Self::InDoubt(error) => error.code(),
         }
     }
 
@@ -490,6 +511,32 @@ impl Error {
         match self {
             Self::Rejected(Rejected::ConditionFailed { current }) => Some(*current),
             _ => None,
+        }
+    }
+}
+
+#[cfg(feature = "_front")]
+impl Error {
+    /// The same error for a request that cannot have written anything of its caller's, so that nothing is in doubt.
+    pub(crate) fn without_effect(self) -> Self {
+        match self {
+            Self::InDoubt(InDoubt::Timeout { after }) => NotSent::Timeout { after }.into(),
+            Self::InDoubt(InDoubt::ConnectionLost { peer, reason }) => NotSent::ConnectionLost { peer, reason }.into(),
+            Self::InDoubt(InDoubt::Unknown { peer, message }) => NotSent::Other {
+                peer,
+                code: Status::InDoubt.code(),
+                message,
+            }
+            .into(),
+            other => other,
+        }
+    }
+
+    /// The same error for a change that is safe to repeat even if it was made.
+    pub(crate) fn of_idempotent_change(self) -> Self {
+        match self {
+            Self::InDoubt(doubt) => InDoubt::Idempotent(Box::new(doubt)).into(),
+            other => other,
         }
     }
 }

@@ -18,8 +18,8 @@ use super::session::ParseTokenError;
 pub trait Retryable {
     /// Whether the same call is safe to make again, and may then succeed.
     ///
-    /// It is `false` after a write that may have been executed, and after a refusal that lasts until the data, the configuration or the
-    /// program changes.
+    /// It is `false` after a write that may have been executed, unless that is [idempotent](InDoubt::Idempotent), and after a refusal that
+    /// lasts until the data, the configuration or the program changes.
     ///
     /// It judges only the command that failed. If that was part of a `MULTI` block or a pipeline, the other commands may have been
     /// executed, so `true` does not mean that the whole block or pipeline is safe to repeat.
@@ -50,6 +50,12 @@ impl Retryable for Rejected {
     fn is_retryable(&self) -> bool {
         // The next write opens another session.
         matches!(self, Self::SessionExpired)
+    }
+}
+
+impl Retryable for InDoubt {
+    fn is_retryable(&self) -> bool {
+        matches!(self, Self::Idempotent(_))
     }
 }
 
@@ -89,4 +95,4 @@ macro_rules! never_retryable {
 #[cfg(feature = "_front")]
 pub(crate) use never_retryable;
 
-never_retryable!(InDoubt, ParseConsistencyError, ParseTokenError, ParseTraceError);
+never_retryable!(ParseConsistencyError, ParseTokenError, ParseTraceError);

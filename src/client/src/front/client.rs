@@ -508,7 +508,8 @@ impl Client {
         let options = RequestOptions::default();
         self.inner
             .call(To::Node(node), to, options, None, Some(timeout))
-            .await?;
+            .await
+            .map_err(Error::of_idempotent_change)?;
         Ok(())
     }
 
@@ -526,7 +527,8 @@ impl Client {
                 None,
                 None,
             )
-            .await?;
+            .await
+            .map_err(Error::of_idempotent_change)?;
         Ok(answer.body())
     }
 
@@ -541,7 +543,7 @@ impl Client {
         let to = node.map_or(To::Any, To::Node);
         let operation = Operation::Access { verb, body };
         let answer = self.inner.call(to, operation, RequestOptions::default(), None, None);
-        Ok(answer.await?.body())
+        Ok(answer.await.map_err(Error::of_idempotent_change)?.body())
     }
 
     /// Sends a backup or restore request ([`generation_proto::backup`]) to `node`, or else to the leader of the request's shard, and

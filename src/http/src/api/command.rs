@@ -218,3 +218,25 @@ fn failure(error: &ServerError) -> ApiError {
     };
     ApiError::new(status, error.native_code(), error.to_string())
 }
+
+#[cfg(test)]
+mod tests {
+    use generation_client::core::command::{Command, only_reads};
+    use generation_commands::command::{self as table, Class, classify};
+    use generation_commands::parser::OwnedArgs;
+
+    /// The client cannot depend on the table of commands, and this crate knows both.
+    #[test]
+    fn an_exchange_and_a_node_agree_on_which_commands_only_read() {
+        for command in table::Command::ALL {
+            for subcommand in "k get set load exists flush kill list dump delete restore".split(' ') {
+                let words = [command.spec().name, subcommand];
+                let owned: OwnedArgs = words.into_iter().map(str::as_bytes).collect();
+                let mut encoded = Vec::new();
+                Command::of_words(words).unwrap().encode(&mut encoded);
+                let is_read = classify(*command, owned.args()) == Class::Reads;
+                assert_eq!(only_reads(&encoded), is_read, "{words:?}");
+            }
+        }
+    }
+}

@@ -1,7 +1,8 @@
 //! The client's side of the exchanges of one command: which request is next, and whether the command may have been executed.
 //!
 //! # Invariants
-//! - Once a command may have been executed, it is only sent as a repetition, which executes no write.
+//! - Once a write may have been executed, it is only sent as a repetition, which executes no write.
+//! - A command that [only reads](only_reads) is never in doubt.
 //! - A number is given up only when nothing was or will be executed under it.
 
 use std::time::Duration;
@@ -11,6 +12,8 @@ use generation_proto::command::{Outcome, PIECE_BYTES, Program, Verb};
 use generation_proto::limits::SLOTS;
 use generation_proto::procedure::Procedure;
 use generation_proto::reply::ReplyError;
+
+use super::reads::only_reads;
 
 /// What a reply asks of the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -109,7 +112,12 @@ impl<'c> Exchange<'c> {
         self.last.is_none() && self.wait_left.is_some() && !self.is_in_doubt && !self.is_used
     }
 
-    /// Whether an exchange that was lost may have executed the command.
+    /// Its commands in RESP.
+    pub const fn commands(&self) -> &'c [u8] {
+        self.commands
+    }
+
+    /// Whether an exchange that was lost may have executed a write.
     pub const fn is_in_doubt(&self) -> bool {
         self.is_in_doubt
     }
@@ -171,17 +179,27 @@ impl<'c> Exchange<'c> {
     /// Ends the exchange after a status which says that it has executed nothing.
     pub fn refused(&mut self) {
         // A pipeline begins to run before its last piece, which a node that is short of memory may refuse.
-        self.is_in_doubt |= self.last.take().is_some() && self.flags & Program::PIPELINE != 0;
+        if self.last.take().is_some() && self.flags & Program::PIPELINE != 0 {
+            self.may_have_run();
+        }
     }
 
     /// Ends the exchange after a request that has no reply, or one in doubt.
     pub fn lost(&mut self, may_have_arrived: bool) {
         let may_run = self.sent == self.commands.len() || self.flags & Program::PIPELINE != 0;
-        self.is_in_doubt |= may_run
+        if may_run
             && !self.is_waiting()
             && !self.resumes_waiting()
-            && (may_have_arrived || self.last == Some(Outcome::More));
+            && (may_have_arrived || self.last == Some(Outcome::More))
+        {
+            self.may_have_run();
+        }
         self.refused();
+    }
+
+    /// Notes that a node may have executed the commands.
+    fn may_have_run(&mut self) {
+        self.is_in_doubt = self.is_in_doubt || !only_reads(self.commands);
     }
 
     /// Notes that the next exchange has another number, which requires that nothing is in doubt.
@@ -240,8 +258,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lost_request_leaves_a_doubt_only_if_the_command_could_run() {
+    fn a_lost_request_leaves_a_doubt_only_if_a_write_could_run() {
         let long = vec![0; 3 * PIECE_BYTES];
+        let read = &b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n"[..];
         for (commands, flags, before, may_have_arrived, expected) in [
             (&long[..1], 0, None, false, false),
             (&long[..1], 0, None, true, true),
@@ -251,6 +270,8 @@ mod tests {
             (&long[..1], 0, Some(Outcome::Ready), true, true),
             (&long[..], 0, Some(Outcome::Next), true, false),
             (&long[..], Program::PIPELINE, Some(Outcome::Next), false, true),
+            (read, 0, None, true, false),
+            (read, Program::PIPELINE, Some(Outcome::More), true, false),
         ] {
             let mut exchange = Exchange::new(commands, flags, 0, 0);
             let buffer = &mut Vec::new();

@@ -23,7 +23,8 @@ pub(crate) fn take_head(rest: &mut &[u8], kind: u8) -> Option<usize> {
     parse(rest.split_off(..=end)?.strip_prefix(&[kind])?.strip_suffix(b"\r\n")?)
 }
 
-fn take_word<'c>(rest: &mut &'c [u8]) -> Option<&'c [u8]> {
+/// Takes one bulk string.
+pub(super) fn take_word<'c>(rest: &mut &'c [u8]) -> Option<&'c [u8]> {
     let len = take_head(rest, b'$')?;
     rest.split_off(..len.checked_add(2)?)?.strip_suffix(b"\r\n")
 }

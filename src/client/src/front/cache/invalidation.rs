@@ -70,7 +70,8 @@ pub(super) async fn deliver(client: &Client, key: &[u8], timeout: Duration) -> R
     };
     match delete_if_kept(client, key, timeout).await {
         Err(Error::Rejected(error)) => tracing::warn!(%error, "an invalidation that was kept has been refused"),
-        result => result?,
+        // The caller's own request has not been sent, and the invalidation is still kept.
+        result => result.map_err(Error::without_effect)?,
     }
     if invalidation.extent == Extent::Key {
         kept.remove(&invalidation);

@@ -404,13 +404,16 @@ impl<C: Codec> Cache<C> {
     /// cancelled, and delivers it when the cluster is back and before it uses the key again. It keeps up to 65,536 keys or 8 MiB, in its
     /// memory. It is always safe to call again.
     pub async fn invalidate(&self, key: impl AsRef<[u8]>) -> Result<(), Error> {
-        self.store.invalidate(&self.store.full_key(key.as_ref())).await
+        let key = self.store.full_key(key.as_ref());
+        self.store.invalidate(&key).await.map_err(Error::of_idempotent_change)
     }
 
     /// Invalidates every key with the prefix, which must not be empty. It scans the whole database, and is not atomic. After an outage it
     /// is kept like [`Cache::invalidate`].
     pub async fn invalidate_all(&self) -> Result<(), Error> {
-        Box::pin(self.store.invalidate_all()).await
+        Box::pin(self.store.invalidate_all())
+            .await
+            .map_err(Error::of_idempotent_change)
     }
 
     /// The counters of this cache and its clones. It sends no request.

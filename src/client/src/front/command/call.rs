@@ -12,16 +12,17 @@ use futures_util::future::{Either, select};
 use generation_proto::command::{RUNNING_HOLD, WAITING_HOLD};
 use generation_proto::keyspace::DATABASES;
 use generation_proto::limits::SLOTS;
+use generation_proto::reply::ReplyError;
 use generation_proto::{Opcode, Request, RequestOptions};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::zone_read::ZoneRead;
-use crate::core::command::{Exchange, Step};
+use crate::core::command::{Exchange, Step, only_reads};
 use crate::core::error::{Error, InDoubt, NotSent, Rejected, State};
 use crate::core::retry::{Attempts, Causes, jittered};
 use crate::core::routing::Target;
-use crate::front::connections::answer::{Answer, Failure, lost};
+use crate::front::connections::answer::{Answer, Failure, lost, protocol_error};
 use crate::front::connections::connection::{Connection, LARGE_REQUEST_BYTES};
 use crate::front::connections::manager::Key;
 use crate::front::handle::Client;
@@ -147,7 +148,7 @@ impl<'c> Call<'c> {
                     let step = self.exchange.replied(&answer.body());
                     self.link.take_if(|_| !self.exchange.is_open());
                     let peer = || answer.peer().to_owned();
-                    match step.map_err(|error| answer.malformed(&error))? {
+                    match step.map_err(|error| malformed(self.exchange.commands(), error))? {
                         step @ (Step::Done | Step::Listening) => {
                             (self.has_listened, self.permit) = (step == Step::Listening, None);
                             return Ok(step);
@@ -279,7 +280,7 @@ impl<'c> Call<'c> {
         let Failure { error, redirected } = failure;
         let policy = &inner.settings.retry;
         let random = inner.random();
-        // Only the node knows whether the command writes. It reports a lasting outage to one that does not.
+        // A node reports every outage as lasting to a command that only reads.
         let has_ended = inner.ends_in_outage(&error, true) && retries.doubt.is_none();
         let Some(delay) = retries
             .attempts
@@ -422,6 +423,11 @@ impl<'c> Call<'c> {
             connection.notify(self.exchange.cancellation(&mut self.buffer));
         }
     }
+}
+
+/// The error for a reply to `commands` that cannot be read.
+pub(super) fn malformed(commands: &[u8], error: ReplyError) -> Error {
+    protocol_error("the node", !only_reads(commands), &error.to_string())
 }
 
 /// Whether an error may be that of an outage.

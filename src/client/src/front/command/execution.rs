@@ -4,13 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use generation_proto::command::Program;
-use generation_proto::reply::ReplyError;
 use tracing::Instrument as _;
 
-use super::call::Call;
+use super::call::{Call, malformed};
 use crate::core::command::{Command, Step, StreamEnds, Value, name_of};
 use crate::core::error::{Error, Rejected};
-use crate::front::connections::answer::protocol_error;
 use crate::front::handle::Client;
 use crate::front::runtime::tasks::{Caller, drive};
 
@@ -45,8 +43,9 @@ pub(super) async fn execute(
     let work = async move {
         let mut resolved = None;
         if let Some(ends) = StreamEnds::of(&commands).filter(|_| options.flags & Program::PIPELINE == 0) {
-            let reply = Box::pin(exchange(&client, &ends.lookup(), Some(ends.key()), options, &shared)).await?;
-            match ends.resolve(&Value::decode(&reply).map_err(malformed)?) {
+            let lookup = ends.lookup();
+            let reply = Box::pin(exchange(&client, &lookup, Some(ends.key()), options, &shared)).await?;
+            match ends.resolve(&Value::decode(&reply).map_err(|error| malformed(&lookup, error))?) {
                 Ok(command) => resolved = Some(command),
                 Err(error) => return Ok(format!("-{error}\r\n").into_bytes()),
             }
@@ -93,7 +92,7 @@ pub(in crate::front) async fn take_until(
     let mut call = Call::new(client, &encoded, 0, command.first_key(), None).await?;
     call.caller = Some(caller);
     call.advance_until(stop).instrument(span).await?;
-    Value::decode(call.exchange.reply()).map_err(malformed)
+    Value::decode(call.exchange.reply()).map_err(|error| malformed(&encoded, error))
 }
 
 fn label(commands: &[u8], flags: u8) -> String {
@@ -103,8 +102,4 @@ fn label(commands: &[u8], flags: u8) -> String {
         b"pipeline"
     };
     String::from_utf8_lossy(&name[..name.len().min(MAX_NAME_BYTES)]).to_ascii_uppercase()
-}
-
-pub(super) fn malformed(error: ReplyError) -> Error {
-    protocol_error("the node", true, &error.to_string())
 }

@@ -14,10 +14,10 @@ use futures_util::{StreamExt as _, stream};
 use generation_proto::command::{PIECE_BYTES, Program};
 use generation_proto::reply::ReplyError;
 
-use super::execution::{Options, execute, malformed};
-use crate::core::command::{Command, FromValue as _, Value, take_head, take_words};
+use super::call::malformed;
+use super::execution::{Options, execute};
+use crate::core::command::{Command, FromValue as _, Value, only_reads, take_head, take_words};
 use crate::core::error::{Error, InDoubt, Rejected};
-use crate::front::connections::answer::Failure;
 use crate::front::handle::Client;
 use crate::front::state::command_keys::Keys;
 
@@ -140,10 +140,14 @@ impl Pipeline<'_> {
             flags: Program::PIPELINE,
             ..self.options
         };
-        let replies = execute(self.client, bytes, None, options).await;
-        let replies = replies.map_err(|error| Failure::from(error).without_effect().error)?;
+        let replies = execute(self.client, bytes.clone(), None, options).await?;
         let mut rest = &replies[..];
-        std::iter::from_fn(|| Value::take(&mut rest).map_err(malformed).transpose()).collect()
+        std::iter::from_fn(|| {
+            Value::take(&mut rest)
+                .map_err(|error| malformed(&bytes, error))
+                .transpose()
+        })
+        .collect()
     }
 
     async fn run(&self) -> Result<Vec<u8>, Error> {
@@ -163,12 +167,13 @@ impl Pipeline<'_> {
                 }
             }
         }
+        let is_read = |(position, _): &(usize, _)| only_reads(self.members[*position].bytes);
         match failure {
             None => {
                 replies.sort_unstable_by_key(|(position, _)| *position);
                 Ok(replies.into_iter().flat_map(|(_, reply)| reply).collect())
             }
-            Some(error) if replies.is_empty() => Err(error),
+            Some(error) if replies.iter().all(is_read) => Err(error),
             Some(error) => {
                 let done = replies.len();
                 let all = self.members.len();
@@ -240,14 +245,14 @@ impl Pipeline<'_> {
             bytes.extend_from_slice(self.members[*position].bytes);
         }
         Command::new("EXEC").encode(&mut bytes);
-        let reply = execute(self.client, bytes, key, self.options).await?;
+        let reply = execute(self.client, bytes.clone(), key, self.options).await?;
         if reply.starts_with(b"-") {
             return Ok(None);
         }
         let replies = split(&reply).filter(|replies| replies.len() == positions.len());
         replies
             .map(Some)
-            .ok_or_else(|| malformed(ReplyError("reply of a block")))
+            .ok_or_else(|| malformed(&bytes, ReplyError("reply of a block")))
     }
 }
 

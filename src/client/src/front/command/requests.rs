@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use generation_proto::command::Program;
 
-use super::execution::{Options, execute, malformed};
+use super::call::malformed;
+use super::execution::{Options, execute};
 use super::pipeline;
 use crate::core::command::{Command, CommandError, FromValue, ToArg, Value};
 use crate::core::error::Error;
@@ -110,8 +111,10 @@ impl Request<'_> {
 
     /// Sends it, and converts its reply.
     pub async fn fetch<T: FromValue>(self) -> Result<T, CommandError> {
-        let reply = send(self.client, &[self.command], 0, self.timeout).await?;
-        Value::decode(&reply).map_err(malformed)?.convert()
+        let commands = [self.command];
+        let reply = send(self.client, &commands, 0, self.timeout).await?;
+        let value = Value::decode(&reply).map_err(|error| malformed(&encode(&commands), error))?;
+        value.convert()
     }
 
     /// Sends it, and ignores a reply that is no error.
@@ -161,7 +164,8 @@ impl Batch<'_> {
         } else if count > 0 {
             reply.extend(send(client, &self.commands, Program::PIPELINE, self.timeout).await?);
         }
-        Value::decode(&reply).map_err(malformed)?.convert()
+        let value = Value::decode(&reply).map_err(|error| malformed(&encode(&self.commands), error))?;
+        value.convert()
     }
 
     /// Sends it, and ignores the replies that are no errors.

@@ -8,8 +8,7 @@ use bytes::Bytes;
 use futures_util::Stream;
 use tokio::sync::{mpsc, oneshot};
 
-use super::call::{Call, may_pass};
-use super::execution::malformed;
+use super::call::{Call, malformed, may_pass};
 use crate::core::command::{Command, CommandError, ToArg, Value};
 use crate::core::error::{Error, NotSent, Rejected};
 use crate::core::retry::jittered;
@@ -174,7 +173,7 @@ impl Listener {
             let reply = call.exchange.reply();
             let mut rest = &reply[..];
             let mut events = Vec::new();
-            while let Some(value) = Value::take(&mut rest).map_err(malformed)? {
+            while let Some(value) = Value::take(&mut rest).map_err(|error| malformed(commands, error))? {
                 match value.convert()? {
                     Value::Array(items) if is_open => events.extend(message(&items)),
                     reply => {

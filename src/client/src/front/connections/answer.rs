@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use generation_proto::Frame;
 use generation_proto::reply::ReplyError;
-use generation_proto::{Frame, Status};
 
 use super::connection::Connection;
 use crate::core::error::{Error, InDoubt, NotSent};
@@ -83,17 +83,7 @@ pub(crate) struct Failure {
 impl Failure {
     /// The same failure of a request that cannot have written, so that nothing is in doubt.
     pub(crate) fn without_effect(self) -> Self {
-        let error = match self.error {
-            Error::InDoubt(InDoubt::Timeout { after }) => NotSent::Timeout { after }.into(),
-            Error::InDoubt(InDoubt::ConnectionLost { peer, reason }) => NotSent::ConnectionLost { peer, reason }.into(),
-            Error::InDoubt(InDoubt::Unknown { peer, message }) => NotSent::Other {
-                peer,
-                code: Status::InDoubt.code(),
-                message,
-            }
-            .into(),
-            other => other,
-        };
+        let error = self.error.without_effect();
         Self { error, ..self }
     }
 }

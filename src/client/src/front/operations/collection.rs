@@ -346,7 +346,9 @@ impl<'c, K: AsRef<[u8]>> LoadCollection<'c, K> {
             timeout: self.timeout,
             ..LoadCollection::new(&staging.client, &staging.key, self.kind, self.items)
         };
-        parts.expires_at(staging.expires_at).send_parts().await?;
+        let staged = parts.expires_at(staging.expires_at).send_parts().await;
+        // Only the staging key may have been written.
+        staged.map_err(Error::without_effect)?;
         let expiry = (self.expires_at_ms != 0).then_some(Expiry::At(self.expires_at_ms));
         staging.commit(&conditions, expiry, self.timeout).await
     }

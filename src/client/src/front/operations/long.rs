@@ -111,7 +111,8 @@ pub(crate) async fn put(
             // In both cases the cluster stores no long values. In the second, this one still fits a frame.
             Err(Error::Rejected(Rejected::ValueTooLarge { limit, .. })) => return too_large(limit),
             Err(Error::Rejected(Rejected::InvalidArgument(_))) => return Err(refusal),
-            uploaded => uploaded?,
+            // Only the staging key may have been written.
+            uploaded => uploaded.map_err(Error::without_effect)?,
         };
         match staging.commit(&conditions, expiry, timeout).await {
             Err(Error::Rejected(Rejected::ConditionFailed { .. })) if needs_previous => {}

@@ -80,6 +80,7 @@ impl<'c> DeletePrefix<'c> {
         let deleted = count.into_inner();
         result
             .map(|()| deleted)
+            .map_err(|error| if self.dry_run { error.without_effect() } else { error })
             .map_err(|error| DeletePrefixError { deleted, error })
     }
 

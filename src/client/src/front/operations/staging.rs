@@ -107,7 +107,8 @@ pub(crate) async fn check(
     let transaction = comparing(key, conditions).then(describe(key)).otherwise(describe(key));
     let mut reply = Transact::new(&client.exactly_once(), &transaction)
         .timeout(client.inner.allowed(timeout))
-        .await?;
+        .await
+        .map_err(Error::without_effect)?;
     let entry = reply.results.swap_remove(0);
     if !reply.succeeded {
         return Err(Rejected::ConditionFailed { current: entry.version }.into());

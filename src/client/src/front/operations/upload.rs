@@ -52,7 +52,7 @@ pub(super) async fn are_taken(client: &Client, load: Load<'_>) -> Result<bool, E
     match send(client, load, piece, client.inner.allowed(None)).await {
         Ok(_) => Ok(true),
         Err(Error::Rejected(crate::core::error::Rejected::Other { .. })) => Ok(false),
-        Err(error) => Err(error),
+        Err(error) => Err(error.without_effect()),
     }
 }
 

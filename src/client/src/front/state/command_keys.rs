@@ -1,4 +1,4 @@
-//! Where commands have their keys, as the nodes report it in `COMMAND INFO`. The client has no table of commands of its own.
+//! Where commands have their keys, as the nodes report it in `COMMAND INFO`.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

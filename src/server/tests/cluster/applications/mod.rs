@@ -17,15 +17,18 @@ mod queue_pins;
 mod queue_prefetch;
 mod refreshes;
 mod releases;
+mod retryable;
 mod service;
 mod values;
 
+use std::fs::{self, DirEntry};
 use std::time::Duration;
 
 use generation_client::cache::{LoadError, Utf8};
 use generation_client::{Cache, Client, ClientBuilder, ClientConfig};
 use generation_launch::TestCluster;
-use generation_testkit::{WAIT_TIMEOUT, binary, setups};
+use generation_testkit::{WAIT_TIMEOUT, binary, setups, wait_until};
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -73,6 +76,30 @@ async fn until(mut holds: impl AsyncFnMut() -> bool) {
     tokio::time::timeout(WAIT_TIMEOUT, waiting)
         .await
         .expect("waited in vain");
+}
+
+/// A process that is stopped until this is dropped.
+struct Stopped(Pid);
+
+impl Stopped {
+    /// Returns when none of its threads runs any more.
+    fn new(pid: Pid) -> Self {
+        kill_process(pid, Signal::STOP).unwrap();
+        let is_stopped = |thread: DirEntry| {
+            // A thread that has ended has no status.
+            let status = fs::read_to_string(thread.path().join("status"));
+            status.map_or(true, |status| status.contains("State:\tT"))
+        };
+        let threads = || fs::read_dir(format!("/proc/{}/task", pid.as_raw_nonzero())).unwrap();
+        wait_until("a process to stop", || threads().flatten().all(is_stopped));
+        Self(pid)
+    }
+}
+
+impl Drop for Stopped {
+    fn drop(&mut self) {
+        kill_process(self.0, Signal::CONT).unwrap();
+    }
 }
 
 /// Calls `get_or_load` with a loader that returns `value`.
