@@ -16,6 +16,7 @@ mod call;
 mod execution;
 mod pipeline;
 mod requests;
+mod short;
 mod subscription;
 mod zone_read;
 

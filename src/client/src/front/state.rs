@@ -10,8 +10,8 @@ mod first_map;
 pub(super) mod invalidations;
 pub(super) mod outages;
 pub(super) mod own_changes;
+mod per_shard;
 pub(super) mod queue_state;
-mod read_commands;
 pub(super) mod running;
 pub(super) mod seeds;
 pub(super) mod sessions;
@@ -35,7 +35,6 @@ use self::invalidations::Invalidations;
 use self::outages::Outages;
 use self::own_changes::OwnChanges;
 use self::queue_state::QueueState;
-use self::read_commands::ReadCommands;
 use self::running::Running;
 use self::seeds::{Resolver, Seeds};
 use self::sessions::Sessions;
@@ -125,7 +124,6 @@ pub(crate) struct Inner {
     pub(super) closing: Signal,
     pub(super) running: Running,
     pub(super) command_keys: CommandKeys,
-    pub(super) read_commands: ReadCommands,
     pub(super) cleanups: Cleanups,
     pub(super) turns: Turns,
     /// A random number, by which it recognizes its own locks.
@@ -238,7 +236,6 @@ impl Inner {
             closing: Signal::default(),
             running: Running::default(),
             command_keys: CommandKeys::default(),
-            read_commands: ReadCommands::default(),
             cleanups: Cleanups::default(),
             turns: Turns::default(),
             origin,

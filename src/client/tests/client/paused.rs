@@ -60,6 +60,28 @@ async fn a_numbered_write_times_out_without_being_polled() {
 }
 
 #[tokio::test]
+async fn a_numbered_write_has_no_task_until_it_is_retried() {
+    let (node, client) = start().await;
+    let client = client.exactly_once();
+    client.incr("n", 1).await.unwrap();
+    let tasks = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
+    let before = tasks();
+    let paused = [(); 20].map(|()| pause(client.incr("n", 1).into_future()));
+    assert_eq!(tasks(), before);
+    fill_window(&client).await;
+    futures_util::future::try_join_all(paused).await.unwrap();
+
+    node.script(|seen| match (seen.opcode, seen.nth) {
+        (Opcode::Put, 0) => Act::ServeAndClose,
+        _ => Act::Serve,
+    });
+    let paused = pause(client.put("k", "v").into_future());
+    until("it is sent again", || node.count(Opcode::Put) >= 2).await;
+    fill_window(&client).await;
+    paused.await.unwrap();
+}
+
+#[tokio::test]
 async fn answered_requests_hold_no_permit() {
     let (_node, client) = start().await;
     let paused = [(); 100].map(|()| pause(client.get("k").into_future()));

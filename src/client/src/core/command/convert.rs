@@ -15,6 +15,12 @@ use super::value::{Value, parse};
 pub trait FromValue: Sized {
     /// Converts a reply, unless it is of another type.
     fn from_value(value: &Value) -> Option<Self>;
+
+    /// The same, but it may keep the reply's memory. A reply of another type is given back.
+    #[doc(hidden)]
+    fn from_owned(value: Value) -> Result<Self, Value> {
+        Self::from_value(&value).ok_or(value)
+    }
 }
 
 impl Value {
@@ -23,11 +29,11 @@ impl Value {
         if let Self::Error(error) = self {
             return Err(error.into());
         }
-        T::from_value(&self).ok_or_else(|| match self.first_error() {
+        T::from_owned(self).map_err(|reply| match reply.first_error() {
             Some(error) => error.clone().into(),
             None => CommandError::Type {
                 expected: std::any::type_name::<T>(),
-                reply: self,
+                reply,
             },
         })
     }
@@ -45,15 +51,15 @@ macro_rules! conversions {
 
 conversions!(i8, i16, i32, isize, u16, u32, u64, usize => {
     Value::Integer(number) => Self::try_from(*number).ok(),
-    other => parse(String::from_value(other)?.as_bytes()),
+    other => parse_text(other),
 });
 conversions!(i64 => {
     Value::Integer(number) => Some(*number),
-    other => parse(String::from_value(other)?.as_bytes()),
+    other => parse_text(other),
 });
 conversions!(f64 => {
     Value::Double(number) => Some(*number),
-    other => parse(String::from_value(other)?.as_bytes()),
+    other => parse_text(other),
 });
 conversions!(bool => {
     Value::Boolean(false) | Value::Integer(0) | Value::Nil => Some(false),
@@ -61,24 +67,60 @@ conversions!(bool => {
     Value::Bytes(status) if status == "OK" => Some(true),
     _ => None,
 });
-conversions!(Vec<u8> => {
-    Value::Bytes(bytes) => Some(bytes.to_vec()),
-    _ => None,
-});
-conversions!(Bytes => {
-    Value::Bytes(bytes) => Some(bytes.clone()),
-    _ => None,
-});
-conversions!(String => {
-    Value::Bytes(bytes) => Self::from_utf8(bytes.to_vec()).ok(),
-    Value::Integer(number) => Some(number.to_string()),
-    Value::Double(number) => Some(number.to_string()),
-    _ => None,
-});
+
+/// Parses a string, or the decimal text of a number.
+fn parse_text<T: std::str::FromStr>(value: &Value) -> Option<T> {
+    match value {
+        Value::Bytes(text) => parse(text),
+        number => parse(String::from_value(number)?.as_bytes()),
+    }
+}
+
+macro_rules! byte_strings {
+    ($($kind:ty => $copy:expr),+) => {
+        $(impl FromValue for $kind {
+            fn from_value(value: &Value) -> Option<Self> {
+                let Value::Bytes(bytes) = value else { return None };
+                Some($copy(bytes))
+            }
+
+            fn from_owned(value: Value) -> Result<Self, Value> {
+                let Value::Bytes(bytes) = value else { return Err(value) };
+                Ok(bytes.into())
+            }
+        })+
+    };
+}
+
+byte_strings!(Vec<u8> => <[u8]>::to_vec, Bytes => Bytes::clone);
+
+impl FromValue for String {
+    fn from_value(value: &Value) -> Option<Self> {
+        match value {
+            Value::Bytes(bytes) => Self::from_utf8(bytes.to_vec()).ok(),
+            Value::Integer(number) => Some(number.to_string()),
+            Value::Double(number) => Some(number.to_string()),
+            _ => None,
+        }
+    }
+
+    fn from_owned(value: Value) -> Result<Self, Value> {
+        match value {
+            Value::Bytes(bytes) => {
+                Self::from_utf8(bytes.into()).map_err(|error| Value::Bytes(error.into_bytes().into()))
+            }
+            other => Self::from_value(&other).ok_or(other),
+        }
+    }
+}
 
 impl FromValue for Value {
     fn from_value(value: &Value) -> Option<Self> {
         Some(value.clone())
+    }
+
+    fn from_owned(value: Value) -> Result<Self, Value> {
+        Ok(value)
     }
 }
 
@@ -94,6 +136,14 @@ impl<T: FromValue> FromValue for Option<T> {
             Value::Nil => Some(None),
             Value::Array(items) if items.is_empty() => Some(T::from_value(value)),
             other => T::from_value(other).map(Some),
+        }
+    }
+
+    fn from_owned(value: Value) -> Result<Self, Value> {
+        match &value {
+            Value::Nil => Ok(None),
+            Value::Array(items) if items.is_empty() => Ok(T::from_value(&value)),
+            _ => T::from_owned(value).map(Some),
         }
     }
 }
@@ -163,6 +213,24 @@ mod tests {
             assert_eq!(to(reply), Ok(vec![("a".to_owned(), 1_u32)]));
         }
         assert_eq!(to::<Option<(String, u32)>>("*0;"), Ok(None));
+    }
+
+    #[test]
+    fn a_reply_converts_alike_whether_it_is_borrowed_or_owned() {
+        fn check<T: FromValue + PartialEq + std::fmt::Debug>() {
+            let strings = [&b"7"[..], b"\xff"].map(|bytes| Value::Bytes(bytes.into()));
+            for value in strings
+                .into_iter()
+                .chain([Value::Nil, Value::Integer(7), Value::Array(Vec::new())])
+            {
+                assert_eq!(T::from_owned(value.clone()), T::from_value(&value).ok_or(value));
+            }
+        }
+        check::<Vec<u8>>();
+        check::<Bytes>();
+        check::<String>();
+        check::<Option<String>>();
+        check::<Option<Value>>();
     }
 
     #[test]

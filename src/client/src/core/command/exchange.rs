@@ -244,13 +244,18 @@ impl<'c> Exchange<'c> {
         };
         buffer.clear();
         program.encode(buffer);
-        Operation::Job(Procedure {
-            slot: Some(self.slot),
-            databases: 1 << self.database,
-            program: buffer,
-            caller: &[],
-        })
+        job(self.slot, self.database, buffer)
     }
+}
+
+/// The request that carries an encoded [`Program`].
+pub const fn job(slot: u16, database: u8, program: &[u8]) -> Operation<'_> {
+    Operation::Job(Procedure {
+        slot: Some(slot),
+        databases: 1 << database,
+        program,
+        caller: &[],
+    })
 }
 
 #[cfg(test)]

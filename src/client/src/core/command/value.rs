@@ -6,6 +6,9 @@ use generation_proto::reply::ReplyError;
 /// The deepest nesting of a reply.
 const MAX_DEPTH: usize = 256;
 
+/// The most items of an array for which memory is reserved before they are read.
+const MAX_RESERVED_ITEMS: usize = 1_024;
+
 const MALFORMED: ReplyError = ReplyError("reply of a command");
 
 /// The reply to a command.
@@ -78,6 +81,13 @@ impl Value {
         Self::take(&mut reply)?.filter(|_| reply.is_empty()).ok_or(MALFORMED)
     }
 
+    /// Reads the replies to a pipeline, which are exactly `count` values.
+    #[cfg(feature = "_front")]
+    pub(crate) fn decode_each(mut replies: &[u8], count: usize) -> Result<Vec<Self>, ReplyError> {
+        let values = read_each(count, || read(&mut replies, 0));
+        values.ok().filter(|_| replies.is_empty()).ok_or(MALFORMED)
+    }
+
     /// What it is, for a message.
     pub(super) fn describe(&self) -> String {
         match self {
@@ -117,6 +127,7 @@ fn read(rest: &mut &[u8], depth: usize) -> Result<Value, Stop> {
         (b':', _) => Value::Integer(parse(line).ok_or(Stop::Malformed)?),
         (b',', _) => Value::Double(parse(line).ok_or(Stop::Malformed)?),
         (b'#', _) => Value::Boolean(line == b"t"),
+        (b'+', b"OK") => Value::Bytes(Bytes::from_static(b"OK")),
         (b'+' | b'(', _) => Value::Bytes(Bytes::copy_from_slice(line)),
         (b'-', _) => Value::Error(ServerError(String::from_utf8_lossy(line).into_owned())),
         (b'$' | b'=', _) => {
@@ -126,13 +137,20 @@ fn read(rest: &mut &[u8], depth: usize) -> Result<Value, Stop> {
             let start = if *kind == b'=' { 4 } else { 0 };
             Value::Bytes(Bytes::copy_from_slice(string.get(start..len).ok_or(Stop::Malformed)?))
         }
-        (b'*' | b'~' | b'>', _) => Value::Array((0..len()?).map(|_| read(rest, depth + 1)).collect::<Result<_, _>>()?),
-        (b'%', _) => {
-            let pairs = (0..len()?).map(|_| Ok((read(rest, depth + 1)?, read(rest, depth + 1)?)));
-            Value::Map(pairs.collect::<Result<_, _>>()?)
-        }
+        (b'*' | b'~' | b'>', _) => Value::Array(read_each(len()?, || read(rest, depth + 1))?),
+        (b'%', _) => Value::Map(read_each(len()?, || {
+            Ok((read(rest, depth + 1)?, read(rest, depth + 1)?))
+        })?),
         _ => return Err(Stop::Malformed),
     })
+}
+
+fn read_each<T>(count: usize, mut read: impl FnMut() -> Result<T, Stop>) -> Result<Vec<T>, Stop> {
+    let mut items = Vec::with_capacity(count.min(MAX_RESERVED_ITEMS));
+    for _ in 0..count {
+        items.push(read()?);
+    }
+    Ok(items)
 }
 
 #[cfg(test)]

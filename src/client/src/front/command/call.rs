@@ -9,9 +9,10 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use generation_proto::command::{RUNNING_HOLD, WAITING_HOLD};
+use generation_proto::command::{Program, RUNNING_HOLD, WAITING_HOLD};
 use generation_proto::keyspace::DATABASES;
 use generation_proto::limits::SLOTS;
+use generation_proto::placement::Placement;
 use generation_proto::reply::ReplyError;
 use generation_proto::{Opcode, Request, RequestOptions};
 use tokio::sync::OwnedSemaphorePermit;
@@ -27,10 +28,30 @@ use crate::front::connections::connection::{Connection, LARGE_REQUEST_BYTES};
 use crate::front::connections::manager::Key;
 use crate::front::handle::Client;
 use crate::front::requests::attempt::{To, deadline_ms, encode, request_len};
+use crate::front::requests::first_attempt::FirstAttempt;
 use crate::front::requests::once::{RESEND_TIMEOUT, Write};
 use crate::front::routing::placement::is_misrouted;
 use crate::front::runtime::tasks::{Caller, GRACE};
 use crate::front::state::sessions::Number;
+
+/// How commands are sent.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Options {
+    /// Those of [`Program`].
+    pub(super) flags: u8,
+    pub(super) timeout: Option<Duration>,
+}
+
+/// An exchange whose first request, which had all its commands, has not completed it.
+pub(super) struct Begun<'c> {
+    pub(super) attempt: &'c FirstAttempt,
+    /// The program of that request.
+    pub(super) program: Program<'c>,
+    pub(super) slot: u16,
+    pub(super) permit: OwnedSemaphorePermit,
+    pub(super) number: Option<Number>,
+    pub(super) result: Result<Answer, Failure>,
+}
 
 /// The retries since a command's last progress, which share one timeout.
 struct Retries {
@@ -56,6 +77,8 @@ pub(super) struct Call<'c> {
     waits_until: Option<Instant>,
     /// Where its exchange is open.
     link: Option<(Arc<Connection>, Target)>,
+    /// The result of a request that was sent before the call [resumed](Call::resume) its exchange.
+    first_result: Option<Result<Answer, Failure>>,
     /// It has listened, so another exchange would hide that messages were missed.
     has_listened: bool,
     /// Its next exchange is the first, and may go to a follower in the zone.
@@ -86,27 +109,56 @@ impl<'c> Call<'c> {
             allowed = Box::pin(inner.wait_for_map(timeout)).await?;
         }
         let placement = inner.placement();
-        let slot = key.map_or_else(
-            || placement.home(database),
-            |key| Some(placement.slot_of(database, key)),
-        );
-        let slot = slot.unwrap_or_else(|| inner.random() as u16 % SLOTS);
-        Ok(Self {
+        let exchange = Exchange::new(commands, flags, database, slot_of(client, &placement, key));
+        let mut call = Self::of(client, exchange, allowed, Instant::now());
+        call.is_zone_read = ZoneRead::is_possible(client, &placement, commands);
+        Ok(call)
+    }
+
+    /// Takes over an exchange after its first request.
+    pub(super) fn resume(client: &'c Client, begun: Begun<'c>) -> Self {
+        let Begun { attempt, program, .. } = begun;
+        let exchange = Exchange::new(program.bytes, program.flags, client.database, begun.slot);
+        let mut call = Self::of(client, exchange, attempt.allowed, attempt.start);
+        // The exchange must be in the state that follows that request.
+        call.exchange
+            .request(program.exchange, Duration::ZERO, &mut call.buffer);
+        call.shard = attempt.route.shard;
+        call.permit = Some(begun.permit);
+        call.number = begun.number;
+        call.note_beginning(attempt.target, &begun.result);
+        call.first_result = Some(begun.result);
+        call
+    }
+
+    const fn of(client: &'c Client, exchange: Exchange<'c>, allowed: Duration, began: Instant) -> Self {
+        Self {
             client,
-            exchange: Exchange::new(commands, flags, database, slot),
+            exchange,
             allowed,
-            began: Instant::now(),
+            began,
             shard: 0,
             number: None,
             permit: None,
             waits_until: None,
             link: None,
+            first_result: None,
             has_listened: false,
-            is_zone_read: ZoneRead::is_possible(client, &placement, commands),
+            is_zone_read: false,
             caller: None,
             grace: GRACE,
             buffer: Vec::new(),
-        })
+        }
+    }
+
+    /// Goes on until the reply is complete, and returns it in RESP. A blocking command takes an element only while `caller` is polling.
+    pub(super) async fn complete(mut self, caller: &'c Caller) -> Result<Vec<u8>, Error> {
+        self.caller = Some(caller);
+        if self.advance().await? == Step::Listening {
+            let message = "a subscription has no single reply: use `Client::subscribe` of the Rust client";
+            return Err(Rejected::InvalidArgument(message.to_owned()).into());
+        }
+        Ok(std::mem::take(self.exchange.reply()))
     }
 
     /// Goes on until the reply is complete, or a subscription has listened once more.
@@ -118,6 +170,9 @@ impl<'c> Call<'c> {
     /// dropping the call, that never happens while the command may be taking an element.
     pub(super) async fn advance_until(&mut self, cancel: impl Future<Output = ()>) -> Result<Step, Error> {
         let mut retries = self.retries();
+        if self.first_result.is_some() {
+            retries.start = self.began;
+        }
         let mut cancel = pin!(cancel);
         loop {
             if let Some(caller) = self.caller.filter(|_| self.exchange.is_ready()) {
@@ -203,7 +258,7 @@ impl<'c> Call<'c> {
         let inner = &self.client.inner;
         let shard = inner.read_routes().shard_of_slot(self.exchange.slot());
         let until = (retries.start + self.allowed / 2).max(self.waits_until.unwrap_or(retries.start));
-        let Ok(permit) = timeout_at(until, inner.running.of_shard(shard).acquire_owned()).await else {
+        let Ok(permit) = timeout_at(until, Arc::clone(inner.running.of_shard(shard)).acquire_owned()).await else {
             let peer = format!("shard {shard}");
             let retry_after = self.allowed / 2;
             return Err(NotSent::Busy { peer, retry_after }.into());
@@ -313,6 +368,9 @@ impl<'c> Call<'c> {
 
     /// Sends the next request. A failure has ended the exchange.
     async fn send(&mut self, attempts: Attempts, deadline: Instant) -> Result<Answer, Failure> {
+        if let Some(result) = self.first_result.take() {
+            return result;
+        }
         let inner = &self.client.inner;
         let allowed = self.allowed;
         let mut options = RequestOptions::default();
@@ -329,7 +387,7 @@ impl<'c> Call<'c> {
                     deadline,
                     allowed,
                 };
-                self.number = match inner.number(&sessions.of_shard(shard), write, attempts).await {
+                self.number = match inner.number(sessions.of_shard(shard), write, attempts).await {
                     // A client that may not write may open no session. Its command may still be a read.
                     Err(failure) if matches!(failure.error, Error::Rejected(Rejected::PermissionDenied(_))) => None,
                     number => Some(number.inspect_err(|_| self.exchange.refused())?),
@@ -337,17 +395,17 @@ impl<'c> Call<'c> {
             }
             options.session = self.number.as_ref().map(Number::again);
         }
-        // Giving up early helps only if a repetition can find out the result.
-        let attempt_timeout = self.number.as_ref().map_or(allowed, |_| RUNNING_HOLD + RESEND_TIMEOUT);
-        let times = (deadline, deadline.min(Instant::now() + attempt_timeout));
+        let timeout = attempt_timeout(self.number.as_ref(), allowed);
+        let times = |timeout| (deadline, deadline.min(Instant::now() + timeout));
         if let Some((connection, target)) = self.link.clone() {
-            return Box::pin(self.send_on(connection, target, options, times)).await;
+            return Box::pin(self.send_on(connection, target, options, times(timeout))).await;
         }
         let to = To::Shard(self.shard);
-        let zone_read = std::mem::take(&mut self.is_zone_read).then(|| ZoneRead::begin(self.client, self.shard));
+        let zone_read = std::mem::take(&mut self.is_zone_read)
+            .then(|| ZoneRead::begin(self.client, &inner.read_routes(), self.shard));
         let follower = zone_read.and_then(|read| read.follower);
         let target = follower.map_or_else(|| inner.target(to, Opcode::Job, attempts.retries()), Ok)?;
-        let times = (deadline, zone_read.map_or(times.1, |read| read.until(times.1, allowed)));
+        let times = times(zone_read.map_or(timeout, |read| read.shorten(timeout, allowed)));
         let operation = self
             .exchange
             .request(inner.random(), self.began.elapsed(), &mut self.buffer);
@@ -356,13 +414,18 @@ impl<'c> Call<'c> {
             .attempt(to, target, operation, request_len(&operation), options, times, allowed)
             .await;
         if let Some(read) = zone_read {
-            answer = read.end(self.client, answer);
+            answer = read.end(self.client, answer, Instant::now());
         }
-        match &answer {
+        self.note_beginning(target, &answer);
+        answer
+    }
+
+    /// Notes the result of the request that was to open an exchange at `target`.
+    fn note_beginning(&mut self, target: Target, result: &Result<Answer, Failure>) {
+        match result {
             Ok(answer) => self.link = Some((Arc::clone(&answer.connection), target)),
             Err(failure) => self.exchange.lost(failure.error.state() == State::InDoubt),
         }
-        answer
     }
 
     /// Sends a request of an exchange that is open.
@@ -423,6 +486,20 @@ impl<'c> Call<'c> {
             connection.notify(self.exchange.cancellation(&mut self.buffer));
         }
     }
+}
+
+/// The slot whose leader gets a command. Any slot of the database will do for one without a key.
+pub(super) fn slot_of(client: &Client, placement: &Placement, key: Option<&[u8]>) -> u16 {
+    let slot = key.map_or_else(
+        || placement.home(client.database),
+        |key| Some(placement.slot_of(client.database, key)),
+    );
+    slot.unwrap_or_else(|| client.inner.random() as u16 % SLOTS)
+}
+
+/// How long a request waits for its reply. Giving up early helps only if a repetition can find out the result by its number.
+pub(super) fn attempt_timeout(number: Option<&Number>, allowed: Duration) -> Duration {
+    number.map_or(allowed, |_| RUNNING_HOLD + RESEND_TIMEOUT)
 }
 
 /// The error for a reply to `commands` that cannot be read.

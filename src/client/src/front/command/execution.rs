@@ -1,32 +1,49 @@
-//! Runs one command, block or plain pipeline in a task, under its span.
+//! Runs one command, block or plain pipeline: as a [short](super::short) one if possible, and otherwise in a task.
 
+use std::borrow::Cow;
 use std::sync::Arc;
-use std::time::Duration;
 
+use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use generation_proto::command::Program;
+use generation_proto::reply::ReplyError;
 use tracing::Instrument as _;
 
-use super::call::{Call, malformed};
-use crate::core::command::{Command, Step, StreamEnds, Value, name_of};
-use crate::core::error::{Error, Rejected};
+use super::call::{Call, Options, malformed};
+use super::short::{Replied, Short};
+use crate::core::command::{Command, StreamEnds, Value, name_of};
+use crate::core::error::Error;
 use crate::front::handle::Client;
 use crate::front::runtime::tasks::{Caller, drive};
 
 /// The most bytes of a command's name that its span shows.
 const MAX_NAME_BYTES: usize = 32;
 
-/// How commands are sent.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Options {
-    /// Those of [`Program`].
-    pub(super) flags: u8,
-    pub(super) timeout: Option<Duration>,
+/// Sends commands in RESP to the leader of `key`, and passes their reply in RESP to `decode`.
+pub(super) async fn execute<T>(
+    client: &Client,
+    commands: Cow<'_, [u8]>,
+    key: Option<&[u8]>,
+    options: Options,
+    decode: impl FnOnce(Cow<'_, [u8]>) -> Result<T, ReplyError>,
+) -> Result<T, Error> {
+    let short = Short::new(client, &commands, key, options).map(|short| short.run(client));
+    if let Some(replied) = OptionFuture::from(short).await.flatten() {
+        let decoded = match replied? {
+            Replied::AtOnce(answer) => decode(Cow::Borrowed(&answer.frame.payload[answer.body_at + 1..])),
+            Replied::InParts(reply) => decode(Cow::Owned(reply)),
+        };
+        return decoded.map_err(|error| malformed(&commands, error));
+    }
+    let commands = Bytes::from(commands.into_owned());
+    let reply = Box::pin(execute_in_task(client, commands.clone(), key, options)).await?;
+    decode(Cow::Owned(reply)).map_err(|error| malformed(&commands, error))
 }
 
-/// Sends commands in RESP to the leader of `key`, and returns their reply in RESP.
-pub(super) async fn execute(
+/// Runs commands in a task and under their span, and returns their reply in RESP.
+async fn execute_in_task(
     client: &Client,
-    commands: Vec<u8>,
+    commands: Bytes,
     key: Option<&[u8]>,
     options: Options,
 ) -> Result<Vec<u8>, Error> {
@@ -52,7 +69,7 @@ pub(super) async fn execute(
         }
         exchange(
             &client,
-            resolved.as_ref().unwrap_or(&commands),
+            resolved.as_deref().unwrap_or(&commands),
             key.as_deref(),
             options,
             &shared,
@@ -69,13 +86,8 @@ async fn exchange(
     options: Options,
     caller: &Caller,
 ) -> Result<Vec<u8>, Error> {
-    let mut call = Call::new(client, commands, options.flags, key, options.timeout).await?;
-    call.caller = Some(caller);
-    if call.advance().await? == Step::Listening {
-        let message = "a subscription has no single reply: use `Client::subscribe` of the Rust client";
-        return Err(Rejected::InvalidArgument(message.to_owned()).into());
-    }
-    Ok(std::mem::take(call.exchange.reply()))
+    let call = Call::new(client, commands, options.flags, key, options.timeout).await?;
+    call.complete(caller).await
 }
 
 /// Runs a blocking command that takes an element, in the calling task. It takes one only while `caller` is polling, and gives up

@@ -7,6 +7,7 @@
 //! - Commands that share a slot take effect in their order.
 //! - No command fails for another's sake. A block that is refused as a whole has changed nothing, and is sent again in halves.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -14,9 +15,11 @@ use futures_util::{StreamExt as _, stream};
 use generation_proto::command::{PIECE_BYTES, Program};
 use generation_proto::reply::ReplyError;
 
-use super::call::malformed;
-use super::execution::{Options, execute};
-use crate::core::command::{Command, FromValue as _, Value, only_reads, take_head, take_words};
+use super::call::Options;
+use super::execution::execute;
+use crate::core::command::{
+    Command, EXEC, FromValue as _, MULTI, Value, check_for_pipeline, only_reads, take_head, take_words,
+};
 use crate::core::error::{Error, InDoubt, Rejected};
 use crate::front::handle::Client;
 use crate::front::state::command_keys::Keys;
@@ -36,7 +39,7 @@ struct Member<'c> {
     bytes: &'c [u8],
     words: Vec<&'c [u8]>,
     /// The slot of all its keys, and the first of them. `None` for a barrier.
-    place: Option<(u16, Vec<u8>)>,
+    place: Option<(u16, Cow<'c, [u8]>)>,
 }
 
 /// The replies of some members, each with its position.
@@ -63,7 +66,7 @@ pub(super) async fn run(client: &Client, mut commands: &[u8], options: Options) 
                     members.len() + 1
                 ))
             })?;
-        Command::new(words[0]).check_for_pipeline()?;
+        check_for_pipeline(words[0])?;
         let bytes = &before[..before.len() - commands.len()];
         let place = None;
         members.push(Member { bytes, words, place });
@@ -85,15 +88,16 @@ impl Pipeline<'_> {
     async fn place_members(&mut self) -> Result<(), Error> {
         let client = self.client;
         let known = &self.client.inner.command_keys;
-        let names = self.members.iter().map(|member| member.words[0]);
-        let new: BTreeSet<_> = names.filter(|name| known.get(name).is_none()).collect();
+        let names: BTreeSet<_> = self.members.iter().map(|member| member.words[0]).collect();
+        let new: Vec<_> = names.iter().filter(|name| known.get(name).is_none()).collect();
         if !new.is_empty() {
             let info = Command::new("COMMAND").arg("INFO").args(new.iter().take(MAX_NAMES));
             if let [Value::Array(infos)] = &self.ask(vec![info]).await?[..] {
                 new.iter().zip(infos).for_each(|(name, info)| known.learn(name, info));
             }
         }
-        let all_keys: Vec<_> = self.members.iter().map(|member| known.get(member.words[0])).collect();
+        let by_name: BTreeMap<_, _> = names.into_iter().map(|name| (name, known.get(name))).collect();
+        let all_keys: Vec<_> = self.members.iter().map(|member| by_name[member.words[0]]).collect();
         let movable = self
             .members
             .iter()
@@ -103,26 +107,21 @@ impl Pipeline<'_> {
         let questions = questions.collect();
         let mut answers = self.ask(questions).await?.into_iter();
         let placement = client.inner.placement();
+        let slot_of = |key: &[u8]| placement.slot_of(client.database, key);
         for (member, keys) in self.members.iter_mut().zip(all_keys) {
-            let keys = match keys {
+            member.place = match keys {
                 Some(Keys::At { first, last, step }) => {
                     let from_end = |_| member.words.len().saturating_add_signed(last);
                     let end = usize::try_from(last).unwrap_or_else(from_end) + 1;
                     let keys = member.words.iter().take(end).skip(first).step_by(step);
-                    keys.map(|key| key.to_vec()).collect()
+                    place_of(keys.map(|key| Cow::Borrowed(*key)), slot_of)
                 }
-                Some(Keys::Movable) => answers
-                    .next()
-                    .and_then(|keys| Vec::<Vec<u8>>::from_value(&keys))
-                    .unwrap_or_default(),
-                Some(Keys::Alone) | None => Vec::new(),
+                Some(Keys::Movable) => {
+                    let keys = answers.next().and_then(|keys| Vec::<Vec<u8>>::from_value(&keys));
+                    place_of(keys.into_iter().flatten().map(Cow::Owned), slot_of)
+                }
+                Some(Keys::Alone) | None => None,
             };
-            let slot_of = |key: &Vec<u8>| placement.slot_of(client.database, key);
-            let slot = keys
-                .first()
-                .map(slot_of)
-                .filter(|slot| keys.iter().all(|key| slot_of(key) == *slot));
-            member.place = slot.zip(keys.into_iter().next());
         }
         Ok(())
     }
@@ -132,6 +131,7 @@ impl Pipeline<'_> {
         if questions.is_empty() {
             return Ok(Vec::new());
         }
+        let count = questions.len();
         let mut bytes = Vec::new();
         for question in questions {
             question.encode(&mut bytes);
@@ -140,14 +140,10 @@ impl Pipeline<'_> {
             flags: Program::PIPELINE,
             ..self.options
         };
-        let replies = execute(self.client, bytes.clone(), None, options).await?;
-        let mut rest = &replies[..];
-        std::iter::from_fn(|| {
-            Value::take(&mut rest)
-                .map_err(|error| malformed(&bytes, error))
-                .transpose()
+        execute(self.client, bytes.into(), None, options, |replies| {
+            Value::decode_each(&replies, count)
         })
-        .collect()
+        .await
     }
 
     async fn run(&self) -> Result<Vec<u8>, Error> {
@@ -171,7 +167,8 @@ impl Pipeline<'_> {
         match failure {
             None => {
                 replies.sort_unstable_by_key(|(position, _)| *position);
-                Ok(replies.into_iter().flat_map(|(_, reply)| reply).collect())
+                let replies: Vec<_> = replies.into_iter().map(|(_, reply)| reply).collect();
+                Ok(replies.concat())
             }
             Some(error) if replies.iter().all(is_read) => Err(error),
             Some(error) => {
@@ -235,25 +232,30 @@ impl Pipeline<'_> {
             .map(|(_, key)| &key[..])
             .or(first.words.get(1).copied());
         if positions.len() == 1 {
-            return Ok(Some(vec![
-                execute(self.client, first.bytes.to_vec(), key, self.options).await?,
-            ]));
+            let keep = |reply: Cow<'_, [u8]>| Ok(Some(vec![reply.into_owned()]));
+            return execute(self.client, first.bytes.into(), key, self.options, keep).await;
         }
-        let mut bytes = Vec::new();
-        Command::new("MULTI").encode(&mut bytes);
-        for position in positions {
-            bytes.extend_from_slice(self.members[*position].bytes);
-        }
-        Command::new("EXEC").encode(&mut bytes);
-        let reply = execute(self.client, bytes.clone(), key, self.options).await?;
-        if reply.starts_with(b"-") {
-            return Ok(None);
-        }
-        let replies = split(&reply).filter(|replies| replies.len() == positions.len());
-        replies
-            .map(Some)
-            .ok_or_else(|| malformed(&bytes, ReplyError("reply of a block")))
+        let members = positions.iter().map(|position| self.members[*position].bytes);
+        let block: Vec<_> = [MULTI].into_iter().chain(members).chain([EXEC]).collect();
+        let decode = |reply: Cow<'_, [u8]>| {
+            if reply.starts_with(b"-") {
+                return Ok(None);
+            }
+            let replies = split(&reply).filter(|replies| replies.len() == positions.len());
+            replies.map(Some).ok_or(ReplyError("reply of a block"))
+        };
+        execute(self.client, block.concat().into(), key, self.options, decode).await
     }
+}
+
+/// The slot of all `keys`, and the first of them. `None` unless they are in exactly one slot.
+fn place_of<'c>(
+    mut keys: impl Iterator<Item = Cow<'c, [u8]>>,
+    slot_of: impl Fn(&[u8]) -> u16,
+) -> Option<(u16, Cow<'c, [u8]>)> {
+    let first = keys.next()?;
+    let slot = slot_of(&first);
+    keys.all(|key| slot_of(&key) == slot).then_some((slot, first))
 }
 
 /// The items of an array, each still in RESP.

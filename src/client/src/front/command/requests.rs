@@ -1,13 +1,14 @@
 //! The builders of commands, blocks and pipelines.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use generation_proto::command::Program;
 
-use super::call::malformed;
-use super::execution::{Options, execute};
+use super::call::{Options, malformed};
+use super::execution::execute;
 use super::pipeline;
-use crate::core::command::{Command, CommandError, FromValue, ToArg, Value};
+use crate::core::command::{Command, CommandError, EXEC, FromValue, MULTI, ToArg, Value};
 use crate::core::error::Error;
 use crate::front::handle::Client;
 
@@ -110,11 +111,13 @@ impl Request<'_> {
     }
 
     /// Sends it, and converts its reply.
-    pub async fn fetch<T: FromValue>(self) -> Result<T, CommandError> {
-        let commands = [self.command];
-        let reply = send(self.client, &commands, 0, self.timeout).await?;
-        let value = Value::decode(&reply).map_err(|error| malformed(&encode(&commands), error))?;
-        value.convert()
+    pub async fn fetch<T: FromValue>(mut self) -> Result<T, CommandError> {
+        let flags = 0;
+        let timeout = self.timeout;
+        let (bytes, key) = self.command.encode_in_place();
+        let options = Options { flags, timeout };
+        let reply = execute(self.client, bytes.into(), key, options, |reply| Value::decode(&reply));
+        reply.await?.convert()
     }
 
     /// Sends it, and ignores a reply that is no error.
@@ -138,34 +141,41 @@ impl Batch<'_> {
 
     /// Sends it, and converts the array of its replies, for example to a tuple. A command that fails does not undo the others.
     /// `Vec<Value>` shows each one's reply or error.
-    pub async fn fetch<T: FromValue>(mut self) -> Result<T, CommandError> {
+    pub async fn fetch<T: FromValue>(self) -> Result<T, CommandError> {
         let client = self.client;
         let count = self.commands.len();
-        self.commands
-            .iter()
-            .filter(|_| !self.is_block)
-            .try_for_each(Command::check_for_pipeline)?;
-        let mut reply = format!("*{count}\r\n").into_bytes();
+        let timeout = self.timeout;
+        let options = |flags| Options { flags, timeout };
+        let key = self.commands.iter().find_map(Command::first_key);
         if self.is_block {
-            self.commands.insert(0, Command::new("MULTI"));
-            self.commands.push(Command::new("EXEC"));
-            reply = send(client, &self.commands, 0, self.timeout).await?;
-        } else if client.is_exactly_once() {
-            let flags = 0;
-            let timeout = self.timeout;
-            reply.extend(
-                Box::pin(pipeline::run(
-                    client,
-                    &encode(&self.commands),
-                    Options { flags, timeout },
-                ))
-                .await?,
-            );
-        } else if count > 0 {
-            reply.extend(send(client, &self.commands, Program::PIPELINE, self.timeout).await?);
+            let block = self.encode(MULTI, EXEC).into();
+            let reply = execute(client, block, key, options(0), |reply| Value::decode(&reply));
+            return reply.await?.convert();
         }
-        let value = Value::decode(&reply).map_err(|error| malformed(&encode(&self.commands), error))?;
-        value.convert()
+        self.commands.iter().try_for_each(Command::check_for_pipeline)?;
+        let commands = self.encode(&[], &[]);
+        let replies = if count == 0 {
+            Vec::new()
+        } else if client.is_exactly_once() {
+            let replies = Box::pin(pipeline::run(client, &commands, options(0))).await?;
+            Value::decode_each(&replies, count).map_err(|error| malformed(&commands, error))?
+        } else {
+            let decode = |replies: Cow<'_, [u8]>| Value::decode_each(&replies, count);
+            execute(client, commands.into(), key, options(Program::PIPELINE), decode).await?
+        };
+        Value::Array(replies).convert()
+    }
+
+    /// Its commands in RESP, between `before` and `after`.
+    fn encode(&self, before: &[u8], after: &[u8]) -> Vec<u8> {
+        let len: usize = self.commands.iter().map(Command::max_encoded_len).sum();
+        let mut bytes = Vec::with_capacity(before.len() + len + after.len());
+        bytes.extend_from_slice(before);
+        for command in &self.commands {
+            command.encode(&mut bytes);
+        }
+        bytes.extend_from_slice(after);
+        bytes
     }
 
     /// Sends it, and ignores the replies that are no errors.
@@ -204,12 +214,10 @@ impl Encoded<'_> {
     pub async fn send(self) -> Result<Vec<u8>, Error> {
         let flags = self.flags;
         let timeout = self.timeout;
-        execute(
-            self.client,
-            self.commands.to_vec(),
-            self.key,
-            Options { flags, timeout },
-        )
+        let options = Options { flags, timeout };
+        execute(self.client, self.commands.into(), self.key, options, |reply| {
+            Ok(reply.into_owned())
+        })
         .await
     }
 
@@ -222,17 +230,4 @@ impl Encoded<'_> {
         let timeout = self.timeout;
         Box::pin(pipeline::run(self.client, self.commands, Options { flags, timeout })).await
     }
-}
-
-async fn send(client: &Client, commands: &[Command], flags: u8, timeout: Option<Duration>) -> Result<Vec<u8>, Error> {
-    let key = commands.iter().find_map(Command::first_key);
-    execute(client, encode(commands), key, Options { flags, timeout }).await
-}
-
-fn encode(commands: &[Command]) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    for command in commands {
-        command.encode(&mut bytes);
-    }
-    bytes
 }

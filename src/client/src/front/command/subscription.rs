@@ -9,7 +9,7 @@ use futures_util::Stream;
 use tokio::sync::{mpsc, oneshot};
 
 use super::call::{Call, malformed, may_pass};
-use crate::core::command::{Command, CommandError, ToArg, Value};
+use crate::core::command::{Command, CommandError, ToArg, Value, is_one_of};
 use crate::core::error::{Error, NotSent, Rejected};
 use crate::core::retry::jittered;
 use crate::core::retryable::Retryable as _;
@@ -80,7 +80,7 @@ impl Client {
 
     /// Subscribes by `SUBSCRIBE`, `PSUBSCRIBE` or `SSUBSCRIBE`, with any number of channels or patterns.
     pub async fn subscribe_with(&self, command: Command) -> Result<Subscription, CommandError> {
-        if !command.is_one_of("subscribe psubscribe ssubscribe") {
+        if !is_one_of(command.name(), &["subscribe", "psubscribe", "ssubscribe"]) {
             let message = "`subscribe_with` takes SUBSCRIBE, PSUBSCRIBE or SSUBSCRIBE".to_owned();
             return Err(Error::from(Rejected::InvalidArgument(message)).into());
         }

@@ -9,14 +9,11 @@ use generation_proto::command::PIECE_BYTES;
 use generation_proto::placement::Placement;
 use tokio::time::Instant;
 
-use crate::core::command::Value;
-use crate::core::routing::Target;
+use crate::core::command::only_reads_keys;
+use crate::core::routing::{Routes, Target};
 use crate::core::zone::attempt_timeout;
 use crate::front::connections::answer::{Answer, Failure};
 use crate::front::handle::Client;
-
-/// `COMMAND` in RESP.
-const LIST_COMMANDS: &[u8] = b"*1\r\n$7\r\nCOMMAND\r\n";
 
 /// The first attempt at commands that a follower could serve.
 #[derive(Debug, Clone, Copy)]
@@ -27,40 +24,41 @@ pub(super) struct ZoneRead {
 }
 
 impl ZoneRead {
-    /// Whether a follower could serve these commands in RESP. None can until the client has learned, in the background, which ones only
-    /// read.
+    /// Whether a follower could serve these commands in RESP.
     #[inline]
     pub(super) fn is_possible(client: &Client, placement: &Placement, commands: &[u8]) -> bool {
-        let inner = &client.inner;
-        inner.read_zone().is_some()
+        client.inner.read_zone().is_some()
             && placement.follower_reads().covers_commands(client.database)
             && commands.len() <= PIECE_BYTES
-            && inner.read_commands.contains_all(commands).unwrap_or_else(|| {
-                learn_commands(client);
-                false
-            })
+            && only_reads_keys(commands)
     }
 
-    pub(super) fn begin(client: &Client, shard: u16) -> Self {
+    pub(super) fn begin(client: &Client, routes: &Routes, shard: u16) -> Self {
         Self {
-            follower: client.inner.zone_follower(&client.inner.read_routes(), shard),
+            follower: client.inner.zone_follower(routes, shard),
             begun: Instant::now(),
         }
     }
 
-    /// The end of the attempt, which would otherwise be `until`, for a command with this timeout.
-    pub(super) fn until(&self, until: Instant, allowed: Duration) -> Instant {
-        self.follower
-            .map_or(until, |_| until.min(self.begun + attempt_timeout(allowed)))
+    /// The attempt's timeout, which would otherwise be `timeout`, for a command that is `allowed` this long.
+    pub(super) fn shorten(&self, timeout: Duration, allowed: Duration) -> Duration {
+        self.follower.map_or(timeout, |_| timeout.min(attempt_timeout(allowed)))
     }
 
-    /// Records the attempt's result. A failure at the follower becomes a redirect that leaves nothing in doubt.
-    pub(super) fn end(self, client: &Client, result: Result<Answer, Failure>) -> Result<Answer, Failure> {
+    /// Records the result of the attempt, which `ended` then. A failure at the follower becomes a redirect that leaves nothing in doubt.
+    pub(super) fn end(
+        self,
+        client: &Client,
+        result: Result<Answer, Failure>,
+        ended: Instant,
+    ) -> Result<Answer, Failure> {
         match (result, self.follower) {
             (Ok(answer), _) => {
                 // Other commands may write, so they are not measured. Without these samples a slow follower would go unnoticed.
                 let health = &answer.connection.health;
-                health.load().measure(self.begun.elapsed(), health.now());
+                health
+                    .load()
+                    .measure(ended.saturating_duration_since(self.begun), health.now());
                 Ok(answer)
             }
             (Err(failure), Some(follower)) => {
@@ -69,20 +67,4 @@ impl ZoneRead {
             (failure, None) => failure,
         }
     }
-}
-
-#[cold]
-fn learn_commands(client: &Client) {
-    if !client.inner.read_commands.begin_asking(client.inner.now()) {
-        return;
-    }
-    let client = client.clone();
-    tokio::spawn(async move {
-        // A pipeline opens no session.
-        let reply = client.encoded(LIST_COMMANDS, None).pipeline().send().await;
-        match reply.as_deref().map(Value::decode) {
-            Ok(Ok(Value::Array(infos))) => client.inner.read_commands.learn(&infos),
-            reply => tracing::debug!(?reply, "the nodes did not list their commands"),
-        }
-    });
 }

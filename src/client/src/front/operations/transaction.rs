@@ -4,7 +4,7 @@ use std::future::IntoFuture;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use futures_util::{TryFutureExt as _, future::Either};
+use futures_util::future::Either;
 use generation_proto::reply::ReplyError;
 use generation_proto::txn::{Txn, TxnReply};
 use generation_proto::{Operation, RequestOptions};
@@ -17,7 +17,7 @@ use crate::core::retry::{RetryPolicy, backoff, jittered};
 use crate::core::transaction::{Condition, Op, OpResult, Transaction, TransactionReply};
 use crate::front::connections::answer::Answer;
 use crate::front::handle::Client;
-use crate::front::requests::attempt::{To, request_len};
+use crate::front::requests::attempt::To;
 use crate::front::requests::direct::Call;
 use crate::front::requests::options::{Sending, common_options, in_database};
 use crate::front::routing::placement::Route;
@@ -203,17 +203,8 @@ pub(crate) fn write<'a>(
         database: route.database,
         ..options.copied().unwrap_or_default()
     };
-    let call = inner.call_once(
-        sessions,
-        route.shard,
-        1,
-        *operation,
-        request_len(operation),
-        options,
-        allowed,
-        |_| None,
-    );
-    Either::Right(Box::pin(call).map_err(|unanswered| unanswered.error))
+    let call = inner.call_once_directly(sessions, route, operation, options, allowed);
+    Either::Right(Box::pin(call))
 }
 
 async fn execute(client: &Client, txn: Txn<'_>, timeout: Option<Duration>) -> Result<Answer, Error> {

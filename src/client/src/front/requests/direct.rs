@@ -115,13 +115,6 @@ impl Inner {
 
     /// The node of the first attempt, if the request can be sent to it at once, and whether it is a follower in the zone.
     fn open_target(self: &Arc<Self>, call: &Call<'_>) -> Option<(Target, Arc<Connection>, bool)> {
-        // At that level a request has a span.
-        if call.allowed.is_zero()
-            || request_len(call.operation) >= LARGE_REQUEST_BYTES
-            || tracing::span_enabled!(tracing::Level::DEBUG)
-        {
-            return None;
-        }
         let routes = self.read_routes();
         let shard = call.route.shard;
         let follower = self.zone_target(&routes, shard, call.route.database, call.consistency);
@@ -135,15 +128,23 @@ impl Inner {
             follower.or_else(|| routes.leader(shard))?
         };
         drop(routes);
+        Some((target, self.open_connection(call, target)?, follower.is_some()))
+    }
+
+    /// The connection to `target`, if the request is short and can be sent on it at once.
+    pub(super) fn open_connection(&self, call: &Call<'_>, target: Target) -> Option<Arc<Connection>> {
+        // At that level a request has a span.
+        if call.allowed.is_zero()
+            || request_len(call.operation) >= LARGE_REQUEST_BYTES
+            || tracing::span_enabled!(tracing::Level::DEBUG)
+        {
+            return None;
+        }
         let connection = self.connections.open_at(Key::of(target))?;
         let is_healthy = !connection.is(Hearing::Silent)
             && !connection.health.is_in_trouble()
             && !connection.pacer(call.consistency.is_none()).is_active();
-        (is_healthy && check_size(call.operation, &connection.peer.limits).is_ok()).then_some((
-            target,
-            connection,
-            follower.is_some(),
-        ))
+        (is_healthy && check_size(call.operation, &connection.peer.limits).is_ok()).then_some(connection)
     }
 
     fn options_of(&self, call: &Call<'_>) -> RequestOptions {
@@ -156,7 +157,7 @@ impl Inner {
     }
 
     /// The result of an attempt that was sent at `start`.
-    fn conclude(
+    pub(super) fn conclude(
         self: &Arc<Self>,
         call: &Call<'_>,
         target: Target,

@@ -7,6 +7,7 @@ mod admission;
 pub(super) mod attempt;
 pub(super) mod direct;
 pub(super) mod dispatch;
+pub(super) mod first_attempt;
 mod get;
 mod hedging;
 pub(super) mod once;

@@ -6,22 +6,28 @@
 //! - **A write keeps its number** through all its attempts, until its reply is in or its caller has gone. It gets a number in another
 //!   session only if no attempt can have been executed.
 //! - What an earlier attempt may have done outweighs what the last one did not: such a write ends in doubt.
-//! - **No write waits for another's caller.** A task polls each write, and one of its own opens a session.
+//! - **No write waits for another's caller.** A short write of one key begins with a [first attempt](super::first_attempt) that needs no
+//!   task. A task polls every other write and every retry, and one of its own opens a session.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use futures_util::future::OptionFuture;
 use generation_proto::limits::{MAX_KEY_LEN, MAX_VALUE_LEN};
-use generation_proto::{Decoder, Frame, Limits, Operation, Request, RequestOptions, ShardSession, Side};
+use generation_proto::{Class, Decoder, Frame, Limits, Operation, Request, RequestOptions, ShardSession, Side, Status};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::attempt::{To, check_size, request_len};
+use super::first_attempt::{FirstAttempt, reply_of};
 use crate::core::error::{Error, NotSent, Refusal, Rejected};
 use crate::core::retry::{Attempts, Causes, Doubt};
 use crate::front::connections::answer::{Answer, Failure};
-use crate::front::connections::connection::LARGE_REQUEST_BYTES;
-use crate::front::runtime::tasks::{claim, drive, spawn};
+use crate::front::connections::connection::{Ended, LARGE_REQUEST_BYTES};
+use crate::front::routing::placement::Route;
+use crate::front::runtime::eager::Eager;
+use crate::front::runtime::tasks::{Driven, claim, drive, spawn};
 use crate::front::state::Inner;
 use crate::front::state::sessions::{Begun, MAX_COPIED_BYTES, Number, SessionCell, Sessions};
 
@@ -84,6 +90,43 @@ impl Inner {
         drop(timeout(CLOSING, futures_util::future::join_all(closings)).await);
     }
 
+    /// As [`Inner::call_once`], for a write that takes one number.
+    pub(crate) async fn call_once_directly(
+        self: &Arc<Self>,
+        sessions: &Sessions,
+        route: Route,
+        operation: &Operation<'_>,
+        options: RequestOptions,
+        allowed: Duration,
+    ) -> Result<Answer, Error> {
+        let leader = self.read_routes().leader(route.shard);
+        let first = leader.and_then(|leader| {
+            let attempt = FirstAttempt::new(self, route, leader, operation, allowed)?;
+            let number = sessions.of_shard(route.shard).try_begin()?;
+            let frame = copy(*operation, request_len(operation), options);
+            Some(Eager::new(send_first(
+                Arc::clone(self),
+                attempt,
+                number,
+                frame,
+                options,
+            )))
+        });
+        match OptionFuture::from(first).await.flatten() {
+            Some(ControlFlow::Break((attempt, ended))) => {
+                self.budget.deposit();
+                let answer = attempt.conclude(self, operation, ended);
+                answer.map_err(|failure| failure.error)
+            }
+            Some(ControlFlow::Continue(retries)) => retries.output().await,
+            None => {
+                let len = request_len(operation);
+                let call = self.call_once(sessions, route.shard, 1, *operation, len, options, allowed, |_| None);
+                Box::pin(call).await.map_err(|unanswered| unanswered.error)
+            }
+        }
+    }
+
     /// Sends a write of `count` keys of one shard until it is answered or its time is over, under one number.
     ///
     /// `unfinished` finds in an answer whether anything is left to be asked for again.
@@ -101,7 +144,7 @@ impl Inner {
         unfinished: impl Fn(&Answer) -> Option<Unfinished> + Send + 'static,
     ) -> Result<Answer, Unanswered> {
         let inner = Arc::clone(self);
-        let cell = sessions.of_shard(shard);
+        let cell = Arc::clone(sessions.of_shard(shard));
         let deadline = Instant::now() + allowed;
         let write = Write {
             shard,
@@ -116,18 +159,18 @@ impl Inner {
             let acquire = || timeout_at(deadline, Arc::clone(&cell.copies).acquire_many_owned(bytes));
             permits = Box::pin(claim(acquire)).await.map_err(|_| write.late())?.ok();
         }
-        let frame = copy(operation, options);
+        let frame = copy(operation, len, options);
         drive(async move {
             let _permits = permits;
             let operation = operation_of(&frame, write)?;
             inner
-                .write_once(&cell, write, (operation, len), options, unfinished)
+                .write_once(&cell, write, (operation, len), options, unfinished, None)
                 .await
         })
         .await
     }
 
-    /// The attempts of [`Inner::call_once`].
+    /// The attempts of [`Inner::call_once`]. `first` has the number and the result of one that was made already.
     #[expect(clippy::result_large_err, reason = "an answer is as large")]
     async fn write_once(
         self: &Arc<Self>,
@@ -136,6 +179,7 @@ impl Inner {
         (operation, len): (Operation<'_>, usize),
         mut options: RequestOptions,
         unfinished: impl Fn(&Answer) -> Option<Unfinished>,
+        first: Option<(Number, Result<Answer, Failure>)>,
     ) -> Result<Answer, Unanswered> {
         let Write {
             shard,
@@ -153,17 +197,20 @@ impl Inner {
         let mut partial = None;
         let mut reopened = false;
         let mut causes = Causes::default();
-        let mut number: Option<Number> = None;
+        let (mut number, mut first_result) = first.unzip();
         self.budget.deposit();
         loop {
             let failure = if let Some(number) = &number {
-                options.session = Some(number.again());
-                let times = (deadline, deadline.min(Instant::now() + RESEND_TIMEOUT));
-                let allowed = attempts.allowed(start.elapsed());
-                match self
-                    .try_once(to, &attempts, operation, len, options, times, allowed)
-                    .await
-                {
+                let result = if let Some(result) = first_result.take() {
+                    result
+                } else {
+                    options.session = Some(number.again());
+                    let times = (deadline, deadline.min(Instant::now() + RESEND_TIMEOUT));
+                    let allowed = attempts.allowed(start.elapsed());
+                    self.try_once(to, &attempts, operation, len, options, times, allowed)
+                        .await
+                };
+                match result {
                     Ok(answer) => match unfinished(&answer) {
                         None => return Ok(answer),
                         Some(Unfinished { error, some_done }) => {
@@ -322,9 +369,44 @@ impl Inner {
     }
 }
 
-/// Copies a request, so that a task can send it.
-fn copy(operation: Operation<'_>, options: RequestOptions) -> Frame {
-    let mut bytes = BytesMut::new();
+/// Makes the first attempt at the write in `frame`. If the shard executes it, the number is given back. Otherwise a task retries it.
+/// `None`: nothing was sent.
+async fn send_first(
+    inner: Arc<Inner>,
+    attempt: FirstAttempt,
+    number: Number,
+    frame: Frame,
+    options: RequestOptions,
+) -> Option<ControlFlow<(FirstAttempt, Ended), Driven<Result<Answer, Error>>>> {
+    let write = Write {
+        shard: attempt.route.shard,
+        count: 1,
+        deadline: attempt.start + attempt.allowed,
+        allowed: attempt.allowed,
+    };
+    let operation = operation_of(&frame, write).ok()?;
+    let session = Some(number.session);
+    let numbered = RequestOptions { session, ..options };
+    let ended = attempt.send(operation, numbered, RESEND_TIMEOUT).await?;
+    let class = reply_of(&ended, operation.opcode()).map(|reply| Status::class_of_code(reply.meta.status));
+    if matches!(class, Some(Class::Ok | Class::Answer)) {
+        return Some(ControlFlow::Break((attempt, ended)));
+    }
+    let trace = attempt.trace;
+    let retries = async move {
+        let operation = operation_of(&frame, write)?;
+        let cell = Arc::clone(&number.cell);
+        let first = Some((number, attempt.conclude(&inner, &operation, ended)));
+        let request = (operation, request_len(&operation));
+        let answer = inner.write_once(&cell, write, request, options, |_| None, first).await;
+        answer.map_err(|unanswered| unanswered.error)
+    };
+    Some(ControlFlow::Continue(Driven::start(retries, trace)))
+}
+
+/// Copies a request of about `len` bytes, so that it can be sent again without its caller.
+fn copy(operation: Operation<'_>, len: usize, options: RequestOptions) -> Frame {
+    let mut bytes = BytesMut::with_capacity(len);
     Request {
         id: 0,
         options,

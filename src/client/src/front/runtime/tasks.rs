@@ -1,8 +1,8 @@
 //! Work that must not depend on its caller's polling, because it holds or queues for something that other requests need.
 //!
 //! A caller may stop polling a future without dropping it, as a buffered stream does while the body of its loop runs. So a future that a
-//! caller polls holds nothing that is shared, and has no place in a fair queue. It gives such work to [`drive`] or [`claim`]. Only the
-//! [pacer](crate::front::connections::pacer) takes back its offers by itself.
+//! caller polls holds nothing that is shared, and has no place in a fair queue. It gives such work to [`drive`] or [`claim`], or makes it
+//! [eager](super::eager). Only the [pacer](crate::front::connections::pacer) takes back its offers by itself.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -12,12 +12,13 @@ use std::time::Duration;
 
 use futures_util::future::{FutureExt as _, select};
 use generation_proto::trace::TraceContext;
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tracing::Instrument as _;
 
-use super::lifetime::{AbortOnDrop, OnDrop};
+use super::lifetime::AbortOnDrop;
 
 /// How long others wait for a caller that has been woken. It doubles each time that a caller is late, so that a slow one gets its turn.
 pub(crate) const GRACE: Duration = Duration::from_millis(100);
@@ -29,11 +30,16 @@ tokio::task_local! {
 
 type Work<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
+/// The value of [`TRACE`], if the current task has one.
+pub(crate) fn current_trace() -> Option<TraceContext> {
+    TRACE.try_with(|context| *context).ok()
+}
+
 /// Spawns a task in the caller's span and trace.
 pub(crate) fn spawn<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
-    match TRACE.try_with(|context| *context) {
-        Ok(context) => tokio::spawn(TRACE.scope(context, work.in_current_span())),
-        Err(_) => tokio::spawn(work.in_current_span()),
+    match current_trace() {
+        Some(context) => tokio::spawn(TRACE.scope(context, work.in_current_span())),
+        None => tokio::spawn(work.in_current_span()),
     }
 }
 
@@ -44,17 +50,52 @@ pub(crate) fn drive<T: Send + 'static>(work: impl Future<Output = T> + Send + 's
         if let Some(output) = (&mut work).now_or_never() {
             return output;
         }
+        Driven::of(work).output().await
+    }
+}
+
+/// Work that a task polls. Dropping it drops the work at once.
+pub(crate) struct Driven<T> {
+    work: Arc<Mutex<Option<Work<T>>>>,
+    /// `None` if it was started outside a runtime.
+    task: Option<AbortOnDrop<T>>,
+}
+
+impl<T: Send + 'static> Driven<T> {
+    /// Has a task poll `work` in this trace. It neither polls nor drops `work` itself, so a waker may call it.
+    pub(crate) fn start(work: impl Future<Output = T> + Send + 'static, trace: Option<TraceContext>) -> Self {
+        let work: Work<T> = Box::pin(work);
+        Self::of(match trace {
+            Some(context) => Box::pin(TRACE.scope(context, work)),
+            None => work,
+        })
+    }
+
+    fn of(work: Work<T>) -> Self {
         let work = Arc::new(Mutex::new(Some(work)));
         let shared = Arc::clone(&work);
-        let mut task = AbortOnDrop(spawn(poll_fn(move |cx| poll_shared(&shared, cx))));
-        // An aborted task is dropped only when its runtime next runs.
-        let _cancel = OnDrop::new(|| drop(take(&work)));
-        match (&mut task.0).await {
-            Ok(output) => output,
-            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            // Its runtime has ended.
-            Err(_) => poll_fn(|cx| poll_shared(&work, cx)).await,
+        let start = || AbortOnDrop(spawn(poll_fn(move |cx| poll_shared(&shared, cx))));
+        let task = Handle::try_current().is_ok().then(start);
+        Self { work, task }
+    }
+
+    /// Waits for the output. If the task's runtime has ended, it polls the work itself.
+    pub(crate) async fn output(mut self) -> T {
+        if let Some(task) = &mut self.task {
+            match (&mut task.0).await {
+                Ok(output) => return output,
+                Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+                Err(_) => {}
+            }
         }
+        poll_fn(|cx| poll_shared(&self.work, cx)).await
+    }
+}
+
+impl<T> Drop for Driven<T> {
+    fn drop(&mut self) {
+        // An aborted task is dropped only when its runtime next runs.
+        drop(take(&self.work));
     }
 }
 

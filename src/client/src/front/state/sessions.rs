@@ -2,13 +2,14 @@
 //!
 //! A write that ends hands out the numbers that it has freed, in the order of the queue, so only the writes that can go on are woken.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use generation_proto::{Session, ShardSession};
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::time::Instant;
 
+use super::per_shard::PerShard;
 use crate::core::session::WriteSession;
 use crate::front::connections::answer::Failure;
 
@@ -18,7 +19,7 @@ pub(crate) const MAX_COPIED_BYTES: usize = 32 << 20;
 /// The sessions of one client, by shard.
 #[derive(Default)]
 pub(crate) struct Sessions {
-    shards: Mutex<BTreeMap<u16, Arc<SessionCell>>>,
+    shards: PerShard<Arc<SessionCell>>,
 }
 
 /// The session in one shard.
@@ -65,22 +66,20 @@ pub(crate) enum Begun {
 
 /// The number of a write; given back when it is dropped.
 pub(crate) struct Number {
-    cell: Arc<SessionCell>,
+    pub(crate) cell: Arc<SessionCell>,
     pub(crate) session: Session,
 }
 
 impl Sessions {
-    pub(crate) fn of_shard(&self, shard: u16) -> Arc<SessionCell> {
-        let mut shards = self.shards.lock().unwrap_or_else(PoisonError::into_inner);
-        Arc::clone(shards.entry(shard).or_default())
+    pub(crate) fn of_shard(&self, shard: u16) -> &Arc<SessionCell> {
+        self.shards.get_or_init(shard, Arc::default)
     }
 
     /// Forgets the open sessions, and returns them.
     pub(crate) fn take_all(&self) -> Vec<ShardSession> {
-        let shards = self.shards.lock().unwrap_or_else(PoisonError::into_inner);
-        shards
+        self.shards
             .iter()
-            .filter_map(|(&shard, cell)| {
+            .filter_map(|(shard, cell)| {
                 Some(ShardSession {
                     id: cell.lock().take()?.session.id(),
                     shard,
@@ -117,17 +116,23 @@ impl SessionCell {
         let Some(open) = &mut *self.lock() else {
             return Begun::Closed;
         };
-        if open.first_waiting().is_none()
-            && let Some(session) = open.session.begin(count)
-        {
-            return Begun::Numbered(Number {
-                cell: Arc::clone(self),
-                session,
-            });
+        if let Some(session) = open.begin(count) {
+            return Begun::Numbered(self.number(session));
         }
         let (sender, turn) = oneshot::channel();
         open.queue.push_back((count, sender));
         Begun::Queued(turn)
+    }
+
+    /// Takes one number, if that needs no wait.
+    pub(crate) fn try_begin(self: &Arc<Self>) -> Option<Number> {
+        let session = self.lock().as_mut()?.begin(1)?;
+        Some(self.number(session))
+    }
+
+    fn number(self: &Arc<Self>, session: Session) -> Number {
+        let cell = Arc::clone(self);
+        Number { cell, session }
     }
 
     /// Takes a new session, unless another attempt has been quicker.
@@ -145,6 +150,14 @@ impl SessionCell {
 }
 
 impl Open {
+    /// Numbers a new write, if it fits and no other waits.
+    fn begin(&mut self, count: u64) -> Option<Session> {
+        if self.first_waiting().is_some() {
+            return None;
+        }
+        self.session.begin(count)
+    }
+
     /// The count of the first write in the queue whose caller still waits.
     fn first_waiting(&mut self) -> Option<u64> {
         while self.queue.front()?.1.is_closed() {
@@ -186,10 +199,7 @@ impl Drop for Number {
         };
         for (session, sender) in admitted {
             // Outside the lock, because the number of a caller who has just left is given back here.
-            drop(sender.send(Self {
-                cell: Arc::clone(&self.cell),
-                session,
-            }));
+            drop(sender.send(self.cell.number(session)));
         }
     }
 }
@@ -201,13 +211,14 @@ mod tests {
 
     #[test]
     fn waiting_writes_get_their_numbers_in_order_and_only_when_they_fit() {
-        let cell = Sessions::default().of_shard(0);
+        let cell = Arc::<SessionCell>::default();
         cell.opened(1);
         let first = cell.begin(1);
         let [mut large, gone, mut small] = [SESSION_WINDOW, 1, 1].map(|count| match cell.begin(count) {
             Begun::Queued(turn) => turn,
             _ => panic!("it has overtaken the large write"),
         });
+        assert!(cell.try_begin().is_none());
         drop((gone, first));
         let large = large.try_recv().unwrap();
         assert!(small.try_recv().is_err());
