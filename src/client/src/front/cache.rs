@@ -27,11 +27,13 @@ mod invalidation;
 mod load;
 mod metrics;
 mod miss;
+mod placeholder;
 mod store;
 mod stored;
 #[cfg(feature = "zstd")]
 mod training;
 mod typed;
+mod waiting;
 
 pub use availability::WhenUnavailable;
 pub(super) use batch::Batch;

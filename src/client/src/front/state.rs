@@ -7,6 +7,7 @@ pub(super) mod command_keys;
 pub(super) mod due_times;
 mod failed_shards;
 mod first_map;
+pub(super) mod flights;
 pub(super) mod invalidations;
 pub(super) mod outages;
 pub(super) mod own_changes;
@@ -31,6 +32,7 @@ use tokio::time::{Instant, timeout};
 use self::command_keys::CommandKeys;
 use self::failed_shards::FailedShards;
 use self::first_map::FirstMap;
+use self::flights::Flights;
 use self::invalidations::Invalidations;
 use self::outages::Outages;
 use self::own_changes::OwnChanges;
@@ -109,6 +111,8 @@ pub(crate) struct Inner {
     pub(super) moved: Notify,
     /// The write sessions of all its exactly-once clients.
     pub(super) sessions: Arc<Sessions>,
+    /// The keys that its typed caches are loading.
+    pub(super) flights: Arc<Flights>,
     /// What its typed caches have put and invalidated.
     pub(super) cache_changes: Mutex<OwnChanges>,
     /// The invalidations of its typed caches that have yet to be delivered.
@@ -226,6 +230,7 @@ impl Inner {
             refresh: Mutex::default(),
             moved: Notify::new(),
             sessions: Arc::default(),
+            flights: Arc::default(),
             cache_changes: Mutex::default(),
             invalidations: Invalidations::default(),
             queues: QueueState::default(),

@@ -14,9 +14,15 @@ pub(super) struct Activity {
     /// The loader is executing, however long that takes.
     is_running: AtomicBool,
     has_run: AtomicBool,
+    are_claims_taken: AtomicBool,
 }
 
 impl Activity {
+    /// Decides who gets the claims: the caller, to load their keys, or the task, to give them up. Only the first call returns `true`.
+    pub(super) fn take_claims(&self) -> bool {
+        !self.are_claims_taken.swap(true, Ordering::SeqCst)
+    }
+
     /// Marks the start of a poll of the loader, or of a blocking loader.
     pub(super) fn enter(&self, waker: &Waker) {
         self.waker.register(waker);

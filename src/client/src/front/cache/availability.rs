@@ -70,12 +70,19 @@ pub(super) async fn unless_known_to_fail<T>(
         error = known => return Err(error),
         result = request => result,
     };
-    if let Err(error) = &result
-        && is_transient(error)
-    {
-        report(inner, scope(), name, error);
+    if let Err(error) = &result {
+        note_failure(client, key, (access, timeout), error);
     }
     result
+}
+
+/// Records that a request about `key` has failed. If that may be an outage, such requests are probed until they succeed again.
+pub(super) fn note_failure(client: &Client, key: &[u8], (access, timeout): (Access, Duration), error: &Error) {
+    if is_transient(error) {
+        let shard = client.inner.route(client.database, key).shard;
+        let scope = Scope { shard, access, timeout };
+        report(&client.inner, scope, (client.database, key), error);
+    }
 }
 
 /// The error of an outage that concerns a request. It waits for the confirmation of one that is only suspected.

@@ -13,14 +13,21 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
+use super::claim::{Candidate, Claim, Purpose};
 use super::codec::Codec;
 use super::error::{CacheError, LoadError};
 use super::expiry::TtlOf;
-use super::load::{self, Load, Outcome};
-use super::miss::{Lookup, Miss, Resolved};
+use super::load::{self, Encoded, Load, Outcome};
+use super::miss::{Lookup, Miss};
 use super::store::Store;
+use super::waiting;
+use crate::core::consistency::Consistency;
+use crate::front::state::flights::{Event, Waiter};
+
+/// How long a hit waits for the right to refresh its value.
+const REFRESH_CLAIM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a batch that has taken over one key from another loader waits for further ones, to load them together.
 const LINGER: Duration = Duration::from_millis(50);
@@ -31,19 +38,56 @@ type Pending = (usize, Box<Miss>);
 /// A loader's values or its error. `None`: it has exceeded its time.
 type Loaded<V, E> = Option<Result<Vec<V>, E>>;
 
-/// How far a key has got. `None`: it has to wait.
-type Progress<V, E> = Result<Option<Resolved<V>>, LoadError<E>>;
+/// The keys that have ended with errors, and the error of the call unless they all have old values.
+struct Failures<E> {
+    keys: Vec<Pending>,
+    error: Option<LoadError<E>>,
+}
+
+impl<E> Failures<E> {
+    const fn new() -> Self {
+        Self {
+            keys: Vec::new(),
+            error: None,
+        }
+    }
+
+    fn push(&mut self, mut pending: Pending, error: LoadError<E>) {
+        pending.1.end_wait();
+        self.keys.push(pending);
+        if self.error.is_none() || !is_of_loader(&error) {
+            self.error = Some(error);
+        }
+    }
+
+    /// Whether the call fails whatever old values there are.
+    fn is_final(&self) -> bool {
+        self.error.as_ref().is_some_and(|error| !is_of_loader(error))
+    }
+}
+
+const fn is_of_loader<E>(error: &LoadError<E>) -> bool {
+    matches!(
+        error,
+        LoadError::Loader(_) | LoadError::Cache(CacheError::LoadTimeout(_))
+    )
+}
+
+/// Waits for the next event of the key at `place`.
+async fn next_event(place: usize, waiter: Waiter, since: std::time::Instant) -> (usize, Event, Waiter) {
+    (place, waiter.next(since).await, waiter)
+}
 
 /// See the module.
 pub(in crate::front) struct Batch<C: Codec> {
-    store: Store,
+    store: Arc<Store>,
     codec: Arc<C>,
     ttl_of: Option<Arc<dyn TtlOf<C>>>,
     values: Vec<Option<C::Value>>,
     /// Keys that have a value, and should be refreshed.
     due: Vec<Pending>,
     waiting: Vec<Pending>,
-    /// The keys of the next call of the loader, and the right to load each.
+    /// The keys of the next call of the loader, in the order of `loads`.
     claimed: Vec<Pending>,
     loads: Vec<Load>,
 }
@@ -51,7 +95,7 @@ pub(in crate::front) struct Batch<C: Codec> {
 impl<C: Codec> Batch<C> {
     pub(super) fn new(store: Store, codec: Arc<C>, ttl_of: Option<Arc<dyn TtlOf<C>>>) -> Self {
         Self {
-            store,
+            store: Arc::new(store),
             codec,
             ttl_of,
             values: Vec::new(),
@@ -88,19 +132,14 @@ impl<C: Codec> Batch<C> {
     pub(in crate::front) async fn next<E: Send + Sync + 'static>(
         &mut self,
     ) -> Result<Option<Vec<usize>>, LoadError<E>> {
-        let is_single = self.values.len() == 1;
-        self.claim_refreshes().await;
-        if !is_single {
-            let mut attempts = Vec::new();
-            for (_, miss) in &mut self.waiting {
-                attempts.push(miss.try_resolve(&*self.codec));
-            }
-            let progress = join_all(attempts).await;
-            self.advance(progress).await?;
+        if !self.due.is_empty() {
+            self.claim_refreshes().await;
         }
-        if self.loads.is_empty() {
-            let progress = self.wait().await;
-            self.advance(progress).await?;
+        if !self.waiting.is_empty() {
+            self.claim_misses().await?;
+        }
+        if self.loads.is_empty() && !self.waiting.is_empty() {
+            Box::pin(self.wait()).await?;
         }
         if self.loads.is_empty() {
             return Ok(None);
@@ -109,88 +148,174 @@ impl<C: Codec> Batch<C> {
         Ok(Some(self.claimed.iter().map(|(position, _)| *position).collect()))
     }
 
+    /// Obtains the right to refresh values that are still served, unless other callers have it or the cluster is slow.
     async fn claim_refreshes(&mut self) {
-        let mut due = std::mem::take(&mut self.due);
-        let mut attempts = Vec::new();
-        for (_, miss) in &mut due {
-            attempts.push(miss.try_refresh());
-        }
-        let loads = join_all(attempts).await;
-        for (pending, load) in due.into_iter().zip(loads) {
-            if let Some(load) = load {
-                self.store.counters.refreshes.increment();
-                self.claimed.push(pending);
-                self.loads.push(load);
+        let mut keys = Vec::new();
+        for mut pending in std::mem::take(&mut self.due) {
+            if let Some(turn) = pending.1.try_turn() {
+                keys.push((pending.1.candidate(turn), pending));
             }
         }
+        drop(timeout(REFRESH_CLAIM_TIMEOUT, self.claim(keys, Purpose::Refresh)).await);
+    }
+
+    /// Obtains values or the right to load, for the keys that need no wait for another loader.
+    async fn claim_misses<E: Send + Sync + 'static>(&mut self) -> Result<(), LoadError<E>> {
+        let mut failures = Failures::new();
+        let mut keys = Vec::new();
+        for mut pending in std::mem::take(&mut self.waiting) {
+            // The turn comes first, because its last holder has left its result before it gave that up.
+            let turn = pending.1.try_turn();
+            match (pending.1.try_accept(&self.store, &*self.codec), turn) {
+                (Ok(Some(value)), _) => self.set_value(pending, value),
+                (Ok(None), Some(turn)) => keys.push((pending.1.candidate(turn), pending)),
+                (Ok(None), None) => self.waiting.push(pending),
+                (Err(error), _) => failures.push(pending, error),
+            }
+        }
+        if !failures.is_final() {
+            for pending in self.claim(keys, Purpose::Miss).await {
+                match pending.1.check_policy(&self.store) {
+                    Ok(()) => self.waiting.push(pending),
+                    Err(error) => failures.push(pending, error.into()),
+                }
+            }
+        }
+        self.recover(failures).await
+    }
+
+    /// Tries once to claim keys. Returns those that it has not got.
+    async fn claim(&mut self, keys: Vec<(Candidate, Pending)>, purpose: Purpose) -> Vec<Pending> {
+        let mut unclaimed = Vec::new();
+        if keys.is_empty() {
+            return unclaimed;
+        }
+        let (candidates, keys): (Vec<_>, Vec<_>) = keys.into_iter().unzip();
+        let (load, known) = Load::claim(&self.store, candidates, purpose).await;
+        self.loads.extend(load);
+        for (mut pending, known) in keys.into_iter().zip(known) {
+            if let Some(known) = known {
+                pending.1.learn(known);
+                unclaimed.push(pending);
+                continue;
+            }
+            if purpose == Purpose::Refresh {
+                self.store.counters.refreshes.increment();
+            }
+            self.claimed.push(pending);
+        }
+        unclaimed
     }
 
     /// Waits until all keys have results, or some may be loaded.
-    async fn wait<E: Send + Sync + 'static>(&mut self) -> Vec<Progress<C::Value, E>> {
+    async fn wait<E: Send + Sync + 'static>(&mut self) -> Result<(), LoadError<E>> {
         let limit = self.store.load_timeout;
-        let codec = &*self.codec;
-        let mut progress = Vec::new();
-        let mut waits = FuturesUnordered::new();
-        for (place, (_, miss)) in self.waiting.iter_mut().enumerate() {
-            progress.push(Ok(None));
-            waits.push(async move { (place, miss.resolve(codec).await) });
-        }
         let mut deadline = Instant::now() + limit;
-        let mut has_load = false;
-        while let Ok(Some((place, resolved))) = timeout_at(deadline, waits.next()).await {
-            if matches!(resolved, Ok(Resolved::Load(_))) {
-                (deadline, has_load) = (deadline.min(Instant::now() + LINGER), true);
+        let mut failures = Failures::new();
+        let mut keys = Vec::new();
+        let mut waits = FuturesUnordered::new().ready_chunks(self.waiting.len());
+        for pending in std::mem::take(&mut self.waiting) {
+            let wait = next_event(keys.len(), pending.1.join(), pending.1.since());
+            waits.get_ref().push(wait);
+            keys.push(Some(pending));
+        }
+        while !failures.is_final()
+            && !waits.get_ref().is_empty()
+            && let Ok(Some(mut events)) = timeout_at(deadline, waits.next()).await
+        {
+            events.sort_unstable_by_key(|(place, ..)| *place);
+            let mut candidates = Vec::new();
+            let mut claims = Vec::new();
+            for (place, event, waiter) in events {
+                let pending = keys[place].take().expect("invariant: only a key that waits has events");
+                keys[place] = self.handle(pending, event, (&mut candidates, &mut claims), &mut failures);
+                if let Some((_, miss)) = &keys[place] {
+                    waits.get_ref().push(next_event(place, waiter, miss.since()));
+                }
             }
-            progress[place] = resolved.map(Some);
+            if !candidates.is_empty() {
+                tokio::spawn(waiting::serve(Arc::clone(&self.store), candidates));
+            }
+            if !claims.is_empty() {
+                self.loads.push(Load::start(&self.store, claims));
+                deadline = deadline.min(Instant::now() + LINGER);
+            }
         }
-        for unresolved in progress.iter_mut().filter(|it| !has_load && matches!(it, Ok(None))) {
-            *unresolved = Err(CacheError::LoadTimeout(limit).into());
+        drop(waits);
+        for pending in keys.into_iter().flatten() {
+            if self.loads.is_empty() {
+                failures.push(pending, CacheError::LoadTimeout(limit).into());
+            } else {
+                self.waiting.push(pending);
+            }
         }
-        progress
+        self.recover(failures).await
     }
 
-    /// Records how far each of the waiting keys has got.
-    async fn advance<E>(&mut self, progress: Vec<Progress<C::Value, E>>) -> Result<(), LoadError<E>> {
-        let mut failed = Vec::new();
-        let mut first_error = None;
-        for (mut pending, progress) in std::mem::take(&mut self.waiting).into_iter().zip(progress) {
-            if matches!(progress, Ok(Some(Resolved::Found(_))) | Err(_)) {
-                pending.1.end_wait();
+    /// Handles an event of a key that waits. Returns the key if it goes on waiting.
+    fn handle<E: Send + Sync + 'static>(
+        &mut self,
+        mut pending: Pending,
+        event: Event,
+        (candidates, claims): (&mut Vec<Candidate>, &mut Vec<Claim>),
+        failures: &mut Failures<E>,
+    ) -> Option<Pending> {
+        match event {
+            Event::Published(as_of, result) => match pending.1.accept(&self.store, &*self.codec, as_of, result) {
+                Ok(None) => return Some(pending),
+                Ok(Some(value)) => self.set_value(pending, value),
+                Err(error) => failures.push(pending, error),
+            },
+            Event::Turn(turn) => {
+                candidates.push(pending.1.candidate(turn));
+                return Some(pending);
             }
-            match progress {
-                Ok(None) => self.waiting.push(pending),
-                Ok(Some(Resolved::Found(value))) => self.values[pending.0] = Some(value),
-                Ok(Some(Resolved::Load(load))) => {
+            Event::Offered(claim) => {
+                let claim: Box<Claim> = claim.downcast().expect("invariant: only claims are offered");
+                if let Err(error) = pending.1.check_offer(&self.store, &claim) {
+                    failures.push(pending, error.into());
+                } else {
+                    claims.push(*claim);
                     self.claimed.push(pending);
-                    self.loads.push(load);
                 }
-                Err(error @ (LoadError::Loader(_) | LoadError::Cache(CacheError::LoadTimeout(_)))) => {
-                    failed.push(pending);
-                    first_error.get_or_insert(error);
-                }
-                Err(error) => return Err(error),
             }
         }
-        match first_error {
-            Some(error) => self.recover(failed, error).await,
-            None => Ok(()),
-        }
+        None
+    }
+
+    fn set_value(&mut self, (position, mut miss): Pending, value: C::Value) {
+        miss.end_wait();
+        self.values[position] = Some(value);
     }
 
     /// Gives keys whose loader has failed their old values. It returns the error if one has none.
-    async fn recover<E>(&mut self, failed: Vec<Pending>, error: LoadError<E>) -> Result<(), LoadError<E>> {
-        let mut reads = Vec::new();
-        for (_, miss) in &failed {
-            reads.push(miss.old_value());
-        }
-        let old_values = join_all(reads).await;
-        for ((position, _), encoded) in failed.iter().zip(old_values) {
-            match encoded.map(|encoded| self.store.decode(&*self.codec, &encoded)) {
-                Some(Ok(value)) => self.values[*position] = Some(value),
-                _ => return Err(error),
+    async fn recover<E>(&mut self, failures: Failures<E>) -> Result<(), LoadError<E>> {
+        let Failures { keys, error } = failures;
+        let error = match error {
+            None => return Ok(()),
+            Some(error) if is_of_loader(&error) => error,
+            Some(error) => return Err(error),
+        };
+        let mut old = Vec::new();
+        let mut old_keys = Vec::new();
+        for pending in &keys {
+            if let Some(key) = pending.1.key_of_old_value() {
+                old.push(pending);
+                old_keys.push(key);
             }
         }
-        Ok(())
+        // They are read again, because they may have been invalidated meanwhile.
+        let replies = Box::pin(self.store.read_all(&old_keys, &Consistency::Linearizable)).await;
+        let mut recovered = 0;
+        for ((position, miss), reply) in old.into_iter().zip(replies) {
+            if let Some(encoded) = reply.ok().and_then(|reply| miss.old_value(&self.store, &reply))
+                && let Ok(value) = self.store.decode(&*self.codec, &encoded)
+            {
+                self.values[*position] = Some(value);
+                recovered += 1;
+            }
+        }
+        if recovered == keys.len() { Ok(()) } else { Err(error) }
     }
 
     /// Runs the loader of the keys that [`Batch::next`] has returned, and stores its values. A key for which it returns `None` stays
@@ -220,21 +345,21 @@ impl<C: Codec> Batch<C> {
         }
         let mut endings = Vec::new();
         let error = match loaded {
-            Some(Ok(values)) if values.len() != loads.len() => {
-                let keys = loads.len();
+            Some(Ok(values)) if values.len() != claimed.len() => {
+                let keys = claimed.len();
                 let values = values.len();
                 return Err(CacheError::ValueCount { keys, values }.into());
             }
             Some(Ok(values)) => {
-                for (((position, _), load), value) in claimed.iter().zip(loads).zip(values) {
-                    let Some(value) = value.into() else {
-                        self.values[*position] = None;
-                        continue;
-                    };
-                    let encoded = Bytes::from(self.codec.encode(&value).map_err(CacheError::Encode)?);
-                    let own_ttl = self.ttl_of.as_ref().and_then(|function| function.ttl_of(&value));
-                    endings.push(load.finish(Outcome::Value(encoded, self.store.stored_ttl(own_ttl))));
-                    self.values[*position] = Some(value);
+                let mut pairs = claimed.iter().zip(values);
+                for load in loads {
+                    let mut encoded = Vec::with_capacity(load.key_count());
+                    for ((position, _), value) in pairs.by_ref().take(load.key_count()) {
+                        let value = value.into();
+                        encoded.push(value.as_ref().map(|value| self.encode(value)).transpose()?);
+                        self.values[*position] = value;
+                    }
+                    endings.push(load.finish(Outcome::Values(encoded)));
                 }
                 None
             }
@@ -251,10 +376,13 @@ impl<C: Codec> Batch<C> {
             }
         };
         join_all(endings).await;
-        match error {
-            Some(error) => self.recover(claimed, error).await,
-            None => Ok(()),
-        }
+        self.recover(Failures { keys: claimed, error }).await
+    }
+
+    fn encode(&self, value: &C::Value) -> Result<Encoded, CacheError> {
+        let encoded = Bytes::from(self.codec.encode(value).map_err(CacheError::Encode)?);
+        let own_ttl = self.ttl_of.as_ref().and_then(|function| function.ttl_of(value));
+        Ok((encoded, self.store.stored_ttl(own_ttl)))
     }
 
     /// The values in the order of their keys, once all are there.

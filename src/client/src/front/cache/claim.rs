@@ -1,4 +1,4 @@
-//! Obtains the right to load a key from the cluster. All of it runs in tasks, and none in a caller's future.
+//! Obtains the right to load keys from the cluster. All of it runs in tasks, and none in a caller's future.
 //!
 //! ```text
 //! absent ── claim ─▶ placeholder ── fill, if it is still this placeholder ─▶ value ── fill, if it is still this version ─▶ value
@@ -15,19 +15,15 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::time::{sleep, timeout};
-
 use super::expiry::Age;
+use super::placeholder::{self, Placeholder, Written};
 use super::store::Store;
-use super::stored::{refresh_key, unescape};
+use super::stored::refresh_key;
+use crate::core::consistency::Consistency;
 use crate::core::error::{Error, Rejected};
 use crate::core::reply::GetReply;
-use crate::front::locks::lease::LockGuard;
-use crate::front::waiters::flight::{Shared, Turn};
-use crate::front::waiters::hints::LockState;
+use crate::front::state::flights::{Flight, Shared, Turn};
 
-/// The delays between the first reads of another client's placeholder. Most loads end within them, and need no watch.
-const POLL_DELAYS_MS: [u64; 5] = [1, 2, 4, 8, 16];
 /// The longest delay between two reads of a placeholder that is watched.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -38,8 +34,8 @@ pub(super) enum Known {
     Vacant(u64),
     /// Its value at this version is to be refreshed.
     Old(u64),
-    /// Another loader has claimed it, for at most this time.
-    Loading(Duration),
+    /// Another loader has claimed it. It has to be read again at this time, at the latest.
+    Loading(Instant),
     /// It has to be read again.
     Changed,
     Refused(Error),
@@ -49,135 +45,198 @@ impl Known {
     /// Interprets a reply that has no value, or a placeholder.
     pub(super) fn without_value(reply: &GetReply) -> Self {
         // A placeholder whose expiry somebody has removed would outlive its loader.
-        reply.ttl().map_or(Self::Vacant(reply.version()), Self::Loading)
+        reply.ttl().map_or(Self::Vacant(reply.version()), Self::loading)
+    }
+
+    fn loading(ttl: Duration) -> Self {
+        Self::Loading(Instant::now() + ttl.min(RECHECK_INTERVAL))
     }
 }
 
 /// Where a loaded value goes.
 pub(super) enum Target {
     /// It replaces this placeholder.
-    Placeholder(LockGuard),
-    /// It replaces this version. The guard is that of the refresh key.
-    Version(u64, Option<LockGuard>),
+    Placeholder(Placeholder),
+    /// It replaces this version. The placeholder is that of the refresh key.
+    Version(u64, Option<Placeholder>),
     /// It is not stored, because of this error.
     Nowhere(Error),
 }
 
-/// The right to load a key. Dropping it passes that right on.
+impl Target {
+    pub(super) const fn placeholder(&self) -> Option<&Placeholder> {
+        match self {
+            Self::Placeholder(placeholder) | Self::Version(_, Some(placeholder)) => Some(placeholder),
+            Self::Version(_, None) | Self::Nowhere(_) => None,
+        }
+    }
+}
+
+/// The right to load a key. Its owner has to fill or remove the placeholder.
 pub(super) struct Claim {
+    pub(super) site: Site,
     pub(super) target: Target,
     pub(super) turn: Turn,
+}
+
+/// A key that is not claimed, with the right to act for its callers in this client.
+pub(super) struct Candidate {
+    pub(super) site: Site,
+    pub(super) known: Known,
+    pub(super) turn: Turn,
+}
+
+/// Why keys are claimed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// Their callers have no values.
+    Miss,
+    /// Their values are still served, so a load whose result cannot be stored is of no use.
+    Refresh,
 }
 
 /// A key of a cache, and the callers that wait for it.
 #[derive(Clone)]
 pub(super) struct Site {
-    pub(super) store: Store,
-    pub(super) key: Vec<u8>,
-    pub(super) state: Arc<LockState>,
+    pub(super) key: Arc<[u8]>,
+    pub(super) flight: Flight,
     /// The version that the call has found expired.
     expired: Option<u64>,
 }
 
 impl Site {
     /// The callers of a refresh are apart from those of a miss, so that nobody waits for a refresh after an invalidation.
-    pub(super) fn new(store: &Store, key: Vec<u8>, known: &Known, expired: Option<u64>) -> Self {
-        let state = match known {
-            Known::Old(_) => store.state_of(&refresh_key(&key)),
-            _ => store.state_of(&key),
+    pub(super) fn new(store: &Store, key: &[u8], known: &Known, expired: Option<u64>) -> Self {
+        let key = Arc::from(key);
+        let name = match known {
+            Known::Old(_) => refresh_key(&key).into(),
+            _ => Arc::clone(&key),
         };
         Self {
-            store: store.clone(),
+            flight: store.client.inner.flights.of(store.client.database, name),
             key,
-            state,
             expired,
         }
     }
 
     /// The phase of the value in a later reply.
-    pub(super) fn age(&self, reply: &GetReply) -> Age {
+    pub(super) fn age(&self, store: &Store, reply: &GetReply) -> Age {
         if self.expired == Some(reply.version()) {
             return Age::Expired;
         }
-        self.store.expiry.age(reply.ttl())
+        store.expiry.age(reply.ttl())
+    }
+}
+
+impl Candidate {
+    /// The key and the version that its placeholder replaces, if it can be claimed.
+    fn placeholder_key(&self) -> Option<(Arc<[u8]>, u64)> {
+        match self.known {
+            Known::Vacant(version) => Some((Arc::clone(&self.site.key), version)),
+            Known::Old(_) => Some((refresh_key(&self.site.key).into(), 0)),
+            Known::Loading(_) | Known::Changed | Known::Refused(_) => None,
+        }
     }
 
-    /// Asks the cluster for all waiters, until there is a result, one of them may load, or none is left.
-    pub(super) async fn act(self, mut known: Known, turn: Turn) {
-        let flight = &self.state.flight;
-        let mut polls = POLL_DELAYS_MS.into_iter();
-        let mut hints = None;
-        while flight.has_waiters() {
-            let step = match known {
-                Known::Loading(ttl) => {
-                    if let Some(delay_ms) = polls.next() {
-                        sleep(Duration::from_millis(delay_ms)).await;
-                    } else {
-                        let subscribe = || self.store.state_of(&self.key).subscribe(&self.store.client.inner);
-                        drop(timeout(ttl.min(RECHECK_INTERVAL), hints.get_or_insert_with(subscribe).next()).await);
-                    }
-                    Err(Known::Changed)
+    /// Turns the result of its attempt into a claim, or into what is known of it.
+    fn conclude(self, store: &Store, purpose: Purpose, attempt: Result<Target, Known>) -> Result<Claim, Self> {
+        let Self { site, turn, .. } = self;
+        let target = match attempt {
+            Ok(target) => target,
+            Err(Known::Refused(error)) if purpose == Purpose::Miss && store.loads_despite(&error) => {
+                Target::Nowhere(error)
+            }
+            Err(known) => {
+                if let Known::Refused(error) = &known {
+                    // Otherwise each waiter in turn would wait for its own timeout.
+                    site.flight.publish(Instant::now(), Shared::Refused(error.clone()));
                 }
-                Known::Changed => match self.read().await {
-                    Some(latest) => Err(latest),
-                    None => return,
-                },
-                known => self.claim(known).await,
-            };
-            known = match step {
-                Ok(target) => return flight.offer(Box::new(Claim { target, turn })).await,
-                // Otherwise each waiter in turn would wait for its own timeout.
-                Err(Known::Refused(error)) => return flight.publish(Instant::now(), Shared::Refused(error)),
-                Err(next) => next,
-            };
-        }
-    }
-
-    /// Reads the key. `None`: it has a value, which the waiters have been given.
-    pub(super) async fn read(&self) -> Option<Known> {
-        let sent = Instant::now();
-        let reply = match self.store.read_latest(&self.key).await {
-            Ok(reply) => reply,
-            Err(error) => return Some(Known::Refused(error)),
-        };
-        let Some(encoded) = reply.value().and_then(unescape) else {
-            return Some(Known::without_value(&reply));
-        };
-        if self.age(&reply) == Age::Expired {
-            return Some(Known::Old(reply.version()));
-        }
-        self.state
-            .flight
-            .publish(sent, Shared::Value(encoded, Some(reply.version())));
-        None
-    }
-
-    /// Tries once to claim the key, without waiting for another loader. The error is what is known afterwards.
-    pub(super) async fn claim(&self, known: Known) -> Result<Target, Known> {
-        match known {
-            Known::Refused(error) => Ok(Target::Nowhere(error)),
-            Known::Vacant(version) => {
-                let guard = self.store.put_placeholder(&self.key, version).await;
-                guard
-                    .map_err(Known::Refused)?
-                    .map(Target::Placeholder)
-                    .ok_or(Known::Changed)
+                return Err(Self { site, known, turn });
             }
-            Known::Old(version) => {
-                let guard = match self.store.put_placeholder(&refresh_key(&self.key), 0).await {
-                    Ok(None) => return Err(Known::Loading(RECHECK_INTERVAL)),
-                    Ok(guard) => guard,
-                    // A key that leaves no room for the suffix is refreshed by each client.
-                    Err(Error::Rejected(Rejected::KeyTooLarge { .. })) => None,
-                    Err(error) => return Err(Known::Refused(error)),
-                };
-                // The previous holder of the refresh key may have replaced the value.
-                let latest = self.store.read_latest(&self.key).await.map_err(Known::Refused)?;
-                (latest.version() == version)
-                    .then(|| Target::Version(version, guard))
-                    .ok_or(Known::Changed)
+        };
+        Ok(Claim { site, target, turn })
+    }
+}
+
+/// Tries once to claim each key, without waiting for another loader.
+pub(super) async fn claim_all(
+    store: &Arc<Store>,
+    candidates: Vec<Candidate>,
+    purpose: Purpose,
+) -> Vec<Result<Claim, Candidate>> {
+    let keys = candidates.iter().filter_map(Candidate::placeholder_key).collect();
+    let attempts = match placeholder::create(store, keys) {
+        Ok(placeholders) => {
+            let attempts = attempt_all(store, &candidates, &placeholders);
+            tokio::select! {
+                biased;
+                attempts = store.client.inner.cleanups.track(attempts) => attempts,
+                never = placeholder::renew_all(store, &placeholders) => never,
             }
-            Known::Loading(_) | Known::Changed => Err(known),
         }
+        Err(error) => candidates.iter().map(|_| Err(Known::Refused(error.clone()))).collect(),
+    };
+    let pairs = candidates.into_iter().zip(attempts);
+    pairs
+        .map(|(candidate, attempt)| candidate.conclude(store, purpose, attempt))
+        .collect()
+}
+
+/// Writes the candidates' placeholders. An error is what is known of its key afterwards.
+async fn attempt_all(
+    store: &Arc<Store>,
+    candidates: &[Candidate],
+    placeholders: &[Placeholder],
+) -> Vec<Result<Target, Known>> {
+    let mut written = placeholder::write_all(store, placeholders).await.into_iter();
+    let mut attempts = Vec::with_capacity(candidates.len());
+    let mut refreshed: Vec<&[u8]> = Vec::new();
+    for candidate in candidates {
+        let attempt = target_of(&candidate.known, &mut written);
+        if matches!(attempt, Ok(Target::Version(..))) {
+            refreshed.push(&candidate.site.key);
+        }
+        attempts.push(attempt);
+    }
+    if refreshed.is_empty() {
+        return attempts;
+    }
+    // The previous holder of a refresh key may have replaced the value.
+    let mut replies = Box::pin(store.read_all(&refreshed, &Consistency::Linearizable))
+        .await
+        .into_iter();
+    let mut unused = Vec::new();
+    for attempt in &mut attempts {
+        let Ok(Target::Version(version, placeholder)) = attempt else {
+            continue;
+        };
+        let known = match replies.next().expect("invariant: each refreshed key was read") {
+            Ok(latest) if latest.version() == *version => continue,
+            Ok(_) => Known::Changed,
+            Err(error) => Known::Refused(error),
+        };
+        unused.extend(placeholder.take());
+        *attempt = Err(known);
+    }
+    placeholder::remove_all(store, unused);
+    attempts
+}
+
+/// The target of a key. If the key has a placeholder, the result of that write is the next of `written`.
+fn target_of(known: &Known, written: &mut impl Iterator<Item = Written>) -> Result<Target, Known> {
+    let mut next = || written.next().expect("invariant: each placeholder has a result");
+    match known {
+        Known::Vacant(_) => {
+            let placeholder = next().map_err(Known::Refused)?;
+            placeholder.map(Target::Placeholder).ok_or(Known::Changed)
+        }
+        Known::Old(version) => match next() {
+            Ok(None) => Err(Known::loading(RECHECK_INTERVAL)),
+            Ok(placeholder) => Ok(Target::Version(*version, placeholder)),
+            // A key that leaves no room for the suffix is refreshed by each client.
+            Err(Error::Rejected(Rejected::KeyTooLarge { .. })) => Ok(Target::Version(*version, None)),
+            Err(error) => Err(Known::Refused(error)),
+        },
+        Known::Loading(_) | Known::Changed | Known::Refused(_) => Err(known.clone()),
     }
 }

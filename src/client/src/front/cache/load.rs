@@ -1,7 +1,8 @@
-//! One call of a loader. The loader runs in its caller, and a task supervises it and stores its result.
+//! The load of some keys by one call of a loader. The loader runs in its caller. One task claims the keys, supervises the loader and
+//! stores its values.
 //!
 //! # Invariants
-//! - The task holds the claim. It gives that up when the caller is dropped, is no longer polled, or exceeds its time.
+//! - The task holds the claims. It gives them up when the caller is dropped, is no longer polled, or exceeds its time.
 //! - A value that was not stored serves only calls that began before its loader did.
 
 use std::any::Any;
@@ -12,57 +13,112 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tokio::time::{sleep_until, timeout_at};
+use tokio::time::{sleep, timeout_at};
 
 use super::activity::Activity;
-use super::claim::{Claim, Site, Target};
-use super::store::Expected;
+use super::claim::{Candidate, Claim, Known, Purpose, Target, claim_all};
+use super::placeholder::{self, Placeholder};
+use super::store::{Expected, Store};
 use crate::core::error::{Error, Rejected};
-use crate::front::locks::lease::LockLost;
-use crate::front::waiters::flight::{Shared, Turn};
+use crate::front::runtime::tasks::spawn;
+use crate::front::state::flights::Shared;
+
+/// The time after which a load counts as long. A shorter one renews and watches nothing. A caller has as long to take over its claims.
+const LONG_LOAD: Duration = Duration::from_millis(50);
+
+/// A codec's bytes, and how long the cluster is to keep them.
+pub(super) type Encoded = (Bytes, Option<Duration>);
 
 /// What a loader has returned.
 pub(super) enum Outcome {
-    /// The codec's bytes, and how long the cluster is to keep them.
-    Value(Bytes, Option<Duration>),
+    /// The value of each key, unless the loader has left that out.
+    Values(Vec<Option<Encoded>>),
     Failed(Arc<dyn Any + Send + Sync>),
 }
 
-/// The right to call a loader. Dropping it, as a panic or a cancellation does, passes that right to the next caller.
+/// The right to call a loader. Dropping it, as a panic or a cancellation does, passes that right to the next callers.
 pub(super) struct Load {
+    key_count: usize,
     activity: Arc<Activity>,
-    deadline: tokio::time::Instant,
+    deadline: Instant,
     outcome: oneshot::Sender<Outcome>,
-    supervisor: JoinHandle<()>,
+    task: JoinHandle<()>,
 }
 
 impl Load {
-    pub(super) fn start(site: Site, claim: Claim) -> Self {
+    /// Takes charge of keys that another task has claimed.
+    pub(super) fn start(store: &Arc<Store>, claims: Vec<Claim>) -> Self {
         let (outcome, receiver) = oneshot::channel();
         let activity = Arc::<Activity>::default();
-        let started = Instant::now();
-        let deadline = tokio::time::Instant::now() + site.store.load_timeout;
-        let supervisor = Supervisor {
-            site,
-            started,
-            turn: Some(claim.turn),
-        };
-        let supervisor = tokio::spawn(supervisor.run(claim.target, Arc::clone(&activity), deadline, receiver));
+        activity.take_claims();
+        let key_count = claims.len();
+        let supervisor = Supervisor::new(Arc::clone(store), claims, Arc::clone(&activity));
         Self {
+            key_count,
+            activity,
+            deadline: supervisor.deadline(),
+            outcome,
+            task: spawn(supervisor.run(receiver)),
+        }
+    }
+
+    /// Tries once to claim the keys. Returns the load of those that it has got, and what is known of each of the others.
+    pub(super) async fn claim(
+        store: &Arc<Store>,
+        candidates: Vec<Candidate>,
+        purpose: Purpose,
+    ) -> (Option<Self>, Vec<Option<Known>>) {
+        let count = candidates.len();
+        let (outcome, receiver) = oneshot::channel();
+        let (report, reported) = oneshot::channel();
+        let activity = Arc::<Activity>::default();
+        let shared = Arc::clone(&activity);
+        let store = Arc::clone(store);
+        let task = spawn(async move {
+            let mut claims = Vec::with_capacity(count);
+            let mut known = Vec::with_capacity(count);
+            for result in claim_all(&store, candidates, purpose).await {
+                known.push(result.map(|claim| claims.push(claim)).err().map(|it| it.known));
+            }
+            let supervisor = Supervisor::new(store, claims, shared);
+            // If the caller has gone, so has the sender of the outcome.
+            drop(report.send((known, supervisor.deadline())));
+            if !supervisor.claims.is_empty() {
+                supervisor.run(receiver).await;
+            }
+        });
+        let Ok((mut known, deadline)) = reported.await else {
+            return (None, vec![Some(Known::Changed); count]);
+        };
+        let key_count = known.iter().filter(|known| known.is_none()).count();
+        if key_count == 0 || !activity.take_claims() {
+            for known in &mut known {
+                known.get_or_insert(Known::Changed);
+            }
+            return (None, known);
+        }
+        let load = Self {
+            key_count,
             activity,
             deadline,
             outcome,
-            supervisor,
-        }
+            task,
+        };
+        (Some(load), known)
+    }
+
+    pub(super) const fn key_count(&self) -> usize {
+        self.key_count
     }
 
     /// Hands over the loader's result at once. The future waits until that is stored.
     pub(super) fn finish(self, outcome: Outcome) -> impl Future<Output = ()> {
         // The supervisor may have given up.
         drop(self.outcome.send(outcome));
-        async { drop(self.supervisor.await) }
+        async { drop(self.task.await) }
     }
 }
 
@@ -71,7 +127,7 @@ pub(super) async fn run<T>(loads: &[Load], loader: impl Future<Output = T>) -> O
     let mut loader = pin!(loader);
     let watched = poll_fn(|context| running(loads, context.waker(), || loader.as_mut().poll(context)));
     let deadline = loads.iter().map(|load| load.deadline).min()?;
-    timeout_at(deadline, watched).await.ok()
+    timeout_at(deadline.into(), watched).await.ok()
 }
 
 /// Executes a blocking loader, or one poll of another.
@@ -87,64 +143,132 @@ pub(super) fn running<T>(loads: &[Load], waker: &Waker, work: impl FnOnce() -> T
 }
 
 struct Supervisor {
-    site: Site,
+    store: Arc<Store>,
+    claims: Vec<Claim>,
+    activity: Arc<Activity>,
+    /// A time before the start of the loader.
     started: Instant,
-    /// `None` once other callers no longer wait for this load.
-    turn: Option<Turn>,
 }
 
 impl Supervisor {
-    async fn run(
-        mut self,
-        target: Target,
-        activity: Arc<Activity>,
-        deadline: tokio::time::Instant,
-        outcome: oneshot::Receiver<Outcome>,
-    ) {
-        // The next caller may load as soon as the key is invalidated.
-        let invalidated = async {
-            if let Target::Placeholder(guard) = &target
-                && guard.lost().await == LockLost::Removed
-            {
-                self.turn = None;
-            }
-            pending().await
-        };
-        let outcome = tokio::select! {
-            biased;
-            outcome = outcome => outcome.ok(),
-            () = sleep_until(deadline) => None,
-            () = activity.paused(self.site.store.lease) => None,
-            never = invalidated => never,
-        };
-        let flight = &self.site.state.flight;
-        match outcome {
-            Some(Outcome::Value(encoded, ttl)) => {
-                let cleanups = &self.site.store.client.inner.cleanups;
-                let as_of = cleanups.track(self.fill(target, encoded.clone(), ttl)).await;
-                flight.publish(as_of, Shared::Value(encoded, None));
-            }
-            // After an invalidation the callers wait for another loader.
-            Some(Outcome::Failed(error)) if self.turn.is_some() => {
-                flight.publish(Instant::now(), Shared::Failed(error));
-            }
-            Some(Outcome::Failed(_)) | None => {}
+    fn new(store: Arc<Store>, claims: Vec<Claim>, activity: Arc<Activity>) -> Self {
+        Self {
+            store,
+            claims,
+            activity,
+            started: Instant::now(),
         }
     }
 
-    /// Stores the value. Returns the latest time at which it is known to have been current.
-    async fn fill(&self, target: Target, encoded: Bytes, ttl: Option<Duration>) -> Instant {
-        let (sent, Site { store, key, .. }) = (Instant::now(), &self.site);
-        let written = match &target {
-            Target::Placeholder(guard) => store.fill(key, encoded, ttl, Expected::Value(guard.value())).await,
-            Target::Version(version, _refresh_key) => store.fill(key, encoded, ttl, Expected::Version(*version)).await,
+    fn deadline(&self) -> Instant {
+        self.started + self.store.load_timeout
+    }
+
+    /// Completes when the load counts as long.
+    async fn has_become_long(&self) {
+        let store = &self.store;
+        sleep(LONG_LOAD.min(store.renewal_interval()).min(store.load_timeout)).await;
+    }
+
+    async fn run(self, outcome: oneshot::Receiver<Outcome>) {
+        let work = async {
+            let outcome = tokio::select! {
+                biased;
+                outcome = outcome => outcome.ok(),
+                () = self.give_up() => None,
+            };
+            self.store.client.inner.cleanups.track(self.conclude(outcome)).await;
+        };
+        let upkeep = async {
+            self.has_become_long().await;
+            let mut keepers = Vec::new();
+            for claim in &self.claims {
+                keepers.push(self.keep(claim));
+            }
+            join_all(keepers).await;
+            pending::<()>().await;
+        };
+        tokio::select! {
+            biased;
+            () = work => {}
+            () = upkeep => {}
+        }
+    }
+
+    /// Completes when other callers should no longer wait for this one.
+    async fn give_up(&self) {
+        self.has_become_long().await;
+        if !self.activity.take_claims() {
+            let paused = self.activity.paused(self.store.lease);
+            let _ = timeout_at(self.deadline().into(), paused).await;
+        }
+    }
+
+    /// Renews the placeholder of a long load. The next caller may load as soon as the key is invalidated.
+    async fn keep(&self, claim: &Claim) {
+        match &claim.target {
+            Target::Placeholder(placeholder) => {
+                let replaced = async {
+                    claim.turn.awaited().await;
+                    Box::pin(placeholder.replaced(&self.store)).await;
+                };
+                tokio::select! {
+                    () = placeholder.keep(&self.store) => {}
+                    () = replaced => {}
+                }
+                claim.turn.end();
+            }
+            Target::Version(_, Some(placeholder)) => placeholder.keep(&self.store).await,
+            Target::Version(_, None) | Target::Nowhere(_) => {}
+        }
+    }
+
+    /// Stores the loader's values, gives its result to the callers that wait, and removes the placeholders that are left.
+    async fn conclude(&self, outcome: Option<Outcome>) {
+        let (values, error) = match outcome {
+            Some(Outcome::Values(values)) => (values, None),
+            Some(Outcome::Failed(error)) => (Vec::new(), Some(error)),
+            None => (Vec::new(), None),
+        };
+        let mut values = values.into_iter();
+        let mut fills = Vec::with_capacity(values.len());
+        let mut unused = Vec::new();
+        for claim in &self.claims {
+            if let Some(value) = values.next().flatten() {
+                fills.push(self.fill(claim, value));
+                continue;
+            }
+            // After an invalidation the callers wait for another loader.
+            if let Some(error) = error.clone().filter(|_| !claim.turn.has_ended()) {
+                claim.site.flight.publish(Instant::now(), Shared::Failed(error));
+            }
+            claim.turn.end();
+            unused.extend(claim.target.placeholder().cloned());
+        }
+        placeholder::remove_all(&self.store, unused);
+        let left = join_all(fills).await.into_iter().flatten().cloned().collect();
+        placeholder::remove_all(&self.store, left);
+    }
+
+    /// Stores a value, and gives it to the callers that wait. Returns the claim's placeholder if that may be left.
+    async fn fill<'c>(&self, claim: &'c Claim, (encoded, ttl): Encoded) -> Option<&'c Placeholder> {
+        let store = &self.store;
+        let sent = Instant::now();
+        let expected = match &claim.target {
+            Target::Placeholder(placeholder) => Ok(Expected::Value(placeholder.value())),
+            Target::Version(version, _) => Ok(Expected::Version(*version)),
             Target::Nowhere(error) => Err(error.clone()),
         };
-        let as_of = match written {
-            Ok(()) => sent,
+        let written = match expected {
+            Ok(expected) => store.fill(&claim.site.key, encoded.clone(), ttl, expected).await,
+            Err(error) => Err(error),
+        };
+        // The latest time at which the value is known to have been current.
+        let (as_of, is_answered) = match written {
+            Ok(()) => (sent, true),
             Err(Error::Rejected(Rejected::ConditionFailed { .. })) => {
                 store.counters.discarded.increment();
-                self.started
+                (self.started, true)
             }
             Err(error) => {
                 let count = store.counters.unstored.increment();
@@ -152,12 +276,12 @@ impl Supervisor {
                 if count.is_power_of_two() {
                     tracing::warn!(%error, count, "a loaded value was not stored in the cache");
                 }
-                return self.started;
+                (self.started, false)
             }
         };
-        if let Target::Placeholder(guard) = target {
-            guard.forget();
-        }
-        as_of
+        claim.site.flight.publish(as_of, Shared::Value(encoded, None));
+        claim.turn.end();
+        let is_gone = is_answered && matches!(claim.target, Target::Placeholder(_));
+        claim.target.placeholder().filter(|_| !is_gone)
     }
 }

@@ -1,21 +1,19 @@
-//! A call of `get_or_load` for one key, from its first read until it has a value or may load.
+//! What a call of `get_or_load` knows of one key, from its first read until it has a value or may load.
 
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
-use tokio::time::timeout;
 
-use super::claim::{Claim, Known, Site, Target};
+use super::claim::{Candidate, Claim, Known, Site, Target};
 use super::codec::Codec;
 use super::error::{CacheError, LoadError};
-use super::expiry::{Age, TtlOf};
-use super::load::Load;
+use super::expiry::{Age, Refreshes, TtlOf};
 use super::store::Store;
 use super::stored::unescape;
-use crate::front::waiters::flight::{Event, Shared};
-
-/// How long a hit waits for the right to refresh its value.
-const REFRESH_CLAIM_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::core::error::Error;
+use crate::core::reply::GetReply;
+use crate::front::state::flights::{Shared, Turn, Waiter};
 
 /// The result of a key's first read.
 pub(super) enum Lookup<V> {
@@ -25,22 +23,16 @@ pub(super) enum Lookup<V> {
     Miss(Box<Miss>),
 }
 
-/// How the wait of a miss ends.
-pub(super) enum Resolved<V> {
-    Found(V),
-    Load(Load),
-}
-
-/// Reads a key, and counts a hit or a miss.
-pub(super) async fn look_up<C: Codec>(
+/// Interprets the first read of a key, in a call that has lasted `since` that time. It counts a hit or a miss.
+pub(super) fn interpret<C: Codec>(
     store: &Store,
     codec: &C,
     ttl_of: Option<&dyn TtlOf<C>>,
-    key: Vec<u8>,
+    (key, since): (&[u8], Instant),
+    read: Result<GetReply, Error>,
 ) -> Lookup<C::Value> {
-    let since = Instant::now();
     let mut expired = None;
-    let known = match store.read_for_load(&key).await {
+    let known = match read {
         Err(error) => Known::Refused(error),
         Ok(reply) => match reply
             .value()
@@ -50,15 +42,15 @@ pub(super) async fn look_up<C: Codec>(
             None => Known::without_value(&reply),
             Some(Err(_)) => Known::Vacant(reply.version()),
             Some(Ok(value)) => {
-                let age = store.note_read(&key, &reply, || ttl_of?.ttl_of(&value));
+                let age = store.note_read(key, &reply, || ttl_of?.ttl_of(&value));
                 let old = Known::Old(reply.version());
                 expired = (age == Age::Expired).then_some(reply.version());
-                if age != Age::Expired || store.refreshes.has_failed(&key, reply.version()) {
+                if age != Age::Expired || store.refreshes.has_failed(key, reply.version()) {
                     store.counters.hits.increment();
                     if age == Age::Expired {
                         store.counters.stale.increment();
                     }
-                    if age == Age::Fresh || !store.refreshes.try_begin(&key, store.expiry.retry_interval()) {
+                    if age == Age::Fresh || !store.refreshes.try_begin(key, store.expiry.retry_interval()) {
                         return Lookup::Hit(value);
                     }
                     return Lookup::Due(value, Miss::new(store, key, old, since, expired));
@@ -69,7 +61,11 @@ pub(super) async fn look_up<C: Codec>(
     };
     store.counters.misses.increment();
     let mut miss = Miss::new(store, key, known, since, expired);
-    miss.wait = expired.map(|version| (version, Instant::now()));
+    miss.wait = expired.map(|version| Wait {
+        refreshes: Arc::clone(&store.refreshes),
+        version,
+        since: Instant::now(),
+    });
     Lookup::Miss(miss)
 }
 
@@ -81,21 +77,27 @@ pub(super) struct Miss {
     since: Instant,
     /// The key had a value, which may serve the call if the loader fails.
     has_old_value: bool,
-    /// The expired version whose successor the call is waiting for, and the start of that wait.
-    wait: Option<(u64, Instant)>,
+    wait: Option<Wait>,
+}
+
+/// A call's wait for the successor of an expired version.
+struct Wait {
+    refreshes: Arc<Refreshes>,
+    version: u64,
+    since: Instant,
 }
 
 impl Drop for Miss {
     fn drop(&mut self) {
-        if let Some((version, since)) = self.wait {
-            let Site { store, key, .. } = &self.site;
-            store.refreshes.record_abandoned(key, version, since..Instant::now());
+        if let Some(wait) = &self.wait {
+            let time = wait.since..Instant::now();
+            wait.refreshes.record_abandoned(&self.site.key, wait.version, time);
         }
     }
 }
 
 impl Miss {
-    fn new(store: &Store, key: Vec<u8>, known: Known, since: Instant, expired: Option<u64>) -> Box<Self> {
+    fn new(store: &Store, key: &[u8], known: Known, since: Instant, expired: Option<u64>) -> Box<Self> {
         Box::new(Self {
             site: Site::new(store, key, &known, expired),
             has_old_value: matches!(known, Known::Old(_)),
@@ -106,104 +108,83 @@ impl Miss {
     }
 
     /// Records that the call has a result for this key, and so has not given up.
-    pub(super) const fn end_wait(&mut self) {
+    pub(super) fn end_wait(&mut self) {
         self.wait = None;
     }
 
-    /// Waits for another loader's result, or for the right to load. It is safe to cancel.
-    pub(super) async fn resolve<C: Codec, E: Send + Sync + 'static>(
-        &mut self,
-        codec: &C,
-    ) -> Result<Resolved<C::Value>, LoadError<E>> {
-        self.check_policy()?;
-        let waiter = self.site.state.flight.join();
-        loop {
-            match waiter.next(self.since).await {
-                Event::Published(as_of, result) => {
-                    if let Some(value) = self.accept(codec, as_of, result)? {
-                        return Ok(Resolved::Found(value));
-                    }
-                }
-                Event::Turn(turn) => drop(tokio::spawn(self.site.clone().act(self.take_known(), turn))),
-                Event::Offered(claim) => {
-                    let claim: Box<Claim> = claim.downcast().expect("invariant: only claims are offered");
-                    if let Target::Nowhere(error) = &claim.target {
-                        // The caller that has started the task may have another policy.
-                        self.known = Known::Refused(error.clone());
-                        self.check_policy()?;
-                    }
-                    return Ok(Resolved::Load(Load::start(self.site.clone(), *claim)));
-                }
-            }
-        }
+    /// Takes the key's turn, unless another caller in any process is known to be loading it.
+    pub(super) fn try_turn(&self) -> Option<Turn> {
+        let is_free = !matches!(self.known, Known::Loading(_) | Known::Changed);
+        is_free.then(|| self.site.flight.try_turn())?
     }
 
-    /// Obtains a value or the right to load, if that needs no wait for another loader.
-    pub(super) async fn try_resolve<C: Codec, E: Send + Sync + 'static>(
-        &mut self,
-        codec: &C,
-    ) -> Result<Option<Resolved<C::Value>>, LoadError<E>> {
-        if let Some((as_of, result)) = self.site.state.flight.result(self.since)
-            && let Some(value) = self.accept(codec, as_of, result)?
-        {
-            return Ok(Some(Resolved::Found(value)));
-        }
-        self.check_policy()?;
-        let mut load = self.try_claim().await;
-        if load.is_none() && matches!(self.known, Known::Refused(_)) {
-            self.check_policy()?;
-            load = self.try_claim().await;
-        }
-        Ok(load.map(Resolved::Load))
-    }
-
-    /// Obtains the right to refresh a value that is still served, unless another caller has it or the cluster is slow.
-    pub(super) async fn try_refresh(&mut self) -> Option<Load> {
-        timeout(REFRESH_CLAIM_TIMEOUT, self.try_claim()).await.ok()?
-    }
-
-    async fn try_claim(&mut self) -> Option<Load> {
-        let turn = self.site.state.flight.try_turn()?;
-        let site = self.site.clone();
-        let known = self.take_known();
-        let claim = tokio::spawn(async move {
-            let known = match known {
-                // A batch may have waited for another key since it read this one.
-                Known::Loading(_) | Known::Changed => site.read().await.ok_or(Known::Changed)?,
-                known => known,
-            };
-            let target = site.claim(known).await?;
-            Ok(Load::start(site, Claim { target, turn }))
-        });
-        claim.await.ok()?.map_err(|known| self.known = known).ok()
-    }
-
-    /// What is known now, for a task that will change it. Only a refusal stays, so that an outage costs a call one timeout.
-    fn take_known(&mut self) -> Known {
-        match &self.known {
+    /// The key and what is known of it, for a task that will change that. Only a refusal stays, so that an outage costs a call one timeout.
+    pub(super) fn candidate(&mut self, turn: Turn) -> Candidate {
+        let known = match &self.known {
             Known::Refused(_) => self.known.clone(),
             _ => std::mem::replace(&mut self.known, Known::Changed),
-        }
+        };
+        let site = self.site.clone();
+        Candidate { site, known, turn }
+    }
+
+    /// Records why the key was not claimed.
+    pub(super) fn learn(&mut self, known: Known) {
+        self.known = known;
+    }
+
+    /// Joins the callers that wait for the key.
+    pub(super) fn join(&self) -> Waiter {
+        self.site.flight.join()
+    }
+
+    pub(super) const fn since(&self) -> Instant {
+        self.since
     }
 
     /// Fails if a request was refused, unless the call is to load without the cluster.
-    fn check_policy(&self) -> Result<(), CacheError> {
+    pub(super) fn check_policy(&self, store: &Store) -> Result<(), CacheError> {
         match &self.known {
-            Known::Refused(error) if !self.site.store.loads_despite(error) => Err(error.clone().into()),
+            Known::Refused(error) if !store.loads_despite(error) => Err(error.clone().into()),
             _ => Ok(()),
         }
     }
 
-    /// Takes another caller's result. That caller may have had another codec, or another type of error.
-    fn accept<C: Codec, E: Send + Sync + 'static>(
+    /// Fails if the call must not use a claim that it is offered. The caller that has started its task may have another policy.
+    pub(super) fn check_offer(&mut self, store: &Store, claim: &Claim) -> Result<(), CacheError> {
+        let Target::Nowhere(error) = &claim.target else {
+            return Ok(());
+        };
+        self.known = Known::Refused(error.clone());
+        self.check_policy(store)
+    }
+
+    /// Takes the result that another caller has left, if there is one.
+    pub(super) fn try_accept<C: Codec, E: Send + Sync + 'static>(
         &mut self,
+        store: &Store,
+        codec: &C,
+    ) -> Result<Option<C::Value>, LoadError<E>> {
+        if let Some((as_of, result)) = self.site.flight.result(self.since)
+            && let Some(value) = self.accept(store, codec, as_of, result)?
+        {
+            return Ok(Some(value));
+        }
+        self.check_policy(store)?;
+        Ok(None)
+    }
+
+    /// Takes another caller's result. That caller may have had another codec, or another type of error.
+    pub(super) fn accept<C: Codec, E: Send + Sync + 'static>(
+        &mut self,
+        store: &Store,
         codec: &C,
         as_of: Instant,
         result: Shared,
     ) -> Result<Option<C::Value>, LoadError<E>> {
         self.since = as_of;
         match result {
-            Shared::Value(encoded, version) => match self.site.store.decode(codec, &encoded) {
+            Shared::Value(encoded, version) => match store.decode(codec, &encoded) {
                 Ok(value) => return Ok(Some(value)),
                 Err(_) => self.known = version.map_or(Known::Changed, Known::Vacant),
             },
@@ -214,23 +195,23 @@ impl Miss {
             }
             Shared::Refused(error) => {
                 self.known = Known::Refused(error);
-                self.check_policy()?;
+                self.check_policy(store)?;
             }
         }
         Ok(None)
     }
 
-    /// The key's old value after its loader has failed. It is read again, because it may have been invalidated meanwhile.
-    pub(super) async fn old_value(&self) -> Option<Bytes> {
-        let Site { store, key, .. } = &self.site;
-        if !self.has_old_value {
-            return None;
-        }
-        let reply = store.read_latest(key).await.ok()?;
+    /// The key, if it had a value.
+    pub(super) fn key_of_old_value(&self) -> Option<&[u8]> {
+        self.has_old_value.then_some(&self.site.key)
+    }
+
+    /// The old value in a reply that was read after the loader has failed.
+    pub(super) fn old_value(&self, store: &Store, reply: &GetReply) -> Option<Bytes> {
         let encoded = reply.value().and_then(unescape)?;
-        let age = self.site.age(&reply);
+        let age = self.site.age(store, reply);
         if age != Age::Fresh {
-            store.refreshes.record_failure(key, reply.version());
+            store.refreshes.record_failure(&self.site.key, reply.version());
         }
         if age == Age::Expired {
             store.counters.stale.increment();

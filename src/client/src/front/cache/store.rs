@@ -4,9 +4,10 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use super::availability::{WhenUnavailable, is_full, is_unavailable, unless_known_to_fail};
+use super::availability::{self, WhenUnavailable, is_unavailable, unless_known_to_fail};
 use super::codec::{Codec, CodecError};
 use super::expiry::{Age, Expiry, LongestTtl, Refreshes};
 use super::invalidation;
@@ -17,14 +18,15 @@ use crate::core::error::{Error, Rejected};
 use crate::core::reply::{GetReply, Meta};
 use crate::core::transaction::{Condition, Op};
 use crate::front::handle::Client;
-use crate::front::locks::lease::{Lease, LockGuard, is_transient};
+use crate::front::locks::lease::is_transient;
 use crate::front::operations::ops::Put;
 use crate::front::operations::transaction::execute_alone;
+use crate::front::requests::pieces::is_too_long;
 use crate::front::runtime::lifetime::OnDrop;
 use crate::front::state::invalidations::Extent;
 use crate::front::state::outages::Access;
 use crate::front::state::own_changes::OwnChanges;
-use crate::front::waiters::hints::LockState;
+use crate::front::waiters::hints::Subscription;
 
 const DEFAULT_LEASE: Duration = Duration::from_secs(5);
 const DEFAULT_LOAD_TIMEOUT: Duration = Duration::from_mins(1);
@@ -41,6 +43,8 @@ pub(super) enum Expected<'v> {
 pub(super) struct Store {
     /// Exactly-once: writes survive a failover, and no late copy of one brings back what was invalidated.
     pub(super) client: Client,
+    /// The same client without sessions, for writes whose conditions make a late copy harmless.
+    pub(super) plain: Client,
     pub(super) prefix: Bytes,
     pub(super) expiry: Expiry,
     pub(super) timeout: Duration,
@@ -57,6 +61,11 @@ impl Store {
     pub(super) fn new(client: &Client, prefix: &[u8]) -> Self {
         Self {
             client: client.exactly_once(),
+            plain: Client {
+                sessions: None,
+                near: None,
+                ..client.clone()
+            },
             prefix: Bytes::copy_from_slice(prefix),
             expiry: Expiry::default(),
             timeout: client.inner.allowed(None),
@@ -74,9 +83,15 @@ impl Store {
         [&self.prefix, key].concat()
     }
 
-    /// The state that the client's callers of a key share.
-    pub(super) fn state_of(&self, key: &[u8]) -> Arc<LockState> {
-        self.client.hints.of(self.client.database, key)
+    /// The time between two renewals of a placeholder.
+    pub(super) fn renewal_interval(&self) -> Duration {
+        self.lease / 3
+    }
+
+    /// Watches a key, together with the client's other callers.
+    pub(super) fn subscribe(&self, key: &[u8]) -> Subscription {
+        let state = self.client.hints.of(self.client.database, key);
+        state.subscribe(&self.client.inner)
     }
 
     /// Decodes a value, and counts a failure.
@@ -114,10 +129,7 @@ impl Store {
 
     /// Gives this version of a key a new time to live, in the background. After a failure, a later read tries again.
     fn renew(&self, key: &[u8], version: u64, ttl: Duration) {
-        let client = Client {
-            sessions: None,
-            ..self.client.clone()
-        };
+        let client = self.plain.clone();
         let touch = Op::touch(key).ttl(ttl).only_if(Condition::version(version));
         let timeout = self.timeout;
         let renewing = async move { drop(execute_alone(&client, &touch, Some(timeout)).await) };
@@ -130,7 +142,7 @@ impl Store {
     }
 
     /// Awaits a request of a call that has a loader. If that call can do without the cluster, it does not wait in a known outage.
-    async fn guarded<T>(
+    pub(super) async fn guarded<T>(
         &self,
         key: &[u8],
         access: Access,
@@ -138,37 +150,108 @@ impl Store {
     ) -> Result<T, Error> {
         match self.when_unavailable {
             WhenUnavailable::Fail => request.await,
-            WhenUnavailable::Load => unless_known_to_fail(&self.client, key, (access, self.timeout), request).await,
+            WhenUnavailable::Load => {
+                // Boxed, so that it does not make the future of every request larger.
+                Box::pin(unless_known_to_fail(&self.client, key, (access, self.timeout), request)).await
+            }
         }
     }
 
-    /// Reads at the cache's consistency level, but nothing older than this client's own changes.
-    pub(super) async fn read(&self, key: &[u8]) -> Result<GetReply, Error> {
+    /// Whether this many keys go in multi-key requests. In an outage, and until its invalidations are delivered, each key goes alone.
+    pub(super) fn may_batch(&self, key_count: usize) -> bool {
+        let inner = &self.client.inner;
+        key_count > 1
+            && inner.invalidations.is_empty()
+            && (self.when_unavailable == WhenUnavailable::Fail || inner.outages.is_empty())
+    }
+
+    /// Records the failure of a key in a multi-key request, as [`Store::guarded`] does for other requests.
+    pub(super) fn note_failure(&self, key: &[u8], access: Access, error: &Error) {
+        if self.when_unavailable == WhenUnavailable::Load {
+            availability::note_failure(&self.client, key, (access, self.timeout), error);
+        }
+    }
+
+    /// Sends a write that may be repeated. It takes a session only after a failure, because then neither a doubt nor an empty retry budget
+    /// ends it.
+    pub(super) async fn repeatable<'s, T, F: Future<Output = Result<T, Error>>>(
+        &'s self,
+        send: impl Fn(&'s Client, Duration) -> F,
+    ) -> Result<T, Error> {
+        let deadline = Instant::now() + self.timeout;
+        let error = match send(&self.plain, self.timeout).await {
+            Err(error) if is_transient(&error) => error,
+            result => return result,
+        };
+        let left = deadline.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            return Err(error);
+        }
+        Box::pin(send(&self.client, left)).await
+    }
+
+    /// Reads at a consistency level, but nothing older than this client's own changes.
+    pub(super) async fn read(&self, key: &[u8], level: &Consistency) -> Result<GetReply, Error> {
         self.catch_up(key).await?;
-        let reply = self.get(key, &self.consistency).await?;
-        if self.may_lack_own_change(key, &reply.meta) {
+        let reply = self.get(key, level).await?;
+        if self.may_lack_own_change(key, level, &reply.meta) {
             return self.get(key, &Consistency::Linearizable).await;
         }
         Ok(reply)
     }
 
     /// As [`Store::read`], for a call that has a loader.
-    pub(super) async fn read_for_load(&self, key: &[u8]) -> Result<GetReply, Error> {
+    pub(super) async fn read_for_load(&self, key: &[u8], level: &Consistency) -> Result<GetReply, Error> {
         if self.when_unavailable == WhenUnavailable::Fail {
-            return self.read(key).await;
+            return self.read(key, level).await;
         }
         self.catch_up_for_load(key).await?;
-        let access = Access::Read(self.consistency.clone());
+        let access = (Access::Read(level.clone()), self.timeout);
         // Boxed, so that it does not make the future of every hit larger.
-        let reply = match Box::pin(self.guarded(key, access, self.get(key, &self.consistency))).await {
+        let reply = match Box::pin(unless_known_to_fail(&self.client, key, access, self.get(key, level))).await {
             // An outage does not concern the entries that the near cache can still serve.
-            Err(error) => self.find_near(key).ok_or(error)?,
+            Err(error) => self.find_near(key, level).ok_or(error)?,
             Ok(reply) => reply,
         };
-        if self.may_lack_own_change(key, &reply.meta) {
+        if self.may_lack_own_change(key, level, &reply.meta) {
             return Box::pin(self.read_latest(key)).await;
         }
         Ok(reply)
+    }
+
+    /// As [`Store::read_for_load`], by multi-key requests where those can do it.
+    pub(super) async fn read_all(&self, keys: &[&[u8]], level: &Consistency) -> Vec<Result<GetReply, Error>> {
+        // Only the reads of single keys pass through the near cache.
+        let has_near = self.client.near.is_some() && level.is_any_replicas();
+        if has_near || !self.may_batch(keys.len()) {
+            let mut reads = Vec::with_capacity(keys.len());
+            for key in keys {
+                reads.push(self.read_for_load(key, level));
+            }
+            return join_all(reads).await;
+        }
+        let get = self.client.multi_get(keys.to_vec()).no_failure_miss();
+        let mut replies = get.consistency(level.clone()).timeout(self.timeout).await;
+        let mut places = Vec::new();
+        let mut reads = Vec::new();
+        for (place, (key, reply)) in keys.iter().zip(&replies).enumerate() {
+            let is_read_again = match reply {
+                Ok(reply) => self.may_lack_own_change(key, level, &reply.meta),
+                Err(error) => {
+                    self.note_failure(key, Access::Read(level.clone()), error);
+                    is_too_long(error)
+                }
+            };
+            if is_read_again {
+                places.push(place);
+                reads.push(self.read_latest(key));
+            }
+        }
+        let latest = join_all(reads).await;
+        for (place, reply) in places.into_iter().zip(latest) {
+            replies[place] = reply;
+        }
+        replies
     }
 
     /// Reads linearizably, for a call that has a loader.
@@ -184,14 +267,14 @@ impl Store {
         get.consistency(consistency.clone()).send().await
     }
 
-    fn find_near(&self, key: &[u8]) -> Option<GetReply> {
+    fn find_near(&self, key: &[u8], level: &Consistency) -> Option<GetReply> {
         let inner = &self.client.inner;
-        let near = self.client.near.as_ref()?;
-        near.find(inner, (inner.route(self.client.database, key), key), &self.consistency)
+        let near = self.client.near.as_ref().filter(|_| level.is_any_replicas())?;
+        near.find(inner, (inner.route(self.client.database, key), key), level)
     }
 
-    fn may_lack_own_change(&self, key: &[u8], meta: &Meta) -> bool {
-        self.consistency.is_any_replicas() && {
+    fn may_lack_own_change(&self, key: &[u8], level: &Consistency, meta: &Meta) -> bool {
+        level.is_any_replicas() && {
             let shards = self.client.inner.read_routes().shards();
             self.changes().may_lack((self.client.database, key), meta, shards)
         }
@@ -213,10 +296,7 @@ impl Store {
     /// The request that stores a codec's bytes.
     pub(super) fn put<'a>(&'a self, key: &'a [u8], encoded: Bytes, ttl: Option<Duration>) -> Put<'a, &'a [u8], Bytes> {
         let put = self.client.put(key, stored::escape(encoded)).timeout(self.timeout);
-        match ttl {
-            Some(ttl) => put.ttl(ttl),
-            None => put,
-        }
+        with_ttl(put, ttl)
     }
 
     /// Stores a loaded value, if the key still holds what is expected.
@@ -228,11 +308,15 @@ impl Store {
         expected: Expected<'_>,
     ) -> Result<(), Error> {
         self.catch_up_for_load(key).await?;
-        let put = match expected {
-            Expected::Value(placeholder) => self.put(key, encoded, ttl).if_value(placeholder),
-            Expected::Version(version) => self.put(key, encoded, ttl).if_version(version),
+        let value = stored::escape(encoded);
+        let send = |client, timeout| {
+            let put = with_ttl(Client::put(client, key, value.clone()).timeout(timeout), ttl);
+            match expected {
+                Expected::Value(placeholder) => put.if_value(placeholder).into_future(),
+                Expected::Version(version) => put.if_version(version).into_future(),
+            }
         };
-        let written = self.guarded(key, Access::Write, put.into_future()).await?;
+        let written = self.guarded(key, Access::Write, self.repeatable(send)).await?;
         self.note_change(key, &written.meta);
         Ok(())
     }
@@ -307,43 +391,11 @@ impl Store {
         }
         Ok(())
     }
-
-    /// Replaces this version of a key by a new placeholder, and returns the guard that renews it. `None`: the key has changed.
-    ///
-    /// Only tasks call it, because a cancelled call would leave a placeholder without its guard.
-    pub(super) async fn put_placeholder(&self, key: &[u8], version: u64) -> Result<Option<LockGuard>, Error> {
-        let mut token = [0; 16];
-        self.client.inner.connections.fill_random(&mut token)?;
-        let lease = Lease {
-            client: self.client.clone(),
-            key: key.to_vec(),
-            value: stored::placeholder(u128::from_le_bytes(token)),
-            ttl: self.lease,
-            state: self.state_of(key),
-        };
-        let claim = self.client.inner.cleanups.track(claim(lease, version, self.timeout));
-        self.guarded(key, Access::Write, claim).await
-    }
 }
 
-async fn claim(lease: Lease, version: u64, timeout: Duration) -> Result<Option<LockGuard>, Error> {
-    let put = || {
-        lease
-            .client
-            .put(&lease.key, &lease.value)
-            .if_version(version)
-            .ttl(lease.ttl)
-            .timeout(timeout)
-    };
-    let written = match put().pinned().await {
-        // Without a pin it may be evicted, which costs only another load.
-        Err(error) if is_full(&error) => put().await,
-        written => written,
-    };
-    match written {
-        // Unlike a lock, it counts from the reply: nothing relies on its validity, and it must be renewed after a slow write too.
-        Ok(written) => Ok(Some(LockGuard::new(lease, written.version(), Instant::now()))),
-        Err(Error::Rejected(Rejected::ConditionFailed { .. })) => Ok(None),
-        Err(error) => Err(error),
+fn with_ttl<'a>(put: Put<'a, &'a [u8], Bytes>, ttl: Option<Duration>) -> Put<'a, &'a [u8], Bytes> {
+    match ttl {
+        Some(ttl) => put.ttl(ttl),
+        None => put,
     }
 }

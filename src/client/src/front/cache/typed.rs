@@ -4,9 +4,8 @@ use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::hash::Hash;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
 use tokio::task::JoinError;
 use tracing::Instrument as _;
 
@@ -21,13 +20,14 @@ use super::store::Store;
 use super::stored::unescape;
 use crate::core::consistency::Consistency;
 use crate::core::error::{Error, NotSent, Rejected};
+use crate::core::reply::GetReply;
 use crate::front::handle::Client;
 use crate::front::state::FOREVER;
 use crate::front::watches::near::Near;
 
 const MIN_LEASE: Duration = Duration::from_millis(100);
 
-/// The most keys of one call. Each one that is missing takes a placeholder, which is renewed.
+/// The most keys of one call. Each one that is missing takes a placeholder.
 const MAX_BATCH_KEYS: usize = 1_000;
 
 /// The keys of one call, until the loader is given them.
@@ -98,7 +98,8 @@ impl Client {
 
 /// A cache of typed values, whose keys in the cluster are its prefix followed by the keys given here.
 ///
-/// It is cheap to clone, so `cache.clone().ttl(..)` changes an option for one call. Its writes are [exactly-once](Client::exactly_once).
+/// It is cheap to clone, so `cache.clone().ttl(..)` changes an option for one call. `put` and `invalidate` are
+/// [exactly-once](Client::exactly_once).
 ///
 /// While a value is being loaded, its key holds a placeholder, which this type hides and other readers see. So a write or a deletion of
 /// the key by any client, in any protocol, invalidates the load.
@@ -336,21 +337,38 @@ impl<C: Codec> Cache<C> {
     }
 
     fn look_up(&self, key: &[u8]) -> impl Future<Output = Lookup<C::Value>> + use<'_, C> {
-        miss::look_up(
-            &self.store,
-            &*self.codec,
-            self.ttl_of.as_deref(),
-            self.store.full_key(key),
-        )
+        let key = self.store.full_key(key);
+        async move {
+            let since = Instant::now();
+            let read = self.store.read_for_load(&key, &self.store.consistency).await;
+            self.interpret(&key, since, read)
+        }
     }
 
-    /// Reads all keys concurrently.
+    /// Reads all keys together.
     pub(in crate::front) fn look_up_all<K: AsRef<[u8]>>(
         &self,
         keys: &Keys<K>,
     ) -> impl Future<Output = Batch<C>> + use<'_, C, K> {
-        let lookups = join_all(keys.0.iter().flatten().map(|key| self.look_up(key.as_ref())));
-        async move { self.batch(lookups.await) }
+        let mut buffer = Vec::new();
+        let mut ranges = Vec::with_capacity(keys.0.len());
+        for key in keys.0.iter().flatten() {
+            let start = buffer.len();
+            buffer.extend_from_slice(&self.store.prefix);
+            buffer.extend_from_slice(key.as_ref());
+            ranges.push(start..buffer.len());
+        }
+        async move {
+            let keys: Vec<&[u8]> = ranges.into_iter().map(|range| &buffer[range]).collect();
+            let since = Instant::now();
+            let reads = self.store.read_all(&keys, &self.store.consistency).await;
+            let pairs = keys.into_iter().zip(reads);
+            self.batch(pairs.map(|(key, read)| self.interpret(key, since, read)))
+        }
+    }
+
+    fn interpret(&self, key: &[u8], since: Instant, read: Result<GetReply, Error>) -> Lookup<C::Value> {
+        miss::interpret(&self.store, &*self.codec, self.ttl_of.as_deref(), (key, since), read)
     }
 
     fn batch(&self, lookups: impl IntoIterator<Item = Lookup<C::Value>>) -> Batch<C> {
@@ -365,7 +383,7 @@ impl<C: Codec> Cache<C> {
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<C::Value>, CacheError> {
         let store = &self.store;
         let key = self.store.full_key(key.as_ref());
-        let read = store.read(&key).await;
+        let read = store.read(&key, &store.consistency).await;
         let found = read.map_err(CacheError::from).and_then(|reply| {
             let stored = reply.value().filter(|_| store.expiry.age(reply.ttl()) != Age::Expired);
             let decoded = stored

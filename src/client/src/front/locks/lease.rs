@@ -132,20 +132,6 @@ impl LockGuard {
         }
     }
 
-    /// The value of its entry.
-    pub(crate) fn value(&self) -> &[u8] {
-        &self
-            .lease
-            .as_ref()
-            .expect("invariant: a release consumes the guard")
-            .value
-    }
-
-    /// Ends the renewal without a release, because the entry is known to be gone.
-    pub(crate) fn forget(mut self) {
-        self.lease = None;
-    }
-
     /// Releases the lock in a task, which goes on if nobody waits for it.
     fn start_release(&mut self) -> Option<JoinHandle<Result<bool, Error>>> {
         let lease = self.lease.take()?;

@@ -12,7 +12,6 @@ use futures_util::TryStreamExt as _;
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
-use super::flight::Flight;
 use crate::core::error::Error;
 use crate::front::runtime::lifetime::{OnDrop, Restartable};
 use crate::front::state::Inner;
@@ -48,8 +47,6 @@ pub(crate) struct LockState {
     pub(crate) turn: tokio::sync::Mutex<()>,
     /// Notified when a holder in this client has released the lock.
     pub(crate) released: Notify,
-    /// The callers of a cache that wait for the key's value.
-    pub(crate) flight: Flight,
     sender: watch::Sender<Hint>,
     hints: watch::Receiver<Hint>,
     watch: Restartable,
@@ -73,7 +70,6 @@ impl Hints {
                 name: name.clone(),
                 turn: tokio::sync::Mutex::default(),
                 released: Notify::new(),
-                flight: Flight::default(),
                 sender,
                 hints,
                 watch: Restartable::default(),

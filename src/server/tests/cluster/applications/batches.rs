@@ -4,10 +4,11 @@ use std::cell::RefCell;
 use std::thread;
 
 use futures_util::future::join_all;
-use generation_client::Cache;
 use generation_client::cache::{CacheError, LoadError, Utf8};
+use generation_client::{Cache, Op, Transaction};
+use tokio::runtime::Handle;
 
-use super::{Paused, builder, cache_of, connect, start_in_memory, until};
+use super::{HOUR, Paused, builder, cache_of, connect, load, start_in_memory, until};
 
 /// Loads each key's name in upper case, and records the keys of each call of the loader.
 async fn load_all(cache: &Cache<Utf8>, keys: &[&str], calls: &RefCell<Vec<String>>) -> Vec<String> {
@@ -103,4 +104,110 @@ async fn a_loader_may_return_its_rows_in_any_order_and_leave_some_out() {
         assert_eq!(cache.get(key).await.unwrap().as_deref(), value);
     }
     assert_eq!(super::load(&cache, "absent", "later").await.unwrap(), "later");
+}
+
+fn numbered(prefix: &str, count: usize) -> Vec<String> {
+    (0..count).map(|number| format!("{prefix}{number}")).collect()
+}
+
+#[tokio::test]
+async fn a_batch_reads_and_claims_with_one_request_for_each_shard_and_in_one_task() {
+    const SHARDS: u64 = 2;
+    let cluster = start_in_memory();
+    let client = connect(&cluster).await;
+    let cache = cache_of(&client);
+    let requests = || client.metrics().requests;
+    let tasks = || Handle::current().metrics().num_alive_tasks();
+    // This opens the connections.
+    client.multi_get(numbered("", 100)).await;
+
+    let keys = numbered("k", 100);
+    let requests_before = requests();
+    let tasks_before = tasks();
+    let loader = |missing: Vec<String>| {
+        assert!(requests() <= requests_before + 2 * SHARDS);
+        // A connection to a node that is slow has a task that probes it.
+        assert!(tasks() <= tasks_before + 1 + SHARDS as usize);
+        async { Ok::<_, ()>(missing) }
+    };
+    assert_eq!(cache.get_or_load_many(keys.clone(), loader).await.unwrap(), keys);
+
+    let before = requests();
+    let hits = cache.get_or_load_many(keys.clone(), async |_| Err(())).await;
+    assert_eq!(hits.unwrap(), keys);
+    assert!(requests() <= before + SHARDS);
+
+    let before = requests();
+    load(&cache_of(&client), "single", "v").await.unwrap();
+    assert_eq!(requests(), before + 3);
+}
+
+#[tokio::test]
+async fn the_placeholders_of_a_long_batch_are_pinned_and_renewed() {
+    let cluster = start_in_memory();
+    let client = connect(&cluster).await;
+    let cache = cache_of(&client).lease(HOUR / 600);
+    let placeholder = async |key: &str| {
+        let read = Transaction::new().then(Op::get(format!("c:{key}")));
+        client.transaction(&read).await.unwrap().results.remove(0)
+    };
+    let loader = async |keys: Vec<String>| {
+        until(async || placeholder("a").await.pinned && placeholder("b").await.pinned).await;
+        let first = placeholder("b").await.expires_at_ms;
+        until(async || placeholder("b").await.expires_at_ms > first).await;
+        Ok::<_, ()>(keys)
+    };
+    let keys = ["a", "b"].map(str::to_owned);
+    cache.get_or_load_many(keys.clone(), loader).await.unwrap();
+    for key in keys {
+        assert!(!placeholder(&key).await.pinned);
+        assert_eq!(cache.get(&key).await.unwrap(), Some(key));
+    }
+}
+
+#[tokio::test]
+async fn one_batch_refreshes_replaces_and_loads() {
+    let cluster = start_in_memory();
+    let client = connect(&cluster).await;
+    let cache = cache_of(&client)
+        .ttl(10 * HOUR)
+        .stale_if_error(HOUR)
+        .refresh_ahead(HOUR);
+    for (key, ttl) in [("due", HOUR * 3 / 2), ("expired", HOUR / 2), ("fresh", 5 * HOUR)] {
+        for number in 1..=2 {
+            client.put(format!("c:{key}{number}"), "old").ttl(ttl).await.unwrap();
+        }
+    }
+    client.put("c:undecodable", [0xfe]).await.unwrap();
+    let loaded = ["due1", "due2", "expired1", "expired2", "undecodable", "absent"];
+    let keys = [&loaded[..], &["fresh1"]].concat();
+    let calls = RefCell::default();
+    // A refresh is left to a later call if the cluster is slow.
+    until(async || {
+        load_all(&cache, &keys, &calls)
+            .await
+            .iter()
+            .filter(|it| *it == "old")
+            .count()
+            == 1
+    })
+    .await;
+    assert_eq!(calls.borrow().concat().len(), loaded.concat().len());
+    for key in loaded {
+        assert_eq!(cache.get(key).await.unwrap(), Some(key.to_uppercase()));
+    }
+}
+
+#[tokio::test]
+async fn a_batch_that_fails_leaves_no_placeholder() {
+    let cluster = start_in_memory();
+    let client = connect(&cluster).await;
+    let cache = cache_of(&client);
+    let failed = cache.get_or_load_many(numbered("", 50), async |_| Err(())).await;
+    assert!(matches!(failed, Err(LoadError::Loader(_))));
+    until(async || {
+        let reads = client.multi_get(numbered("c:", 50)).await;
+        reads.into_iter().all(|read| !read.unwrap().is_found())
+    })
+    .await;
 }

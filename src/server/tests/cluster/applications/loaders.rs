@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::thread;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use generation_client::cache::{CacheError, LoadError, Utf8};
 use generation_testkit::{WAIT_TIMEOUT, wait_until};
 use tokio::sync::oneshot;
@@ -92,6 +93,17 @@ async fn nobody_waits_for_a_call_that_is_no_longer_polled() {
         assert_eq!(call.await.unwrap(), "late");
         assert_eq!(here.get(key).await.unwrap().unwrap(), "next");
     }
+
+    // Its task is writing the placeholder.
+    let misses = here.metrics().misses;
+    let mut call = pin!(load(&here, "claimed", "first"));
+    until(async || {
+        assert!(call.as_mut().now_or_never().is_none());
+        here.metrics().misses > misses
+    })
+    .await;
+    assert_eq!(load(&here, "claimed", "next").await.unwrap(), "next");
+    assert_eq!(call.await.unwrap(), "next");
 
     // It is the newest waiter.
     let paused = Paused::start(&here, "k").await;

@@ -35,6 +35,24 @@ async fn loads_and_invalidations_survive_a_failover() {
 }
 
 #[tokio::test]
+async fn a_batch_is_stored_through_a_failover() {
+    let mut cluster = start(3, &["--memory", "64MiB"]);
+    let client = connect(&cluster).await;
+    let cache = cache_of(&client);
+    let keys: Vec<String> = (0..200).map(|number| format!("{{t}}{number}")).collect();
+    let mut leader = Some(client.exactly_once().put("{t}", "").await.unwrap().meta.node);
+    let kill_leader = |keys| {
+        if let Some(leader) = leader.take() {
+            cluster.kill_node(leader).unwrap();
+        }
+        async { Ok::<_, ()>(keys) }
+    };
+    assert_eq!(cache.get_or_load_many(keys.clone(), kill_leader).await.unwrap(), keys);
+    let hits = cache.get_or_load_many(keys.clone(), async |_| Err(())).await;
+    assert_eq!(hits.unwrap(), keys);
+}
+
+#[tokio::test]
 async fn a_lazy_client_starts_without_its_cluster_and_its_cache_fails_or_loads() {
     let mut cluster = Cluster::start(&["--shards", "2"]);
     cluster.stop();
@@ -56,6 +74,10 @@ async fn a_lazy_client_starts_without_its_cluster_and_its_cache_fails_or_loads()
     let values = join_all((0..20).map(|_| cache.get_or_load("k", loader))).await;
     assert!(values.into_iter().all(|value| value.unwrap() == "direct"));
     assert_eq!((cache.metrics().loads, cache.metrics().unstored), (1, 1));
+    let keys = ["a", "b"].map(str::to_owned);
+    let echo = async |keys| Ok::<_, ()>(keys);
+    assert!(cache_of(&client).get_or_load_many(keys.clone(), echo).await.is_err());
+    assert_eq!(cache.get_or_load_many(keys.clone(), echo).await.unwrap(), keys);
     assert!(cache.invalidate("k").await.is_err());
     assert!(
         load(&cache, &"k".repeat(70_000), "a mistake is no outage")

@@ -105,6 +105,17 @@ async fn a_cluster_without_long_values_refuses_them_and_the_cache_still_returns_
 }
 
 #[tokio::test]
+async fn a_batch_of_the_cache_stores_and_reads_long_values() {
+    let cluster = start(1, &["--durability", "memory", "--memory", "256MiB"]);
+    let cache = cache_of(&connect(&cluster).await);
+    let values = ["v".repeat(9 << 20), "short".to_owned()];
+    let loader = async |_| Ok::<_, ()>(values.to_vec());
+    cache.get_or_load_many(["long", "short"], loader).await.unwrap();
+    let hits = cache.get_or_load_many(["long", "short"], async |_| Err(())).await;
+    assert!(hits.is_ok_and(|hits| hits == values), "other values were read");
+}
+
+#[tokio::test]
 async fn conditional_writes_of_a_collection_lose_no_update() {
     let cluster = start_in_memory();
     let client = connect(&cluster).await;

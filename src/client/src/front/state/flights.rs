@@ -8,9 +8,10 @@
 //!   soon, any waiter may accept.
 
 use std::any::Any;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -26,6 +27,9 @@ const FIRST_REFUSAL: Duration = Duration::from_millis(50);
 
 /// How long all waiters may accept it after that.
 const OPEN_OFFER: Duration = Duration::from_secs(1);
+
+/// The most room, in keys, that an empty table keeps.
+const IDLE_CAPACITY: usize = 1_024;
 
 /// A result for all callers.
 #[derive(Clone)]
@@ -64,15 +68,66 @@ struct State {
     offer: Option<(u64, Offer)>,
     offers: u64,
     latest: Option<(Instant, Shared)>,
+    /// The task that waits in [`Turn::awaited`].
+    holder: Option<Waker>,
+}
+
+/// A database and a key.
+type Name = (u8, Arc<[u8]>);
+
+/// The keys that a client's callers have missed. Each stays as long as a call or a task has its [`Flight`].
+#[derive(Default)]
+pub(crate) struct Flights(Mutex<HashMap<Name, Weak<Entry>>>);
+
+impl Flights {
+    pub(crate) fn of(self: &Arc<Self>, database: u8, key: Arc<[u8]>) -> Flight {
+        let name = (database, key);
+        let mut table = self.lock();
+        let slot = table.entry(name.clone()).or_default();
+        Flight(slot.upgrade().unwrap_or_else(|| {
+            let entry = Arc::new(Entry {
+                all: Arc::clone(self),
+                name,
+                state: Mutex::default(),
+            });
+            *slot = Arc::downgrade(&entry);
+            entry
+        }))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<Name, Weak<Entry>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+struct Entry {
+    all: Arc<Flights>,
+    name: Name,
+    state: Mutex<State>,
+}
+
+impl Drop for Entry {
+    fn drop(&mut self) {
+        let mut table = self.all.lock();
+        // A new caller may have replaced it already.
+        if let Some((name, successor)) = table.remove_entry(&self.name)
+            && successor.strong_count() > 0
+        {
+            table.insert(name, successor);
+        }
+        if table.is_empty() {
+            table.shrink_to(IDLE_CAPACITY);
+        }
+    }
 }
 
 /// The callers of one key.
-#[derive(Default, Clone)]
-pub(crate) struct Flight(Arc<Mutex<State>>);
+#[derive(Clone)]
+pub(crate) struct Flight(Arc<Entry>);
 
 impl Flight {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Changes the state, and wakes the `count` newest waiters.
@@ -96,6 +151,11 @@ impl Flight {
         state.arrivals += 1;
         let number = state.arrivals;
         state.waiters.insert(number, None);
+        let holder = state.holder.take();
+        drop(state);
+        if let Some(holder) = holder {
+            holder.wake();
+        }
         Waiter {
             flight: self.clone(),
             number,
@@ -109,7 +169,7 @@ impl Flight {
     /// Takes the turn if it is free.
     pub(crate) fn try_turn(&self) -> Option<Turn> {
         let was_taken = std::mem::replace(&mut self.lock().is_turn_taken, true);
-        (!was_taken).then(|| Turn(self.clone()))
+        (!was_taken).then(|| Turn::of(self))
     }
 
     /// Gives a result to the calls that began before `as_of`, unless there is a later one.
@@ -126,8 +186,9 @@ impl Flight {
         self.lock().result(since)
     }
 
-    /// Hands an item that holds the turn to one waiter. It is dropped if there is none, or none is polled.
-    pub(crate) async fn offer(&self, item: Box<dyn Any + Send>) {
+    /// Hands an item that holds the turn to one waiter, and returns whether one has accepted it. It is dropped if there is none, or none
+    /// is polled.
+    pub(crate) async fn offer(&self, item: Box<dyn Any + Send>) -> bool {
         let (sender, mut ended) = oneshot::channel();
         let mut number = 0;
         self.update(1, |state| {
@@ -140,11 +201,9 @@ impl Flight {
             };
             state.offer = Some((number, offer));
         });
-        let _withdrawn = OnDrop::new(|| {
-            let offer = self.lock().offer.take_if(|(its, _)| *its == number);
-            // Outside the lock, because that frees the turn.
-            drop(offer);
-        });
+        // The item is dropped outside the lock, because that frees the turn.
+        let withdraw = || self.lock().offer.take_if(|(its, _)| *its == number);
+        let _withdrawn = OnDrop::new(|| drop(withdraw()));
         if self.has_waiters() && timeout(FIRST_REFUSAL, &mut ended).await.is_err() {
             self.update(usize::MAX, |state| {
                 if let Some((_, offer)) = state.offer.as_mut().filter(|(its, _)| *its == number) {
@@ -155,6 +214,7 @@ impl Flight {
                 drop(timeout(OPEN_OFFER, ended).await);
             }
         }
+        withdraw().is_none()
     }
 }
 
@@ -164,12 +224,54 @@ impl State {
     }
 }
 
-/// The right to act for all callers of a key.
-pub(crate) struct Turn(Flight);
+/// The right to act for all callers of a key. Dropping it ends it.
+pub(crate) struct Turn {
+    flight: Flight,
+    has_ended: AtomicBool,
+}
+
+impl Turn {
+    fn of(flight: &Flight) -> Self {
+        Self {
+            flight: flight.clone(),
+            has_ended: AtomicBool::new(false),
+        }
+    }
+
+    /// Completes when a caller waits for the key, unless the turn has ended.
+    pub(crate) async fn awaited(&self) {
+        poll_fn(|context| {
+            let mut state = self.flight.lock();
+            if self.has_ended() {
+                return Poll::Pending;
+            }
+            if !state.waiters.is_empty() {
+                return Poll::Ready(());
+            }
+            state.holder = Some(context.waker().clone());
+            Poll::Pending
+        })
+        .await;
+    }
+
+    /// Passes the right on, unless that has happened.
+    pub(crate) fn end(&self) {
+        if !self.has_ended.swap(true, Ordering::Relaxed) {
+            self.flight.update(usize::MAX, |state| {
+                state.is_turn_taken = false;
+                state.holder = None;
+            });
+        }
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.has_ended.load(Ordering::Relaxed)
+    }
+}
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        self.0.update(usize::MAX, |state| state.is_turn_taken = false);
+        self.end();
     }
 }
 
@@ -192,7 +294,7 @@ impl Waiter {
                 return Poll::Ready(Event::Offered(offer.item));
             }
             if !std::mem::replace(&mut state.is_turn_taken, true) {
-                return Poll::Ready(Event::Turn(Turn(self.flight.clone())));
+                return Poll::Ready(Event::Turn(Turn::of(&self.flight)));
             }
             state.waiters.insert(self.number, Some(context.waker().clone()));
             Poll::Pending
@@ -220,7 +322,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_offer_goes_to_the_newest_waiter_that_is_polled() {
-        let flight = Flight::default();
+        let flight = Arc::<Flights>::default().of(0, [7].into());
         let since = Instant::now();
         let [oldest, newer, newest] = [(); 3].map(|()| flight.join());
         let mut offer = pin!(flight.offer(Box::new(flight.try_turn().unwrap())));
@@ -228,14 +330,28 @@ mod tests {
         drop(newest);
         assert!(oldest.next(since).now_or_never().is_none());
         assert!(matches!(newer.next(since).now_or_never(), Some(Event::Offered(_))));
-        offer.await;
+        assert!(offer.await);
 
         let offer = flight.offer(Box::new(flight.try_turn().unwrap()));
-        let ((), event) = tokio::join!(offer, oldest.next(since));
-        assert!(matches!(event, Event::Offered(_)));
+        let (is_accepted, event) = tokio::join!(offer, oldest.next(since));
+        assert!(is_accepted && matches!(event, Event::Offered(_)));
         drop(event);
 
-        flight.offer(Box::new(flight.try_turn().unwrap())).await;
+        assert!(!flight.offer(Box::new(flight.try_turn().unwrap())).await);
         assert!(flight.try_turn().is_some(), "nobody has accepted it");
+    }
+
+    #[test]
+    fn a_key_stays_in_the_table_as_long_as_it_has_callers() {
+        let flights = Arc::<Flights>::default();
+        let turn = flights.of(0, [7].into()).try_turn().unwrap();
+        assert!(flights.of(0, [7].into()).try_turn().is_none());
+        assert!(flights.of(1, [7].into()).try_turn().is_some());
+        turn.end();
+        let next = flights.of(0, [7].into()).try_turn().unwrap();
+        drop(turn);
+        assert!(flights.of(0, [7].into()).try_turn().is_none(), "a turn ends once");
+        drop(next);
+        assert!(flights.lock().is_empty());
     }
 }
