@@ -103,6 +103,8 @@ pub(crate) struct Inner {
     pub(super) counters: Counters,
     /// Whether shards have several replicas.
     pub(super) is_replicated: AtomicBool,
+    /// Whether the map has more than one node.
+    pub(super) has_several_nodes: AtomicBool,
     /// How many shards `routes` has.
     pub(super) shards: AtomicU16,
     random: Arc<AtomicU64>,
@@ -176,6 +178,7 @@ impl Inner {
         inner.seen = Mutex::new(vec![(0, 0); usize::from(routes.shards())]);
         inner.last_seen = (0..routes.shards()).map(|_| AtomicU64::new(0)).collect();
         inner.is_replicated = AtomicBool::new(routes.is_replicated());
+        inner.has_several_nodes = AtomicBool::new(routes.map().nodes.len() > 1);
         inner.shards = AtomicU16::new(routes.shards());
         inner.routes = RwLock::new(routes);
         inner.first_map.set_known();
@@ -226,6 +229,7 @@ impl Inner {
             counters: Counters::default(),
             is_replicated: AtomicBool::new(false),
             id: next_random(&random),
+            has_several_nodes: AtomicBool::new(false),
             random,
             refresh: Mutex::default(),
             moved: Notify::new(),

@@ -550,6 +550,36 @@ fn plain_reads_of_a_failed_shard_miss_and_nothing_waits_if_it_cannot_be_recreate
     }
 }
 
+/// The shard is not recreated, and a connection lasts for 10 s without a reply. So a read that stays at the dead node times out.
+#[test]
+fn reads_in_flight_miss_when_their_node_dies() {
+    let cluster = Cluster::start(&["--as-cache", "--nodes", "3", "--shards", "1"]);
+    administer(&cluster, "cluster config set replace_after 1h");
+    let owner = cluster.leader(0);
+    block_on(async {
+        // A client for each read, so that none learns of the failure from another.
+        let mut clients = Vec::new();
+        for _ in 0..4 {
+            let client = connect(&cluster.config()).await;
+            until(async || client.get("key").no_failure_miss().await.ok()).await;
+            clients.push(client);
+        }
+        cluster.kill(&[owner]);
+        let timeout = Duration::from_secs(9);
+        let typed = clients[3].cache::<Utf8>("typed:").timeout(timeout);
+        let (plain, stale, mut multi, typed) = tokio::join!(
+            clients[0].get("key").timeout(timeout),
+            clients[1].get("key").stale(HOUR).timeout(timeout),
+            clients[2].multi_get(["key", "other"]).timeout(timeout),
+            typed.get("key"),
+        );
+        for miss in [plain, stale, multi.remove(0)] {
+            assert!(miss.unwrap().is_failure_miss());
+        }
+        assert!(typed.unwrap_err().to_string().contains("no quorum"));
+    });
+}
+
 #[test]
 fn native_and_http_deletes_wait_for_the_recreation_of_their_shard() {
     let (cluster, owner) = one_shard(&[]);

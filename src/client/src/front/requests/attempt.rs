@@ -98,6 +98,11 @@ impl Inner {
         if let Some(pacer) = pacer.filter(|_| len < LARGE_REQUEST_BYTES && connection.needs_pacing(len)) {
             pacer.engage(allowed);
         }
+        let until = if self.is_waiting_again(&operation, &connection, (deadline, allowed)) {
+            deadline
+        } else {
+            until
+        };
         let admission = Admission {
             target,
             shard,
@@ -165,6 +170,28 @@ impl Inner {
             }
             Err(loss) => Err(self.unanswered(to, target, &connection, &operation, (sent, at, allowed), loss)),
         }
+    }
+
+    /// Whether each shard has one copy, and other nodes can report that it has failed.
+    #[inline]
+    pub(super) fn is_cache_of_single_copies(&self) -> bool {
+        self.connections.is_cache()
+            && !self.is_replicated.load(Ordering::Relaxed)
+            && self.has_several_nodes.load(Ordering::Relaxed)
+    }
+
+    /// Whether an attempt repeats a slow read of a shard's only copy, at a node that responds. Ending that early too would keep the read
+    /// from ever finishing.
+    fn is_waiting_again(
+        &self,
+        operation: &Operation<'_>,
+        connection: &Connection,
+        (deadline, allowed): (Instant, Duration),
+    ) -> bool {
+        !operation.opcode().is_write()
+            && self.is_cache_of_single_copies()
+            && !connection.health.is_in_trouble()
+            && Instant::now() + allowed >= deadline + BYPASS_AFTER
     }
 
     /// The failure of an attempt that has waited in vain to be sent.
@@ -261,7 +288,17 @@ impl Inner {
                         .pacer(operation.opcode().is_write())
                         .timed_out(ended.saturating_duration_since(sent), allowed);
                 }
-                if connection.health.unanswered(target.addr, sent, self.random()) {
+                let health = &connection.health;
+                let waited = ended.saturating_duration_since(sent);
+                // A request that was sent has waited as long as one that is held back, so it bypasses the node too.
+                if self.is_cache_of_single_copies()
+                    && connection.is(Hearing::Gone)
+                    && waited >= BYPASS_AFTER
+                    && !health.has_answered_within(BYPASS_AFTER)
+                {
+                    health.trip(target.addr, waited, self.random());
+                    self.unreachable(target);
+                } else if health.unanswered(target.addr, sent, self.random()) {
                     self.unreachable(target);
                 } else {
                     self.silent(to, target);

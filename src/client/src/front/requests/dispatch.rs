@@ -17,6 +17,7 @@ use crate::core::retry::{Attempts, Causes, Doubt, MAX_MISMATCHES};
 use crate::core::routing::Target;
 use crate::core::zone;
 use crate::front::connections::answer::{Answer, Failure, is_silence};
+use crate::front::routing::detours::BYPASS_AFTER;
 use crate::front::state::Inner;
 
 /// Timeout of one attempt at a read that another replica can serve. A healthy node never takes this long.
@@ -180,6 +181,9 @@ impl Inner {
         };
         if self.is_replicated.load(Ordering::Relaxed) && self.budget.has_spare() {
             deadline.min(begun + timeout)
+        } else if self.is_cache_of_single_copies() && self.budget.has_spare() {
+            // If the node has died, another can report that.
+            deadline.min(begun + BYPASS_AFTER)
         } else {
             deadline
         }

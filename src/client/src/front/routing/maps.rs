@@ -189,6 +189,7 @@ impl Inner {
         let shards = usize::from(routes.shards());
         let nodes: Vec<(u64, SocketAddr)> = routes.map().nodes.iter().map(|node| (node.id, node.addr)).collect();
         self.is_replicated.store(routes.is_replicated(), Ordering::Relaxed);
+        self.has_several_nodes.store(nodes.len() > 1, Ordering::Relaxed);
         drop(routes);
         tracing::debug!(epoch, ?installed, "map");
         if installed == Installed::Older {
