@@ -28,6 +28,7 @@ mod load;
 mod metrics;
 mod miss;
 mod placeholder;
+mod revision;
 mod store;
 mod stored;
 #[cfg(feature = "zstd")]
@@ -44,5 +45,6 @@ pub use codec::{Codec, CodecError, Raw, Utf8};
 pub use compression::{Dictionary, Zstd, ZstdError};
 pub use error::{CacheError, LoadError};
 pub use metrics::CacheMetrics;
+pub use revision::Revision;
 pub use typed::Cache;
 pub(super) use typed::Keys;

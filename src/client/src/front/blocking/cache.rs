@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::{Background, Client};
 use crate::core::consistency::Consistency;
 use crate::core::error::Error;
-use crate::front::cache::{self, Batch, CacheError, CacheMetrics, Codec, Keys, LoadError, WhenUnavailable};
+use crate::front::cache::{self, Batch, CacheError, CacheMetrics, Codec, Keys, LoadError, Revision, WhenUnavailable};
 
 impl Client {
     /// A typed cache; see [`crate::Client::cache`].
@@ -113,6 +113,21 @@ impl<C: Codec> Cache<C> {
     /// As [`crate::Cache::put`].
     pub fn put(&self, key: impl AsRef<[u8]>, value: &C::Value) -> Result<(), CacheError> {
         self.run(self.request.put(key, value))
+    }
+
+    /// As [`crate::Cache::get_for_update`].
+    pub fn get_for_update(&self, key: impl AsRef<[u8]>) -> Result<Option<(C::Value, Revision)>, CacheError> {
+        self.run(self.request.get_for_update(key))
+    }
+
+    /// As [`crate::Cache::put_if_unchanged`].
+    pub fn put_if_unchanged(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: &C::Value,
+        revision: &Revision,
+    ) -> Result<bool, CacheError> {
+        self.run(self.request.put_if_unchanged(key, value, revision))
     }
 
     /// As [`crate::Cache::invalidate`].

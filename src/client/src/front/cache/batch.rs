@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
@@ -19,9 +18,9 @@ use super::claim::{Candidate, Claim, Purpose};
 use super::codec::Codec;
 use super::error::{CacheError, LoadError};
 use super::expiry::TtlOf;
-use super::load::{self, Encoded, Load, Outcome};
+use super::load::{self, Load, Outcome};
 use super::miss::{Lookup, Miss};
-use super::store::Store;
+use super::store::{Encoded, Store};
 use super::waiting;
 use crate::core::consistency::Consistency;
 use crate::front::state::flights::{Event, Waiter};
@@ -380,9 +379,7 @@ impl<C: Codec> Batch<C> {
     }
 
     fn encode(&self, value: &C::Value) -> Result<Encoded, CacheError> {
-        let encoded = Bytes::from(self.codec.encode(value).map_err(CacheError::Encode)?);
-        let own_ttl = self.ttl_of.as_ref().and_then(|function| function.ttl_of(value));
-        Ok((encoded, self.store.stored_ttl(own_ttl)))
+        self.store.encode(&*self.codec, self.ttl_of.as_deref(), value)
     }
 
     /// The values in the order of their keys, once all are there.

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -21,16 +20,13 @@ use tokio::time::{sleep, timeout_at};
 use super::activity::Activity;
 use super::claim::{Candidate, Claim, Known, Purpose, Target, claim_all};
 use super::placeholder::{self, Placeholder};
-use super::store::{Expected, Store};
+use super::store::{Encoded, Expected, Store};
 use crate::core::error::{Error, Rejected};
 use crate::front::runtime::tasks::spawn;
 use crate::front::state::flights::Shared;
 
 /// The time after which a load counts as long. A shorter one renews and watches nothing. A caller has as long to take over its claims.
 const LONG_LOAD: Duration = Duration::from_millis(50);
-
-/// A codec's bytes, and how long the cluster is to keep them.
-pub(super) type Encoded = (Bytes, Option<Duration>);
 
 /// What a loader has returned.
 pub(super) enum Outcome {

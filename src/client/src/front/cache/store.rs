@@ -9,7 +9,8 @@ use tokio::time::Instant;
 
 use super::availability::{self, WhenUnavailable, is_unavailable, unless_known_to_fail};
 use super::codec::{Codec, CodecError};
-use super::expiry::{Age, Expiry, LongestTtl, Refreshes};
+use super::error::CacheError;
+use super::expiry::{Age, Expiry, LongestTtl, Refreshes, TtlOf};
 use super::invalidation;
 use super::metrics::Counters;
 use super::stored;
@@ -30,6 +31,9 @@ use crate::front::waiters::hints::Subscription;
 
 const DEFAULT_LEASE: Duration = Duration::from_secs(5);
 const DEFAULT_LOAD_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// A codec's bytes, and how long the cluster is to keep them.
+pub(super) type Encoded = (Bytes, Option<Duration>);
 
 /// What a fill requires its key to hold.
 #[derive(Clone, Copy)]
@@ -101,12 +105,19 @@ impl Store {
         })
     }
 
-    /// How long the cluster is to keep a value, which may have its `own` time to live.
-    pub(super) fn stored_ttl(&self, own: Option<Duration>) -> Option<Duration> {
+    /// Encodes a value, which may have its own time to live.
+    pub(super) fn encode<C: Codec>(
+        &self,
+        codec: &C,
+        ttl_of: Option<&dyn TtlOf<C>>,
+        value: &C::Value,
+    ) -> Result<Encoded, CacheError> {
+        let encoded = codec.encode(value).map_err(CacheError::Encode)?;
+        let own = ttl_of.and_then(|function| function.ttl_of(value));
         if let Some(ttl) = own.or(self.expiry.ttl) {
             self.longest_ttl.record(ttl);
         }
-        self.expiry.stored_ttl(own, self.client.inner.random())
+        Ok((encoded.into(), self.expiry.stored_ttl(own, self.client.inner.random())))
     }
 
     /// The phase of a value that has been read, which may have its `own` time to live. If it is fresh, this read counts as its use.

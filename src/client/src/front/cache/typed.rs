@@ -16,11 +16,12 @@ use super::error::{CacheError, LoadError};
 use super::expiry::{Age, TtlOf};
 use super::metrics::CacheMetrics;
 use super::miss::{self, Lookup};
-use super::store::Store;
+use super::revision::Revision;
+use super::store::{Encoded, Store};
 use super::stored::unescape;
 use crate::core::consistency::Consistency;
 use crate::core::error::{Error, NotSent, Rejected};
-use crate::core::reply::GetReply;
+use crate::core::reply::{Entry, GetReply};
 use crate::front::handle::Client;
 use crate::front::state::FOREVER;
 use crate::front::watches::near::Near;
@@ -98,7 +99,7 @@ impl Client {
 
 /// A cache of typed values, whose keys in the cluster are its prefix followed by the keys given here.
 ///
-/// It is cheap to clone, so `cache.clone().ttl(..)` changes an option for one call. `put` and `invalidate` are
+/// It is cheap to clone, so `cache.clone().ttl(..)` changes an option for one call. Its puts and invalidations are
 /// [exactly-once](Client::exactly_once).
 ///
 /// While a value is being loaded, its key holds a placeholder, which this type hides and other readers see. So a write or a deletion of
@@ -381,17 +382,32 @@ impl<C: Codec> Cache<C> {
 
     /// Returns the cached value. It does not wait for one that is being loaded, and returns none that has expired.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<C::Value>, CacheError> {
-        let store = &self.store;
         let key = self.store.full_key(key.as_ref());
-        let read = store.read(&key, &store.consistency).await;
+        let found = self.find(&key, &self.store.consistency).await?;
+        Ok(found.map(|(value, _)| value))
+    }
+
+    /// As [`Cache::get`], with the revision that [`Cache::put_if_unchanged`] needs. It reads the current value, whatever
+    /// [`Cache::consistency`] and [`Cache::near`] say. It locks nothing.
+    pub async fn get_for_update(&self, key: impl AsRef<[u8]>) -> Result<Option<(C::Value, Revision)>, CacheError> {
+        let key = self.store.full_key(key.as_ref());
+        let found = self.find(&key, &Consistency::Linearizable).await?;
+        Ok(found.map(|(value, entry)| (value, Revision::new(key, entry))))
+    }
+
+    /// Reads a value that has not expired, with its entry, and counts a hit or a miss.
+    async fn find(&self, key: &[u8], level: &Consistency) -> Result<Option<(C::Value, Entry)>, CacheError> {
+        let store = &self.store;
+        let read = store.read(key, level).await;
         let found = read.map_err(CacheError::from).and_then(|reply| {
             let stored = reply.value().filter(|_| store.expiry.age(reply.ttl()) != Age::Expired);
             let decoded = stored
                 .and_then(unescape)
                 .map(|encoded| store.decode(&*self.codec, &encoded));
             let value = decoded.transpose().map_err(CacheError::Decode)?;
-            Ok(value
-                .filter(|value| store.note_read(&key, &reply, || self.ttl_of.as_ref()?.ttl_of(value)) != Age::Expired))
+            let age = |value: &C::Value| store.note_read(key, &reply, || self.ttl_of.as_ref()?.ttl_of(value));
+            let value = value.filter(|value| age(value) != Age::Expired);
+            Ok(value.zip(reply.entry))
         });
         let counter = if matches!(found, Ok(Some(_))) {
             &store.counters.hits
@@ -405,15 +421,32 @@ impl<C: Codec> Cache<C> {
     /// Stores a value, which no load that is under way will replace. After a change of a loader's source use [`Cache::invalidate`]
     /// instead, because two writers may reach the source and the cache in different orders.
     pub async fn put(&self, key: impl AsRef<[u8]>, value: &C::Value) -> Result<(), CacheError> {
-        let encoded = self.codec.encode(value).map_err(CacheError::Encode)?;
-        let ttl = self
-            .store
-            .stored_ttl(self.ttl_of.as_ref().and_then(|function| function.ttl_of(value)));
+        let (encoded, ttl) = self.encode(value)?;
         let key = self.store.full_key(key.as_ref());
         self.store.catch_up(&key).await?;
-        let written = self.store.put(&key, encoded.into(), ttl).await?;
+        let written = self.store.put(&key, encoded, ttl).await?;
         self.store.note_change(&key, &written.meta);
         Ok(())
+    }
+
+    /// Stores a value only if the key still holds the one that [`Cache::get_for_update`] has read. Returns `false`, and stores nothing, if
+    /// that was invalidated, replaced or evicted, or if the cluster has let it expire.
+    ///
+    /// It compares the stored bytes. So a renewal by [`Cache::expire_after_idle`] is no change, and neither is an equal value that was
+    /// stored again.
+    pub async fn put_if_unchanged(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: &C::Value,
+        revision: &Revision,
+    ) -> Result<bool, CacheError> {
+        let (encoded, ttl) = self.encode(value)?;
+        let key = self.store.full_key(key.as_ref());
+        Ok(revision.replace(&self.store, &key, encoded, ttl).await?)
+    }
+
+    fn encode(&self, value: &C::Value) -> Result<Encoded, CacheError> {
+        self.store.encode(&*self.codec, self.ttl_of.as_deref(), value)
     }
 
     /// Removes a value, and keeps a load that is under way from storing one. Call it after the change of the source is committed.

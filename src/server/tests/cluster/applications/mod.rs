@@ -18,6 +18,7 @@ mod queue_prefetch;
 mod refreshes;
 mod releases;
 mod retryable;
+mod revisions;
 mod service;
 mod values;
 
