@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use generation_proto::access::{FIRST_FILE_VERSION, RevokedSerials};
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
-use x509_parser::prelude::{FromDer as _, X509Certificate};
+use webpki::EndEntityCert;
 
 use crate::core::error::ConnectError;
 
@@ -29,8 +29,18 @@ pub(crate) struct Serial(String);
 impl Serial {
     /// The serial number of the first certificate of a chain that TLS has verified.
     pub(crate) fn of(chain: &[CertificateDer<'_>]) -> Self {
-        let leaf = chain.first().and_then(|der| X509Certificate::from_der(der).ok());
-        Self(leaf.map_or_default(|(_, leaf)| format!("{:x}", leaf.serial)))
+        let leaf = chain.first().and_then(|der| EndEntityCert::try_from(der).ok());
+        leaf.map_or_default(|leaf| Self::from_bytes(leaf.serial()))
+    }
+
+    /// Spells an unsigned big-endian number in hexadecimal digits, without leading zeros.
+    fn from_bytes(bytes: &[u8]) -> Self {
+        let nibbles = bytes.iter().flat_map(|byte| [byte >> 4, byte & 0xf]);
+        let significant = nibbles.skip_while(|nibble| *nibble == 0);
+        let digits: String = significant
+            .filter_map(|nibble| char::from_digit(nibble.into(), 16))
+            .collect();
+        Self(if digits.is_empty() { "0".to_owned() } else { digits })
     }
 }
 
@@ -173,7 +183,12 @@ mod tests {
 
     #[test]
     fn a_serial_number_is_spelled_as_in_a_policy() {
-        for (bytes, text) in [(vec![0x0a, 0x0b], "a0b"), (vec![0xf0, 0], "f000")] {
+        for (bytes, text) in [
+            (vec![0x0a, 0x0b], "a0b"),
+            (vec![0xf0, 0], "f000"),
+            (vec![0], "0"),
+            (vec![0x7f; 20], &"7f".repeat(20)),
+        ] {
             let mut params = CertificateParams::default();
             params.serial_number = Some(bytes.into());
             let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();

@@ -5,6 +5,7 @@
 //! without the host name); the signature of the handshake as always.
 
 use std::fmt;
+use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -14,8 +15,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, DigitallySignedStruct, RootCertStore, SignatureScheme};
-use x509_parser::extensions::GeneralName;
-use x509_parser::prelude::{FromDer, X509Certificate};
+use webpki::EndEntityCert;
 
 use super::crypto::crypto_provider;
 use crate::core::error::ConnectError;
@@ -236,17 +236,12 @@ impl ServerCertVerifier for NodeVerifier {
 }
 
 /// Whether a certificate, already verified, is that of `node` (of any node, where it is not known) in `cluster`.
-fn check_identity(der: &[u8], cluster: &str, node: Option<u64>) -> Result<(), String> {
-    let unreadable = "it cannot be read as an X.509 certificate".to_owned();
-    let (_, certificate) = X509Certificate::from_der(der).map_err(|_| unreadable.clone())?;
-    let names = certificate.subject_alternative_name().map_err(|_| unreadable)?;
-    let mut uris = names
-        .iter()
-        .flat_map(|extension| &extension.value.general_names)
-        .filter_map(|name| match name {
-            GeneralName::URI(uri) => uri.strip_prefix("generation://"),
-            _ => None,
-        });
+fn check_identity(der: &CertificateDer<'_>, cluster: &str, node: Option<u64>) -> Result<(), String> {
+    let certificate = EndEntityCert::try_from(der).ok().filter(has_readable_names);
+    let certificate = certificate.ok_or("it cannot be read as an X.509 certificate")?;
+    let mut uris = certificate
+        .valid_uri_names()
+        .filter_map(|uri| uri.strip_prefix("generation://"));
     let (Some(identity), None) = (uris.next(), uris.next()) else {
         return Err(
             "it must name exactly one generation:// identity: create it with `generation certs node`".to_owned(),
@@ -268,6 +263,13 @@ fn check_identity(der: &[u8], cluster: &str, node: Option<u64>) -> Result<(), St
         )),
         (Some(_), _) => Ok(()),
     }
+}
+
+/// Whether all subject alternative names can be parsed. webpki's list of URIs ends silently at a malformed name, which could hide a second
+/// identity. Its search for an address reports that name, so this searches for one that no host has.
+fn has_readable_names(certificate: &EndEntityCert<'_>) -> bool {
+    let search = certificate.verify_is_valid_for_subject_name(&ServerName::from(Ipv4Addr::UNSPECIFIED));
+    matches!(search, Ok(()) | Err(webpki::Error::CertNotValidForName(_)))
 }
 
 /// What a chain's refusal means to someone who has to mend it.
@@ -292,7 +294,7 @@ fn explain_chain(error: &rustls::Error) -> String {
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{CertificateParams, KeyPair, SanType};
+    use rcgen::{CertificateParams, CustomExtension, KeyPair, SanType};
 
     use super::*;
 
@@ -323,5 +325,22 @@ mod tests {
             let refused = check(uris, Some(3)).unwrap_err();
             assert!(refused.contains(reason), "{refused}");
         }
+    }
+
+    #[test]
+    fn a_malformed_name_hides_no_second_identity() {
+        const SUBJECT_ALTERNATIVE_NAME: &[u64] = &[2, 5, 29, 17];
+        let element = |tag: u8, content: &[u8]| [&[tag, content.len() as u8], content].concat();
+        let names = [
+            element(0x86, b"generation://prod/node/3"),
+            element(0x8f, b"no kind of name has this tag"),
+            element(0x86, b"generation://prod/node/4"),
+        ];
+        let mut params = CertificateParams::default();
+        let names = element(0x30, &names.concat());
+        params.custom_extensions = vec![CustomExtension::from_oid_content(SUBJECT_ALTERNATIVE_NAME, names)];
+        let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+        let refused = check_identity(certificate.der(), "prod", Some(3)).unwrap_err();
+        assert!(refused.contains("cannot be read"), "{refused}");
     }
 }
