@@ -10,6 +10,7 @@ pub(super) mod mtu;
 pub(super) mod probe;
 pub(super) mod quic;
 pub(super) mod revocations;
+mod signatures;
 pub(super) mod socket;
 pub(super) mod streams;
 pub(super) mod tls;

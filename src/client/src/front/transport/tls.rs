@@ -8,16 +8,16 @@ use std::fmt;
 use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
-use rustls::sign::CertifiedKey;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use webpki::EndEntityCert;
 
 use super::crypto::crypto_provider;
+use super::signatures::VerifiedSignatures;
 use crate::core::error::ConnectError;
 use crate::front::config::{ClientConfig, Credential};
 
@@ -30,24 +30,44 @@ pub(crate) struct Identity {
     provider: Arc<CryptoProvider>,
 }
 
+/// The signatures in the chains that nodes have shown to any client of this process.
+static VERIFIED: VerifiedSignatures = VerifiedSignatures::new();
+
 struct Loaded {
     roots: Arc<RootCertStore>,
-    certificate: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
+    /// The chain with its parsed key, which all connections share.
+    certified: Arc<CertifiedKey>,
 }
 
 impl Loaded {
-    fn read([ca, certificate, key]: &[Credential; 3]) -> Result<Self, ConnectError> {
+    /// Parsing a key computes its public key, so the pair of `old` is used again if it has not changed.
+    fn read(
+        [ca, certificate, key]: &[Credential; 3],
+        provider: &CryptoProvider,
+        old: Option<&Self>,
+    ) -> Result<Self, ConnectError> {
         let mut roots = RootCertStore::empty();
         for root in ca.certificates("the CA certificate (`ca`)")? {
             roots
                 .add(root)
                 .map_err(|error| ConnectError::Config(format!("the CA certificate (`ca`) is invalid: {error}")))?;
         }
+        let chain = certificate.certificates("the client's certificate (`certificate`)")?;
+        let key = key.key("the client's private key (`key`)")?;
+        let certified = match old.filter(|old| old.certified.cert == chain && old.key == key) {
+            Some(old) => Arc::clone(&old.certified),
+            // This fails if one of the two files has been replaced before the other.
+            None => Arc::new(
+                CertifiedKey::from_der(chain, key.clone_key(), provider).map_err(|error| {
+                    ConnectError::Config(format!("the client's certificate and key cannot be used: {error}"))
+                })?,
+            ),
+        };
         Ok(Self {
             roots: Arc::new(roots),
-            certificate: certificate.certificates("the client's certificate (`certificate`)")?,
-            key: key.key("the client's private key (`key`)")?,
+            key,
+            certified,
         })
     }
 }
@@ -76,11 +96,12 @@ impl Identity {
             ));
         };
         let sources = [ca, certificate, key].map(Credential::clone);
+        let provider = Arc::new(crypto_provider());
         Ok(Self {
             cluster: cluster.into(),
-            current: Mutex::new(Arc::new(Loaded::read(&sources)?)),
+            current: Mutex::new(Arc::new(Loaded::read(&sources, &provider, None)?)),
             sources,
-            provider: Arc::new(crypto_provider()),
+            provider,
         })
     }
 
@@ -91,15 +112,9 @@ impl Identity {
 
     /// Reads the credentials again, and returns whether the certificate has changed. On an error those in use stay in use.
     pub(crate) fn reload(&self) -> Result<bool, ConnectError> {
-        let new = Loaded::read(&self.sources)?;
         let old = self.current();
-        let is_renewed = new.certificate != old.certificate;
-        if is_renewed || new.key != old.key {
-            // One of the two files may have been replaced before the other.
-            CertifiedKey::from_der(new.certificate.clone(), new.key.clone_key(), &self.provider).map_err(|error| {
-                ConnectError::Config(format!("the client's certificate and key cannot be used: {error}"))
-            })?;
-        }
+        let new = Loaded::read(&self.sources, &self.provider, Some(&old))?;
+        let is_renewed = new.certified.cert != old.certified.cert;
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
         Ok(is_renewed)
     }
@@ -118,9 +133,6 @@ impl Identity {
 
     /// The TLS configuration of one connection, to `node` if its id is known. Why a node was refused is left in `refused`.
     pub(crate) fn tls(&self, node: Option<u64>, refused: Refused) -> Result<rustls::ClientConfig, ConnectError> {
-        let unusable = |error: rustls::Error| {
-            ConnectError::Config(format!("the client's certificate and key cannot be used: {error}"))
-        };
         let current = self.current();
         let verifier = NodeVerifier {
             cluster: self.cluster.clone(),
@@ -131,11 +143,10 @@ impl Identity {
         };
         let mut tls = rustls::ClientConfig::builder_with_provider(self.provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(unusable)?
+            .map_err(|error| ConnectError::Config(format!("TLS 1.3 cannot be used: {error}")))?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
-            .with_client_auth_cert(current.certificate.clone(), current.key.clone_key())
-            .map_err(unusable)?;
+            .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(&current.certified))));
         tls.alpn_protocols = vec![generation_proto::ALPN_CLIENT.to_vec()];
         // A resumed handshake shows no certificate, and the certificate is what a node is known by.
         tls.resumption = Resumption::disabled();
@@ -190,10 +201,8 @@ impl ServerCertVerifier for NodeVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         let algorithms = self.provider.signature_verification_algorithms.all;
-        ParsedCertificate::try_from(end_entity)
-            .and_then(|parsed| {
-                verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, algorithms)
-            })
+        VERIFIED
+            .verify_chain(end_entity, intermediates, &self.roots, now, algorithms)
             .inspect_err(|error| self.refuse(explain_chain(error)))?;
         check_identity(end_entity, &self.cluster, self.node).map_err(|reason| {
             self.refuse(reason);
@@ -303,6 +312,46 @@ mod tests {
         params.subject_alt_names = uris.iter().map(|&uri| SanType::URI(uri.try_into().unwrap())).collect();
         let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
         check_identity(certificate.der(), "prod", node)
+    }
+
+    #[test]
+    fn a_key_is_parsed_once_and_replaced_only_together_with_its_certificate() {
+        let directory = tempfile::tempdir().unwrap();
+        let files = ["client.pem", "client.key"].map(|name| directory.path().join(name));
+        let [first, second] = [(); 2].map(|()| {
+            let key = KeyPair::generate().unwrap();
+            [
+                CertificateParams::default().self_signed(&key).unwrap().pem(),
+                key.serialize_pem(),
+            ]
+        });
+        let write = |certificate: &str, key: &str| {
+            std::fs::write(&files[0], certificate).unwrap();
+            std::fs::write(&files[1], key).unwrap();
+        };
+        let [certificate, key] = files.clone().map(Credential::File);
+        let load = || Identity::load("prod", &certificate, Some(&certificate), Some(&key));
+        let shown = |identity: &Identity| {
+            let tls = identity.tls(None, Refused::default()).unwrap();
+            tls.client_auth_cert_resolver.resolve(&[], &[]).unwrap()
+        };
+        write(&first[0], &first[1]);
+        let identity = load().unwrap();
+        let parsed = shown(&identity);
+        assert!(!identity.reload().unwrap());
+        assert!(Arc::ptr_eq(&parsed, &shown(&identity)));
+
+        write(&second[0], &first[1]);
+        for error in [identity.reload().unwrap_err(), load().unwrap_err()] {
+            assert!(
+                error.to_string().contains("certificate and key cannot be used"),
+                "{error}"
+            );
+        }
+        assert!(Arc::ptr_eq(&parsed, &shown(&identity)));
+        write(&second[0], &second[1]);
+        assert!(identity.reload().unwrap());
+        assert_ne!(parsed.cert, shown(&identity).cert);
     }
 
     #[test]
