@@ -1,16 +1,11 @@
-//! Where the client configuration, `client.toml`, is looked for.
-//!
-//! `generation dev` writes one into its data directory; `generation kv` and `generation status` read it. What the file holds is
-//! `generation_client`'s to say; nothing here reads it.
+//! The option that selects a client configuration. Where else one is found, and what it holds, is `generation_client`'s to say.
 
-use std::ffi::OsString;
 use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+
+use generation_client::{ClientConfig, ConfigError, ConfigSource};
 
 use super::Failure;
-
-/// Environment variable that names the file.
-pub const VARIABLE: &str = "GENERATION_CONFIG";
 
 /// Options that say which cluster to talk to.
 #[derive(Debug, Clone, clap::Args)]
@@ -20,89 +15,47 @@ pub struct Selection {
         long,
         value_name = "FILE",
         global = true,
-        help = "Client configuration [default: $GENERATION_CONFIG, ./.generation/client.toml, ~/.config/generation/client.toml]"
+        help = "Client configuration [default: $GENERATION_CONFIG or $GENERATION_CONNECTION, ./.generation/client.toml, \
+            ~/.config/generation/client.toml]"
     )]
     pub config: Option<PathBuf>,
 }
 
 impl Selection {
-    /// The file that the options and the environment of this process lead to.
-    pub fn find(&self) -> Result<PathBuf, Failure> {
-        let home = std::env::home_dir();
-        locate(
-            self.config.as_deref(),
-            std::env::var_os(VARIABLE),
-            home.as_deref(),
-            Path::new(""),
-        )
+    /// The source that the options and the environment of this process lead to. A file that was named is taken whether it exists or not,
+    /// so that a typing error never selects another cluster.
+    pub fn find(&self) -> Result<ConfigSource, Failure> {
+        if let Some(path) = &self.config {
+            return Ok(ConfigSource::File(path.clone()));
+        }
+        ConfigSource::from_env().map_err(|error| match error {
+            ConfigError::NotFound { searched } => not_found(&searched),
+            error => Failure::usage(error.to_string()),
+        })
+    }
+
+    /// The configuration of that source.
+    pub fn read(&self) -> Result<ClientConfig, Failure> {
+        let source = self.find()?;
+        source.read().map_err(|error| {
+            let remedy = match (&source, &error) {
+                (ConfigSource::File(path), ConfigError::Unreadable { .. }) if !path.exists() => {
+                    "; `generation dev` creates one in its data directory"
+                }
+                _ => "",
+            };
+            Failure::usage(format!("{error}{remedy}"))
+        })
     }
 }
 
-/// The file to read. A file that was named is taken whether it exists or not, so that a typing error never selects another
-/// cluster.
-fn locate(
-    named: Option<&Path>,
-    variable: Option<OsString>,
-    home: Option<&Path>,
-    current: &Path,
-) -> Result<PathBuf, Failure> {
-    if let Some(path) = named {
-        return Ok(path.to_owned());
-    }
-    let candidates = match generation_client::ClientConfig::locate(variable, home, current) {
-        Ok(path) => return Ok(path),
-        Err(candidates) => candidates,
-    };
-    let mut message = format!("no client configuration found; looked for --config, ${VARIABLE}");
-    for path in &candidates {
+fn not_found(searched: &[PathBuf]) -> Failure {
+    let mut message =
+        "no client configuration found; looked for --config, $GENERATION_CONFIG, $GENERATION_CONNECTION".to_owned();
+    for path in searched {
         // Writing to a string cannot fail.
         let _ = write!(message, ", {}", path.display());
     }
     message.push_str("\nStart a node in this directory with `generation dev`, or pass a file with --config");
-    Err(Failure::usage(message).with_code("no_configuration"))
-}
-
-#[cfg(test)]
-mod tests {
-    use std::fs;
-
-    use super::*;
-
-    const IN_DIRECTORY: &str = ".generation/client.toml";
-    const IN_HOME: &str = ".config/generation/client.toml";
-
-    #[test]
-    fn it_is_looked_for_in_the_documented_order() {
-        let root = tempfile::tempdir().unwrap();
-        let current = root.path().join("current");
-        let home = root.path().join("home");
-        let look = |named: Option<&str>, variable: Option<&str>| {
-            locate(
-                named.map(Path::new),
-                variable.map(OsString::from),
-                Some(&home),
-                &current,
-            )
-        };
-        let message = look(None, None).unwrap_err().message;
-        for place in [
-            "--config",
-            VARIABLE,
-            "current/.generation/client.toml",
-            "home/.config/generation/client.toml",
-        ] {
-            assert!(message.contains(place), "{place}: {message}");
-        }
-        for path in [home.join(IN_HOME), current.join(IN_DIRECTORY)] {
-            fs::create_dir_all(path.parent().unwrap()).unwrap();
-            fs::write(&path, "").unwrap();
-            assert_eq!(look(None, None).unwrap(), path);
-        }
-        assert_eq!(look(None, Some("")).unwrap(), current.join(IN_DIRECTORY));
-        assert_eq!(look(None, Some("by-variable")).unwrap(), Path::new("by-variable"));
-        assert_eq!(
-            look(Some("by-option"), Some("by-variable")).unwrap(),
-            Path::new("by-option")
-        );
-    }
+    Failure::usage(message).with_code("no_configuration")
 }

@@ -5,7 +5,7 @@ use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use generation_client::{Client, ClientConfig, ConnectError, Error, NotSent};
+use generation_client::{Client, ClientConfig, ConfigSource, ConnectError, Error, NotSent};
 use generation_health::survey::{NOT_INITIALISED, NOT_STARTED};
 
 use super::client_config::Selection;
@@ -38,21 +38,16 @@ impl Connection {
 
     /// The configuration that the options select.
     pub fn config(&self) -> Result<ClientConfig, Failure> {
-        let path = self.selection.find()?;
-        let config = ClientConfig::load(&path).map(ClientConfig::with_seeds_from_env);
-        config.map_err(|error| {
-            let remedy = if path.exists() {
-                ""
-            } else {
-                "; `generation dev` creates one in its data directory"
-            };
-            Failure::usage(format!("{error}{remedy}"))
-        })
+        self.selection.read()
     }
 
-    /// The option that selects the same cluster in a suggested command, whichever cluster is the shell's default.
-    pub(crate) fn config_option(&self) -> Result<String, Failure> {
-        Ok(format!("--config={}", shell::quoted(self.selection.find()?)))
+    /// The option that selects the same cluster in a suggested command, whichever cluster is the shell's default. A connection string has
+    /// none: it is a secret, and the command finds it in the same variable.
+    pub(crate) fn config_option(&self) -> Result<Option<String>, Failure> {
+        Ok(match self.selection.find()? {
+            ConfigSource::File(path) => Some(format!("--config={}", shell::quoted(path))),
+            ConfigSource::Variable(_) => None,
+        })
     }
 
     /// Connects to the cluster that the options select.

@@ -189,7 +189,7 @@ impl Set {
                 Failure::new(Exit::Rejected, message)
             }
             ChangeError::NotEmpty { .. } => {
-                let commands = self.commands_to_move_keys(&config);
+                let commands = self.commands_to_move_keys(config.as_deref());
                 let message = format!("{error}. Use another database, or stop its clients and move the keys:\n  {commands}");
                 Failure::new(Exit::Rejected, message)
             }
@@ -205,7 +205,7 @@ impl Set {
     }
 
     /// Shell commands that empty the database, make this whole change, and put the keys back. `config` selects the cluster.
-    fn commands_to_move_keys(&self, config: &str) -> String {
+    fn commands_to_move_keys(&self, config: Option<&str>) -> String {
         let number = self.number;
         let placement = Setting::Unsharded(self.unsharded).text().1;
         let settings = [self.policy, self.quota, self.reads, self.lease]
@@ -226,8 +226,9 @@ impl Set {
             change,
             format!("kv import database-{number}.ndjson --database {number}"),
         ];
+        let config = config.map_or_default(|option| format!(" {option}"));
         commands
-            .map(|command| format!("generation {command} {config}"))
+            .map(|command| format!("generation {command}{config}"))
             .join(" &&\n  ")
     }
 }

@@ -12,6 +12,7 @@ pub mod client_config;
 pub mod cluster;
 pub mod completions;
 pub mod connection;
+pub mod connection_string;
 pub mod database;
 pub mod dev;
 pub mod diagnostics;
@@ -94,6 +95,8 @@ pub enum Command {
     Kv(kv::Args),
     /// Run a command while holding a lock.
     Lock(lock::Args),
+    /// Print a client's configuration, with its private key, as one line for an environment variable.
+    ConnectionString(connection_string::Args),
     /// Print a completion script for a shell.
     Completions(completions::Args),
     /// Write the manual pages of all commands.
@@ -152,6 +155,7 @@ pub fn main(commit: &str, serve: fn(&serve::Args, &Globals) -> Result<Exit, Fail
             Ok(code) => return code,
             Err(failure) => Err(failure),
         },
+        Command::ConnectionString(args) => connection_string::run(&args, &globals),
         Command::Completions(args) => completions::run(&args),
         Command::Man(args) => man::run(&args),
     };

@@ -3,7 +3,6 @@
 use generation_health::Status;
 use generation_health::warnings::of_expiry;
 use generation_host::tls::check::facts;
-use generation_host::tls::issue::certificate_blocks;
 
 use super::connection::{Connection, block_on};
 use super::{Exit, Failure, Globals, serve};
@@ -38,9 +37,10 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         client.close().await;
         Ok(status)
     })?;
-    let own = std::fs::read_to_string(args.connection.config()?.certificate).unwrap_or_default();
-    let expires_s = certificate_blocks(&own)
-        .filter_map(|(_, der)| facts(&der))
+    let own = args.connection.config()?.certificates().unwrap_or_default();
+    let expires_s = own
+        .iter()
+        .filter_map(|der| facts(der))
         .map(|facts| facts.expires_ms / 1000);
     if let Some(warning) = expires_s
         .min()

@@ -2,7 +2,7 @@
 //!
 //! With `generation dev` running: `cargo run -p generation-client --example fenced_lock`
 
-use generation_client::{Client, ClientConfig, Error};
+use generation_client::{Client, Error};
 
 /// A resource outside the cluster. In SQL, its write is `UPDATE … SET fence = $token WHERE fence <= $token`.
 #[derive(Default)]
@@ -48,8 +48,7 @@ pub(crate) async fn run(client: &Client) -> Result<(), Error> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let config = std::env::var("GENERATION_CONFIG").unwrap_or_else(|_| ".generation/client.toml".to_owned());
-    let client = Client::builder().config(ClientConfig::load(config)?).connect().await?;
+    let client = Client::from_env().await?;
     run(&client).await?;
     client.close().await;
     Ok(())

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use generation_client::{Client, ClientConfig, Error, Rejected};
+use generation_client::{Client, Error, Rejected};
 
 const LIMIT: i64 = 10;
 const WINDOW: Duration = Duration::from_mins(1);
@@ -49,8 +49,7 @@ pub(crate) async fn run(client: &Client) -> Result<(), Error> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let config = std::env::var("GENERATION_CONFIG").unwrap_or_else(|_| ".generation/client.toml".to_owned());
-    let client = Client::builder().config(ClientConfig::load(config)?).connect().await?;
+    let client = Client::from_env().await?;
     run(&client).await?;
     client.close().await;
     Ok(())

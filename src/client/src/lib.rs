@@ -15,6 +15,9 @@
 //! # }
 //! ```
 //!
+//! A service needs no files: [`Client::from_env`] also takes a [connection string](ClientConfig::from_connection_string) from
+//! `$GENERATION_CONNECTION`.
+//!
 //! ```
 //! # mod fake { include!(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fake/mod.rs")); }
 //! # fake::example(async |client| {
@@ -125,8 +128,6 @@ pub use self::core::retryable::Retryable;
 pub use self::core::session::{ParseTokenError, SessionToken};
 pub use self::core::transaction::{Condition, Op, OpResult, Transaction, TransactionReply};
 pub use self::core::watch::WatchToken;
-#[cfg(all(feature = "_front", feature = "internal"))]
-pub use self::front::crypto_provider;
 #[cfg(feature = "_front")]
 pub use self::front::{
     Change, ChangeKind, Client, ClientBuilder, ClientConfig, ConfigError, Credential, Cursor, Delete, DeletePrefix,
@@ -135,6 +136,8 @@ pub use self::front::{
     Resolving, Scan, ScanPage, ScanStream, Touch, Transact, Transport, Update, Watch, WatchEvent, WatchStream,
     probed_udp_payload,
 };
+#[cfg(all(feature = "_front", feature = "internal"))]
+pub use self::front::{ConfigSource, crypto_provider};
 #[cfg(feature = "_front")]
 pub use self::front::{blocking, cache, cache::Cache, command, queue, queue::Queue};
 pub use generation_proto::Map;

@@ -5,17 +5,21 @@ use std::path::Path;
 /// The text that is shown in place of a secret.
 pub const HIDDEN: &str = "(hidden)";
 
+/// The beginning of every connection string.
+pub const CONNECTION_STRING_PREFIX: &str = "genconn_";
+
 /// The length of a line of PEM, which is also that of the shortest private key in Base64.
 const BASE64_KEY_LEN: usize = 64;
 
 /// The length of a token or a gossip key in hexadecimal digits.
 const HEX_KEY_LEN: usize = 64;
 
-/// Whether `text` has a private key, a token, a gossip key or the secret key of backups in it.
+/// Whether `text` has a private key, a connection string, a token, a gossip key or the secret key of backups in it.
 pub fn holds_key(text: &str) -> bool {
     let begins_with_hex_key = |rest: &str| rest.bytes().take_while(u8::is_ascii_hexdigit).count() >= HEX_KEY_LEN;
     let is_gossip_key = |(id, key): (&str, &str)| id.parse::<u16>().is_ok() && begins_with_hex_key(key.trim_start());
     text.contains("PRIVATE KEY-")
+        || text.contains(CONNECTION_STRING_PREFIX)
         || text.to_ascii_uppercase().contains("AGE-SECRET-KEY-")
         || text.split("gen_").skip(1).any(begins_with_hex_key)
         || text
@@ -66,6 +70,7 @@ mod tests {
             "-----BEGIN EC PRIVATE KEY-----\\nMHcC",
             "/etc/MC4CAQAwBQYDK2VwBCIEIaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa",
             "age-secret-key-1qq",
+            "\"genconn_AEAA",
             &format!("gen_{hex}"),
             &format!("# Keys\n1: {hex}\n"),
             "rediss://:a/b@c@db:6379/0",

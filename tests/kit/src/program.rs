@@ -27,6 +27,7 @@ pub fn generation(directory: &Path) -> Command {
         .current_dir(directory)
         .env("HOME", directory)
         .env_remove("GENERATION_CONFIG")
+        .env_remove("GENERATION_CONNECTION")
         .env_remove("GENERATION_SEEDS")
         .env_remove("GENERATION_LOG");
     command

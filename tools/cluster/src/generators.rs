@@ -132,19 +132,10 @@ fn copy_credentials(host: &Host, path: &Path, number: u64) -> Result<PathBuf, Lo
         return Ok(path.to_owned());
     }
     let config = ClientConfig::load(path).map_err(|error| LoadError::Client(error.to_string()))?;
-    let directory = PathBuf::from(format!("client-{number}"));
-    let mut table = toml::Table::new();
-    table.insert("cluster".to_owned(), config.cluster.into());
-    table.insert("seeds".to_owned(), config.seeds.into());
-    for (key, file) in [
-        ("ca", config.ca),
-        ("certificate", config.certificate),
-        ("key", config.key),
-    ] {
-        host.copy(&file, &directory.join(key))?;
-        table.insert(key.to_owned(), key.into());
-    }
-    let copy = directory.join("client.toml");
-    host.put(&copy, table.to_string().as_bytes())?;
+    // The host need not be in this machine's zone.
+    let line = ClientConfig { zone: None, ..config }.to_connection_string();
+    let line = line.map_err(|error| LoadError::Client(error.to_string()))?;
+    let copy = PathBuf::from(format!("client-{number}/connection-string"));
+    host.put(&copy, line.as_bytes())?;
     Ok(copy)
 }

@@ -4,12 +4,13 @@
 //! That command may run again at any time, and must then finish what was interrupted, but undo no later change or revocation. So the access
 //! policy is stored last, and a cluster that has stored one is left alone.
 
+use std::path::PathBuf;
 use std::time::Duration;
 use std::{fs, io};
 
 use generation_access::TokenHash;
 use generation_backup::databases;
-use generation_client::{Client, ClientConfig};
+use generation_client::{Client, ClientConfig, Credential};
 use generation_engine::databases::{Retention, Setting};
 use generation_health::databases::Report;
 use serde::{Deserialize, Serialize};
@@ -39,9 +40,19 @@ impl Preset {
     /// The name of its file.
     pub(crate) const FILE: &str = "init.toml";
 
+    /// The path of its file for `config`. A connection string has none.
+    pub(crate) fn path(config: &ClientConfig) -> Option<PathBuf> {
+        match Credential::from(&*config.certificate) {
+            Credential::File(certificate) => Some(certificate.with_file_name(Self::FILE)),
+            Credential::Pem(_) | Credential::Der(_) => None,
+        }
+    }
+
     /// The one beside the certificate of `config`. Without a file it is empty.
     pub(super) fn read(config: &ClientConfig) -> Result<Self, Failure> {
-        let path = config.certificate.with_file_name(Self::FILE);
+        let Some(path) = Self::path(config) else {
+            return Ok(Self::default());
+        };
         let failed = |problem: &dyn std::fmt::Display| Failure::usage(format!("{}: {problem}", path.display()));
         match fs::read_to_string(&path) {
             Ok(text) => toml::from_str(&text).map_err(|error| failed(&error.message())),

@@ -1,4 +1,6 @@
-//! Where the cluster is and who the client is: the configuration file and the pieces it names.
+//! Where the cluster is and who the client is: the configuration, where it is found, and the credentials that it names.
+
+mod connection_string;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -8,8 +10,14 @@ use rustls_pki_types::pem::{self, PemObject};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde::Deserialize;
 
+use self::connection_string::{Contents, embed, embedded, is_connection_string};
 use crate::core::error::ConnectError;
 use crate::secret::{holds_secret, shown, shown_path};
+
+// The names of the credentials in errors.
+pub(super) const CA: &str = "the CA certificate (`ca`)";
+pub(super) const CERTIFICATE: &str = "the client's certificate (`certificate`)";
+pub(super) const KEY: &str = "the client's private key (`key`)";
 
 /// The contents of a `client.toml`, as `generation dev` writes it:
 ///
@@ -23,6 +31,9 @@ use crate::secret::{holds_secret, shown, shown_path};
 /// ```
 ///
 /// Paths are relative to the file. Unknown keys are refused.
+///
+/// A configuration from a [connection string](Self::from_connection_string) has no files. Its `ca`, `certificate` and `key` then hold the
+/// credentials themselves, in a form that converts to a [`Credential`], so do not print `key`. `Debug` hides it.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClientConfig {
@@ -54,7 +65,7 @@ impl std::fmt::Debug for ClientConfig {
     }
 }
 
-/// Why a configuration file cannot be used.
+/// Why a configuration cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
@@ -74,9 +85,21 @@ pub enum ConfigError {
         /// What is wrong, and where.
         reason: String,
     },
-    /// The environment names no file, and none is in the usual places.
+    /// A connection string is truncated or damaged, or was given in place of a path.
+    #[error("cannot use {origin}: {reason}")]
+    ConnectionString {
+        /// Where it comes from.
+        origin: &'static str,
+        /// What is wrong. It has no part of the string.
+        reason: String,
+    },
+    /// The environment has both a file's name and a connection string.
+    #[error("both $GENERATION_CONFIG and $GENERATION_CONNECTION are set: unset one of them")]
+    Ambiguous,
+    /// The environment has no configuration, and no file is in the usual places.
     #[error(
-        "no client configuration found at {}: set $GENERATION_CONFIG to a client.toml, or run `generation dev` in this directory",
+        "no client configuration found at {}: set $GENERATION_CONFIG to a client.toml or $GENERATION_CONNECTION to a \
+         connection string, or run `generation dev` in this directory",
         .searched.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(" or ")
     )]
     NotFound {
@@ -86,47 +109,84 @@ pub enum ConfigError {
 }
 
 impl ClientConfig {
-    /// Reads the file that the command line would use: `$GENERATION_CONFIG`, or else `./.generation/client.toml`, or else
-    /// `~/.config/generation/client.toml`. If the variable names a missing file, that is an error. `$GENERATION_SEEDS`, with addresses
-    /// separated by commas, replaces the file's seeds.
+    /// Reads the configuration that the command line would use: the file that `$GENERATION_CONFIG` names or the
+    /// [connection string](Self::from_connection_string) in `$GENERATION_CONNECTION`, or else `./.generation/client.toml`, or else
+    /// `~/.config/generation/client.toml`. It is an error if both variables are set, or if the one that is set cannot be used.
+    /// `$GENERATION_SEEDS`, with addresses separated by commas, replaces the seeds.
     pub fn from_env() -> Result<Self, ConfigError> {
-        let variable = std::env::var_os("GENERATION_CONFIG");
-        let home = std::env::home_dir();
-        let path = locate(variable, home.as_deref(), Path::new(""));
-        Self::load(path.map_err(|searched| ConfigError::NotFound { searched })?).map(with_seeds_from_env)
+        ConfigSource::from_env()?.read()
     }
 
-    /// Replaces the seeds by those of `$GENERATION_SEEDS`, if it names any.
-    #[cfg(feature = "internal")]
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_seeds_from_env(self) -> Self {
-        with_seeds_from_env(self)
+    /// Parses the line that `generation connection-string` prints, which has the whole configuration with its certificates and its
+    /// private key. White space, quotes and line breaks are ignored. No error shows a part of it.
+    pub fn from_connection_string(text: &str) -> Result<Self, ConfigError> {
+        Self::decode(text).map_err(|reason| ConfigError::ConnectionString {
+            origin: "the connection string",
+            reason,
+        })
     }
 
-    /// The file for [`ClientConfig::from_env`], or the paths that were tried.
-    #[cfg(feature = "internal")]
-    #[doc(hidden)]
-    pub fn locate(variable: Option<OsString>, home: Option<&Path>, current: &Path) -> Result<PathBuf, Vec<PathBuf>> {
-        locate(variable, home, current)
+    /// Reads the credentials, and returns the configuration as a connection string. **It has the private key.** Nothing else that the
+    /// files may hold is copied.
+    pub fn to_connection_string(&self) -> Result<String, ConnectError> {
+        let owned = |certificates: Vec<CertificateDer<'_>>| certificates.iter().map(|der| der.to_vec()).collect();
+        let contents = Contents {
+            key: Credential::from(&*self.key).key(KEY)?.secret_der().to_vec(),
+            chain: owned(self.certificates()?),
+            authorities: owned(Credential::from(&*self.ca).certificates(CA)?),
+            cluster: self.cluster.clone(),
+            seeds: self.seeds.clone(),
+            zone: self.zone.clone(),
+        };
+        contents.encode().ok_or_else(|| {
+            let message = "a connection string holds at most 64 KiB: leave only the cluster's authorities in `ca`";
+            ConnectError::Config(message.to_owned())
+        })
     }
 
-    /// Reads the file at `path`. Relative paths in it are resolved against the file's directory.
+    /// Reads the client's certificate, followed by any intermediate ones.
+    pub fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, ConnectError> {
+        Credential::from(&*self.certificate).certificates(CERTIFICATE)
+    }
+
+    /// Reads the file at `path`, which has TOML or a connection string. Relative paths in it are resolved against the file's directory.
     pub fn load(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
         let path = path.as_ref();
+        if is_connection_string(&path.to_string_lossy()) && !path.exists() {
+            return Err(ConfigError::ConnectionString {
+                origin: "a connection string in place of a path",
+                reason: "put it into $GENERATION_CONNECTION, or into a file".to_owned(),
+            });
+        }
         let text = std::fs::read_to_string(path).map_err(|error| ConfigError::Unreadable {
             path: shown_path(path).to_owned(),
             reason: error.to_string(),
         })?;
-        let mut config = Self::from_toml(&text).map_err(|reason| ConfigError::Invalid {
+        let invalid = |reason| ConfigError::Invalid {
             path: shown_path(path).to_owned(),
             reason,
-        })?;
+        };
+        if is_connection_string(&text) {
+            return Self::decode(&text).map_err(invalid);
+        }
+        let mut config = Self::from_toml(&text).map_err(invalid)?;
         let directory = path.parent().unwrap_or_else(|| Path::new(""));
         for file in [&mut config.ca, &mut config.certificate, &mut config.key] {
             *file = directory.join(&*file);
         }
         Ok(config)
+    }
+
+    fn decode(text: &str) -> Result<Self, String> {
+        let contents = Contents::decode(text).map_err(|invalid| invalid.to_string())?;
+        Ok(Self {
+            cluster: contents.cluster,
+            seeds: contents.seeds,
+            ca: embed(&contents.authorities).into(),
+            certificate: embed(&contents.chain).into(),
+            key: embed(&[contents.key]).into(),
+            zone: contents.zone,
+        })
     }
 
     fn from_toml(text: &str) -> Result<Self, String> {
@@ -142,26 +202,70 @@ impl ClientConfig {
     }
 }
 
-/// Replaces the seeds by those of `$GENERATION_SEEDS`, if it names any.
-fn with_seeds_from_env(mut config: ClientConfig) -> ClientConfig {
-    let variable = std::env::var("GENERATION_SEEDS").unwrap_or_default();
-    let seeds = variable.split(',').map(str::trim).filter(|seed| !seed.is_empty());
-    let seeds: Vec<String> = seeds.map(str::to_owned).collect();
-    if !seeds.is_empty() {
-        config.seeds = seeds;
-    }
-    config
+/// Where a configuration comes from. It has no `Debug`, because it may hold a key.
+#[doc(hidden)]
+#[cfg_attr(
+    not(feature = "internal"),
+    allow(unreachable_pub, reason = "the feature `internal` exports it")
+)]
+pub enum ConfigSource {
+    /// A file, which may be missing.
+    File(PathBuf),
+    /// The value of `$GENERATION_CONNECTION`.
+    Variable(OsString),
 }
 
-/// The file for [`ClientConfig::from_env`], or the paths that were tried.
-fn locate(variable: Option<OsString>, home: Option<&Path>, current: &Path) -> Result<PathBuf, Vec<PathBuf>> {
-    if let Some(path) = variable.filter(|value| !value.is_empty()) {
-        return Ok(path.into());
+#[cfg_attr(
+    not(feature = "internal"),
+    allow(unreachable_pub, reason = "the feature `internal` exports it")
+)]
+impl ConfigSource {
+    /// The source for [`ClientConfig::from_env`].
+    pub fn from_env() -> Result<Self, ConfigError> {
+        let variable = |name| std::env::var_os(name).unwrap_or_default();
+        let home = std::env::home_dir();
+        Self::locate(
+            variable("GENERATION_CONFIG"),
+            variable("GENERATION_CONNECTION"),
+            home.as_deref(),
+            Path::new(""),
+        )
     }
-    let mut candidates = vec![current.join(".generation/client.toml")];
-    candidates.extend(home.map(|home| home.join(".config/generation/client.toml")));
-    let found = candidates.iter().find(|path| path.symlink_metadata().is_ok());
-    found.cloned().ok_or(candidates)
+
+    /// Neither variable wins over the other, because a forgotten one would select another cluster or an administrator's key.
+    fn locate(file: OsString, string: OsString, home: Option<&Path>, current: &Path) -> Result<Self, ConfigError> {
+        match (file.is_empty(), string.is_empty()) {
+            (false, false) => Err(ConfigError::Ambiguous),
+            (false, true) => Ok(Self::File(file.into())),
+            (true, false) => Ok(Self::Variable(string)),
+            (true, true) => {
+                let mut searched = vec![current.join(".generation/client.toml")];
+                searched.extend(home.map(|home| home.join(".config/generation/client.toml")));
+                let found = searched.iter().find(|path| path.symlink_metadata().is_ok());
+                found.cloned().map(Self::File).ok_or(ConfigError::NotFound { searched })
+            }
+        }
+    }
+
+    /// Reads the configuration, and replaces its seeds by those of `$GENERATION_SEEDS`, if that names any.
+    pub fn read(&self) -> Result<ClientConfig, ConfigError> {
+        let mut config = match self {
+            Self::File(path) => ClientConfig::load(path)?,
+            Self::Variable(text) => {
+                ClientConfig::decode(&text.to_string_lossy()).map_err(|reason| ConfigError::ConnectionString {
+                    origin: "$GENERATION_CONNECTION",
+                    reason,
+                })?
+            }
+        };
+        let variable = std::env::var("GENERATION_SEEDS").unwrap_or_default();
+        let seeds = variable.split(',').map(str::trim).filter(|seed| !seed.is_empty());
+        let seeds: Vec<String> = seeds.map(str::to_owned).collect();
+        if !seeds.is_empty() {
+            config.seeds = seeds;
+        }
+        Ok(config)
+    }
 }
 
 /// A certificate, a certificate chain or a private key, as a file, as PEM text or in DER.
@@ -271,25 +375,25 @@ impl std::fmt::Debug for Credential {
 
 impl From<PathBuf> for Credential {
     fn from(path: PathBuf) -> Self {
-        Self::File(path)
+        path.to_str().and_then(embedded).map_or(Self::File(path), Self::Der)
     }
 }
 
 impl From<&Path> for Credential {
     fn from(path: &Path) -> Self {
-        Self::File(path.to_owned())
+        path.to_owned().into()
     }
 }
 
 impl From<&str> for Credential {
     fn from(path: &str) -> Self {
-        Self::File(path.into())
+        PathBuf::from(path).into()
     }
 }
 
 impl From<String> for Credential {
     fn from(path: String) -> Self {
-        Self::File(path.into())
+        PathBuf::from(path).into()
     }
 }
 
@@ -329,6 +433,63 @@ mod tests {
         assert!(empty.contains("HOST:PORT"), "{empty}");
         let error = ClientConfig::load("/nowhere/client.toml").unwrap_err();
         assert!(error.to_string().contains("/nowhere/client.toml"), "{error}");
+    }
+
+    #[test]
+    fn it_is_looked_for_in_the_documented_order() {
+        let root = tempfile::tempdir().unwrap();
+        let home = root.path().join("home");
+        let look =
+            |file: &str, string: &str| ConfigSource::locate(file.into(), string.into(), Some(&home), root.path());
+        let searched = vec![
+            root.path().join(".generation/client.toml"),
+            home.join(".config/generation/client.toml"),
+        ];
+        assert_eq!(
+            look("", "").err(),
+            Some(ConfigError::NotFound {
+                searched: searched.clone()
+            })
+        );
+        for path in searched.iter().rev() {
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, "").unwrap();
+            assert!(matches!(look("", ""), Ok(ConfigSource::File(found)) if found == *path));
+        }
+        assert!(matches!(look("named", ""), Ok(ConfigSource::File(found)) if found == Path::new("named")));
+        assert!(matches!(look("", "line"), Ok(ConfigSource::Variable(found)) if found == "line"));
+        assert_eq!(look("named", "line").err(), Some(ConfigError::Ambiguous));
+    }
+
+    #[test]
+    fn a_connection_string_needs_no_file_and_is_not_printed() {
+        let directory = tempfile::tempdir().unwrap();
+        let key = rcgen::KeyPair::generate().unwrap();
+        let certificate = rcgen::CertificateParams::default().self_signed(&key).unwrap();
+        let path = directory.path().join("client.toml");
+        let text = "cluster = 'dev'\nseeds = ['a:1']\nzone = 'z'\nca = 'all'\ncertificate = 'all'\nkey = 'all'";
+        std::fs::write(&path, text).unwrap();
+        std::fs::write(directory.path().join("all"), certificate.pem() + &key.serialize_pem()).unwrap();
+        let line = ClientConfig::load(&path).unwrap().to_connection_string().unwrap();
+        std::fs::write(&path, format!("{line}\n")).unwrap();
+        let config = ClientConfig::load(&path).unwrap();
+        directory.close().unwrap();
+
+        assert_eq!(config, ClientConfig::from_connection_string(&line).unwrap());
+        assert_eq!(config.to_connection_string().unwrap(), line);
+        assert_eq!(config.certificates().unwrap(), [certificate.der().clone()]);
+        config.tls().unwrap();
+        assert_eq!(
+            format!("{config:?}"),
+            r#"ClientConfig { cluster: "dev", seeds: ["a:1"], ca: "(hidden)", certificate: "(hidden)", key: "(hidden)", zone: Some("z") }"#
+        );
+        assert_eq!(format!("{:?}", Credential::from(config.key)), "Der(..)");
+        let misplaced = Credential::from(line.as_str());
+        let printed = format!("{misplaced:?} {:?} {:?}", misplaced.key(KEY), ClientConfig::load(&line));
+        assert!(
+            printed.contains("$GENERATION_CONNECTION") && !printed.contains(&line[8..24]),
+            "{printed}"
+        );
     }
 
     #[test]

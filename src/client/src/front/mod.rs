@@ -5,7 +5,7 @@
 //! | module | contents |
 //! |---|---|
 //! | [`runtime`] | tasks and threads |
-//! | [`config`] | the configuration file |
+//! | [`config`] | the configuration and its sources |
 //! | [`transport`] | TLS, sockets, QUIC and tunnels |
 //! | [`connections`] | the connections to the cores of nodes, and the health of nodes |
 //! | [`state`] | the state that all clones of a client share |
@@ -45,6 +45,8 @@ mod waiters;
 mod watches;
 
 pub use client::ClientBuilder;
+#[cfg(feature = "internal")]
+pub use config::ConfigSource;
 pub use config::{ClientConfig, ConfigError, Credential};
 pub use handle::Client;
 pub use locks::lease::{LockGuard, LockLost};

@@ -2,6 +2,7 @@
 
 mod backends;
 mod certs;
+mod connection_string;
 mod env;
 mod kv;
 mod log;

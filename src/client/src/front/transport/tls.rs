@@ -19,7 +19,7 @@ use webpki::EndEntityCert;
 use super::crypto::crypto_provider;
 use super::signatures::VerifiedSignatures;
 use crate::core::error::ConnectError;
-use crate::front::config::{ClientConfig, Credential};
+use crate::front::config::{CA, CERTIFICATE, ClientConfig, Credential, KEY};
 
 /// What a client shows and whom it trusts.
 pub(crate) struct Identity {
@@ -48,13 +48,13 @@ impl Loaded {
         old: Option<&Self>,
     ) -> Result<Self, ConnectError> {
         let mut roots = RootCertStore::empty();
-        for root in ca.certificates("the CA certificate (`ca`)")? {
+        for root in ca.certificates(CA)? {
             roots
                 .add(root)
-                .map_err(|error| ConnectError::Config(format!("the CA certificate (`ca`) is invalid: {error}")))?;
+                .map_err(|error| ConnectError::Config(format!("{CA} is invalid: {error}")))?;
         }
-        let chain = certificate.certificates("the client's certificate (`certificate`)")?;
-        let key = key.key("the client's private key (`key`)")?;
+        let chain = certificate.certificates(CERTIFICATE)?;
+        let key = key.key(KEY)?;
         let certified = match old.filter(|old| old.certified.cert == chain && old.key == key) {
             Some(old) => Arc::clone(&old.certified),
             // This fails if one of the two files has been replaced before the other.
@@ -161,10 +161,8 @@ impl ClientConfig {
     /// # Errors
     /// [`ConnectError::Config`] if a file that the configuration names is missing or invalid.
     pub fn tls(&self) -> Result<(rustls::ClientConfig, Refused), ConnectError> {
-        let file = |path: &std::path::PathBuf| Credential::File(path.clone());
-        let ca = file(&self.ca);
-        let certificate = file(&self.certificate);
-        let key = file(&self.key);
+        let [ca, certificate, key] =
+            [&self.ca, &self.certificate, &self.key].map(|path| Credential::from(path.as_path()));
         let refused = Refused::default();
         let tls = Identity::load(&self.cluster, &ca, Some(&certificate), Some(&key))?.tls(None, refused.clone())?;
         Ok((tls, refused))
