@@ -17,13 +17,12 @@ const KEY_READS: &str = "\
     zcard zscore zmscore zrank zrevrank zrandmember zscan zrange zrevrange zrangebyscore zrevrangebyscore zrangebylex zrevrangebylex \
     zcount zlexcount zunion zinter zdiff zintercard \
     geodist geohash geopos geosearch georadius_ro georadiusbymember_ro \
-    xlen xrange xrevrange xpending \
-    eval_ro evalsha_ro fcall_ro";
+    xlen xrange xrevrange xpending";
 
 /// The names of the others. `name|subcommand` stands for one subcommand of a command that may also write.
 const OTHER_READS: &str = "\
     touch object memory scan keys randomkey dbsize wait waitaof xread xinfo \
-    script|load script|exists function|list function|dump \
+    eval_ro evalsha_ro fcall_ro script|load script|exists function|list function|dump \
     multi exec ping echo time command config|get info slowlog latency acl lastsave \
     subscribe psubscribe ssubscribe pubsub";
 
