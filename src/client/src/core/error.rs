@@ -143,7 +143,7 @@ pub enum NotSent {
     Closed,
     /// Other writers changed the keys of an update on every attempt.
     #[error(
-        "other writers changed the keys during each of {attempts} attempts; nothing was written: try again, or allow more time (`timeout`)"
+        "other writers of the keys, in this client or in others, came first until the timeout (attempts: {attempts}); nothing was written: try again, or allow more time (`timeout`)"
     )]
     Conflict {
         /// The number of attempts.

@@ -12,7 +12,7 @@ use serde::Deserialize;
 
 use self::connection_string::{Contents, embed, embedded, is_connection_string};
 use crate::core::error::ConnectError;
-use crate::secret::{holds_secret, shown, shown_path};
+use crate::secret::{CONNECTION_STRING_PREFIX, holds_secret, shown, shown_path};
 
 // The names of the credentials in errors.
 pub(super) const CA: &str = "the CA certificate (`ca`)";
@@ -160,7 +160,10 @@ impl ClientConfig {
         }
         let text = std::fs::read_to_string(path).map_err(|error| ConfigError::Unreadable {
             path: shown_path(path).to_owned(),
-            reason: error.to_string(),
+            reason: match error.kind() {
+                std::io::ErrorKind::InvalidData => "it is not UTF-8: save it in that encoding".to_owned(),
+                _ => error.to_string(),
+            },
         })?;
         let invalid = |reason| ConfigError::Invalid {
             path: shown_path(path).to_owned(),
@@ -169,7 +172,14 @@ impl ClientConfig {
         if is_connection_string(&text) {
             return Self::decode(&text).map_err(invalid);
         }
-        let mut config = Self::from_toml(&text).map_err(invalid)?;
+        let mut config = Self::from_toml(&text).map_err(|reason| {
+            let alone = "a file with a connection string must hold nothing else";
+            invalid(if text.contains(CONNECTION_STRING_PREFIX) {
+                alone.to_owned()
+            } else {
+                reason
+            })
+        })?;
         let directory = path.parent().unwrap_or_else(|| Path::new(""));
         for file in [&mut config.ca, &mut config.certificate, &mut config.key] {
             *file = directory.join(&*file);
@@ -473,6 +483,17 @@ mod tests {
         let line = ClientConfig::load(&path).unwrap().to_connection_string().unwrap();
         std::fs::write(&path, format!("{line}\n")).unwrap();
         let config = ClientConfig::load(&path).unwrap();
+        for (contents, cause) in [
+            (
+                format!("GENERATION_CONNECTION={line}").into_bytes(),
+                "must hold nothing else",
+            ),
+            (b"\xff\xfeg\0".to_vec(), "not UTF-8"),
+        ] {
+            std::fs::write(&path, contents).unwrap();
+            let error = ClientConfig::load(&path).unwrap_err().to_string();
+            assert!(error.contains(cause) && !error.contains(&line[8..24]), "{error}");
+        }
         directory.close().unwrap();
 
         assert_eq!(config, ClientConfig::from_connection_string(&line).unwrap());
