@@ -45,7 +45,7 @@ impl<'c> Transact<'c> {
 
     /// Sends the transaction. A failed comparison is not an error: see [`TransactionReply::succeeded`].
     pub async fn send(self) -> Result<TransactionReply, Error> {
-        let mut buffer = BytesMut::new();
+        let mut buffer = BytesMut::with_capacity(ENCODED_BYTES);
         let answer = execute(
             self.client,
             self.transaction.encode_spanning(&mut buffer)?,
@@ -155,6 +155,9 @@ impl<'c, K: AsRef<[u8]>> Update<'c, K> {
     }
 }
 
+/// The capacity with which the encoding of a transaction begins. Most fit it.
+const ENCODED_BYTES: usize = 512;
+
 /// The delays between the attempts of an update. The cap is low, so that a writer that has lost often is not starved by new ones.
 const CONFLICT_BACKOFF: RetryPolicy = RetryPolicy {
     initial_backoff: Duration::from_millis(1),
@@ -169,7 +172,7 @@ pub(crate) async fn execute_alone(
     op: &Op,
     timeout: Option<Duration>,
 ) -> Result<(OpResult, Meta), Error> {
-    let mut buffer = BytesMut::new();
+    let mut buffer = BytesMut::with_capacity(ENCODED_BYTES);
     let answer = execute(client, op.encode(&mut buffer)?, timeout).await?;
     let body = answer.body();
     let reply = decode(&answer, &body, |_| 1)?;

@@ -3,7 +3,6 @@
 //! Keys are grouped by (node, core), cut into batches and sent concurrently. Keys that were not executed are retried in the next round, as
 //! single requests are; keys in doubt are not. Each key has its own result.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +14,7 @@ use generation_proto::placement::Placement;
 use generation_proto::reply::MultiResult;
 use generation_proto::request::{self, ItemList, KeyList};
 use generation_proto::{Class, Condition, Opcode, Operation, RequestOptions, Status};
+use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 use tracing::Instrument;
 
@@ -242,7 +242,7 @@ impl<'s> Scatter<'s> {
         let routes = self.inner.read_routes();
         let mut batches: Vec<(u16, Vec<usize>)> = Vec::new();
         // For each shard, the batch being filled and its size.
-        let mut open: HashMap<u16, (usize, usize)> = HashMap::new();
+        let mut open: FxHashMap<u16, (usize, usize)> = FxHashMap::default();
         for (n, result) in results.iter_mut().enumerate() {
             let item = self.source.item(n);
             let len = item.value.len();
@@ -457,7 +457,7 @@ impl<'s> Scatter<'s> {
         let mut targets: Vec<Option<Result<Destination, Error>>> = Vec::new();
         targets.resize_with(usize::from(routes.shards()), || None);
         // For each target, the batch being filled.
-        let mut open: HashMap<(Target, Option<u16>), usize> = HashMap::new();
+        let mut open: FxHashMap<(Target, Option<u16>), usize> = FxHashMap::default();
         let mut batches: Vec<Batch> = Vec::new();
         for &n in left {
             let item = self.source.item(n);
