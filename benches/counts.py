@@ -6,11 +6,13 @@
                                             unless docs/design/command-costs.md explains the command
     benches/counts.py native                an HSET of the Rust client; fails above 1.3 times one over RESP with TLS
     benches/counts.py lone                  a cache: idle, a new client, and lone requests; fails above the ceilings
+    benches/counts.py client                the Rust client's side of each kind of call; fails above the ceilings
 
 The servers run under callgrind. Except for `lone`, their clock is as slow, so a busy machine changes the counts little.
 Periodic work is included, so with a small part of a core they can exceed their ceilings.
 The ceilings are for the release build without PGO, which is $GENERATION_BIN or else that in
-target. It needs cc, valgrind, objcopy, and Valkey 9's programs on the PATH.
+target. `client` needs the example client_calls of generation-bench in the same build.
+The script needs cc, valgrind, objcopy, and Valkey 9's programs on the PATH.
 """
 
 import os
@@ -26,6 +28,7 @@ sys.path.extend(
 )
 os.environ.setdefault("VALKEY_SERVER", shutil.which("valkey-server") or "valkey-server")
 from callgrind import prepare, take_instructions
+from client_calls import count_client
 from command_sweep import sweep
 from lone_requests import count_lone
 from native_commands import compare
@@ -114,6 +117,8 @@ def main() -> int:
             verdicts = compare()
         case ["lone"]:
             verdicts = count_lone()
+        case ["client"]:
+            verdicts = count_client()
         case _:
             print(__doc__, file=sys.stderr)
             return 2

@@ -1,4 +1,4 @@
-"""Runs servers under callgrind, and reads their counts of instructions."""
+"""Runs programs under callgrind, and reads their counts of instructions."""
 
 import re
 import subprocess
@@ -23,6 +23,11 @@ def take_instructions(pid: int, directory: Path) -> int:
     """Returns the instructions of a process since the last call. `directory` is its working directory."""
     subprocess.run(["vgdb", f"--pid={pid}", "dump"], check=True, capture_output=True)
     (profile,) = directory.glob(f"callgrind.out.{pid}.*")
+    return read_instructions(profile)
+
+
+def read_instructions(profile: Path) -> int:
+    """Returns the instructions in a profile, and removes it."""
     summary = re.search(r"^summary: (\d+)", profile.read_text(), re.MULTILINE)
     assert summary, f"{profile} has no summary"
     profile.unlink()

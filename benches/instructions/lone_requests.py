@@ -40,10 +40,10 @@ ROWS = [
 ]
 
 
-class Cache(Workspace):
-    """The three nodes of `setup --as-cache`, with one core each. They end with `stack`."""
+class Cluster(Workspace):
+    """The three nodes of a cache or a store, with one core each. They end with `stack`."""
 
-    def __init__(self, stack: ExitStack, is_counted: bool) -> None:
+    def __init__(self, stack: ExitStack, is_counted: bool, is_cache: bool = True) -> None:
         super().__init__("/dev/shm")
         stack.callback(rmtree, self.directory)
         with bound() as one, bound() as two, bound() as three:
@@ -51,13 +51,14 @@ class Cache(Workspace):
         # With another shard count or epoch, `init` would restart the nodes, and they would leave callgrind.
         fixed = ("cores=1", "pin=false", "data_dir=data", "shards=6", "cluster.epoch=2")
         settings = [*("--set", setting) for setting in fixed]
-        self.run("setup", "--cluster", "cache", "--as-cache", "--memory", "64MiB", *settings, *addresses)
+        kind = ["--as-cache"] * is_cache
+        self.run("setup", "--cluster", "bench", *kind, "--memory", "64MiB", *settings, *addresses)
         program = prepare(GENERATION, self.directory, is_slowed=False) if is_counted else [GENERATION]
-        nodes = [self.serve(stack, program, f"cache/node-{id}/node.toml") for id in (1, 2, 3)]
+        nodes = [self.serve(stack, program, f"bench/node-{id}/node.toml") for id in (1, 2, 3)]
         for node in nodes:
             read_ready(node)
         self.pids = [node.pid for node in nodes]
-        self.run("cluster", "init", "--join-seeds", "--wait", "10m", "--config", "cache/admin/client.toml")
+        self.run("cluster", "init", "--join-seeds", "--wait", "10m", "--config", "bench/admin/client.toml")
 
     def instructions(self) -> int:
         """Those of all nodes since the last call."""
@@ -71,7 +72,7 @@ class Cache(Workspace):
     def load(self, options: str, seconds: int) -> tuple[int, int]:
         """Runs the harness, and returns the instructions and the operations."""
         command = [f"{GENERATION}-bench", "run", "--target", "generation-client", *options.split()]
-        command += f"--config cache/client/client.toml --keys 128 --park --warmup 0 --seconds {seconds}".split()
+        command += f"--config bench/client/client.toml --keys 128 --park --warmup 0 --seconds {seconds}".split()
         report = self.directory / "run.json"
         report.unlink(missing_ok=True)
         self.instructions()
@@ -107,7 +108,7 @@ def count_lone() -> list[bool]:
     """Prints the rows, and returns whether each is within its ceiling."""
     print(f"{'':32}{'measured':>12}{'ceiling':>12}")
     with ExitStack() as stack:
-        cache = Cache(stack, is_counted=False)
+        cache = Cluster(stack, is_counted=False)
         # Gossip slows down once nothing changes.
         time.sleep(10)
         before = cache.wake_ups()
@@ -115,7 +116,7 @@ def count_lone() -> list[bool]:
         wake_ups = (cache.wake_ups() - before) / IDLE_SECONDS
         verdicts = [judge("an idle second", "wake-ups", wake_ups, IDLE_WAKE_UPS_CEILING)]
     with ExitStack() as stack:
-        cache = Cache(stack, is_counted=True)
+        cache = Cluster(stack, is_counted=True)
         # A shard skips its log a second after its first write.
         cache.load("--mix put --rate 100", 5)
         verdicts.append(judge("a new client", "instructions", cache.new_client(), NEW_CLIENT_CEILING))
