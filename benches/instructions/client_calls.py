@@ -30,7 +30,6 @@ class Row(NamedTuple):
 CACHE_ROWS = [
     Row("get 1x1", "get", 1, 1, 2_000, 33_000),
     Row("get 1x256", "get", 1, 256, 100, 5_700),
-    Row("put of 256 KiB", "put-large", 1, 1, 50, 950_000),
     Row("connect", "connect", 1, 1, 10, 3_900_000),
     Row("HGET 1x16", "hget", 1, 16, 300, 14_000),
     Row("HSET 1x16", "hset", 1, 16, 300, 14_500),

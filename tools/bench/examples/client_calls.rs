@@ -16,7 +16,6 @@ use generation_client::{Client, ClientConfig, Error, Op};
 use tokio::task::JoinSet;
 
 const VALUE: Bytes = Bytes::from_static(&[b'v'; 100]);
-const LARGE_VALUE_BYTES: usize = 256 << 10;
 const KEYS_IN_BATCH: usize = 100;
 const USAGE: &str = "usage: client_calls CLIENT_CONFIGURATION CALL CLIENTS TASKS ROUNDS";
 
@@ -30,12 +29,6 @@ async fn repeat(client: Client, config: ClientConfig, call: String, own: String,
             client.put(&own, VALUE).await?;
             for _ in 0..rounds {
                 ensure!(client.get(&own).await?.is_found());
-            }
-        }
-        "put-large" => {
-            let value = vec![b'v'; LARGE_VALUE_BYTES];
-            for _ in 0..rounds {
-                client.put("large", &value).await?;
             }
         }
         "connect" => {

@@ -8,7 +8,6 @@ use quinn::congestion::CubicConfig;
 use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, MtuDiscoveryConfig, TokioRuntime, TransportConfig, VarInt};
 
 use super::idle::{IDLE_TIMEOUT, KEEP_ALIVE};
-use super::socket::batching::BatchingRuntime;
 use super::socket::{self, MAX_UDP_PAYLOAD, SocketCounters};
 use super::streams::describe;
 use crate::core::error::ConnectError;
@@ -28,21 +27,15 @@ const INITIAL_WINDOW_PACKETS: u64 = 10;
 
 /// Opens an endpoint on a new socket, which the current runtime drives.
 pub(crate) fn bind(is_ipv6: bool, counters: Arc<SocketCounters>) -> std::io::Result<Endpoint> {
-    let socket = socket::open(is_ipv6, counters)?;
-    let runtime = Arc::new(BatchingRuntime(Arc::clone(&socket)));
-    Endpoint::new_with_abstract_socket(endpoint_config(), None, socket, runtime)
+    endpoint_on(socket::open(is_ipv6, counters)?)
 }
 
 pub(super) fn endpoint_on(socket: Arc<dyn AsyncUdpSocket>) -> std::io::Result<Endpoint> {
-    Endpoint::new_with_abstract_socket(endpoint_config(), None, socket, Arc::new(TokioRuntime))
-}
-
-fn endpoint_config() -> EndpointConfig {
     let mut config = EndpointConfig::default();
     config
         .max_udp_payload_size(MAX_UDP_PAYLOAD)
         .expect("invariant: QUIC allows payloads from 1,200 bytes");
-    config
+    Endpoint::new_with_abstract_socket(config, None, socket, Arc::new(TokioRuntime))
 }
 
 pub(crate) fn transport(loopback: bool) -> TransportConfig {

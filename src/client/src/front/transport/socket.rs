@@ -1,7 +1,5 @@
 //! The client's UDP sockets: the sizes of their buffers and of their GSO batches, and the count of sends that the kernel refuses.
 
-pub(super) mod batching;
-
 use std::io::{self, IoSliceMut};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::Pin;
@@ -43,7 +41,7 @@ impl SocketCounters {
 }
 
 /// Opens a socket, which the current runtime drives.
-pub(crate) fn open(is_ipv6: bool, counters: Arc<SocketCounters>) -> io::Result<Arc<Socket>> {
+pub(crate) fn open(is_ipv6: bool, counters: Arc<SocketCounters>) -> io::Result<Arc<dyn AsyncUdpSocket>> {
     let local: SocketAddr = if is_ipv6 {
         (Ipv6Addr::UNSPECIFIED, 0).into()
     } else {
@@ -75,7 +73,7 @@ fn size_buffers(socket: &std::net::UdpSocket) {
 
 /// A socket for quinn. quinn's own would hide the errors of sends, and size its batches and buffers for small packets only.
 #[derive(Debug)]
-pub(crate) struct Socket {
+struct Socket {
     udp: UdpSocket,
     state: UdpSocketState,
     counters: Arc<SocketCounters>,
@@ -85,28 +83,6 @@ impl Socket {
     fn send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         self.udp
             .try_io(Interest::WRITABLE, || self.state.try_send((&self.udp).into(), transmit))
-    }
-
-    /// quinn bounds a batch by its number of datagrams, so one of large datagrams is split here.
-    fn send_in_parts(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let part_bytes = match transmit.segment_size {
-            Some(size) => (MAX_BATCH_BYTES / size).max(1) * size,
-            None => usize::MAX,
-        };
-        for (index, contents) in transmit.contents.chunks(part_bytes).enumerate() {
-            let part = Transmit {
-                contents,
-                segment_size: transmit.segment_size.filter(|size| *size < contents.len()),
-                ..*transmit
-            };
-            match self.send(&part) {
-                Ok(()) => {}
-                // quinn offers the whole batch again. After a first part, that might never end if the buffer is small.
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock && index == 0 => return Err(error),
-                Err(error) => self.refused(&part, &error),
-            }
-        }
-        Ok(())
     }
 
     /// Counts a send whose datagrams are lost. QUIC repairs that, as it does any other loss.
@@ -128,7 +104,7 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn max_transmit_segments(&self) -> usize {
-        self.state.max_gso_segments().min(batching::FULL_BATCH)
+        self.state.max_gso_segments()
     }
 
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
@@ -138,8 +114,26 @@ impl AsyncUdpSocket for Socket {
         })
     }
 
+    /// quinn bounds a batch by its number of datagrams, so one of large datagrams is split here.
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        batching::send(self, transmit)
+        let part_bytes = match transmit.segment_size {
+            Some(size) => (MAX_BATCH_BYTES / size).max(1) * size,
+            None => usize::MAX,
+        };
+        for (index, contents) in transmit.contents.chunks(part_bytes).enumerate() {
+            let part = Transmit {
+                contents,
+                segment_size: transmit.segment_size.filter(|size| *size < contents.len()),
+                ..*transmit
+            };
+            match self.send(&part) {
+                Ok(()) => {}
+                // quinn offers the whole batch again. After a first part, that might never end if the buffer is small.
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock && index == 0 => return Err(error),
+                Err(error) => self.refused(&part, &error),
+            }
+        }
+        Ok(())
     }
 
     fn poll_recv(
@@ -217,7 +211,7 @@ mod tests {
     use super::*;
 
     /// Sends from the socket to itself.
-    async fn send(socket: &Arc<Socket>, contents: &[u8], segment_size: Option<usize>) {
+    async fn send(socket: &Arc<dyn AsyncUdpSocket>, contents: &[u8], segment_size: Option<usize>) {
         let mut poller = socket.clone().create_io_poller();
         poll_fn(|cx| poller.as_mut().poll_writable(cx)).await.unwrap();
         let transmit = Transmit {
@@ -237,7 +231,7 @@ mod tests {
         let mut buffer = vec![0; socket.max_receive_segments() * usize::from(MAX_UDP_PAYLOAD)];
         assert!(buffer.len() <= 64 << 10, "{} bytes", buffer.len());
 
-        let count = socket.state.max_gso_segments().min(count) as u8;
+        let count = socket.max_transmit_segments().min(count) as u8;
         let mut sent: Vec<u8> = (0..count).flat_map(|n| vec![n; size]).collect();
         sent.pop();
         send(&socket, &sent, Some(size)).await;
