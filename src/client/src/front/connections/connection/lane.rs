@@ -7,6 +7,7 @@ use std::task::Poll;
 use bytes::Bytes;
 use generation_proto::{Decoder, close_code};
 use quinn::{ReadError, RecvStream, SendStream, VarInt};
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::{Instant, sleep};
 
 use super::{Connection, Freed, LAST_WORD, NONE, SHUTTING_DOWN};
@@ -24,9 +25,9 @@ impl Connection {
     ///
     /// tokio's multi-threaded runtime runs a task right after the one that has woken it, so each batch would have one request. Unless that
     /// request is alone on the connection, the writer therefore wakes itself once, which queues it behind the callers that are ready.
-    /// `yield_now` would also poll the sockets, at the cost of a system call.
-    fn next_batch(&self) -> impl Future<Output = Option<(Bytes, usize)>> {
-        let mut has_yielded = false;
+    /// `yield_now` would also poll the sockets, at the cost of a system call. On one thread the writer is behind them already.
+    fn next_batch(&self, flavor: &RuntimeFlavor) -> impl Future<Output = Option<(Bytes, usize)>> {
+        let mut may_yield = *flavor == RuntimeFlavor::MultiThread;
         poll_fn(move |cx| {
             let mut state = self.lock();
             if state.closed.is_some() {
@@ -36,7 +37,7 @@ impl Connection {
                 state.writer = Some(cx.waker().clone());
                 return Poll::Pending;
             }
-            if state.pending.len() > 1 && !std::mem::replace(&mut has_yielded, true) {
+            if state.pending.len() > 1 && std::mem::take(&mut may_yield) {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
@@ -49,7 +50,8 @@ impl Connection {
 
 /// The writer task.
 pub(super) async fn write_lane(connection: Arc<Connection>, mut send: SendStream) {
-    while let Some((batch, orphans)) = connection.next_batch().await {
+    let flavor = Handle::current().runtime_flavor();
+    while let Some((batch, orphans)) = connection.next_batch(&flavor).await {
         if let Err(error) = send.write_chunk(batch).await {
             // The node may still answer earlier requests, so the reader goes on to the end of the lane.
             let reason: Arc<str> = match error {
