@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
 use super::options::{ClientOptions, ReadLevel};
-use super::tasks::Tasks;
+use super::tasks::{self, Library, Tasks};
 use super::tls::{TlsFiles, client_config};
 use super::{
     CONNECT_TIMEOUT, Completion, Connector, Failure, Outcome, Request, Target, TargetError, Token, excerpt,
@@ -81,14 +81,12 @@ impl Connector for HttpConnector {
             connector: self.clone(),
             base,
         };
-        let tasks = Tasks::new()?;
+        let runtime = tasks::runtime()?;
         let opening = (0..connections).map(|_| api.open(addr));
-        tasks.block_on(futures_util::future::try_join_all(opening))?;
+        runtime.block_on(futures_util::future::try_join_all(opening))?;
         Ok(Box::new(HttpTarget {
-            api: Arc::new(api),
             connections,
-            submitted: Vec::new(),
-            tasks,
+            tasks: Tasks::new(runtime, api),
         }))
     }
 }
@@ -345,12 +343,21 @@ fn is_miss(body: &[u8]) -> bool {
     parse(body)["error"]["code"] == "not_found"
 }
 
+impl Library for ApiClient {
+    type Call = (RequestBuilder, Reply);
+
+    async fn make(&self, _: usize, (request, reply): Self::Call) -> Outcome {
+        match self.call(request, reply).await {
+            Ok(outcome) => outcome,
+            Err(error) if error.is_connect() => Outcome::Failed(Failure::Unavailable),
+            Err(_) => Outcome::Failed(Failure::ConnectionLost),
+        }
+    }
+}
+
 struct HttpTarget {
-    api: Arc<ApiClient>,
     connections: usize,
-    /// Requests that have no task yet, with their connections.
-    submitted: Vec<(usize, Token, (RequestBuilder, Reply))>,
-    tasks: Tasks,
+    tasks: Tasks<ApiClient>,
 }
 
 impl Target for HttpTarget {
@@ -359,7 +366,8 @@ impl Target for HttpTarget {
     }
 
     fn submit(&mut self, connection: usize, token: Token, request: &Request<'_>) -> Result<(), TargetError> {
-        self.submitted.push((connection, token, self.api.encode(request)?));
+        let call = self.tasks.library.encode(request)?;
+        self.tasks.submit(connection, token, call);
         Ok(())
     }
 
@@ -369,27 +377,12 @@ impl Target for HttpTarget {
     }
 
     fn poll(&mut self, wait: Duration, completions: &mut Vec<Completion>) -> Result<(), TargetError> {
-        let calls = self.submitted.drain(..).map(|(connection, token, (request, reply))| {
-            let api = Arc::clone(&self.api);
-            async move {
-                let outcome = match api.call(request, reply).await {
-                    Ok(outcome) => outcome,
-                    Err(error) if error.is_connect() => Outcome::Failed(Failure::Unavailable),
-                    Err(_) => Outcome::Failed(Failure::ConnectionLost),
-                };
-                Completion {
-                    token,
-                    connection,
-                    outcome,
-                }
-            }
-        });
-        self.tasks.poll(calls, wait, completions);
+        self.tasks.poll(wait, completions);
         Ok(())
     }
 
     fn first_refusal(&self) -> Option<String> {
-        self.api.first_refusal.get().cloned()
+        self.tasks.library.first_refusal.get().cloned()
     }
 }
 

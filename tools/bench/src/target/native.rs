@@ -1,11 +1,11 @@
-//! Generation through `generation-client`, as an application uses it: one task per request on a single-threaded tokio runtime.
+//! Generation through `generation-client`, as an application uses it: a task for each request in flight, on a single-threaded tokio runtime.
 //!
 //! Each connection of the benchmark is one client. The runtime runs on the generator's thread, so the generator's CPU time includes the
 //! client's.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,7 +17,7 @@ use generation_client::{
 };
 
 use super::options::{ClientOptions, ReadLevel};
-use super::tasks::Tasks;
+use super::tasks::{self, Library, Tasks};
 use super::{Completion, Connector, Failure, Outcome, Request, Target, TargetError, Token, resolve, resp};
 use crate::workload::WorkloadSpec;
 
@@ -48,7 +48,7 @@ impl Connector for NativeConnector {
         let seed = config.seeds.first();
         let seed = seed.ok_or_else(|| TargetError::Settings(format!("{}: no seeds", self.config.display())))?;
         let addr = resolve(seed)?;
-        let tasks = Tasks::new()?;
+        let runtime = tasks::runtime()?;
         let connect = |_| {
             let mut builder = Client::builder()
                 .config(config.clone())
@@ -62,7 +62,7 @@ impl Connector for NativeConnector {
             if let Some(mib) = self.options.near_cache_mib {
                 builder = builder.near_cache([crate::workload::KEY_PREFIX], usize::from(mib) << 20);
             }
-            tasks
+            runtime
                 .block_on(builder.connect())
                 .map(|client| client.in_database(self.options.database))
         };
@@ -74,37 +74,35 @@ impl Connector for NativeConnector {
         })?;
         let exactly_once: Vec<_> = clients.iter().map(Client::exactly_once).collect();
         let caching = clients.iter().filter(|_| self.options.get_or_load);
-        Ok(Box::new(NativeTarget {
-            caches: caching.map(|client| Arc::new(client.cache(""))).collect(),
-            clients: if self.options.exactly_once {
+        let clients = Clients {
+            caches: caching.map(|client| client.cache("")).collect(),
+            ordinary: if self.options.exactly_once {
                 exactly_once.clone()
             } else {
                 clients
             },
             exactly_once,
-            submitted: Vec::new(),
-            tasks,
-            first_refusal: Arc::default(),
-        }))
+            first_refusal: OnceLock::new(),
+        };
+        Ok(Box::new(NativeTarget(Tasks::new(runtime, clients))))
     }
 }
 
-struct NativeTarget {
-    clients: Vec<Client>,
+struct NativeTarget(Tasks<Clients>);
+
+/// The clients, by connection.
+struct Clients {
+    ordinary: Vec<Client>,
     /// The same with sessions, for increments.
     exactly_once: Vec<Client>,
     /// Their typed caches, if gets use those.
-    caches: Vec<Arc<Cache<Raw>>>,
-    /// Requests that have no task yet, with their connections.
-    submitted: Vec<(usize, Token, Call)>,
-    tasks: Tasks,
-    first_refusal: Arc<OnceLock<String>>,
+    caches: Vec<Cache<Raw>>,
+    first_refusal: OnceLock<String>,
 }
 
 /// A [`Request`] that owns its bytes.
 enum Call {
     Get(Vec<u8>),
-    GetOrLoad(Vec<u8>, Arc<Cache<Raw>>),
     /// The read of a compare-and-swap, which needs the current version.
     GetVersion(Vec<u8>),
     Put {
@@ -113,19 +111,18 @@ enum Call {
         ttl_ms: u64,
         version: Option<u64>,
     },
-    Transaction(Transaction),
+    Transaction(Box<Transaction>),
     Delete(Vec<u8>),
     Incr(Vec<u8>),
     MultiGet(Vec<Vec<u8>>),
     Command {
         key: Vec<u8>,
         encoded: Vec<u8>,
-        first_refusal: Arc<OnceLock<String>>,
     },
 }
 
 impl Call {
-    fn of(request: &Request<'_>, first_refusal: &Arc<OnceLock<String>>) -> Self {
+    fn of(request: &Request<'_>) -> Self {
         let put = |key: &[u8], value: &[u8], ttl_ms, version| Self::Put {
             key: key.to_vec(),
             value: value.to_vec(),
@@ -139,7 +136,6 @@ impl Call {
                 Self::Command {
                     key: words.key().to_vec(),
                     encoded,
-                    first_refusal: Arc::clone(first_refusal),
                 }
             }
             Request::Get { key, version: true } => Self::GetVersion(key.to_vec()),
@@ -149,24 +145,32 @@ impl Call {
             Request::Transaction {
                 keys: [first, second],
                 value,
-            } => Self::Transaction(
+            } => Self::Transaction(Box::new(
                 Transaction::new()
                     .when(first, Condition::Version(Relation::NotEqual, u64::MAX))
                     .then(Op::put(first, value))
                     .then(Op::put(second, value)),
-            ),
+            )),
             Request::Delete { key } => Self::Delete(key.to_vec()),
             Request::Incr { key } => Self::Incr(key.to_vec()),
             Request::MultiGet { keys, key_len } => Self::MultiGet(keys.chunks(key_len).map(<[u8]>::to_vec).collect()),
         }
     }
+}
 
-    async fn make(self, client: &Client) -> Outcome {
-        match self {
-            Self::Get(key) => read(client.get(key).await),
-            Self::GetOrLoad(key, cache) => get_or_load(&cache, &key).await,
-            Self::GetVersion(key) => read(client.get(key).linearizable().await),
-            Self::Put {
+impl Library for Clients {
+    type Call = Call;
+
+    /// `send` spares the allocation that awaiting a request makes. The longer futures are boxed, so that they do not enlarge every task.
+    async fn make(&self, connection: usize, call: Call) -> Outcome {
+        let client = &self.ordinary[connection];
+        match call {
+            Call::Get(key) => match self.caches.get(connection) {
+                Some(cache) => get_or_load(cache, &key).await,
+                None => read(client.get(key).send().await),
+            },
+            Call::GetVersion(key) => read(client.get(key).linearizable().send().await),
+            Call::Put {
                 key,
                 value,
                 ttl_ms,
@@ -179,18 +183,14 @@ impl Call {
                 if let Some(version) = version {
                     put = put.if_version(version);
                 }
-                written(put.await)
+                written(put.send().await)
             }
-            Self::Transaction(transaction) => match client.transaction(&transaction).await {
+            Call::Transaction(transaction) => match client.transaction(&transaction).await {
                 Ok(reply) if reply.succeeded => Outcome::Stored,
                 Ok(_) => Outcome::Conflict,
                 Err(error) => failed(&error),
             },
-            Self::Command {
-                key,
-                encoded,
-                first_refusal,
-            } => {
+            Call::Command { key, encoded } => {
                 let key = Some(&key[..]).filter(|key| !key.is_empty());
                 let (outcome, refusal) = match Box::pin(client.encoded(&encoded, key).resp2().send()).await {
                     Ok(reply) => resp::outcome_of(&reply),
@@ -198,13 +198,13 @@ impl Call {
                     Err(error) => (failed(&error), None),
                 };
                 if let Some(text) = refusal {
-                    first_refusal.get_or_init(|| text);
+                    self.first_refusal.get_or_init(|| text);
                 }
                 outcome
             }
-            Self::Delete(key) => written(client.delete(key).await),
-            Self::Incr(key) => written(client.incr(key, 1).await),
-            Self::MultiGet(keys) => {
+            Call::Delete(key) => written(client.delete(key).await),
+            Call::Incr(key) => written(self.exactly_once[connection].incr(key, 1).await),
+            Call::MultiGet(keys) => {
                 let mut hits = 0;
                 let mut misses = 0;
                 for reply in client.multi_get(keys).await {
@@ -222,20 +222,16 @@ impl Call {
 
 impl Target for NativeTarget {
     fn connections(&self) -> usize {
-        self.clients.len()
+        self.0.library.ordinary.len()
     }
 
     fn submit(&mut self, connection: usize, token: Token, request: &Request<'_>) -> Result<(), TargetError> {
-        let call = match (Call::of(request, &self.first_refusal), self.caches.get(connection)) {
-            (Call::Get(key), Some(cache)) => Call::GetOrLoad(key, Arc::clone(cache)),
-            (call, _) => call,
-        };
-        self.submitted.push((connection, token, call));
+        self.0.submit(connection, token, Call::of(request));
         Ok(())
     }
 
     fn first_refusal(&self) -> Option<String> {
-        self.first_refusal.get().cloned()
+        self.0.library.first_refusal.get().cloned()
     }
 
     /// The client sends while its runtime runs, which is in [`Target::poll`].
@@ -244,30 +240,15 @@ impl Target for NativeTarget {
     }
 
     fn poll(&mut self, wait: Duration, completions: &mut Vec<Completion>) -> Result<(), TargetError> {
-        let calls = self.submitted.drain(..).map(|(connection, token, call)| {
-            let clients = if matches!(call, Call::Incr(_)) {
-                &self.exactly_once
-            } else {
-                &self.clients
-            };
-            let client = clients[connection].clone();
-            async move {
-                Completion {
-                    token,
-                    connection,
-                    outcome: call.make(&client).await,
-                }
-            }
-        });
-        self.tasks.poll(calls, wait, completions);
+        self.0.poll(wait, completions);
         Ok(())
     }
 }
 
 impl Drop for NativeTarget {
     fn drop(&mut self) {
-        for client in &self.clients {
-            self.tasks.block_on(client.close());
+        for client in &self.0.library.ordinary {
+            self.0.runtime.block_on(client.close());
         }
     }
 }
