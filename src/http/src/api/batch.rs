@@ -1,39 +1,37 @@
 //! Several operations in one request. Those on the same key run in order, others concurrently. Nothing is atomic across operations.
+//!
+//! This module reads the body and writes the response. Each operation becomes a [step], and a [run] sends the steps to the node, in
+//! [groups](group) where it can.
 
-use std::collections::BTreeMap;
+mod group;
+mod run;
+mod step;
+
 use std::fmt;
 use std::marker::PhantomData;
-use std::sync::Mutex;
 
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse as _, Response};
-use bytes::BytesMut;
-use futures_util::{StreamExt as _, stream};
-use generation_client::{Condition as Test, Op, OpResult};
-use generation_proto::txn::{Txn, TxnReply};
-use generation_proto::{Condition, Operation, Reply, RequestOptions};
-use http::{StatusCode, header};
+use generation_client::Condition as Test;
+use generation_proto::RequestOptions;
+use http::header;
 use serde::de::{DeserializeOwned, Deserializer, Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 use utoipa::ToSchema;
 
+use self::run::Run;
+use self::step::Step;
 use super::body;
-use super::conditions::{ANY_NODE, Preconditions};
-use super::idempotency::{self, IDEMPOTENCY_KEY, Keyed};
+use super::conditions::Preconditions;
+use super::idempotency::{IDEMPOTENCY_KEY, Keyed};
 use super::options::Options;
 use super::params::{self, CONSISTENCY, DATABASE, Param, Query, SESSION_TOKEN, TIMEOUT};
 use super::row::{self, Key, Row};
-use crate::budget::Charge;
 use crate::caller::Caller;
-use crate::error::{ApiError, Outcome};
-use crate::mutex::lock;
+use crate::error::ApiError;
 use crate::state::{AppState, Routes};
 
 const MAX_OPERATIONS: usize = 1_000;
-
-/// Keys of one batch that are in flight.
-const CONCURRENCY: usize = 128;
 
 pub(super) const PARAMS: &[Param] = &[DATABASE, CONSISTENCY, SESSION_TOKEN, TIMEOUT, IDEMPOTENCY_KEY];
 
@@ -124,27 +122,6 @@ struct Failed<'a> {
     error: ApiError,
 }
 
-/// A validated operation.
-struct Step {
-    verb: Verb,
-    key: Vec<u8>,
-    value: Vec<u8>,
-    delta: i64,
-    shard: u16,
-    options: RequestOptions,
-    /// A write with an option that only a transaction can carry, and that transaction's body. `value` is then empty.
-    extended: Option<(Op, BytesMut)>,
-}
-
-/// A batch that is being executed.
-struct Run<'a> {
-    state: &'a AppState,
-    caller: &'a Caller,
-    deadline: Instant,
-    /// The bytes of the values read so far, and their share of the budget.
-    values: Mutex<(usize, Vec<Charge>)>,
-}
-
 /// Execute up to 1,000 operations.
 ///
 /// Operations on the same key run in order. The batch is not atomic: each operation has its own result or error.
@@ -175,9 +152,10 @@ pub(super) async fn batch(
         ))
     })?;
     let routes = state.routes(&caller, 0).await?;
+    let placement = caller.routing().placement;
     let validate = |(place, item): (usize, Item)| {
         item.validate(options, (&consistency, &routes), |key| {
-            routes.shard_of(&caller, options.database, key)
+            routes.slots.shard_of_slot(placement.slot_of(options.database, key))
         })
         .map_err(|error| ApiError {
             message: format!("operations[{place}]: {}", error.message),
@@ -186,12 +164,7 @@ pub(super) async fn batch(
     };
     let steps: Result<Vec<Step>, _> = batch.operations.into_iter().enumerate().map(validate).collect();
     let mut steps = steps?;
-    let run = Run {
-        state: &state,
-        caller: &caller,
-        deadline: caller.deadline(),
-        values: Mutex::default(),
-    };
+    let run = Run::new(&state, &caller);
     let is_keyed = keyed.is_some();
     if let Some(keyed) = keyed {
         run.claim(keyed, &mut steps, &routes).await?;
@@ -322,181 +295,6 @@ impl Item {
                 "give only one of `if_absent`, `if_present`, `if_version` and `if_value`",
             )),
         }
-    }
-}
-
-impl Step {
-    /// Takes the options of a write. It becomes a transaction only if it must.
-    fn apply(&mut self, wanted: &Options, condition: Option<Test>) -> Result<(), ApiError> {
-        let plain = match (&condition, self.verb) {
-            _ if !wanted.is_only_ttl() || (self.verb == Verb::Incr && wanted.ttl_ms.is_some()) => None,
-            (None, _) => Some(Condition::None),
-            (Some(Test::Absent), Verb::Put) => Some(Condition::IfAbsent),
-            (Some(Test::Version(_, version)), Verb::Put | Verb::Delete) => Some(Condition::IfVersion(*version)),
-            _ => None,
-        };
-        if let Some(condition) = plain {
-            (self.options.ttl_ms, self.options.condition) = (wanted.ttl_ms, condition);
-            return Ok(());
-        }
-        let op = match self.verb {
-            Verb::Get => Op::get(&self.key),
-            Verb::Put => Op::put(&self.key, std::mem::take(&mut self.value)),
-            Verb::Delete => Op::delete(&self.key),
-            Verb::Incr => Op::incr(&self.key, self.delta),
-            Verb::Touch => Op::touch(&self.key),
-        };
-        let op = condition.into_iter().fold(wanted.apply(op)?, Op::only_if);
-        let mut body = BytesMut::new();
-        op.encode(&mut body)?;
-        self.extended = Some((op, body));
-        Ok(())
-    }
-
-    fn returns_value(&self) -> bool {
-        self.verb == Verb::Get || self.extended.as_ref().is_some_and(|(op, _)| op.returns_previous())
-    }
-
-    /// The reply, and the result that it holds if the step was a transaction.
-    fn outcome<'a>(&self, answer: &'a Answered) -> Result<(Reply<'a>, Option<OpResult>), ApiError> {
-        let answer = answer.as_ref().map_err(ApiError::clone)?;
-        let mut reply = answer.reply();
-        let Some((op, _)) = &self.extended else {
-            return Ok((reply, None));
-        };
-        answer.clone().ok()?;
-        let results = TxnReply::decode(reply.body)?;
-        let result = op.result(&results, reply.meta.server_time_ms)?;
-        if results.values_omitted {
-            return Err(ApiError::previous_value_lost());
-        }
-        if result.version != 0 {
-            reply.meta.version = result.version;
-        }
-        Ok((reply, Some(result)))
-    }
-
-    fn operation(&self) -> Operation<'_> {
-        if let Some((_, body)) = &self.extended {
-            return Txn::decode(body, &ANY_NODE)
-                .expect("invariant: it was encoded under these limits")
-                .operation();
-        }
-        let key = &self.key[..];
-        let value = &self.value[..];
-        let delta = self.delta;
-        match self.verb {
-            Verb::Get => Operation::Get { key },
-            Verb::Put => Operation::Put { key, value },
-            Verb::Delete => Operation::Delete { key },
-            Verb::Incr => Operation::Incr { key, delta },
-            Verb::Touch => Operation::Touch { key },
-        }
-    }
-}
-
-type Answered = Result<crate::pipe::Answer, ApiError>;
-
-impl Run<'_> {
-    /// Claims the idempotency key and numbers the steps, unless they only read.
-    async fn claim(&self, mut keyed: Keyed, steps: &mut [Step], routes: &Routes) -> Result<(), ApiError> {
-        if steps.iter().all(|step| step.verb == Verb::Get) {
-            return Ok(());
-        }
-        for (place, step) in steps.iter().enumerate() {
-            match step.verb {
-                Verb::Get => keyed.add_read(place, step.operation(), step.options),
-                _ => keyed.add(step.operation(), step.options),
-            }
-        }
-        let caller = self.caller;
-        keyed
-            .claim(caller, self.deadline, routes, steps[0].options.database)
-            .await?;
-        for (place, step) in steps.iter_mut().enumerate() {
-            if step.verb == Verb::Get {
-                keyed.number_read(place, &mut step.options);
-            } else {
-                let shard = routes.founding_shard_of(caller, step.options.database, &step.key);
-                keyed.number(shard, &mut step.options);
-            }
-        }
-        Ok(())
-    }
-
-    /// The answers, in the order of the steps.
-    async fn execute(&self, steps: &[Step]) -> Vec<Answered> {
-        let mut by_key: BTreeMap<&[u8], Vec<usize>> = BTreeMap::new();
-        for (place, step) in steps.iter().enumerate() {
-            by_key.entry(&step.key).or_default().push(place);
-        }
-        let chains: Vec<_> = by_key.into_values().map(|places| self.chain(steps, places)).collect();
-        let mut answers = stream::iter(chains).buffer_unordered(CONCURRENCY).concat().await;
-        answers.sort_unstable_by_key(|(place, _)| *place);
-        answers.into_iter().map(|(_, answer)| answer).collect()
-    }
-
-    /// Executes the steps of one key. It stops after a write that may yet be executed or retried, so that they stay in order.
-    async fn chain(&self, steps: &[Step], places: Vec<usize>) -> Vec<(usize, Answered)> {
-        let mut answers = Vec::new();
-        let mut is_broken = false;
-        for place in places {
-            let step = &steps[place];
-            let answer = if is_broken {
-                Err(ApiError::unavailable(
-                    "skipped",
-                    "an earlier write to this key did not complete",
-                ))
-            } else {
-                self.step(step).await
-            };
-            let error = answer.clone().and_then(crate::pipe::Answer::ok).err();
-            let is_logged = step.verb != Verb::Get || step.options.session.is_some();
-            is_broken |= is_logged && error.is_some_and(|error| error.state != Outcome::Rejected);
-            answers.push((place, answer));
-        }
-        answers
-    }
-
-    async fn step(&self, step: &Step) -> Answered {
-        if step.returns_value() {
-            self.hold(0)?;
-        }
-        let caller = self.caller;
-        let options = step.options;
-        let answer = if step.verb == Verb::Get && options.session.is_some() {
-            idempotency::read(caller, self.deadline, &step.key, options).await?
-        } else {
-            caller.call_until(self.deadline, step.operation(), options).await?
-        };
-        if step.verb == Verb::Get {
-            self.hold(answer.reply().body.len())?;
-            if step.extended.is_none() {
-                return Ok(answer.or_failure_miss());
-            }
-        } else if step.returns_value() && answer.clone().ok().is_ok() {
-            // The write was executed, so its error must not say otherwise.
-            self.hold(answer.reply().body.len())
-                .map_err(|_| ApiError::previous_value_lost())?;
-        }
-        Ok(answer)
-    }
-
-    /// Counts a value that the response will hold.
-    fn hold(&self, len: usize) -> Result<(), ApiError> {
-        let limit = self.state.config().max_body_bytes;
-        let mut values = lock(&self.values);
-        values.0 += len;
-        if values.0 > limit {
-            let message = format!("the batch reads more than {limit} bytes (`http.max_body`); get this key separately");
-            return Err(ApiError::new(
-                StatusCode::PAYLOAD_TOO_LARGE,
-                "response_too_large",
-                message,
-            ));
-        }
-        values.1.push(self.state.budget(self.caller).try_charge(len)?);
-        Ok(())
     }
 }
 

@@ -54,8 +54,8 @@ const HEAVY: u32 = 4;
 /// The limit on heavy requests for the forwarder's channel, which serves many clients.
 const HEAVY_FORWARDED: u32 = 256;
 
-/// The limit on heavy requests for a Redis connection, one of whose commands may ask every shard.
-const HEAVY_REDIS: u32 = 64;
+/// The limit on heavy requests for a Redis or HTTP connection, one of whose commands or batches may ask every shard.
+const HEAVY_GATEWAY: u32 = 64;
 
 /// Whether an operation is *heavy*, which means that its reply may be long even if all values are short.
 #[inline]
@@ -242,8 +242,8 @@ impl Channel {
     pub(super) fn is_full_of_heavy(&self) -> bool {
         let most = match self.frontend {
             Frontend::Forwarder => HEAVY_FORWARDED,
-            Frontend::Quic | Frontend::Bridge | Frontend::Recovery => HEAVY,
-            Frontend::Redis => HEAVY_REDIS,
+            Frontend::Quic | Frontend::Recovery => HEAVY,
+            Frontend::Bridge | Frontend::Redis => HEAVY_GATEWAY,
         };
         self.heavy >= most
     }

@@ -440,6 +440,7 @@ impl<'t> Dispatcher<'_, 't> {
     /// Executes the keys of a multi-key request that this core owns, and sends the others to their cores.
     ///
     /// If `may_leave` is set, each key is instead forwarded separately to its leader's node. Writes to the same key keep their order.
+    /// The HTTP server retries a key that has moved, so its keys skip the forwarder if this node seems to lead their shard.
     fn multi(&mut self, admitted: &Admitted<'t>, may_leave: bool) {
         let Some(parts) = Parts::of(&admitted.request) else {
             return;
@@ -451,8 +452,10 @@ impl<'t> Dispatcher<'_, 't> {
         };
         let is_late = self.moment.is_past(deadline);
         let is_misplaced = self.is_misplaced(admitted);
+        let retries = matches!(incoming.source, Source::Channel(channel)
+            if self.replies.channels().get(channel).is_some_and(|channel| channel.frontend() == Frontend::Bridge));
         let trace = self.observer.trace_of(incoming.frame());
-        let mut elsewhere: BTreeMap<CoreId, Vec<u32>> = BTreeMap::new();
+        let mut elsewhere: BTreeMap<(CoreId, bool), Vec<u32>> = BTreeMap::new();
         let mut latest: BTreeMap<&[u8], usize> = BTreeMap::new();
         parts.for_each(|position, key, part| {
             let origin = match (gather, incoming.source) {
@@ -463,6 +466,7 @@ impl<'t> Dispatcher<'_, 't> {
                 (None, _) => return,
             };
             let shard = self.router.shard_of(part.options.database, key);
+            let may_leave = may_leave && !(retries && self.map.leads(shard));
             let trace = trace.filter(|_| position < TRACED_PARTS);
             if is_late {
                 self.replies.late(origin);
@@ -488,13 +492,14 @@ impl<'t> Dispatcher<'_, 't> {
                 }
                 self.execute_part(admitted, shard, origin, part);
             } else if gather.is_some() {
-                elsewhere.entry(self.router.core_of(shard)).or_default().push(position);
+                let core = self.router.core_of(shard);
+                elsewhere.entry((core, may_leave)).or_default().push(position);
             } else {
                 self.replies.moving(origin);
             }
         });
         let Some(gather) = gather else { return };
-        for (core, positions) in elsewhere {
+        for ((core, may_leave), positions) in elsewhere {
             if self.may_send_to(core, admitted) {
                 self.replies
                     .forward_parts(Hop { core, may_leave }, gather, positions, incoming.frame(), deadline);

@@ -6,6 +6,7 @@ mod commands;
 mod conditions;
 mod databases;
 mod faults;
+mod groups;
 mod idempotency;
 mod limits;
 mod proxies;
@@ -57,6 +58,7 @@ fn every_route_works(cluster: &Cluster, nodes: &[Api]) {
     let status = nodes[2].ask("GET /v1/status").ok_json();
     assert_eq!(status["nodes"].as_array().unwrap().len(), cluster.node_count());
     api::batches(nodes);
+    groups::each_operation_keeps_its_order_condition_and_result(nodes);
     api::mistakes(&nodes[0]);
     conditions::every_form(nodes);
     atomic::options(nodes);
@@ -71,6 +73,7 @@ fn every_route_works(cluster: &Cluster, nodes: &[Api]) {
     if cluster.node_count() > 1 {
         streams::the_policy_applies(cluster, nodes);
         databases::the_policy_applies(cluster, nodes);
+        groups::each_operation_has_its_own_permission(cluster, nodes);
     }
 }
 
