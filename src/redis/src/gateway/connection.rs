@@ -64,6 +64,10 @@ const COMMANDS_PER_RUN: usize = 256;
 /// How often an entry is sent again after a leader has run nothing of its chain.
 const MAX_RESENDS: u8 = 8;
 
+/// How often in a row output waits for the reply to the next command, and the length from which it does not.
+const MAX_DEFERRALS: u8 = 15;
+const DEFERRED_BYTES: usize = 4 << 10;
+
 /// For how long a connection is silent before its buffers are freed.
 const IDLE: Duration = Duration::from_secs(1);
 
@@ -116,6 +120,8 @@ pub(super) struct Connection {
     awaits_grant: bool,
     /// Bytes that the socket has taken and not sent.
     sending: usize,
+    /// How often its output has been [deferred](Self::defers_output) since it was last taken.
+    deferrals: u8,
     /// When its input last advanced or was resumed, and its output.
     received_at: Instant,
     sent_at: Instant,
@@ -148,6 +154,7 @@ impl Connection {
             awaits_memory: false,
             awaits_grant: false,
             sending: 0,
+            deferrals: 0,
             received_at: now,
             sent_at: now,
             pending: 0,
@@ -203,11 +210,27 @@ impl Connection {
         if len == 0 || self.sending > 0 {
             return 0;
         }
+        if self.defers_output() {
+            self.deferrals += 1;
+            return 0;
+        }
+        self.deferrals = 0;
         send(&mut self.pipeline.output);
         (self.sending, self.sent_at) = (len - self.pipeline.output.len(), now);
         trim(&mut self.pipeline.output, KEPT_BYTES);
         self.pipeline.keep_output();
         self.sending
+    }
+
+    /// Whether its output waits for the next turn, in which a command starts that has waited at a barrier. A pipeline of barriers
+    /// advances by one in each turn, and would otherwise pay for a send with each.
+    #[inline]
+    fn defers_output(&self) -> bool {
+        self.is_scheduled
+            && self.client.awaits_idle
+            && self.client.native.is_none()
+            && self.deferrals < MAX_DEFERRALS
+            && self.pipeline.output.len() < DEFERRED_BYTES
     }
 
     /// Drops the replies that are switched off. Returns whether there were any.

@@ -1,12 +1,13 @@
-//! Writes across slots in databases that do not evict: which are refused, and which wait for each other.
+//! Writes across slots: which are refused, which wait for each other, and when their replies are sent.
 //!
 //! The keys `a` and `d` are in one shard, and `b` and `c` in the other.
 
 use std::time::Duration;
 
+use generation_proto::submission::Chunks;
 use generation_proto::{Frame, Map, Opcode, Status, format};
 
-use super::{Core, answer};
+use super::{Anyone, Core, answer};
 use crate::Port;
 
 /// A core with one client, on which only database 1 evicts.
@@ -161,4 +162,38 @@ fn the_role_port_follows_the_same_rules() {
     core.gateway.set_port(0, Port::Role);
     assert_eq!(rounds(&mut core, Status::Ok), [1, 1]);
     assert!(core.outputs[0].starts_with("-CROSSSLOT"));
+}
+
+/// The number of replies in each send, at a node that answers in the same turn all but the writes of the key `slow`.
+fn replies_by_send(input: &str) -> Vec<usize> {
+    let mut core = core(&format!("SELECT 1\n{input}"));
+    let mut chunks = Chunks::default();
+    let mut sends = Vec::new();
+    for _ in 0..100 {
+        core.gateway.begin(core.moment);
+        core.gateway.advance(&mut Anyone);
+        for (_, request) in core.gateway.poll_requests() {
+            if !request.payload().starts_with(b"slow") {
+                core.reply(&answer(&request.to_frame(&mut chunks), Status::Ok, 1, &[]));
+            }
+        }
+        while let Some(id) = core.gateway.poll_changed() {
+            let mut output = Vec::new();
+            core.gateway.take_output(id, |bytes| output.append(bytes));
+            if !output.is_empty() {
+                sends.push(output.len() / "+OK\r\n".len());
+                core.gateway.sent(id, 0);
+            }
+        }
+    }
+    sends
+}
+
+#[test]
+fn the_replies_to_consecutive_barriers_share_a_send_unless_one_has_to_wait() {
+    let write = "MSET a 1 b 1\n";
+    // The reply to `SELECT` leaves while the sessions are being opened.
+    assert_eq!(replies_by_send(write), [1, 1]);
+    assert_eq!(replies_by_send(&write.repeat(20)), [1, 16, 4]);
+    assert_eq!(replies_by_send(&format!("{write}{write}MSET a 1 slow 1\n")), [1, 2]);
 }
