@@ -8,6 +8,7 @@
 //! - Between two calls of [`Call::pace`] it handles one batch of elements, or reads its arguments once. Work is counted in bytes too.
 
 mod algebra;
+mod batch;
 pub(crate) mod bits;
 pub mod dump;
 pub(crate) mod fiber;
@@ -26,6 +27,7 @@ mod pile;
 pub mod set;
 pub mod sort;
 pub(crate) mod span;
+mod splice;
 pub mod stream;
 pub(crate) mod subsequence;
 pub mod waiting;

@@ -15,7 +15,7 @@ use generation_proto::collection::expiry::{
 };
 
 use super::Call;
-use super::members::{Name, name_of};
+use super::members::{self, Name, name_of};
 use super::pace::LONG;
 use crate::value::Error;
 
@@ -149,7 +149,7 @@ impl Fields {
         (field, value): (&[u8], &[u8]),
         lifetime: Lifetime,
     ) -> Result<bool, Error> {
-        if !self.is_marked && !matches!(lifetime, Lifetime::Until(_)) {
+        if self.is_plain(lifetime) {
             return call.put(self.key, Hash, (&name_of(&[], field), value));
         }
         self.put_expiring(call, (field, value), lifetime)
@@ -200,6 +200,11 @@ impl Fields {
             }
         }
         Ok(())
+    }
+
+    /// Whether the write of a field concerns no other element.
+    const fn is_plain(self, lifetime: Lifetime) -> bool {
+        !self.is_marked && !matches!(lifetime, Lifetime::Until(_))
     }
 
     fn name(self, field: &[u8]) -> Name {
@@ -264,6 +269,59 @@ impl Fields {
         }
         self.is_marked = true;
         call.splice(self.key, Hash, 0..0, &[(&[], &[])])
+    }
+}
+
+/// Writes fields of the first key: together while none has an expiry, and otherwise one by one, each with its elements of the index.
+/// Its owner ends with [`Writer::finish`].
+#[derive(Debug)]
+pub(super) struct Writer {
+    fields: Fields,
+    plain: members::Writer,
+    /// The fields that it has added or deleted one by one.
+    counted: usize,
+}
+
+impl Writer {
+    /// A writer of at most `count` fields.
+    #[inline]
+    pub(super) fn new(call: &Call<'_>, count: usize) -> Result<Self, Error> {
+        Ok(Self {
+            fields: Fields::of(call, 0)?,
+            plain: members::Writer::new(Hash, count),
+            counted: 0,
+        })
+    }
+
+    /// Sets a field whose length has been checked.
+    #[inline]
+    pub(super) fn put(
+        &mut self,
+        call: &mut Call<'_>,
+        (field, value): (&[u8], &[u8]),
+        lifetime: Lifetime,
+    ) -> Result<(), Error> {
+        if self.fields.is_plain(lifetime) {
+            return self.plain.write(call, field, Some(value));
+        }
+        self.plain.apply(call)?;
+        self.counted += usize::from(self.fields.put_expiring(call, (field, value), lifetime)?);
+        Ok(())
+    }
+
+    #[inline]
+    pub(super) fn delete(&mut self, call: &mut Call<'_>, field: &[u8]) -> Result<(), Error> {
+        if !self.fields.is_marked {
+            return self.plain.write(call, field, None);
+        }
+        self.counted += usize::from(self.fields.delete(call, field)?);
+        Ok(())
+    }
+
+    /// Returns how many fields it has added or deleted.
+    #[inline]
+    pub(super) fn finish(mut self, call: &mut Call<'_>) -> Result<usize, Error> {
+        Ok(self.plain.apply(call)? + self.counted)
     }
 }
 

@@ -4,6 +4,7 @@ mod grid;
 pub(crate) mod search;
 
 use self::grid::Place;
+use super::zset::writer::{Rule, Writer};
 use super::zset::{self, len_of};
 use super::{Call, Outcome, count, reply};
 use crate::number::parse_f64;
@@ -58,7 +59,6 @@ fn shown_place(call: &Call<'_>, place: Place) -> Value<'static> {
 }
 
 /// `GEOADD`.
-#[expect(clippy::float_cmp, reason = "a score has changed unless it is the same number")]
 pub(crate) fn add(call: &mut Call<'_>) -> Outcome {
     let args = call.args;
     let mut flags = [false; 3];
@@ -80,16 +80,17 @@ pub(crate) fn add(call: &mut Call<'_>) -> Outcome {
         call.check_len(args.at(at + 2).len())?;
     }
     len_of(call, 0)?;
-    let mut counted = 0_usize;
+    let rule = Rule {
+        wants_member: (nx || xx).then_some(xx),
+        wants_order: None,
+        counts_changes,
+    };
+    let mut writer = Writer::new(rule, places.len());
     for (score, member) in places {
         call.pace()?;
-        let (old, new) = zset::put(call, member, |old| {
-            let is_allowed = if old.is_some() { !nx } else { !xx };
-            Ok(is_allowed.then_some(score))
-        })?;
-        counted += usize::from(new.is_some() && old.is_none_or(|old| counts_changes && old != score));
+        writer.put(call, member, score)?;
     }
-    count(counted)
+    count(writer.finish(call)?)
 }
 
 /// `GEODIST`.

@@ -2,7 +2,7 @@
 
 pub(crate) mod expiry;
 
-use super::fields::{Fields, Lifetime};
+use super::fields::{Fields, Lifetime, Writer};
 use super::members::{self, Scanned, member_of};
 use super::{Call, Outcome, Shape, count, ranged, reply, span};
 use crate::number::{Decimal, add_decimals, parse_i64};
@@ -24,18 +24,17 @@ fn put(call: &mut Call<'_>, mut fields: Fields, (field, value): (&[u8], &[u8])) 
 
 fn put_all(call: &mut Call<'_>) -> Result<usize, Error> {
     let args = call.args;
-    let mut added = 0;
     if !args.len().is_multiple_of(2) {
         return Err(call.arity());
     }
-    let mut fields = Fields::of(call, 0)?;
+    let mut writer = Writer::new(call, args.len() / 2 - 1)?;
     let pairs = || (1..args.len() / 2).map(|pair| (args.at(2 * pair), args.at(2 * pair + 1)));
     pairs().try_for_each(|(field, value)| call.check_len(field.len() + value.len()))?;
     for pair in pairs() {
         call.pace()?;
-        added += usize::from(fields.put(call, pair, Lifetime::Endless)?);
+        writer.put(call, pair, Lifetime::Endless)?;
     }
-    Ok(added)
+    writer.finish(call)
 }
 
 /// The reply that shows every field.
@@ -81,13 +80,12 @@ pub(crate) fn get_many(call: &mut Call<'_>) -> Outcome {
 }
 
 pub(crate) fn delete(call: &mut Call<'_>) -> Outcome {
-    let mut fields = Fields::of(call, 0)?;
-    let mut removed = 0_usize;
+    let mut writer = Writer::new(call, call.args.len() - 2)?;
     for field in call.args.from(2) {
         call.pace()?;
-        removed += usize::from(fields.delete(call, field)?);
+        writer.delete(call, field)?;
     }
-    count(removed)
+    count(writer.finish(call)?)
 }
 
 pub(crate) fn len(call: &mut Call<'_>) -> Outcome {

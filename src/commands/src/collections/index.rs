@@ -23,6 +23,9 @@ const WHOLE_BYTES: usize = 128;
 /// The least that an abridged element has of its member. A shorter member cannot come between the two.
 const START_BYTES: usize = 32;
 
+/// The bytes that a name in the order of scores shares with an abridged member's if it comes between the two.
+const SHARED_BYTES: usize = 1 + size_of::<Score>() + START_BYTES;
+
 /// A score in its sortable form.
 pub(super) type Score = [u8; 8];
 
@@ -33,10 +36,15 @@ pub(super) fn ranked_name(score: [u8; 8], member: &[u8]) -> Vec<u8> {
 
 /// The name that a member has if it is abridged.
 fn abridged_name(member: &[u8]) -> Option<[u8; 9]> {
-    let hash = (member.len() > WHOLE_BYTES).then(|| hash_of(member))?;
+    let hash = is_long_member(member).then(|| hash_of(member))?;
     let mut name = [BY_MEMBER; 9];
     name[1..].copy_from_slice(&hash.rotate_left(32).to_be_bytes());
     (hash_of(&name[1 + POSITION_LEN..]) as u32 != hash as u32).then_some(name)
+}
+
+/// Whether a member is long enough to be abridged.
+pub(super) const fn is_long_member(member: &[u8]) -> bool {
+    member.len() > WHOLE_BYTES
 }
 
 /// Whether the member of a whole name is long enough to be abridged.
@@ -72,43 +80,63 @@ pub(super) fn put(
 ) -> Result<(), Error> {
     let member = member_of(&name[1..]);
     let replaced = rank..rank + u64::from(old.is_some());
-    let is_short = !is_long(name);
-    if is_short {
-        call.splice(key, SortedSet, replaced.clone(), &[(name, &score)])?;
+    if !is_long(name) {
+        call.splice(key, SortedSet, replaced, &[(name, &score)])?;
+        return put_ranked(call, key, member, old, score);
     }
     // The new element comes before the old one goes, so that the key stays.
     let ranked = ranked_name(score, member);
-    if !is_short {
-        call.put(key, SortedSet, (&ranked, &[]))?;
-        call.splice(key, SortedSet, replaced.start + 1..replaced.end + 1, &[])?;
-    }
+    call.put(key, SortedSet, (&ranked, &[]))?;
+    call.splice(key, SortedSet, replaced.start + 1..replaced.end + 1, &[])?;
     if let Some(old) = old {
         call.delete(key, SortedSet, &ranked_name(old, member))?;
     }
     let (rank, _) = call.search(key, &ranked);
-    if is_short {
-        call.splice(key, SortedSet, rank..rank, &[(&ranked, &[])])?;
+    let is_free = |name: &[u8; 9]| call.search(key, name).1.is_none();
+    if let Some(abridged) = abridged_name(member).filter(is_free) {
+        let before = rank.checked_sub(1).map_or(&[][..], |rank| call.element(key, rank).0);
+        let value = start_after(before, &ranked);
+        call.put(key, SortedSet, (&abridged, value))?;
     } else {
-        let is_free = |name: &[u8; 9]| call.search(key, name).1.is_none();
-        if let Some(abridged) = abridged_name(member).filter(is_free) {
-            let before = rank.checked_sub(1).map_or(&[][..], |rank| call.element(key, rank).0);
-            let value = start_after(before, &ranked);
-            call.put(key, SortedSet, (&abridged, value))?;
-        } else {
-            call.put(key, SortedSet, (name, &score))?;
-        }
+        call.put(key, SortedSet, (name, &score))?;
     }
+    lengthen_next(call, key, rank, &ranked)
+}
+
+/// Gives a short member its place in the order of scores, after its element of the index has been written.
+#[inline]
+pub(super) fn put_ranked(
+    call: &mut Call<'_>,
+    key: usize,
+    member: &[u8],
+    old: Option<Score>,
+    score: Score,
+) -> Result<(), Error> {
+    if let Some(old) = old {
+        call.delete(key, SortedSet, &ranked_name(old, member))?;
+    }
+    let ranked = ranked_name(score, member);
+    let (rank, _) = call.search(key, &ranked);
+    call.splice(key, SortedSet, rank..rank, &[(&ranked, &[])])?;
     if member.len() >= START_BYTES {
         lengthen_next(call, key, rank, &ranked)?;
     }
     Ok(())
 }
 
+/// Whether a new element in the order of scores may come between the element of a rank and its abridged start. Only [`put_ranked`] may
+/// add it then.
+pub(super) fn may_hide_next(call: &Call<'_>, key: usize, rank: u64, ranked: &[u8]) -> bool {
+    ranked.len() >= SHARED_BYTES && {
+        let next = call.element(key, rank).0;
+        is_long_member(members::ranked(next).0) && next[..SHARED_BYTES] == ranked[..SHARED_BYTES]
+    }
+}
+
 /// Keeps the member after a new one, which has this rank and name, the first that is not before its start.
 fn lengthen_next(call: &mut Call<'_>, key: usize, rank: u64, ranked: &[u8]) -> Result<(), Error> {
     let next = call.element(key, rank + 1).0;
-    let least = 1 + size_of::<Score>() + START_BYTES;
-    if next.get(..least) != ranked.get(..least) {
+    if next.get(..SHARED_BYTES) != ranked.get(..SHARED_BYTES) {
         return Ok(());
     }
     call.spend_bytes(next.len());

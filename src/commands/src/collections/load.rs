@@ -4,10 +4,11 @@
 use generation_proto::collection::stream::{Record, State};
 use generation_proto::collection::{Item, Kind, Load};
 
-use super::fields::{Fields, Lifetime};
+use super::fields::{self, Fields, Lifetime};
 use super::stream::group::GroupOf;
 use super::stream::{self, Head};
-use super::{Call, Held, Outcome, count, set, zset};
+use super::zset::writer::{Rule, Writer};
+use super::{Call, Held, Outcome, count, members};
 use crate::value::Error;
 
 const OUT_OF_TURN: Error = Error::new("ERR the key does not hold the earlier parts of this collection: start it again");
@@ -61,9 +62,51 @@ pub(super) fn extend<'e>(
     kind: Kind,
     mut items: impl Iterator<Item = Item<'e>>,
 ) -> Result<(), Error> {
-    if kind != Kind::List {
-        return items.try_for_each(|item| call.pace().and_then(|()| add(call, kind, item)));
+    let most = items.size_hint().1.unwrap_or(usize::MAX);
+    match kind {
+        Kind::List => extend_list(call, items),
+        Kind::Hash => {
+            let mut writer = fields::Writer::new(call, most)?;
+            for (name, value, expiry) in items {
+                call.pace()?;
+                call.check_len(name.len() + value.len())?;
+                expiry.map_or(Ok(()), |_| Fields::check_expirable(name))?;
+                let lifetime = expiry.map_or(Lifetime::Endless, |at_ms| Lifetime::Until(call.clock().of_wall(at_ms)));
+                writer.put(call, (name, value), lifetime)?;
+            }
+            writer.finish(call).map(drop)
+        }
+        Kind::Set => {
+            let mut writer = members::Writer::new(kind, most);
+            for (name, ..) in items {
+                call.pace()?;
+                call.check_len(name.len())?;
+                writer.write(call, name, Some(&[]))?;
+            }
+            writer.apply(call).map(drop)
+        }
+        Kind::SortedSet => {
+            let mut writer = Writer::new(Rule::default(), most);
+            for (name, value, _) in items {
+                call.pace()?;
+                let score = value.try_into().ok().map(f64::from_le_bytes);
+                let score = score.filter(|score| !score.is_nan());
+                let score = score.ok_or(Error::new("ERR a score is not a number"))?;
+                call.check_len(name.len())?;
+                writer.put(call, name, score)?;
+            }
+            writer.finish(call).map(drop)
+        }
+        _ => items.try_for_each(|(name, value, _)| {
+            call.pace()?;
+            let record = Record::decode(name, value).ok_or(Error::new("ERR an item is not a record of a stream"))?;
+            add_record(call, &record)
+        }),
     }
+}
+
+fn extend_list<'e>(call: &mut Call<'_>, items: impl Iterator<Item = Item<'e>>) -> Result<(), Error> {
+    let kind = Kind::List;
     let limit = call.setting.longest_value();
     let len = call.count(0, kind)?;
     let mut longest = 0;
@@ -73,32 +116,6 @@ pub(super) fn extend<'e>(
     });
     call.insert((0, kind), len, values)?;
     call.check_len(longest)
-}
-
-fn add(call: &mut Call<'_>, kind: Kind, (name, value, expiry): Item<'_>) -> Result<(), Error> {
-    match kind {
-        Kind::Hash => {
-            call.check_len(name.len() + value.len())?;
-            expiry.map_or(Ok(()), |_| Fields::check_expirable(name))?;
-            let lifetime = expiry.map_or(Lifetime::Endless, |at_ms| Lifetime::Until(call.clock().of_wall(at_ms)));
-            Fields::of(call, 0)?.put(call, (name, value), lifetime).map(drop)
-        }
-        Kind::Set => set::put(call, 0, name).map(drop),
-        Kind::SortedSet => {
-            let score = value
-                .try_into()
-                .ok()
-                .map(f64::from_le_bytes)
-                .filter(|score| !score.is_nan());
-            let score = score.ok_or(Error::new("ERR a score is not a number"))?;
-            call.check_len(name.len())?;
-            zset::put(call, name, |_| Ok(Some(score))).map(drop)
-        }
-        _ => add_record(
-            call,
-            &Record::decode(name, value).ok_or(Error::new("ERR an item is not a record of a stream"))?,
-        ),
-    }
 }
 
 fn add_record(call: &mut Call<'_>, record: &Record<'_>) -> Result<(), Error> {

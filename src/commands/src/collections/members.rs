@@ -1,13 +1,14 @@
-//! What hashes, sets and sorted sets share: members in the order of their positions, scans of them, and random draws.
+//! What hashes, sets and sorted sets share: members in the order of their positions, writes and scans of them, and random draws.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use generation_proto::collection::{BY_SCORE, POSITION_LEN, score_of};
+use generation_proto::collection::{BY_SCORE, Kind, POSITION_LEN, score_of};
 use generation_proto::glob::Glob;
 use siphasher::sip::SipHasher13;
 use smallvec::SmallVec;
 
+use super::batch::{Accept, Batch, Change, Found};
 use super::{Call, Element, Outcome, negatable, reply};
 use crate::scan::{INVALID_CURSOR, matches};
 use crate::value::{Error, Value};
@@ -67,6 +68,51 @@ pub(super) fn member_of(name: &[u8]) -> &[u8] {
 pub(super) fn ranked(name: &[u8]) -> (&[u8], f64) {
     let parts = name.get(1..).and_then(<[u8]>::split_first_chunk);
     parts.map_or((name, 0.0), |(score, member)| (member, score_of(*score)))
+}
+
+/// Writes members of the first key, which is a set or a hash without expiries. Its owner ends with [`Writer::apply`].
+#[derive(Debug)]
+pub(super) struct Writer {
+    batch: Batch,
+    kind: Kind,
+    counted: usize,
+}
+
+impl Writer {
+    /// A writer of at most so many members.
+    #[inline]
+    pub(super) const fn new(kind: Kind, members: usize) -> Self {
+        Self {
+            batch: Batch::new((0, kind), members),
+            kind,
+            counted: 0,
+        }
+    }
+
+    /// Gives a member a value, or without one removes it. Their lengths have been checked.
+    #[inline]
+    pub(super) fn write(&mut self, call: &mut Call<'_>, member: &[u8], value: Option<&[u8]>) -> Result<(), Error> {
+        let name = &name_of(&[], member);
+        let accept = Self::counting(self.kind, &mut self.counted);
+        self.batch.add(call, Change { name, value }, accept)
+    }
+
+    /// Makes the writes that it holds. Returns how many members it has added or removed in all.
+    #[inline]
+    pub(super) fn apply(&mut self, call: &mut Call<'_>) -> Result<usize, Error> {
+        self.batch.apply(call, Self::counting(self.kind, &mut self.counted))?;
+        Ok(self.counted)
+    }
+
+    /// A field is written even if it has that value, but a set's member only if it comes or goes.
+    #[inline]
+    fn counting(kind: Kind, counted: &mut usize) -> impl Accept {
+        move |_: &Call<'_>, change: Change<'_>, found: Found<'_>| {
+            let counts = change.value.is_some() != found.value.is_some();
+            *counted += usize::from(counts);
+            Ok(counts || kind == Kind::Hash)
+        }
+    }
 }
 
 /// Turns a stored value into what a client sees.

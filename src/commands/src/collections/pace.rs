@@ -20,7 +20,7 @@ pub(crate) const SLICE_WORK: usize = 100_000;
 pub(crate) const WINDOW: usize = 64;
 
 /// The elements and the bytes after which an edit takes no more.
-const BATCH_ELEMENTS: usize = 1_024;
+pub(super) const BATCH_ELEMENTS: usize = 1_024;
 pub(super) const BATCH_BYTES: usize = 256 << 10;
 
 /// Ends a read that is too long for one piece. No client sees it: the gateway sends the read again as a procedure.
@@ -188,15 +188,6 @@ impl Call<'_> {
             bytes += len;
         }
         self.splice(key, kind, rank..rank, &batch)
-    }
-
-    /// Removes the elements of some ascending ranks.
-    pub(super) fn cut(&mut self, key: usize, kind: Kind, ranks: &[u64]) -> Result<(), Error> {
-        for run in ranks.chunk_by(|rank, next| rank + 1 == *next).rev() {
-            self.pace()?;
-            self.splice(key, kind, run[0]..run[0] + run.len() as u64, &[])?;
-        }
-        Ok(())
     }
 
     /// Counts bytes that are copied, hashed or compared.

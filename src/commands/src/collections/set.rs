@@ -3,44 +3,38 @@
 use generation_proto::collection::Kind::Set;
 
 use super::algebra::Combination;
-use super::members::{self, Scanned, member_of, name_of};
+use super::members::{self, Scanned, Writer, member_of, name_of};
 use super::{Call, Operation, Outcome, Shape, at_least, count, negatable, positive, ranged, reply, span};
 use crate::value::{Error, Value};
 use crate::word::Word;
+
+/// The members that `SPOP` draws before it removes them.
+const POPPED_AT_ONCE: u64 = 512;
 
 fn has(call: &Call<'_>, key: usize, member: &[u8]) -> bool {
     call.search(key, &name_of(&[], member)).1.is_some()
 }
 
-/// Returns whether the member is new.
-pub(super) fn put(call: &mut Call<'_>, key: usize, member: &[u8]) -> Result<bool, Error> {
-    call.check_len(member.len())?;
-    let name = name_of(&[], member);
-    let (rank, None) = call.search(key, &name) else {
-        return Ok(false);
-    };
-    call.splice(key, Set, rank..rank, &[(&name, &[])]).map(|()| true)
+/// Adds the members that the arguments name, or without a value removes them. Replies with the number that this affects.
+#[inline]
+fn write_all(call: &mut Call<'_>, value: Option<&[u8]>) -> Outcome {
+    let mut writer = Writer::new(Set, call.args.len() - 2);
+    for member in call.args.from(2) {
+        call.pace()?;
+        writer.write(call, member, value)?;
+    }
+    count(writer.apply(call)?)
 }
 
 pub(crate) fn add(call: &mut Call<'_>) -> Outcome {
     call.count(0, Set)?;
     call.args.from(2).try_for_each(|member| call.check_len(member.len()))?;
-    let mut added = 0_usize;
-    for member in call.args.from(2) {
-        call.pace()?;
-        added += usize::from(put(call, 0, member)?);
-    }
-    count(added)
+    write_all(call, Some(&[]))
 }
 
 pub(crate) fn remove(call: &mut Call<'_>) -> Outcome {
     call.count(0, Set)?;
-    let mut removed = 0_usize;
-    for member in call.args.from(2) {
-        call.pace()?;
-        removed += usize::from(call.delete(0, Set, &name_of(&[], member))?);
-    }
-    count(removed)
+    write_all(call, None)
 }
 
 pub(crate) fn len(call: &mut Call<'_>) -> Outcome {
@@ -69,8 +63,12 @@ pub(crate) fn transfer(call: &mut Call<'_>) -> Outcome {
     call.count(1, Set)?;
     let is_there = has(call, 0, member);
     if is_there && args.at(1) != args.at(2) {
-        put(call, 1, member)?;
-        call.delete(0, Set, &name_of(&[], member))?;
+        call.check_len(member.len())?;
+        let name = name_of(&[], member);
+        if let (rank, None) = call.search(1, &name) {
+            call.splice(1, Set, rank..rank, &[(&name, &[])])?;
+        }
+        call.delete(0, Set, &name)?;
     }
     count(is_there)
 }
@@ -81,29 +79,54 @@ pub(crate) fn pop(call: &mut Call<'_>) -> Outcome {
     }
     let wanted = call.args.get(2).map(positive).transpose()?;
     let len = call.count(0, Set)?;
-    let take = |call: &mut Call<'_>, len| {
-        let rank = call.draw(len);
-        let member = call.copied(member_of(call.element(0, rank).0));
-        call.splice(0, Set, rank..rank + 1, &[]).map(|()| member)
-    };
     reply(match wanted {
         None if len == 0 => Value::Nil,
-        None => take(call, len)?,
+        None => {
+            let rank = call.draw(len);
+            let member = call.copied(member_of(call.element(0, rank).0));
+            call.splice(0, Set, rank..rank + 1, &[])?;
+            member
+        }
         Some(wanted) if wanted >= len => {
             let all = span::whole(call, 0, 0..len, false, Shape::Members)?;
             call.splice(0, Set, 0..len, &[])?;
             all
         }
-        Some(wanted) => {
-            let mut rows = call.rows();
-            for taken in 0..wanted {
-                call.pace()?;
-                let member = take(call, len - taken)?;
-                call.show(&mut rows, &member)?;
-            }
-            rows.set()
-        }
+        Some(wanted) => pop_some(call, len, wanted)?,
     })
+}
+
+/// Removes fewer members than the first key's `len`, in a random order.
+fn pop_some(call: &mut Call<'_>, len: u64, wanted: u64) -> Result<Value<'static>, Error> {
+    let mut rows = call.rows();
+    let mut drawn = Vec::new();
+    for taken in 1..=wanted {
+        call.pace()?;
+        let place = call.draw(len + 1 - taken);
+        let rank = insert_free(&mut drawn, place);
+        call.show(&mut rows, &Value::Bulk(member_of(call.element(0, rank).0).into()))?;
+        if taken == wanted || taken.is_multiple_of(POPPED_AT_ONCE) {
+            call.cut(0, Set, &drawn)?;
+            drawn.clear();
+        }
+    }
+    Ok(rows.set())
+}
+
+/// Adds to some ascending ranks the one that has this place among all others, and returns it.
+fn insert_free(ranks: &mut Vec<u64>, place: u64) -> u64 {
+    let mut within = 0..ranks.len();
+    while !within.is_empty() {
+        let middle = within.start.midpoint(within.end);
+        if ranks[middle] - middle as u64 <= place {
+            within.start = middle + 1;
+        } else {
+            within.end = middle;
+        }
+    }
+    let rank = place + within.start as u64;
+    ranks.insert(within.start, rank);
+    rank
 }
 
 pub(crate) fn draw(call: &mut Call<'_>) -> Outcome {

@@ -12,6 +12,7 @@ use std::ops::Range;
 use generation_proto::collection::Kind::Stream;
 use generation_proto::collection::stream::{Fields, Id, Record, STATE, State, entry_name};
 
+use super::batch::{Batch, Change, Found};
 use super::{Call, End, Outcome, Shape, count, ranged, reply};
 use crate::number::put_u64;
 use crate::value::{Error, Value};
@@ -288,13 +289,21 @@ pub(crate) fn delete(call: &mut Call<'_>) -> Outcome {
     let Some(Head { mut state, .. }) = Head::of(call, 0)? else {
         return count(0);
     };
+    let ids = parse_ids(call, 2)?;
+    let mut batch = Batch::new((0, Stream), ids.len());
     let mut removed = 0_usize;
-    for id in parse_ids(call, 2)? {
-        call.pace()?;
-        if call.delete(0, Stream, &entry_name(id))? {
-            (state.max_deleted_id, removed) = (state.max_deleted_id.max(id), removed + 1);
+    let mut accept = |_: &Call<'_>, change: Change<'_>, found: Found<'_>| {
+        if found.value.is_some() {
+            state.max_deleted_id = state.max_deleted_id.max(Id::ending(change.name));
+            removed += 1;
         }
+        Ok(true)
+    };
+    for id in ids {
+        call.pace()?;
+        batch.add(call, Change::removal(&entry_name(id)), &mut accept)?;
     }
+    batch.apply(call, accept)?;
     if removed > 0 {
         put(call, 0, &Record::State(state))?;
     }

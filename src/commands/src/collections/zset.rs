@@ -3,13 +3,17 @@
 
 pub(crate) mod combine;
 pub(crate) mod range;
+pub(super) mod writer;
 
+use std::cmp::Ordering;
 use std::ops::Range;
 
 use generation_proto::collection::Kind::SortedSet;
 use generation_proto::collection::{BY_MEMBER, BY_SCORE, score_of, sortable};
 
+use self::writer::{Rule, Writer};
 use super::algebra::Members;
+use super::batch::{self, Batch};
 use super::index::{self, ranked_name};
 use super::members::{self, Scanned, member_of, name_of, ranked};
 use super::pile::Pile;
@@ -36,22 +40,6 @@ pub(super) fn rank_of_score(call: &Call<'_>, key: usize, score: f64) -> u64 {
     call.search(key, &ranked_name(sortable(score), &[])).0
 }
 
-/// Gives a member of the first key the score that `decide` makes of its present one, if any. Returns both.
-pub(super) fn put(
-    call: &mut Call<'_>,
-    member: &[u8],
-    decide: impl FnOnce(Option<f64>) -> Result<Option<f64>, Error>,
-) -> Result<(Option<f64>, Option<f64>), Error> {
-    let name = name_of(&[BY_MEMBER], member);
-    let found = index::find(call, 0, &name);
-    let old = found.1.map(score_of);
-    let new = decide(old)?;
-    if let Some(score) = new.map(sortable).filter(|new| Some(*new) != old.map(sortable)) {
-        index::put(call, 0, &name, found, score)?;
-    }
-    Ok((old, new))
-}
-
 /// Removes the members of some ranks that `is_taken` chooses. Returns their number.
 fn take(
     call: &mut Call<'_>,
@@ -61,20 +49,27 @@ fn take(
 ) -> Result<u64, Error> {
     let mut removed = 0;
     while !ranks.is_empty() {
-        let mut batch = Pile::new();
+        let mut short = Batch::new((key, SortedSet), usize::MAX);
+        let mut long = Pile::new();
         let mut taken = Vec::new();
         call.walk(key, ranks.clone(), true, |call, (name, _)| {
             ranks.end -= 1;
             call.spend_bytes(name.len());
-            if is_taken(ranked(name).0) {
+            let member = ranked(name).0;
+            if is_taken(member) {
                 taken.push(ranks.end);
-                batch.push(call, &[ranked(name).0], ())?;
+                if index::is_long_member(member) {
+                    long.push(call, &[member], ())?;
+                } else {
+                    short.push(call, &[&name_of(&[BY_MEMBER], member)], None);
+                }
             }
-            Ok(batch.has_room())
+            Ok(long.has_room() && !short.is_full())
         })?;
         taken.reverse();
         call.cut(key, SortedSet, &taken)?;
-        for (member, ()) in batch.iter() {
+        short.apply(call, batch::always())?;
+        for (member, ()) in long.iter() {
             call.pace()?;
             index::remove(call, key, member)?;
         }
@@ -146,7 +141,6 @@ pub(super) fn store(call: &mut Call<'_>, key: usize, mut members: Members) -> Ou
     count(len)
 }
 
-#[expect(clippy::float_cmp, reason = "a score has changed unless it is the same number")]
 pub(crate) fn add(call: &mut Call<'_>, is_incrby: bool) -> Outcome {
     let args = call.args;
     let mut flags = [false, false, false, false, false, is_incrby];
@@ -179,42 +173,27 @@ pub(crate) fn add(call: &mut Call<'_>, is_incrby: bool) -> Outcome {
         call.check_len(member.len())?;
     }
     len_of(call, 0)?;
-    let mut counted = 0_usize;
-    let mut last = None;
+    let rule = Rule {
+        wants_member: (nx || xx).then_some(xx),
+        wants_order: (gt || lt).then_some(if gt { Ordering::Greater } else { Ordering::Less }),
+        counts_changes,
+    };
+    let mut writer = Writer::new(rule, (args.len() - at) / 2);
     for (score, member) in pairs() {
         call.proceed(4);
-        let decide = |old: Option<f64>| {
-            let new = score.unwrap_or_default() + old.filter(|_| is_added).unwrap_or_default();
-            match old {
-                None => Ok((!xx).then_some(new)),
-                Some(_) if nx => Ok(None),
-                Some(_) if new.is_nan() => Err(Error::new("ERR resulting score is not a number (NaN)")),
-                Some(old) => Ok((!(gt && new <= old || lt && new >= old)).then_some(new)),
-            }
-        };
-        let old;
-        (old, last) = put(call, member, decide)?;
-        counted += usize::from(last.is_some_and(|new| old.is_none_or(|old| counts_changes && old != new)));
+        let score = score.unwrap_or_default();
+        if is_added {
+            return reply(writer::increment(call, rule, member, score)?.map_or(Value::Nil, Value::Double));
+        }
+        writer.put(call, member, score)?;
     }
-    if is_added {
-        reply(last.map_or(Value::Nil, Value::Double))
-    } else {
-        count(counted)
-    }
+    count(writer.finish(call)?)
 }
 
 pub(crate) fn remove(call: &mut Call<'_>) -> Outcome {
     len_of(call, 0)?;
-    let mut removed = 0_usize;
-    for member in call.args.from(2) {
-        call.pace()?;
-        if let (rank, Some(score)) = index::find(call, 0, &name_of(&[BY_MEMBER], member)) {
-            let name = ranked_name(score, member);
-            call.splice(0, SortedSet, rank..rank + 1, &[])?;
-            removed += usize::from(call.delete(0, SortedSet, &name)?);
-        }
-    }
-    count(removed)
+    let args = call.args;
+    count(writer::remove(call, args.from(2), args.len() - 2)?)
 }
 
 pub(crate) fn len(call: &mut Call<'_>) -> Outcome {

@@ -1,6 +1,7 @@
 //! Drives the commands of the table with hostile sizes, and measures each slice. The arguments come from the syntax of each row.
 
 mod long_members;
+mod many_members;
 mod memory;
 mod model;
 

@@ -2,7 +2,7 @@
 //!
 //! A time that has passed deletes the field at once, which the command [notes](Call::noted).
 
-use crate::collections::fields::{Fields, Lifetime};
+use crate::collections::fields::{Fields, Lifetime, Writer};
 use crate::collections::{Call, Outcome, count, reply};
 use crate::value::{Error, Value, shown};
 use crate::word::integer;
@@ -290,16 +290,20 @@ pub(crate) fn set(call: &mut Call<'_>) -> Outcome {
         }
     }
     let lifetime = options.lifetime.unwrap_or(Lifetime::Endless);
-    for (field, value) in pairs() {
-        call.pace()?;
-        match lifetime {
-            Lifetime::Until(at_ms) if delete_if_over(call, &mut fields, field, at_ms)? => {}
-            Lifetime::Until(_) => {
+    if let Lifetime::Until(at_ms) = lifetime {
+        for (field, value) in pairs() {
+            call.pace()?;
+            if !delete_if_over(call, &mut fields, field, at_ms)? {
                 fields.put(call, (field, value), lifetime)?;
                 fields.help_sweep(call)?;
             }
-            _ => _ = fields.put(call, (field, value), lifetime)?,
         }
+        return count(1);
     }
-    count(1)
+    let mut writer = Writer::new(call, layout.fields.len())?;
+    for pair in pairs() {
+        call.pace()?;
+        writer.put(call, pair, lifetime)?;
+    }
+    writer.finish(call).and_then(|_| count(1))
 }

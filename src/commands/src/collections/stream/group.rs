@@ -8,6 +8,7 @@ use generation_proto::collection::stream::{
 };
 
 use super::{Head, parse_bound, parse_id, parse_ids, put};
+use crate::collections::batch::{Batch, Change, Found, always};
 use crate::collections::{Call, Held, Outcome, count, reply};
 use crate::value::{Error, Value, shown};
 use crate::word::integer;
@@ -93,24 +94,50 @@ impl GroupOf<'_> {
 
     /// Makes an entry pending, or changes that.
     pub(in crate::collections) fn assign(self, call: &mut Call<'_>, id: Id, pending: Pending<'_>) -> Result<(), Error> {
+        let mut batch = self.batch(1);
+        self.assign_in(call, &mut batch, id, pending)?;
+        batch.apply(call, always())
+    }
+
+    /// A batch for changes to at most so many pending entries.
+    pub(super) const fn batch(self, entries: usize) -> Batch {
+        Batch::new((self.key, Stream), entries)
+    }
+
+    /// [`GroupOf::assign`] in a batch that has no change to this entry.
+    pub(super) fn assign_in(
+        self,
+        call: &mut Call<'_>,
+        batch: &mut Batch,
+        id: Id,
+        pending: Pending<'_>,
+    ) -> Result<(), Error> {
         let owner = self.pending(call, id).map(|(owner, ..)| owner);
-        put(call, self.key, &Record::Pending(self.name, id, pending))?;
+        let (name, value) = Record::Pending(self.name, id, pending).encode();
+        batch.add(call, Change::put((&name, &value)), always())?;
         if owner.as_deref() != Some(pending.consumer) {
             if let Some(owner) = owner {
-                call.delete(self.key, Stream, &self.pending_name(Some(&owner), id))?;
+                batch.add(call, Change::removal(&self.pending_name(Some(&owner), id)), always())?;
             }
-            call.put(self.key, Stream, (&self.pending_name(Some(pending.consumer), id), &[]))?;
+            let name = self.pending_name(Some(pending.consumer), id);
+            batch.add(call, Change::put((&name, &[])), always())?;
         }
         Ok(())
     }
 
+    /// The names of an entry in its consumer's index and among the pending ones, if it is pending.
+    fn pending_names(self, call: &Call<'_>, id: Id) -> Option<[Vec<u8>; 2]> {
+        let (owner, ..) = self.pending(call, id)?;
+        Some([self.pending_name(Some(&owner), id), self.pending_name(None, id)])
+    }
+
     /// Returns whether the entry was pending.
     pub(super) fn acknowledge(self, call: &mut Call<'_>, id: Id) -> Result<bool, Error> {
-        let Some((owner, ..)) = self.pending(call, id) else {
+        let Some([indexed, pending]) = self.pending_names(call, id) else {
             return Ok(false);
         };
-        call.delete(self.key, Stream, &self.pending_name(Some(&owner), id))?;
-        call.delete(self.key, Stream, &self.pending_name(None, id))
+        call.delete(self.key, Stream, &indexed)?;
+        call.delete(self.key, Stream, &pending)
     }
 
     pub(in crate::collections) fn consumer(self, call: &Call<'_>, consumer: &[u8]) -> Option<Consumer> {
@@ -174,11 +201,20 @@ pub(crate) fn acknowledge(call: &mut Call<'_>) -> Outcome {
     if group.progress(call)?.is_none() {
         return count(0);
     }
+    let ids = parse_ids(call, 3)?;
+    let mut batch = group.batch(ids.len());
     let mut done = 0_usize;
-    for id in parse_ids(call, 3)? {
+    let mut accept = |_: &Call<'_>, change: Change<'_>, found: Found<'_>| {
+        done += usize::from(found.value.is_some() && change.name[0] == PENDING);
+        Ok(true)
+    };
+    for id in ids {
         call.pace()?;
-        done += usize::from(group.acknowledge(call, id)?);
+        for name in group.pending_names(call, id).iter().flatten() {
+            batch.add(call, Change::removal(name), &mut accept)?;
+        }
     }
+    batch.apply(call, accept)?;
     count(done)
 }
 

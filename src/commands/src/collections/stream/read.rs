@@ -7,6 +7,7 @@ use generation_proto::collection::stream::{Group, Id, Pending, Record, entry_nam
 
 use super::group::{GroupOf, checked};
 use super::{Head, LAST_ID, MOST_ENTRIES, between, entry, find, parse_id, put, shown};
+use crate::collections::batch::always;
 use crate::collections::{Call, Outcome, reply};
 use crate::parser::Args;
 use crate::rows::Rows;
@@ -192,7 +193,9 @@ fn deliver(
     let head = Head::of(call, group.key)?.unwrap_or_default();
     let mut progress = group.progress(call)?.unwrap_or_default();
     let first = head.first_id(call, group.key);
-    for rank in after(call, (group.key, progress.last_id), share, taken)? {
+    let ranks = after(call, (group.key, progress.last_id), share, taken)?;
+    let mut batch = group.batch(taken.count as usize);
+    for rank in ranks {
         call.pace()?;
         let id = Id::ending(call.element(group.key, rank).0);
         let is_counted = progress.last_id >= first && !head.has_gaps_from(progress.last_id);
@@ -210,9 +213,10 @@ fn deliver(
                 delivered_at_ms: call.setting.unix_ms,
                 deliveries: 1,
             };
-            group.assign(call, id, pending)?;
+            group.assign_in(call, &mut batch, id, pending)?;
         }
     }
+    batch.apply(call, always())?;
     if taken.count > 0 {
         put(call, group.key, &Record::Group(group.name, progress))?;
     }
@@ -230,6 +234,7 @@ fn repeat(
     let ranks = id.0.checked_add(1).map_or(0..0, |next| {
         group.pending_ranks(call, Some(consumer), (Id(next), LAST_ID))
     });
+    let mut batch = group.batch((ranks.end - ranks.start).min(share.entries) as usize);
     for rank in ranks {
         call.pace()?;
         let id = group.id_at(call, rank);
@@ -248,9 +253,10 @@ fn repeat(
                 delivered_at_ms: call.setting.unix_ms,
                 deliveries: deliveries.saturating_add(1),
             };
-            group.assign(call, id, pending)?;
+            group.assign_in(call, &mut batch, id, pending)?;
         }
     }
+    batch.apply(call, always())?;
     group.see(call, consumer, false)
 }
 

@@ -35,6 +35,10 @@ pub(super) struct Model {
     reply: BytesMut,
     /// In Lua instructions.
     pub(super) work: Cell<usize>,
+    /// The splices so far.
+    pub(super) edits: usize,
+    /// Whether a turn of a function has left its first key with fewer elements than it found.
+    pub(super) has_shortened: bool,
 }
 
 impl Model {
@@ -45,6 +49,17 @@ impl Model {
                 elements.iter().map(|(name, value)| name.len() + value.len()).sum()
             }
             _ => 0,
+        }
+    }
+
+    /// The stored names and values of a collection.
+    pub(super) fn elements(&self, key: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
+        match self.entries.get(key).map(|stored| &**stored) {
+            Some(Stored::Collection(_, elements)) => elements
+                .iter()
+                .map(|(name, value)| (name.to_vec(), value.to_vec()))
+                .collect(),
+            _ => Vec::new(),
         }
     }
 
@@ -123,7 +138,13 @@ impl Draft for Model {
     ) -> Result<(), String> {
         self.open = keys.iter().map(|(_, key, _)| key.to_vec()).collect();
         self.spend(20 * keys.len(), self.open.iter().map(Vec::len).sum());
+        let len = |model: &Self| match model.held(0) {
+            Held::Collection(_, len) => len,
+            Held::Absent | Held::String(_) => 0,
+        };
+        let before = len(self);
         run(self);
+        self.has_shortened |= len(self) < before;
         Ok(())
     }
 
@@ -226,6 +247,7 @@ impl Keyspace for Model {
         let bytes = added.iter().map(|(name, value)| name.len() + value.len()).sum();
         assert!(added.len() <= 2 || bytes <= EDIT_BYTES, "one edit adds {bytes} bytes");
         self.spend(100 + 10 * added.len(), bytes);
+        self.edits += 1;
         let empty = || Rc::new(Stored::Collection(kind, VecDeque::new()));
         let stored = self.entries.entry(self.open[key].clone()).or_insert_with(empty);
         let Stored::Collection(own, elements) = Rc::make_mut(stored) else {
