@@ -555,7 +555,7 @@ impl Service {
             // What the forwarder executes on this node belongs to this turn, whose messages to other nodes it shares.
             self.execute(moment);
         }
-        if !self.procedures.is_idle() {
+        if self.procedures.is_active() {
             self.advance_procedures(moment);
         }
         if self.blocking.is_active() {
@@ -673,6 +673,7 @@ impl Service {
             shards: &mut self.shards,
             budgets: &mut self.budgets,
             access: &mut self.access,
+            forwarder: self.forwarder.as_ref(),
         });
         self.forward(moment.now, Forwarder::has_work, Forwarder::advance);
     }

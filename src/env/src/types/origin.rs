@@ -1,5 +1,7 @@
 //! Where a request came from, which is where its reply goes.
 
+use generation_proto::Opcode;
+
 use crate::types::ids::CoreId;
 
 /// Identifies a channel. Indexes are reused; serials are not, before 2^32 channels.
@@ -50,4 +52,19 @@ pub enum Origin {
         /// The key's position in the request.
         position: u32,
     },
+}
+
+impl Origin {
+    /// Whether its request is a procedure.
+    pub const fn is_procedure(self) -> bool {
+        match self {
+            Self::Channel { opcode, .. } | Self::Mesh { opcode, .. } => is_procedure(opcode),
+            Self::Gather { .. } | Self::MeshGather { .. } => false,
+        }
+    }
+}
+
+/// Whether a request with this code runs as a procedure.
+pub const fn is_procedure(opcode: u8) -> bool {
+    opcode == Opcode::Job.code() || opcode == Opcode::Load.code()
 }

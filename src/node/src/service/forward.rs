@@ -36,7 +36,7 @@ use bytes::{Bytes, BytesMut};
 use generation_commands::procedure::timing::{self, TRANSFER_TIME_PER_BYTE, WAIT_FACTOR};
 use generation_env::types::ids::PeerId;
 use generation_env::types::memory::Room;
-use generation_env::types::origin::{ChannelRef, Origin};
+use generation_env::types::origin::{self, ChannelRef, Origin};
 use generation_env::types::stats::NodeStats;
 use generation_env::types::view::View;
 use generation_mutants::mutants::{Mutant, active};
@@ -318,6 +318,13 @@ impl Forwarder {
 
     pub(super) fn is_idle(&self) -> bool {
         self.tickets.is_empty()
+    }
+
+    /// Whether another node has yet to answer a request that is no procedure.
+    pub(super) fn awaits_plain_replies(&self) -> bool {
+        let is_awaited =
+            |(_, ticket): (usize, &Ticket)| ticket.is_calling && !origin::is_procedure(ticket.frame.opcode);
+        !self.is_idle() && self.tickets.iter().any(is_awaited)
     }
 
     /// Whether [`Forwarder::advance`] has something to do.

@@ -57,6 +57,7 @@ use generation_env::types::origin::Origin;
 use generation_env::types::time::ShardTime;
 use generation_mutants::mutants::{Mutant, active};
 use generation_proto::procedure::ProcedureReply;
+use generation_raft::runtime::current;
 
 use self::draft::{Terms, Work};
 use self::fairness::{Pace, Permit};
@@ -68,6 +69,7 @@ use super::access::{Access, Caller};
 use super::accounts::Account;
 use super::budgets::Budgets;
 use super::execute::Executor;
+use super::forward::Forwarder;
 use super::move_holds::MoveHolds;
 use super::replies::Replies;
 use crate::shard::group::{Group, Refused};
@@ -149,6 +151,16 @@ pub(super) struct Context<'a, 's> {
     pub(super) shards: &'a mut LocalShards,
     pub(super) budgets: &'a mut Budgets,
     pub(super) access: &'a mut Access,
+    pub(super) forwarder: Option<&'a Forwarder>,
+}
+
+impl Context<'_, '_> {
+    /// Whether a request that is no procedure needs a later turn of this core, and does not wait for a procedure.
+    fn has_other_requests(&self) -> bool {
+        self.shards.has_plain_requests()
+            || self.executor.replies.awaits_plain_replies()
+            || self.forwarder.is_some_and(Forwarder::awaits_plain_replies)
+    }
 }
 
 /// See the module.
@@ -241,6 +253,12 @@ impl Procedures {
         self.queues.is_empty()
     }
 
+    /// Whether this turn has to call [`Self::advance`].
+    #[inline]
+    pub(super) fn is_active(&self) -> bool {
+        !self.is_idle() || self.pace.may_pause()
+    }
+
     /// Gives a standalone shard a queue while its writes wait for evictions. They then go on like those that wait for a procedure.
     #[inline]
     pub(super) fn follow_evictions(&mut self, shard: u16, member: &Member) {
@@ -257,10 +275,10 @@ impl Procedures {
         self.has_work
     }
 
-    /// When procedures go on after a rest.
+    /// When procedures go on after a pause.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         self.pace
-            .rest_until()
+            .paused_until()
             .or(self.permit.gap_until())
             .filter(|_| !self.is_idle())
     }
@@ -272,7 +290,10 @@ impl Procedures {
         order.rotate_left(served);
         let now = cx.executor.moment.now;
         let before = (self.runner.has_room(), self.permit.is_free());
-        self.turn_work = (self.runner.work(), self.pace.begin(now, cx.executor.stats.operations()));
+        let clock = || current().now();
+        let others = cx.executor.stats.operations();
+        let most = self.pace.begin(now, others, || cx.has_other_requests(), clock);
+        self.turn_work = (self.runner.work(), most);
         self.permit.advance(now);
         let least_work = self.least_waiting_work();
         self.has_work = false;
@@ -299,8 +320,8 @@ impl Procedures {
         // A queue that was passed over may start now.
         self.has_work |=
             !self.queues.is_empty() && ((!before.0 && self.runner.has_room()) || (!before.1 && self.permit.is_free()));
-        self.pace.end(now, self.work_done(), cx.executor.stats.operations());
-        self.has_work &= self.pace.rest_until().is_none();
+        self.pace.end(self.work_done(), cx.executor.stats.operations(), clock);
+        self.has_work &= self.pace.paused_until().is_none();
     }
 
     fn work_done(&self) -> usize {

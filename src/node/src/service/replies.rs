@@ -26,7 +26,7 @@ use bytes::BytesMut;
 use generation_env::types::config::{CoreConfig, NodeLimits};
 use generation_env::types::memory;
 use generation_env::types::mesh::{ForwardedReplies, ForwardedReply, ForwardedRequest, MeshMessage};
-use generation_env::types::origin::{ChannelRef, Origin};
+use generation_env::types::origin::{ChannelRef, Origin, is_procedure};
 use generation_env::types::stats::{self, NodeStats};
 use generation_env::{CoreId, Env};
 use generation_proto::frame::HEADER_LEN;
@@ -719,6 +719,15 @@ impl Replies {
                 .links
                 .iter()
                 .all(|link| link.outbox.is_empty() && link.answers.is_empty())
+    }
+
+    /// Whether another core has yet to answer a request that is no procedure.
+    pub(super) fn awaits_plain_replies(&self) -> bool {
+        let is_plain = |(_, ticket): (usize, &Ticket)| match ticket {
+            Ticket::Whole { opcode, .. } => !is_procedure(*opcode),
+            Ticket::Parts { .. } => true,
+        };
+        !self.tickets.is_empty() && self.tickets.iter().any(is_plain)
     }
 
     /// Queues a message that must reach `core`.

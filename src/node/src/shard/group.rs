@@ -236,6 +236,12 @@ impl Group {
             && self.withheld.is_empty()
     }
 
+    /// Whether a request that is no procedure waits for the group. One that waits for a procedure's lock or open entry does not count.
+    pub(crate) fn has_plain_requests(&self) -> bool {
+        let is_plain = |token: &Token| token.origin().is_some_and(|origin| !origin.is_procedure());
+        self.proposer.is_committing(is_plain) || self.reads.has_plain_reads() || self.withheld.awaits_commit()
+    }
+
     /// The earliest deadline of anything that waits.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         let reads = earlier(self.reads.next_deadline(), self.next_round());

@@ -413,6 +413,11 @@ impl LocalShards {
         self.members.iter().filter_map(Member::group).all(Group::is_idle)
     }
 
+    /// Whether some group [has plain requests](Group::has_plain_requests). Those of a standalone shard wait only for procedures.
+    pub(crate) fn has_plain_requests(&self) -> bool {
+        self.occupied().any(|(_, group)| group.has_plain_requests())
+    }
+
     fn occupied(&self) -> impl Iterator<Item = (u16, &Group)> {
         let shards = self.occupied.iter();
         shards.filter_map(|&shard| Some((shard, self.member(shard).group()?)))

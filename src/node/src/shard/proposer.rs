@@ -251,6 +251,13 @@ impl<K> Proposer<K> {
         !self.writer.backlog().is_empty()
     }
 
+    /// Whether a token for which `is_meant` holds is in flight, or in a backlog that no open entry holds up.
+    pub(crate) fn is_committing(&self, is_meant: impl Fn(&K) -> bool) -> bool {
+        let mut backlog = self.writer.backlog().iter().flat_map(|batch| &batch.tokens);
+        self.flights.tokens().any(&is_meant)
+            || (!self.writer.is_open() && backlog.any(|(waiter, _)| is_meant(&waiter.token)))
+    }
+
     /// Whether the backlog is too large to accept more writes.
     pub(crate) fn is_full(&self) -> bool {
         self.writer.is_full()

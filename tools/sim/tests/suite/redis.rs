@@ -221,6 +221,61 @@ fn a_script_does_not_starve_beside_scripts_that_read_a_hot_key() {
     }
 }
 
+/// A script that computes for many slices.
+const COMPUTE: &[&str] = &["EVAL", "for i = 1, 2000000 do end return 1", "1", "a"];
+
+/// A cluster of one shard, in which a slice of [`COMPUTE`] takes far longer than a message.
+fn cluster_with_slow_scripts() -> Sim {
+    let setup = NodeSetup {
+        shards: 1,
+        clock_read_cost: Duration::from_micros(20),
+        ..setup()
+    };
+    let weather = Weather {
+        delay: Duration::from_micros(20),
+        ..Weather::default()
+    };
+    let mut sim = Cluster::start_in(1, setup, weather).sim;
+    sim.run_for(Duration::from_secs(5));
+    sim
+}
+
+#[test]
+fn a_script_is_not_paused_for_a_request_that_has_been_answered() {
+    let mut sim = cluster_with_slow_scripts();
+    let [alone, after_read] = [false, true].map(|reads| {
+        sim.run_for(Duration::from_secs(2));
+        let mut script = [Repeater::new(&mut sim, 0, COMPUTE)];
+        if reads {
+            call(&mut sim, script[0].connection, &["GET", "a"]);
+        }
+        repeat(&mut sim, &mut script, 1, false);
+        script[0].slowest
+    });
+    assert!(after_read < alone * 5 / 4, "{after_read:?}, and {alone:?} alone");
+}
+
+#[test]
+fn requests_that_take_several_turns_keep_their_share_beside_a_script() {
+    let mut sim = cluster_with_slow_scripts();
+    let requests: [&[&str]; 2] = [&["SET", "b", "1"], &["GET", "b"]];
+    for (node, words) in (0..3).flat_map(|node| requests.map(|words| (node, words))) {
+        let mut alone = [Repeater::new(&mut sim, node, words)];
+        let began = sim.elapsed();
+        repeat(&mut sim, &mut alone, 10, false);
+        let usual = sim.elapsed().saturating_sub(began) / 10;
+
+        let mut clients = [COMPUTE, words].map(|words| Repeater::new(&mut sim, node, words));
+        repeat(&mut sim, &mut clients, 1, false);
+        let [script, other] = clients;
+        let mean = script.slowest / other.answered as u32;
+        assert!(
+            mean < 3 * usual,
+            "{words:?} at node {node}: {mean:?}, and {usual:?} alone"
+        );
+    }
+}
+
 #[test]
 fn scripts_that_run_to_their_limit_cause_no_election() {
     let mut setup = setup();

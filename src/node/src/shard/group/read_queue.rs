@@ -174,6 +174,13 @@ impl ReadQueue {
         self.waiting.is_empty() && self.rounds.is_empty() && self.lagging.is_empty()
     }
 
+    /// Whether a read that is no procedure waits for a round.
+    pub(super) fn has_plain_reads(&self) -> bool {
+        let in_flight = self.rounds.iter().flat_map(|round| &round.reads);
+        let mut reads = in_flight.chain(&self.waiting);
+        reads.any(|read| !matches!(read.what, What::Executed(_)))
+    }
+
     pub(super) fn has_room(&self, count: usize) -> bool {
         let behind: usize = self.rounds.iter().skip(1).map(|round| round.reads.len()).sum();
         self.waiting.len() + behind + self.lagging.len() + count <= READS_WAITING

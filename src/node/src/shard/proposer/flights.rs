@@ -143,6 +143,11 @@ impl<K> Flights<K> {
         self.flying.len()
     }
 
+    pub(super) fn tokens(&self) -> impl Iterator<Item = &K> {
+        let landings = self.flying.iter().flat_map(|flight| &flight.landings);
+        landings.map(|landing| &landing.token)
+    }
+
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
         self.flying.is_empty()
