@@ -88,10 +88,20 @@ impl Placement {
         self.durability == Durability::Cache
     }
 
-    /// Whether a cache's shard had its recovery number `recoveries` after a suspension that outlasted every older lease.
+    /// Whether a cache's shard had its recovery number `recoveries` when no older lease was left.
     fn was_fenced(&self, shard: u16, recoveries: u16) -> bool {
         let state = |view: &View| Some(view.cluster.as_ref()?.shard(shard)?.suspension.state);
         self.recoveries(shard) == recoveries && self.views.with(state) == Some(SuspensionState::Fenced)
+    }
+
+    /// The part of a fence that has yet to pass since the start, if a cache's only member has recreated a shard without that wait.
+    pub(crate) fn skipped_wait(&self, shard: u16) -> Duration {
+        let start = self.views.cache_start();
+        // A node may have joined since the start, and this core's stored records may have been older than those of core 0.
+        let is_alone = start.alone_with.is_some() || self.views.with(View::has_one_cache_member);
+        let lease = self.views.with(|view| cache::lease(view.cluster.as_ref()?));
+        let lease = lease.filter(|_| is_alone && self.was_fenced(shard, self.recoveries(shard)));
+        lease.map_or_default(|lease| (start.at + fence(lease)).saturating_sub(current().since_boot()))
     }
 
     /// Whether the records of a cache name an earlier process of this node, which may have formed the groups that they ask for.

@@ -31,3 +31,12 @@ pub struct CacheMember {
     /// The end of its lease, in time since boot.
     pub leased_until: Duration,
 }
+
+/// How a core of a cache has started.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CacheStart {
+    /// The time since boot.
+    pub at: Duration,
+    /// The version of its stored records, if they had no other member.
+    pub alone_with: Option<u64>,
+}

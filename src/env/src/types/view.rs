@@ -14,11 +14,12 @@ use std::time::Duration;
 
 use generation_engine::slots::Slots;
 use generation_engine::split::Attempt;
+use generation_placement::cluster::cache::has_one_member;
 use generation_placement::cluster::records::{Cause, Config, NodeState, RecordKey, Recovery};
 use generation_placement::cluster::splits::{Cut, Pending, Splits};
 use generation_placement::cluster::{Cluster, admission, leaders};
 
-use crate::types::cache::{self, CacheMember};
+use crate::types::cache::{self, CacheMember, CacheStart};
 use crate::types::config::CoreConfig;
 use crate::types::ids::CoreId;
 use crate::types::ids::home;
@@ -244,6 +245,11 @@ impl View {
         (!self.renewed.contains(&first)).then_some(first)
     }
 
+    /// Whether this is a cache with a single member.
+    pub fn has_one_cache_member(&self) -> bool {
+        self.cluster.as_deref().is_some_and(has_one_member)
+    }
+
     fn recovery(&self, shard: u16) -> Option<Recovery> {
         self.cluster.as_ref()?.shard(shard)?.recovery
     }
@@ -417,6 +423,7 @@ struct Known {
     latest_ms: Cell<u64>,
     /// Set on a node of a cache.
     cache: Cell<Option<CacheMember>>,
+    cache_start: Cell<CacheStart>,
 }
 
 impl Views {
@@ -428,6 +435,7 @@ impl Views {
             unix_ms: Cell::new(None),
             latest_ms: Cell::new(0),
             cache: Cell::new(None),
+            cache_start: Cell::default(),
         }))
     }
 
@@ -455,10 +463,19 @@ impl Views {
         newer
     }
 
-    /// Declares that this node is part of a cache, as `process`. It has no lease yet.
-    pub fn join_cache(&self, process: u128) {
+    /// Declares that this node is part of a cache, as `process`. It has no lease yet, and its view is that of its stored records.
+    pub fn join_cache(&self, process: u128, since_boot: Duration) {
         let leased_until = Duration::ZERO;
         self.0.cache.set(Some(CacheMember { process, leased_until }));
+        self.0.cache_start.set(CacheStart {
+            at: since_boot,
+            alone_with: self.with(|view| view.has_one_cache_member().then_some(view.version)),
+        });
+    }
+
+    /// How this core has started, if it is part of a cache.
+    pub fn cache_start(&self) -> CacheStart {
+        self.0.cache_start.get()
     }
 
     /// This core's state as part of a cache, if it is.

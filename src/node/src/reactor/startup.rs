@@ -145,7 +145,7 @@ pub(super) async fn open_groups(
     let (cluster, view) = known(env, config, replication, peers).await?;
     let views = Views::new(view);
     if config.is_cache() {
-        views.join_cache(config.holder());
+        views.join_cache(config.holder(), env.since_boot());
     }
     let transport = Transport::new(peers.clone(), views.clone());
     let shards_config = shards_config(config, replication, u128::from_le_bytes(id), (core, cores));

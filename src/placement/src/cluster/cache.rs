@@ -7,6 +7,9 @@
 //! outlasted every lease that is ignorant of it, the planner recreates the shard empty, and never from a surviving replica, which may have
 //! values that were replaced since. A wrong verdict costs entries but is safe.
 //!
+//! A node that restarts as the [only member](has_one_member) knows that its shards are lost, and that no other node holds a lease. They
+//! are recreated without a suspension.
+//!
 //! Not here: the leases (`generation_env::types::cache`).
 
 use std::collections::BTreeSet;
@@ -15,7 +18,7 @@ use std::time::Duration;
 use generation_mutants::mutants::{Mutant, active};
 
 use super::observed::{Observed, Storage};
-use super::records::{Config, Record, RecordKey, Shard, Suspension, SuspensionState};
+use super::records::{Config, NodeState, Record, RecordKey, Shard, Suspension, SuspensionState};
 use super::step::Step;
 use super::view::Cluster;
 
@@ -51,6 +54,12 @@ pub fn has_one_copy(cluster: &Cluster) -> bool {
     cluster
         .config()
         .is_some_and(|config| config.is_cache() && config.replication == 1)
+}
+
+/// Whether the cluster is a cache in which all nodes but one are gone.
+pub fn has_one_member(cluster: &Cluster) -> bool {
+    let members = cluster.nodes().filter(|node| node.state != NodeState::Gone);
+    lease(cluster).is_some() && members.count() == 1
 }
 
 /// How often shards were suspended or recreated, in all. Of two copies of the records, one with as high a count knows every suspension and
@@ -126,16 +135,31 @@ fn set_suspension(cluster: &Cluster, shard: &Shard, suspension: Suspension, text
     Step::new(cluster, &Record::Shard(next), text).ok()
 }
 
-/// Whether a shard is suspended, and every lease that is ignorant of that has ended.
+/// Whether a shard has ended with the previous process of the cache's only member, so that no lease can cover it.
+fn has_ended_with_process(cluster: &Cluster, seen: &Observed, shard: &Shard) -> bool {
+    // After a recovery from one node, or the bootstrap of a declared cache, nodes that the records do not list may hold leases.
+    let awaits_fence = shard.is_forming() && shard.suspension.state != SuspensionState::Fenced;
+    let is_stored = |version| cluster.version_of(RecordKey::Shard(shard.number)) <= version;
+    seen.restarted_alone_with.is_some_and(is_stored)
+        && !awaits_fence
+        && has_one_member(cluster)
+        && seen.report(seen.shards.get(&shard.number)).is_none()
+}
+
+/// Whether a shard's group cannot serve any more. Usually it is suspended, and every lease that is ignorant of that has ended.
 pub(super) fn is_fenced(cluster: &Cluster, seen: &Observed, shard: &Shard) -> bool {
     let lasted_ms = seen.suspended_ms.get(&(shard.number, shard.suspension.times));
     let has_outlasted =
         |(ms, lease): (&u64, Duration)| Duration::from_millis(*ms) >= fence(lease) || active(Mutant::SuccessorUnfenced);
-    shard.suspension.is_active() && lasted_ms.zip(lease(cluster)).is_some_and(has_outlasted)
+    (shard.suspension.is_active() && lasted_ms.zip(lease(cluster)).is_some_and(has_outlasted))
+        || has_ended_with_process(cluster, seen, shard)
 }
 
 /// Why a shard is to be recreated now, if it is.
 pub(super) fn verdict(cluster: &Cluster, seen: &Observed, shard: &Shard) -> Option<&'static str> {
+    if has_ended_with_process(cluster, seen, shard) {
+        return Some("the only node has restarted");
+    }
     if !is_fenced(cluster, seen, shard) {
         return None;
     }
@@ -364,6 +388,51 @@ mod tests {
         seen.suspended_ms.insert((0, 1), 2_500);
         let next = next(&cluster, &seen).unwrap();
         assert_eq!((next.recovery.unwrap().founder, next.targets), (77, vec![owner]));
+    }
+
+    /// The cache of [`settled`] after all its nodes have ended, and node 1 has started again with records in which these others are gone.
+    fn restarted(gone: &[u64]) -> (Cluster, Observed) {
+        let (mut cluster, mut seen) = settled(Some(2_000));
+        for &id in gone {
+            let state = NodeState::Gone;
+            put(
+                &mut cluster,
+                &Record::Node(Node {
+                    state,
+                    ..node(id, id.into())
+                }),
+            );
+        }
+        seen.restarted_alone_with = Some(cluster.version());
+        put(&mut cluster, &Record::Node(node(1, 77)));
+        seen.shards.clear();
+        (cluster, seen)
+    }
+
+    #[test]
+    fn only_the_sole_member_recreates_its_shards_without_a_suspension() {
+        let (cluster, seen) = restarted(&[3]);
+        assert_eq!(next(&cluster, &seen), None);
+
+        let (mut cluster, seen) = restarted(&[2, 3]);
+        let recreated = next(&cluster, &seen).unwrap();
+        assert_eq!(recreated.recovery.unwrap().founder, 77);
+        assert_eq!(recreated.suspension.state, SuspensionState::Fenced);
+        put(&mut cluster, &Record::Shard(recreated));
+        assert_eq!(next(&cluster, &seen), None, "this process forms it");
+    }
+
+    #[test]
+    fn a_restart_does_not_spare_a_founder_its_wait() {
+        for (state, is_recreated) in [(SuspensionState::Inactive, false), (SuspensionState::Fenced, true)] {
+            let (mut cluster, mut seen) = restarted(&[2, 3]);
+            let mut forming = next(&cluster, &seen).unwrap();
+            forming.suspension.state = state;
+            put(&mut cluster, &Record::Shard(forming));
+            seen.restarted_alone_with = Some(cluster.version());
+            put(&mut cluster, &Record::Node(node(1, 78)));
+            assert_eq!(next(&cluster, &seen).is_some(), is_recreated);
+        }
     }
 
     #[test]

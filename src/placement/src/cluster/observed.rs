@@ -17,6 +17,9 @@ pub struct Observed {
     pub leaderless_ms: BTreeMap<u16, u64>,
     /// By a shard's number and the count of its suspensions: for how many milliseconds that suspension has been known to be committed.
     pub suspended_ms: BTreeMap<(u16, u32), u64>,
+    /// The version of the stored records with which the planner's node has started, if they show it as a cache's only member. It is set
+    /// once the records name the present process.
+    pub restarted_alone_with: Option<u64>,
     /// Group 0.
     pub controller: GroupSeen,
 }

@@ -51,8 +51,10 @@ impl Shards {
         } else if active(Mutant::CacheVersionsRestart) {
             CHILD_INDEX
         } else {
+            // The wait for a fence also lets the clock pass the lost group's versions, so a skipped wait is added to the clock.
+            let skipped_ms = placement.skipped_wait(config.shard as u16).as_millis() as u64;
             // Without the margin above the known index, which would outrun the clock if a shard were lost again and again.
-            recovery_index(placement, 0).await.max(known_index + 1)
+            (recovery_index(placement, 0).await + skipped_ms * Version::INDEXES_PER_MS).max(known_index + 1)
         };
         let mut state = empty(config);
         adopt_slots(&mut state, placement, config);

@@ -172,6 +172,14 @@ impl Leasing {
         until
     }
 
+    /// Begins a round out of turn.
+    pub(super) fn renew_now(self: &Rc<Self>) {
+        let lease = cache::lease(&self.group.records.get());
+        if let Some(lease) = lease {
+            self.begin_round(lease);
+        }
+    }
+
     /// Rounds do not wait for each other, because a leader that is paused answers nothing.
     async fn run(self: Rc<Self>) {
         let mut last_round: Option<Duration> = None;

@@ -433,6 +433,18 @@ impl Controller {
                 );
             }
             this.own_record.end();
+            this.resume_alone().await;
         });
+    }
+
+    /// Recreates the shards of a cache whose only member has restarted, and takes a lease, without waiting for the next ticks.
+    async fn resume_alone(&self) {
+        let is_alone = self.group.views.cache_start().alone_with.is_some() && self.group.leads();
+        let Some(leasing) = self.leasing.as_ref().filter(|_| is_alone) else {
+            return;
+        };
+        self.planner.run_round(CoreInstant::now().get()).await;
+        leasing.renew_now();
+        self.group.persist_records().await;
     }
 }

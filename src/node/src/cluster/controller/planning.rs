@@ -87,9 +87,13 @@ impl Planner {
 
     /// Runs a planning round if one is due, and writes its steps.
     pub(super) async fn plan(&self, now: Instant) {
-        if self.group.records.get().config().is_none() || !self.begin_round(now) {
-            return;
+        if self.group.records.get().config().is_some() && self.begin_round(now) {
+            self.run_round(now).await;
         }
+    }
+
+    /// Runs a planning round, and writes its steps.
+    pub(super) async fn run_round(&self, now: Instant) {
         if self.is_stranded() {
             // Nodes that return have to report before their shards count as leaderless.
             return self.survey.reset();

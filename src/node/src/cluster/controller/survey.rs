@@ -294,6 +294,9 @@ impl Survey {
         self.observe_stalls(&cluster, &mut seen, now);
         if self.group.own.cache_lease.is_some() {
             self.suspensions.observe(&cluster, &mut seen);
+            let process = self.group.own.info.directory;
+            let is_registered = cluster.node(own).is_some_and(|node| node.directory == process);
+            seen.restarted_alone_with = self.group.views.cache_start().alone_with.filter(|_| is_registered);
         }
         self.storage.observe(own, &self.fitness.borrow(), &mut seen, now);
         seen

@@ -4,6 +4,8 @@
 //! Inactive, Fenced ──the shard seems lost──▶ Active ──its leader reports again──▶ Inactive
 //!                                              └──────every older lease has ended──▶ Fenced, with the next recovery
 //! ```
+//!
+//! The restart of a cache's only member leads to `Fenced` from any state.
 
 use generation_engine::codec::Reader;
 
@@ -17,7 +19,7 @@ pub enum SuspensionState {
     Inactive = 0,
     /// Its replicas keep their entries, and serve nothing.
     Active = 1,
-    /// Its last recovery has ended a suspension that outlasted every older lease, so its founder need not wait.
+    /// No older lease was left at its last recovery, so its founder need not wait.
     Fenced = 2,
 }
 

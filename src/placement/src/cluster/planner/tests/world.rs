@@ -242,6 +242,7 @@ impl World {
             nodes: nodes.collect(),
             leaderless_ms: leaderless.map(|(number, _)| (*number, self.leaderless_ms)).collect(),
             suspended_ms: BTreeMap::new(),
+            restarted_alone_with: None,
             shards,
             controller: self.group(RecordKey::Controller),
         }
