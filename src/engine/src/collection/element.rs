@@ -26,6 +26,14 @@ pub fn put(run: &mut Vec<u8>, (name, value): Element<'_>) {
     run.extend_from_slice(value);
 }
 
+/// Encodes the lengths of an element that has no name and a value of less than 16 KiB.
+pub(super) fn unnamed_head(value_len: usize, buffer: &mut [u8; 3]) -> &[u8] {
+    assert!(value_len < 1 << 14, "invariant: the length fits two bytes");
+    let is_long = value_len >= 0x80;
+    *buffer = [0, value_len as u8 | u8::from(is_long) << 7, (value_len >> 7) as u8];
+    &buffer[..2 + usize::from(is_long)]
+}
+
 /// What an element takes in a run.
 pub(super) const fn len_bytes((name, value): Element<'_>) -> usize {
     const fn with_length(len: usize) -> usize {

@@ -28,8 +28,8 @@ use std::borrow::Cow;
 use std::fmt;
 use std::ops::Range;
 
-use super::element::{self, Bookmark, put_varint, take_varint};
-use super::tree::{Cut, Order, Scrap, Tree};
+use super::element::{self, put_varint, take_varint};
+use super::tree::{Order, Scrap, Tree};
 use crate::config::{MAX_STRING_BYTES, MAX_VALUE_BYTES};
 use crate::digest;
 use crate::repack::Repack;
@@ -41,8 +41,8 @@ pub(crate) const FLAT_BYTES: usize = 8 << 10;
 /// on this number, so it must not change.
 const PAGE_BYTES: usize = 4077;
 
-/// Number of pages that a long write builds before it inserts them into the tree.
-const BATCH_PAGES: usize = 64;
+/// The contents of a page that a write has skipped.
+static ZEROS: [u8; PAGE_BYTES] = [0; _];
 
 /// Length up to which [`Pages::apart_from`] does not look for shared pages.
 const UNCOMPARED_BYTES: usize = 64 << 10;
@@ -64,11 +64,13 @@ pub struct Pages {
 impl Pages {
     /// Copies `bytes` into pages. The result has the digest of its pages.
     pub fn new(bytes: &[u8]) -> Self {
-        Self {
-            tree: Tree::of_values(bytes.chunks(PAGE_BYTES)).hashed(),
-            len: bytes.len(),
+        let mut pages = Self {
+            tree: Tree::of_values(std::iter::empty()),
+            len: 0,
             whole_hash: None,
-        }
+        };
+        pages.append(bytes);
+        pages
     }
 
     /// Copies `bytes` into pages. The result has the same digest as a flat string with these bytes.
@@ -83,7 +85,7 @@ impl Pages {
     /// Switches to the digest of the pages, and computes it if necessary.
     fn hash_pages(&mut self) {
         if self.whole_hash.take().is_some() {
-            self.tree = self.tree.hashed();
+            self.tree.hash();
         }
     }
 
@@ -110,39 +112,25 @@ impl Pages {
     /// Overwrites the string from `offset` on, and extends it if necessary. If `offset` is beyond the end, zeros fill
     /// the gap.
     pub fn write(&mut self, offset: usize, bytes: &[u8]) {
-        let end = offset + bytes.len();
-        let mut run = Vec::new();
-        let len = self.len.max(end);
-        let last = end.div_ceil(PAGE_BYTES);
         self.hash_pages();
-        for first in (offset.min(self.len) / PAGE_BYTES..last).step_by(BATCH_PAGES) {
-            let pages = first..last.min(first + BATCH_PAGES);
-            run.clear();
-            for page in pages.clone() {
-                let span = page * PAGE_BYTES..len.min((page + 1) * PAGE_BYTES);
-                let written = offset.max(span.start)..end.min(span.end);
-                put_varint(&mut run, 0);
-                put_varint(&mut run, span.len() as u64);
-                let at = run.len();
-                if written != span {
-                    self.text().read(span.clone(), &mut run);
-                }
-                run.resize(at + span.len(), 0);
-                if !written.is_empty() {
-                    run[at + written.start - span.start..][..written.len()]
-                        .copy_from_slice(&bytes[written.start - offset..written.end - offset]);
-                }
-            }
-            let cut = &mut Cut {
-                order: Order::Position,
-                scrap: &mut Scrap::default(),
-                removed: None,
-                bookmark: Bookmark::default(),
-            };
-            let ranks = pages.start as u64..self.tree.sum.count.min(pages.end as u64);
-            self.tree.splice(ranks, &run, cut);
-            self.len = self.len.max(len.min(pages.end * PAGE_BYTES));
-        }
+        let end = offset + bytes.len();
+        let first = offset.min(self.len) / PAGE_BYTES;
+        let mut start = first * PAGE_BYTES;
+        let mut next_page = |old: &[u8]| {
+            let within = |at: usize| at.saturating_sub(start).min(PAGE_BYTES);
+            let written = within(offset)..within(end);
+            let before = &old[..written.start.min(old.len())];
+            let gap = &ZEROS[before.len()..written.start];
+            let new = &bytes[start.saturating_sub(offset)..][..written.len()];
+            let after = old.get(written.end..).unwrap_or_default();
+            start += PAGE_BYTES;
+            Tree::page(&[before, gap, new, after]).hashed()
+        };
+        let last = end.div_ceil(PAGE_BYTES) as u64;
+        let count = self.tree.sum.count;
+        self.tree.rewrite_pages(first as u64..last.min(count), &mut next_page);
+        self.tree.append_pages((count..last).map(|_| next_page(&[])).collect());
+        self.len = self.len.max(end);
     }
 
     /// Applies encoded patches, which [`are_patches`] must have accepted.
@@ -462,6 +450,29 @@ mod tests {
         new.write(3 << 20, &[8]);
         assert_eq!(old.apart_from(&new), PAGE_BYTES as u64 + 3);
         assert_ne!(old.digest(), new.digest());
+    }
+
+    /// The digest is that of a list with the same elements, as in every release.
+    #[test]
+    fn a_string_has_the_digest_of_the_list_of_its_pages_however_it_has_grown() {
+        let bytes: Vec<u8> = (0..300 * PAGE_BYTES + 100).map(|at| (at % 251) as u8).collect();
+        let mut run = Vec::new();
+        for page in bytes.chunks(PAGE_BYTES) {
+            element::put(&mut run, (&[], page));
+        }
+        let list = Tree::new(&run, Order::Position);
+        for piece_bytes in [PAGE_BYTES - 1, 17 * PAGE_BYTES, 299 * PAGE_BYTES + 1] {
+            let mut pieces = bytes.chunks(piece_bytes);
+            let mut pages = Pages::hashed_whole(pieces.next().unwrap());
+            for piece in pieces {
+                let old = pages.clone();
+                pages.append(piece);
+                assert!(old.len() <= UNCOMPARED_BYTES || old.apart_from(&pages) <= PAGE_BYTES as u64 + 3);
+            }
+            pages.check();
+            assert!(pages.text() == &bytes);
+            assert_eq!(pages.tree.sum, list.sum);
+        }
     }
 
     #[test]

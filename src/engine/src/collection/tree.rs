@@ -11,6 +11,7 @@
 mod block;
 mod difference;
 mod long_elements;
+mod paged;
 mod repack;
 mod scrap;
 mod sum;
@@ -26,7 +27,6 @@ pub(super) use self::sum::Order;
 use self::sum::{Exchange, Sum};
 use super::element::{self, Bookmark};
 use crate::cpu;
-use crate::memory::Filling;
 
 const LEAF_ELEMENTS: u64 = 48;
 const LEAF_BYTES: u64 = 4 << 10;
@@ -63,34 +63,6 @@ pub(super) struct Cut<'a> {
 impl Tree {
     pub(super) fn new(run: &[u8], order: Order) -> Self {
         Self::above(leaves(run, order))
-    }
-
-    /// A list with a leaf for each of these values. It has no digests, and must be [hashed](Tree::hashed) before it is edited.
-    pub(super) fn of_values<'a>(values: impl Iterator<Item = &'a [u8]>) -> Self {
-        let mut lengths = Vec::new();
-        let leaf = |value: &[u8]| {
-            lengths.clear();
-            element::put_varint(&mut lengths, 0);
-            element::put_varint(&mut lengths, value.len() as u64);
-            let block = Block(Filling::of([&lengths, value]));
-            Self {
-                prefix: 0,
-                sum: Sum::of_element(block.len(), 0, Order::Position),
-                node: Node::Leaf(block),
-            }
-        };
-        Self::above(values.map(leaf).collect())
-    }
-
-    /// The same list with its digests. It shares the leaves.
-    pub(super) fn hashed(&self) -> Self {
-        match &self.node {
-            Node::Leaf(block) => Self {
-                sum: Sum::of(run_in(block, self.sum), Order::Position),
-                ..self.clone()
-            },
-            Node::Branch(children) => Self::branch(children.iter().map(Self::hashed).collect()),
-        }
     }
 
     /// The bytes of its elements.

@@ -19,11 +19,11 @@ impl Filling {
         }
     }
 
-    /// Two runs of bytes in one allocation, each copied once.
+    /// Concatenates runs of bytes in one allocation, and copies each of them once.
     #[inline]
-    pub(crate) fn of([first, second]: [&[u8]; 2]) -> Arc<[u8]> {
-        let mut filling = Self::new(first.len() + second.len());
-        let filled = filling.push(first).and(filling.push(second));
+    pub(crate) fn of<'a>(runs: impl Iterator<Item = &'a [u8]> + Clone) -> Arc<[u8]> {
+        let mut filling = Self::new(runs.clone().map(<[u8]>::len).sum());
+        let filled = runs.filter(|run| !run.is_empty()).try_for_each(|run| filling.push(run));
         filled
             .and(filling.finish())
             .expect("invariant: it has room for exactly these")

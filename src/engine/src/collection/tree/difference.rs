@@ -1,16 +1,23 @@
 //! The part of a tree that it does not share with another version of itself.
 
-use super::{Node, Tree};
+use std::sync::Arc;
+
+use super::{Node, Sum, Tree};
 use crate::collection::Size;
 
 impl Tree {
     /// The extent of the leaves that `other` lacks. Both trees are unfolded level by level, without the nodes that they share, so the work
     /// grows with their difference. It is added to `work`. A level of more than `most_nodes` ends the search, and counts as not shared.
     pub(in crate::collection) fn apart_from(&self, other: &Self, most_nodes: usize, work: &mut usize) -> Size {
-        let mut own = vec![self];
-        let mut others = vec![other];
-        let mut height = self.height();
-        let mut other_height = other.height();
+        let (top, other_top) = self.narrowed(other, work);
+        if matches!((&top.node, &other_top.node), (Node::Leaf(_), Node::Leaf(_))) && !top.is(other_top) {
+            let Sum { count, bytes, .. } = top.sum;
+            return Size { count, bytes };
+        }
+        let mut own = vec![top];
+        let mut others = vec![other_top];
+        let mut height = top.height();
+        let mut other_height = other_top.height();
         loop {
             *work += own.len() + others.len();
             if height == other_height {
@@ -24,19 +31,40 @@ impl Tree {
                 own.retain(|node| other_addresses.binary_search(&node.address()).is_err());
                 others.retain(|node| own_addresses.binary_search(&node.address()).is_err());
             }
-            let top = height.max(other_height);
-            if top == 0 || own.is_empty() || own.len() + others.len() > most_nodes {
+            let level = height.max(other_height);
+            if level == 0 || own.is_empty() || own.len() + others.len() > most_nodes {
                 let (count, bytes) = own
                     .iter()
                     .fold((0, 0), |sum, node| (sum.0 + node.sum.count, sum.1 + node.sum.bytes));
                 return Size { count, bytes };
             }
             for (nodes, height) in [(&mut own, &mut height), (&mut others, &mut other_height)] {
-                if *height == top {
-                    (*nodes, *height) = (nodes.iter().flat_map(|node| node.children()).collect(), top - 1);
+                if *height == level {
+                    (*nodes, *height) = (nodes.iter().flat_map(|node| node.children()).collect(), level - 1);
                 }
             }
         }
+    }
+
+    /// Descends in both trees for as long as they differ in exactly one child, and returns the two nodes that hold the whole difference.
+    /// After an edit within one leaf, those are its two versions.
+    fn narrowed<'a>(&'a self, other: &'a Self, work: &mut usize) -> (&'a Self, &'a Self) {
+        let mut pair = (self, other);
+        while pair.0.children().len() == pair.1.children().len() {
+            *work += 2 * pair.0.children().len();
+            let children = pair.0.children().iter().zip(pair.1.children());
+            let mut differing = children.filter(|(own, other)| !own.is(other));
+            match (differing.next(), differing.next()) {
+                (Some(only), None) => pair = only,
+                _ => break,
+            }
+        }
+        pair
+    }
+
+    /// Whether both are the same node in memory.
+    fn is(&self, other: &Self) -> bool {
+        self.address() == other.address()
     }
 
     fn children(&self) -> &[Self] {
@@ -53,7 +81,7 @@ impl Tree {
     fn address(&self) -> usize {
         match &self.node {
             Node::Leaf(run) => run.as_ptr().addr(),
-            Node::Branch(children) => children.as_ptr().addr(),
+            Node::Branch(children) => Arc::as_ptr(children).addr(),
         }
     }
 }
