@@ -4,7 +4,7 @@ use std::future::IntoFuture;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use generation_proto::collection::{ItemPage, Items, Kind, Load, Loaded, Query, QueryReply, Resume};
+use generation_proto::collection::{Item, ItemPage, Items, Kind, Load, Loaded, Query, QueryReply, Resume};
 use generation_proto::reply::ReplyError;
 use generation_proto::txn::Expiry;
 use generation_proto::{Operation, Status};
@@ -32,6 +32,9 @@ const READ_ATTEMPTS: u32 = 8;
 
 /// The pause before a part that was not executed is sent again.
 const RESEND_PAUSE: Duration = Duration::from_millis(10);
+
+/// The longest part that is tried in one frame, in bytes. No node's limit on values reaches 16 MiB.
+const FRAMED_BYTES: usize = 17 << 20;
 
 /// A read of a collection; see [`Client::collection`]. The timeout applies to each page.
 #[must_use = "a request is sent when it is awaited"]
@@ -256,12 +259,12 @@ impl<'c, K: AsRef<[u8]>> LoadCollection<'c, K> {
         }
     }
 
-    /// A write of the value of the only item as a string, which may be longer than a frame.
-    pub(super) fn of_string(client: &'c Client, key: K, items: &'c [CollectionItem], is_pinned: bool) -> Self {
+    /// A write of a string, which may be longer than a frame. [`Self::send_part`] takes it as the value of the only item.
+    pub(super) fn of_string(client: &'c Client, key: K, is_pinned: bool) -> Self {
         Self {
             is_string: true,
             is_pinned,
-            ..Self::new(client, key, Kind::List, items)
+            ..Self::new(client, key, Kind::List, &[])
         }
     }
 
@@ -357,33 +360,49 @@ impl<'c, K: AsRef<[u8]>> LoadCollection<'c, K> {
         let mut offset = self.offset;
         let mut last = None;
         for part in parts(self.items) {
-            last = Some(self.send_part(offset, part).await?);
+            let items: Vec<Item<'_>> = part
+                .iter()
+                .map(|item| (&item.name[..], &item.value[..], item.expires_at_ms))
+                .collect();
+            last = Some(self.send_part(offset, &items).await?);
             offset += part.len() as u64;
         }
         last.ok_or_else(|| Rejected::InvalidArgument("a collection has at least one item".to_owned()).into())
     }
 
-    async fn send_part(&self, offset: u64, items: &[CollectionItem]) -> Result<WriteReply, Error> {
+    /// Sends a part in one frame, or in pieces if no frame holds it. `timeout` is what is left for the frame.
+    async fn deliver(&self, offset: u64, items: &[Item<'_>], timeout: Option<Duration>) -> Result<Answer, Error> {
         let client = self.client;
-        let key = self.key.as_ref();
-        let encoded = CollectionItem::encode_all(items);
-        let too_long = || Rejected::InvalidArgument("an item is longer than any node accepts".to_owned());
-        let load = self.load(offset, Items::new(&encoded).ok_or_else(too_long)?);
-        let deadline = Instant::now() + client.inner.allowed(self.timeout);
+        let len = upload::encoded_len(items);
+        let mut refusal = None;
+        if len <= FRAMED_BYTES {
+            let encoded = upload::encode(items, 0..len);
+            let items = Items::new(&encoded).expect("invariant: they were encoded here");
+            let operation = Operation::Load(self.load(offset, items));
+            let send = |route, timeout| write(client, route, &operation, None, timeout);
+            let name = (client.database, self.key.as_ref());
+            match client.inner.routed(name, timeout, send).await {
+                Err(error @ Error::Rejected(Rejected::ValueTooLarge { .. })) => refusal = Some(error),
+                answer => return answer,
+            }
+        }
+        let load = self.load(offset, Items::default());
+        match Box::pin(upload::load(client, load, items, self.timeout)).await {
+            // The cluster limits the length of values.
+            Err(Error::Rejected(Rejected::Other { .. })) => Err(refusal.unwrap_or_else(|| {
+                let limit = client.inner.connections.limits().0.max_value_len;
+                Rejected::ValueTooLarge { len, limit }.into()
+            })),
+            answer => answer,
+        }
+    }
+
+    /// Writes the items from `offset` on with one load.
+    pub(super) async fn send_part(&self, offset: u64, items: &[Item<'_>]) -> Result<WriteReply, Error> {
+        let deadline = Instant::now() + self.client.inner.allowed(self.timeout);
         let mut timeout = self.timeout;
         loop {
-            let operation = Operation::Load(load);
-            let send = |route, timeout| write(client, route, &operation, None, timeout);
-            let answer = match client.inner.routed((client.database, key), timeout, send).await {
-                Err(refusal @ Error::Rejected(Rejected::ValueTooLarge { .. })) => {
-                    match Box::pin(upload::load(client, load, self.timeout)).await {
-                        // The cluster limits the length of values.
-                        Err(Error::Rejected(Rejected::Other { .. })) => return Err(refusal),
-                        answer => answer?,
-                    }
-                }
-                answer => answer?,
-            };
+            let answer = self.deliver(offset, items, timeout).await?;
             let body = answer.body();
             let meta = answer.meta;
             return match Loaded::decode(&body).map_err(|error| answer.malformed(&error))? {

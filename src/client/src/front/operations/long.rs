@@ -5,14 +5,12 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use generation_proto::collection::Resume;
+use generation_proto::collection::{Item, Resume};
 use generation_proto::limits::{DEFAULT_MAX_VALUE_LEN, MAX_LONG_VALUE_LEN};
 use generation_proto::txn::Expiry;
 
 use super::collection::LoadCollection;
 use super::staging::{self, Staging};
-use crate::core::collection::CollectionItem;
 use crate::core::consistency::Consistency;
 use crate::core::error::{Error, NotSent, Rejected};
 use crate::core::reply::{Entry, GetReply, SwapReply};
@@ -86,7 +84,7 @@ pub(crate) async fn put(
     if op.pin && !matches!(op.expiry, Some(Expiry::After(_) | Expiry::At(_))) {
         return Err(refusal);
     }
-    let items = [CollectionItem::new(Bytes::new(), Bytes::copy_from_slice(value))];
+    let items: [Item<'_>; 1] = [(&[], value, None)];
     let key = op.key();
     let needs_previous = op.returns_previous() || op.expiry == Some(Expiry::Keep);
     for _ in 0..ATTEMPTS {
@@ -102,12 +100,10 @@ pub(crate) async fn put(
         let mut conditions = op.conditions.clone();
         conditions.extend(needs_previous.then_some(Condition::version(entry.version)));
         let staging = Staging::new(client, key, now_ms);
-        let upload = LoadCollection::of_string(&staging.client, &staging.key, &items, is_pinned);
-        match upload
+        let upload = LoadCollection::of_string(&staging.client, &staging.key, is_pinned)
             .expires_at(staging.expires_at)
-            .timeout(client.inner.allowed(timeout))
-            .await
-        {
+            .timeout(client.inner.allowed(timeout));
+        match upload.send_part(0, &items).await {
             // In both cases the cluster stores no long values. In the second, this one still fits a frame.
             Err(Error::Rejected(Rejected::ValueTooLarge { limit, .. })) => return too_large(limit),
             Err(Error::Rejected(Rejected::InvalidArgument(_))) => return Err(refusal),

@@ -1,9 +1,10 @@
 //! Writes a string or an item that no frame holds, in pieces.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use generation_proto::Operation;
-use generation_proto::collection::{Items, Load, LoadPiece};
+use generation_proto::collection::{Item, Items, Load, LoadPiece};
 
 use super::transaction::write;
 use crate::core::error::Error;
@@ -16,24 +17,55 @@ const PIECE_BYTES: usize = 1 << 20;
 /// The time that the last piece of a write gets for each byte of all, beyond its timeout.
 const TIME_PER_BYTE: Duration = Duration::from_nanos(150);
 
-/// Sends a load in pieces, and returns the answer that ends it.
-pub(crate) async fn load(client: &Client, load: Load<'_>, timeout: Option<Duration>) -> Result<Answer, Error> {
-    let whole = load.items.bytes();
+/// Returns the length of the encoding of some items.
+pub(super) fn encoded_len(items: &[Item<'_>]) -> usize {
+    let len = |(name, value, expiry): &Item<'_>| {
+        Items::OVERHEAD + expiry.map_or(0, |_| Items::EXPIRY_LEN) + name.len() + value.len()
+    };
+    items.iter().map(len).sum()
+}
+
+/// Returns a range of the encoding of some items. It copies nothing outside that range.
+pub(super) fn encode(items: &[Item<'_>], range: Range<usize>) -> Vec<u8> {
+    let mut out = Vec::with_capacity(range.len());
+    let mut head = Vec::new();
+    let mut position = 0;
+    for &(name, value, expiry) in items {
+        head.clear();
+        Items::put_head(&mut head, (name.len(), value.len()), expiry);
+        for run in [&head, name, value] {
+            let within = |at: usize| at.saturating_sub(position).min(run.len());
+            out.extend_from_slice(&run[within(range.start)..within(range.end)]);
+            position += run.len();
+        }
+    }
+    out
+}
+
+/// Sends a load with `items` in the place of its own, in pieces. Returns the answer that ends it.
+pub(super) async fn load(
+    client: &Client,
+    load: Load<'_>,
+    items: &[Item<'_>],
+    timeout: Option<Duration>,
+) -> Result<Answer, Error> {
+    let len = encoded_len(items);
     let id = client.inner.random();
     let mut offset = 0;
     let mut attempts = 1;
     loop {
-        let end = whole.len().min(offset + PIECE_BYTES);
+        let end = len.min(offset + PIECE_BYTES);
+        let bytes = encode(items, offset..end);
         let piece = LoadPiece {
             id,
-            total_bytes: u32::try_from(whole.len()).unwrap_or(u32::MAX),
+            total_bytes: u32::try_from(len).unwrap_or(u32::MAX),
             offset: offset as u32,
-            bytes: &whole[offset..end],
+            bytes: &bytes,
         };
-        let extra = TIME_PER_BYTE * if end == whole.len() { piece.total_bytes } else { 0 };
+        let extra = TIME_PER_BYTE * if end == len { piece.total_bytes } else { 0 };
         let answer = send(client, load, piece, client.inner.allowed(timeout).saturating_add(extra)).await?;
         match LoadPiece::is_kept(&answer.body()) {
-            Some(true) if end < whole.len() => offset = end,
+            Some(true) if end < len => offset = end,
             Some(_) if attempts < ATTEMPTS => (offset, attempts) = (0, attempts + 1),
             _ => return Ok(answer),
         }
@@ -69,4 +101,26 @@ async fn send(client: &Client, load: Load<'_>, piece: LoadPiece<'_>, timeout: Du
         .inner
         .routed((client.database, load.key), Some(timeout), send)
         .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_range_of_some_items_is_that_of_their_whole_encoding() {
+        let items: [Item<'_>; 3] = [
+            (b"name", b"value", Some(7)),
+            (b"", b"string", None),
+            (b"member", b"", None),
+        ];
+        let mut whole = Vec::new();
+        for (name, value, expiry) in items {
+            Items::put_expiring(&mut whole, name, value, expiry);
+        }
+        assert_eq!(encoded_len(&items), whole.len());
+        for (start, end) in (0..=whole.len()).flat_map(|end| (0..=end).map(move |start| (start, end))) {
+            assert_eq!(encode(&items, start..end), whole[start..end]);
+        }
+    }
 }
