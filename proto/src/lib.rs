@@ -80,5 +80,8 @@ pub const MINOR: u16 = 16;
 /// The first minor version whose clients follow a split of a shard. Nodes refuse a client below it.
 pub const SPLITS_MINOR: u16 = 11;
 
+/// The first minor version whose nodes know [`Opcode::MultiTxn`].
+pub const MULTI_TXN_MINOR: u16 = 16;
+
 /// The ALPN identifier clients offer (RFC 7301). It carries the major version, so a mismatch is also seen by TLS.
 pub const ALPN_CLIENT: &[u8] = b"generation/1";

@@ -15,8 +15,8 @@ pub const MAX_LONG_VALUE_LEN: usize = 512 << 20;
 /// Room in a frame beside one key and one value: fixed parts and options.
 pub const FRAME_OVERHEAD: usize = 4096;
 
-/// Most keys or entries in one `MultiGet`, `MultiPut`, `MultiDelete`, `Keys` page or `Entries` page. It is also the number of
-/// operations one log entry can hold, so that a batch for one shard always fits one entry.
+/// Most keys or entries in one `MultiGet`, `MultiPut`, `MultiDelete`, `MultiTxn`, `Keys` page or `Entries` page. It is also the number
+/// of operations one log entry can hold, so that a batch for one shard always fits one entry.
 pub const MAX_BATCH: usize = 65_536;
 
 /// Longest echo payload of `Ping`, in bytes.

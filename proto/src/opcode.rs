@@ -90,6 +90,8 @@ opcodes! {
     MultiDelete = 0x22, MultiWrite;
     /// One step of deleting a shard's keys with a prefix.
     DeletePrefix = 0x23, Write;
+    /// Writes several entries, each under its own condition.
+    MultiTxn = 0x24, MultiWrite;
     /// A page of the keys of a shard.
     Keys = 0x30, Read;
     /// A page of the keys and values of a shard.

@@ -343,7 +343,7 @@ impl<'a> HelloReply<'a> {
     }
 }
 
-/// One result of a `MultiGet`, `MultiPut` or `MultiDelete`, in the order of the keys.
+/// One result of a `MultiGet`, `MultiPut`, `MultiDelete` or `MultiTxn`, in the order of the keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct MultiResult<'a> {
     /// Code of the [`Status`] for this key.

@@ -15,7 +15,7 @@ use crate::opcode::Opcode;
 use crate::options::{RequestOptions, Session, bit, request_tag as tag};
 use crate::prefix::DeletePrefix;
 use crate::procedure::Procedure;
-use crate::txn::Txn;
+use crate::txn::{Txn, TxnList};
 use crate::watch::Watch;
 use crate::wire::{take, take_bytes};
 
@@ -48,7 +48,7 @@ impl Opcode {
             Self::Delete => KEYED | bit(tag::IF_VERSION),
             Self::Touch => KEYED | bit(tag::TTL),
             Self::MultiPut => WRITE | bit(tag::IF_ABSENT),
-            Self::MultiDelete | Self::Load => WRITE,
+            Self::MultiDelete | Self::MultiTxn | Self::Load => WRITE,
             Self::Incr | Self::Txn | Self::DeletePrefix => KEYED,
         }
     }
@@ -131,6 +131,8 @@ pub enum Operation<'a> {
     MultiPut(ItemList<'a>),
     /// Removes several entries; a result per key, no atomicity across keys.
     MultiDelete(KeyList<'a>),
+    /// Writes several entries, each under its own condition; a result per key, no atomicity across keys.
+    MultiTxn(TxnList<'a>),
     /// A page of keys.
     Keys(Scan<'a>),
     /// A page of keys and values.
@@ -206,6 +208,8 @@ pub enum Multi<'a> {
     Put(ItemList<'a>),
     /// Removes them.
     Delete(KeyList<'a>),
+    /// Executes a transaction on each.
+    Txn(TxnList<'a>),
 }
 
 impl Multi<'_> {
@@ -214,6 +218,7 @@ impl Multi<'_> {
         match self {
             Self::Get(keys) | Self::Delete(keys) => keys.len(),
             Self::Put(items) => items.len(),
+            Self::Txn(txns) => txns.len(),
         }
     }
 }
@@ -433,6 +438,7 @@ impl<'a> Operation<'a> {
             Self::MultiGet(_) => Opcode::MultiGet,
             Self::MultiPut(_) => Opcode::MultiPut,
             Self::MultiDelete(_) => Opcode::MultiDelete,
+            Self::MultiTxn(_) => Opcode::MultiTxn,
             Self::Keys(_) => Opcode::Keys,
             Self::Entries(_) => Opcode::Entries,
             Self::Watch(_) => Opcode::Watch,
@@ -463,6 +469,7 @@ impl<'a> Operation<'a> {
             Self::MultiGet(keys) => Scope::Multi(Multi::Get(keys)),
             Self::MultiPut(items) => Scope::Multi(Multi::Put(items)),
             Self::MultiDelete(keys) => Scope::Multi(Multi::Delete(keys)),
+            Self::MultiTxn(txns) => Scope::Multi(Multi::Txn(txns)),
             Self::Keys(scan) | Self::Entries(scan) | Self::Scan(scan) => Scope::Shard(scan.shard),
             Self::OpenSession(session) | Self::CloseSession(session) => Scope::Shard(session.shard),
             Self::Count { shard, .. } | Self::TakeSnapshot { shard } | Self::MoveShard { shard, .. } => {
@@ -553,6 +560,7 @@ impl<'a> Operation<'a> {
             Opcode::MultiGet => Self::MultiGet(KeyList::decode(opcode, &mut rest, limits)?),
             Opcode::MultiDelete => Self::MultiDelete(KeyList::decode(opcode, &mut rest, limits)?),
             Opcode::MultiPut => Self::MultiPut(ItemList::decode(&mut rest, limits)?),
+            Opcode::MultiTxn => Self::MultiTxn(TxnList::decode(&mut rest, limits)?),
             Opcode::Keys => Self::Keys(Scan::decode(opcode, &mut rest)?),
             Opcode::Entries => Self::Entries(Scan::decode(opcode, &mut rest)?),
             Opcode::Watch => Self::Watch(Watch::decode(&mut rest, limits)?),
@@ -622,6 +630,7 @@ impl<'a> Operation<'a> {
             Self::Put { key, value } => size_of::<U16>() + key.len() + value.len(),
             Self::MultiGet(list) | Self::MultiDelete(list) => size_of::<U32>() + list.bytes.len(),
             Self::MultiPut(list) => size_of::<U32>() + list.bytes.len(),
+            Self::MultiTxn(list) => size_of::<U32>() + list.len_bytes(),
             Self::Txn(txn) | Self::TxnRead(txn) => txn.body().len(),
             Self::Job(procedure) => procedure.len(),
             Self::Query(query) => query.len(),
@@ -683,6 +692,7 @@ impl<'a> Operation<'a> {
                 out.extend_from_slice(scan.prefix);
             }
             Self::Txn(txn) | Self::TxnRead(txn) => out.extend_from_slice(txn.body()),
+            Self::MultiTxn(list) => list.encode(out),
             Self::Job(procedure) => procedure.encode(out),
             Self::Query(query) => query.encode(out),
             Self::Load(load) => load.encode(out),

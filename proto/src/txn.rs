@@ -17,6 +17,7 @@
 
 mod body;
 mod codec;
+mod list;
 mod reply;
 
 use std::cell::Cell;
@@ -25,6 +26,7 @@ use bytes::BytesMut;
 
 pub use self::body::Body;
 use self::body::Layout;
+pub use self::list::TxnList;
 pub use self::reply::{Abort, Outcome, ReplyHead, ReplyWriter, StepResult, TxnReply};
 use crate::error::{RequestError, check_key, check_value, in_range};
 use crate::limits::{Limits, MAX_TXN_STEPS};

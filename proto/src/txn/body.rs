@@ -69,6 +69,16 @@ impl Layout {
         rest.is_empty().then_some(layout).ok_or(malformed)
     }
 
+    /// The layout of a body of `len` bytes that has only one step, which makes one change.
+    pub(super) const fn of_one_change(len: u32) -> Self {
+        Self {
+            then_at: codec::HEAD_LEN as u32,
+            otherwise_at: len,
+            most_steps: 1,
+            most_changes: 1,
+        }
+    }
+
     pub(super) const fn has_compares(self) -> bool {
         self.then_at as usize > codec::HEAD_LEN
     }

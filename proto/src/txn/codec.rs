@@ -12,6 +12,9 @@ use crate::wire::{take, take_bytes};
 
 pub(super) const HEAD_LEN: usize = 8;
 
+/// The most bytes of a put beside its key and values: action and flags, the key's length, a test, an expiry, and the value's length.
+pub(super) const MAX_PUT_OVERHEAD: usize = 2 + 2 + 9 + 9 + 4;
+
 /// The transaction's flag.
 pub(super) const CONTINUE_ON_ERROR: u8 = 1;
 

@@ -288,6 +288,7 @@ fn body(opcode: Opcode) -> Vec<u8> {
         Opcode::MultiGet => Operation::MultiGet(keys),
         Opcode::MultiPut => Operation::MultiPut(items),
         Opcode::MultiDelete => Operation::MultiDelete(keys),
+        Opcode::MultiTxn => crate::vectors::multi_txn(),
         Opcode::Keys => Operation::Keys(scan),
         Opcode::Entries => Operation::Entries(scan),
         Opcode::Scan => Operation::Scan(scan),

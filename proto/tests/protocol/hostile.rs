@@ -263,9 +263,36 @@ fn transactions_that_are_cut_or_out_of_range_are_refused() {
 }
 
 #[test]
+fn a_list_of_transactions_is_refused_for_any_that_is_not_one_write() {
+    let put = b"\0\0\0\0\x01\0\0\0\x01\0\x01\0k\0\0\x01\0\0\0v";
+    let status = |second: &[u8]| {
+        let body = [&2_u32.to_le_bytes()[..], put, second].concat();
+        request(Opcode::MultiTxn, &[], &body).map_err(|error| error.status())
+    };
+    assert_eq!(status(put), Ok(()));
+    for len in 0..put.len() {
+        assert_eq!(status(&put[..len]), Err(Status::Malformed), "{len}");
+    }
+    assert_eq!(status(&[&put[..], b"x"].concat()), Err(Status::Malformed));
+    // A comparison, no step, two steps, an else-step, a get, a returned value, and a pin without an expiry.
+    for (at, byte) in [(2, 1), (4, 0), (4, 2), (6, 1), (8, 0), (9, 1), (9, 2)] {
+        let mut changed = *put;
+        changed[at] = byte;
+        assert_eq!(status(&changed), Err(Status::InvalidArgument), "byte {at} as {byte}");
+    }
+    let long_key = [&put[..8], b"\x02\0\x09\0", &[b'k'; 9], b"\0"].concat();
+    assert_eq!(status(&long_key), Err(Status::KeyTooLarge));
+}
+
+#[test]
 fn counts_out_of_range_are_refused_before_the_list_is_read() {
     for count in [0, MAX_BATCH as u32 + 1, u32::MAX] {
-        for opcode in [Opcode::MultiGet, Opcode::MultiPut, Opcode::MultiDelete] {
+        for opcode in [
+            Opcode::MultiGet,
+            Opcode::MultiPut,
+            Opcode::MultiDelete,
+            Opcode::MultiTxn,
+        ] {
             let error = request(opcode, &[], &count.to_le_bytes()).unwrap_err();
             assert_eq!(error.status(), Status::InvalidArgument, "{opcode:?} of {count}");
         }

@@ -11,7 +11,7 @@ use generation_proto::options::{Condition, Consistency, Moved, ReplyOptions, Req
 use generation_proto::prefix::DeletePrefix;
 use generation_proto::reply::{HelloReply, MultiResult, Page, PageEntry, ReplyWriter, Stat};
 use generation_proto::request::{Hello, Item, ItemList, KeyList};
-use generation_proto::txn::{Compare, Program, Relation, Step, Test};
+use generation_proto::txn::{Compare, Program, Relation, Step, Test, TxnList};
 use generation_proto::{
     Decoder, Frame, FrameError, Limits, Notice, NoticeKind, Opcode, Operation, Place, PlaceList, Reply, ReplyMeta,
     Request, Scan, ShardLeader, ShardSession, Side, SlotTable, Watch, slot,
@@ -132,6 +132,15 @@ impl Owned {
                     ttl_ms: *ttl_ms,
                 });
                 Operation::MultiPut(ItemList::build(items, &mut buffer))
+            }
+            Opcode::MultiTxn => {
+                let steps = self.items.iter().map(|(key, value, version)| {
+                    let test = version.map_or(Test::Value(Relation::Equal, key), |it| {
+                        Test::Version(Relation::Less, it)
+                    });
+                    Step::put(key, value).when(test)
+                });
+                Operation::MultiTxn(TxnList::build(steps, &mut buffer))
             }
             Opcode::Keys => Operation::Keys(scan),
             Opcode::Entries => Operation::Entries(scan),
@@ -414,6 +423,10 @@ proptest! {
                 prop_assert_eq!(items.len(), owned.items.len());
                 prop_assert!(items.iter().map(|item| (item.key, item.value, item.ttl_ms))
                     .eq(owned.items.iter().map(|(key, value, ttl_ms)| (&key[..], &value[..], *ttl_ms))));
+            }
+            Operation::MultiTxn(txns) => {
+                prop_assert_eq!(txns.len(), owned.items.len());
+                prop_assert!(txns.iter().map(|txn| txn.key()).eq(owned.items.iter().map(|(key, ..)| &key[..])));
             }
             _ => {}
         }

@@ -17,7 +17,7 @@ use generation_proto::reply::{self, HelloReply, MultiResult, Page, PageEntry, Re
 use generation_proto::request::{Hello, Item, ItemList, KeyList, Operation, Request, Scan, ShardSession};
 use generation_proto::status::Status;
 use generation_proto::txn::{
-    Abort, Action, Compare, ExpireIf, Expiry, Outcome, Program, Relation, Step, StepResult, Test, TxnReply,
+    Abort, Action, Compare, ExpireIf, Expiry, Outcome, Program, Relation, Step, StepResult, Test, TxnList, TxnReply,
 };
 use generation_proto::watch::{Notice, NoticeKind, Place, PlaceList, Watch};
 
@@ -33,6 +33,20 @@ pub(crate) fn query() -> Operation<'static> {
         skip: 7,
     };
     Operation::Query(query)
+}
+
+/// A put while its key has a value, and a delete while its key has a version.
+pub(crate) fn multi_txn() -> Operation<'static> {
+    let put = Action::Put {
+        value: b"one",
+        expiry: Expiry::After(60_000),
+        pin: false,
+    };
+    let steps = [
+        Step::new(b"alpha", put).when(Test::Value(Relation::Equal, b"old")),
+        Step::new(b"beta", Action::Delete).when(Test::Version(Relation::Equal, 0x002a_0001)),
+    ];
+    Operation::MultiTxn(TxnList::build(steps, Box::leak(Box::default())))
 }
 
 pub(crate) fn load() -> Operation<'static> {
@@ -184,6 +198,7 @@ pub(crate) fn each_request(mut visit: impl FnMut(&str, &Request<'_>)) {
     request("multi-get", plain, Operation::MultiGet(keys));
     request("multi-put", plain, Operation::MultiPut(items));
     request("multi-delete", plain, Operation::MultiDelete(keys));
+    request("multi-txn", plain, multi_txn());
     let cursor = 0x5566_7788;
     let database = 3;
     request(
@@ -457,6 +472,7 @@ pub(crate) fn each_reply(mut visit: impl FnMut(&str, &Reply<'_>)) {
     MultiResult { value: b"", ..result }.encode(&mut body);
     reply("multi-put", Opcode::MultiPut, meta, plain, &body);
     reply("multi-delete", Opcode::MultiDelete, meta, plain, &body);
+    reply("multi-txn", Opcode::MultiTxn, meta, plain, &body);
     let entry = PageEntry {
         key: b"user:1",
         value: b"",

@@ -87,7 +87,7 @@ const SHARD_COUNTERS: [(&str, &str); 4] = [
 ];
 
 /// Series that exist from the start, because `rate` misses the first events of a new series.
-const OPERATIONS: [&str; 13] = [
+const OPERATIONS: [&str; 14] = [
     "get",
     "put",
     "delete",
@@ -100,6 +100,7 @@ const OPERATIONS: [&str; 13] = [
     "multi_get",
     "multi_put",
     "multi_delete",
+    "multi_txn",
     "delete_prefix",
 ];
 const OUTCOMES: [&str; 9] = [

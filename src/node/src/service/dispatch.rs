@@ -42,6 +42,7 @@ use generation_proto::options::Idempotency;
 use generation_proto::request::{Scan, Scope, ShardSession};
 use generation_proto::submission::{Chunks, Submission};
 use generation_proto::trace::TraceContext;
+use generation_proto::txn::Txn;
 use generation_proto::{
     Condition as WireCondition, Consistency, Frame, Limits, Operation, Request, RequestOptions, Session, Side, Status,
     Watch, credit,
@@ -258,18 +259,16 @@ impl<'t> Dispatcher<'_, 't> {
                 let expires_at_ms = self.expires_at(shard, options.ttl_ms);
                 self.write(shard, waiter, Command::Touch { key, expires_at_ms }, options);
             }
-            Operation::MultiGet(_) | Operation::MultiPut(_) | Operation::MultiDelete(_) => self.multi(admitted, false),
-            Operation::Txn(txn) => {
-                let time = self.shards.member_mut(shard).time(&self.moment.clock);
-                let txn = atomic::txn(txn.as_body(), self.lengths(), time);
-                self.write_atomic(admitted, shard, AtomicRequest::Txn(txn));
+            Operation::MultiGet(_) | Operation::MultiPut(_) | Operation::MultiDelete(_) | Operation::MultiTxn(_) => {
+                self.multi(admitted, false);
             }
+            Operation::Txn(txn) => self.write_txn(shard, waiter, txn, options),
             Operation::TxnRead(_) => self.read_keys(admitted, shard, What::Txn),
             Operation::Query(_) => self.read_keys(admitted, shard, What::Query),
             Operation::Load(load) => self.load(admitted, shard, &load),
             Operation::DeletePrefix(step) => {
                 let step = atomic::delete_prefix(&step);
-                self.write_atomic(admitted, shard, AtomicRequest::DeletePrefix(step));
+                self.write_atomic(shard, waiter, AtomicRequest::DeletePrefix(step), options);
             }
             Operation::Keys(scan) => self.page(admitted, scan, PageKind::Keys),
             Operation::Entries(scan) => self.page(admitted, scan, PageKind::Entries),
@@ -513,6 +512,7 @@ impl<'t> Dispatcher<'_, 't> {
 
     fn execute_part(&mut self, admitted: &Admitted<'t>, shard: u16, origin: Origin, part: &Request<'t>) {
         let condition = condition(part.options.condition);
+        let waiter = admitted.waiter().map(|_| origin);
         let command = match part.operation {
             Operation::Put { key, value } => Command::Put {
                 key,
@@ -522,9 +522,10 @@ impl<'t> Dispatcher<'_, 't> {
             },
             Operation::Delete { key } => Command::Delete { key, condition },
             Operation::Get { key } => return self.read(admitted, shard, origin, key),
-            _ => unreachable!("invariant: a part is a get, a put or a delete"),
+            Operation::Txn(txn) => return self.write_txn(shard, waiter, txn, &part.options),
+            _ => unreachable!("invariant: a part is a get, a put, a delete or a transaction"),
         };
-        self.write(shard, admitted.waiter().map(|_| origin), command, &part.options);
+        self.write(shard, waiter, command, &part.options);
     }
 
     #[inline]
@@ -549,9 +550,20 @@ impl<'t> Dispatcher<'_, 't> {
         }
     }
 
-    fn write_atomic(&mut self, admitted: &Admitted<'t>, shard: u16, request: AtomicRequest<'t>) {
-        let origin = admitted.origin;
-        let options = &admitted.request.options;
+    fn write_txn(&mut self, shard: u16, waiter: Waiter<Origin>, txn: Txn<'t>, options: &RequestOptions) {
+        let time = self.shards.member_mut(shard).time(&self.moment.clock);
+        let txn = atomic::txn(txn.as_body(), self.lengths(), time);
+        self.write_atomic(shard, waiter, AtomicRequest::Txn(txn), options);
+    }
+
+    fn write_atomic(
+        &mut self,
+        shard: u16,
+        waiter: Waiter<Origin>,
+        request: AtomicRequest<'t>,
+        options: &RequestOptions,
+    ) {
+        let origin = waiter.token;
         let session = options
             .session
             .map(|session| self.numbered(origin, session, options.idempotency));
@@ -562,7 +574,7 @@ impl<'t> Dispatcher<'_, 't> {
                 session: session.flatten(),
             };
             self.batcher
-                .add_operation(shard, admitted.waiter(), batch::Operation::Atomic(atomic));
+                .add_operation(shard, waiter, batch::Operation::Atomic(atomic));
         }
     }
 

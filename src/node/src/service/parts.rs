@@ -41,6 +41,7 @@ impl<'t> Parts<'t> {
                 let value = item.value;
                 next(key, Operation::Put { key, value }, item.ttl_ms);
             }),
+            Multi::Txn(txns) => txns.iter().for_each(|txn| next(txn.key(), Operation::Txn(txn), None)),
         }
     }
 }

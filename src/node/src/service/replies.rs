@@ -33,6 +33,7 @@ use generation_proto::frame::HEADER_LEN;
 use generation_proto::limits::FRAME_OVERHEAD;
 use generation_proto::reply::{META_LEN, MultiResult, ReplyTemplate, ReplyWriter, status_of};
 use generation_proto::submission::Submission;
+use generation_proto::txn::TxnList;
 use generation_proto::{Frame, Opcode, Reply, ReplyMeta, ReplyOptions, Status, shares};
 use slab::Slab;
 
@@ -778,11 +779,16 @@ impl Replies {
         let start = gather.bytes.len();
         // Statistics and diagnostics are short and are never retried, so their parts are always accepted.
         let is_report = [Opcode::Stats.code(), Opcode::Diagnostics.code()].contains(&gather.opcode);
-        let fits = (has_room && value_len <= gather.room) || is_report;
+        // The value of a transaction's result is the body of its reply, which is not sent.
+        let is_txn = gather.opcode == Opcode::MultiTxn.code();
+        let fits = (has_room && value_len <= gather.room) || is_report || is_txn;
         if fits {
             gather.room = gather.room.saturating_sub(value_len);
         }
         encode(&mut gather.bytes, fits);
+        if is_txn {
+            replace_txn_reply(&mut gather.bytes, start);
+        }
         if let Some(place) = gather.places.get_mut(position as usize) {
             *place = (start as u32, (gather.bytes.len() - start) as u32);
         }
@@ -827,6 +833,16 @@ fn result<'a>(meta: &ReplyMeta, options: &ReplyOptions<'_>, value: &'a [u8]) -> 
         expires_at_ms: options.expires_at_ms.unwrap_or(0),
         value,
     }
+}
+
+/// Replaces the reply to a transaction, which is encoded as a result from `start` on, with the result of its step.
+#[inline(never)]
+fn replace_txn_reply(results: &mut BytesMut, start: usize) {
+    let reply = MultiResult::decode_all(&results[start..]).next().and_then(Result::ok);
+    let reply = reply.expect("invariant: a core of this node has encoded the result");
+    let result = TxnList::result_of(&reply);
+    results.truncate(start);
+    result.encode(results);
 }
 
 /// Encodes a result that no longer fits the reply. A read becomes `Busy`; a write keeps its outcome.

@@ -7,6 +7,7 @@ use generation_proto::collection::stream::Record;
 use generation_proto::collection::{Load, Query};
 use generation_proto::limits::{MAX_BATCH, MAX_PREFIX_STEP, MAX_SHARDS};
 use generation_proto::slot::slot_of;
+use generation_proto::txn::Txn;
 use generation_proto::{Decoder, Limits, Operation, Request, Side};
 use libfuzzer_sys::fuzz_target;
 
@@ -58,6 +59,14 @@ fn check(request: &Request<'_>) {
                 value(item.value);
             });
             assert_eq!(checked.count(), items.len());
+        }
+        Operation::MultiTxn(txns) => {
+            assert!((1..=MAX_BATCH).contains(&txns.len()));
+            let checked = txns.iter().inspect(|txn| {
+                assert_eq!(Txn::decode(txn.body(), &LIMITS), Ok(*txn));
+                assert!(txn.steps().all(|step| step.writes() && !step.returns_value));
+            });
+            assert_eq!(checked.count(), txns.len());
         }
         Operation::Keys(scan) | Operation::Entries(scan) | Operation::Scan(scan) => {
             assert!((1..=MAX_BATCH).contains(&(scan.limit as usize)));

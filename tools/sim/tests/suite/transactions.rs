@@ -5,7 +5,8 @@ use std::time::Duration;
 use bytes::BytesMut;
 use generation_engine::ShardConfig;
 use generation_proto::prefix::{DeletePrefix, Deleted};
-use generation_proto::txn::{Action, Compare, Expiry, Outcome, Program, Step, Test, TxnReply};
+use generation_proto::reply::MultiResult;
+use generation_proto::txn::{Action, Compare, Expiry, Outcome, Program, Relation, Step, Test, TxnList, TxnReply};
 use generation_proto::{Limits, Map, Operation, RequestOptions, Session, ShardSession, Status};
 use generation_sim::runner::{Omission, replay_line, run};
 use generation_sim::scenario::Scenario;
@@ -82,6 +83,38 @@ fn a_forwarded_transaction_whose_leader_dies_is_executed_once_and_keeps_its_repl
         (Some(&b"a"[..]), 2, response.meta.version)
     );
     assert_eq!(get(&mut sim, lane, key).unwrap(), b"ab");
+}
+
+#[test]
+fn each_transaction_of_a_list_keeps_its_condition_at_another_core_or_node() {
+    let setup = NodeSetup {
+        cores: 3,
+        shards: 8,
+        ..NodeSetup::default()
+    };
+    let (sim, lane, ..) = cluster(7);
+    for (mut sim, lane) in [one_node(7, &setup), (sim, lane)] {
+        let keys: Vec<Vec<u8>> = (0..30).map(|number| format!("key-{number}").into_bytes()).collect();
+        let values: [&[u8]; 2] = [b"expected", b"other"];
+        let mut versions = Vec::new();
+        for (key, value) in keys.iter().zip(values.iter().cycle()) {
+            let written = insist(&mut sim, lane, Operation::Put { key, value }, RequestOptions::default());
+            versions.push(written.meta.version);
+        }
+        let expected = Test::Value(Relation::Equal, b"expected");
+        let steps = keys.iter().map(|key| Step::put(key, b"new").when(expected));
+        let mut buffer = BytesMut::new();
+        let response = call(&mut sim, lane, Operation::MultiTxn(TxnList::build(steps, &mut buffer)));
+        let results: Vec<_> = MultiResult::decode_all(&response.body).map(Result::unwrap).collect();
+        assert_eq!(results.len(), keys.len());
+        for (place, result) in results.iter().enumerate() {
+            let stored = get(&mut sim, lane, &keys[place]).unwrap();
+            let (status, value) = [(Status::Ok, &b"new"[..]), (Status::ConditionFailed, b"other")][place % 2];
+            assert_eq!((result.status, &stored[..]), (status.code(), value), "key {place}");
+            assert_eq!(result.version == versions[place], status == Status::ConditionFailed);
+            assert!(result.value.is_empty());
+        }
+    }
 }
 
 #[test]

@@ -104,6 +104,8 @@ pub(crate) struct Peer {
     pub(crate) node: u64,
     pub(crate) core: u16,
     pub(crate) cores: u16,
+    /// The node's minor version of the protocol.
+    pub(crate) minor: u16,
     pub(crate) certificate: Serial,
     /// The version of the node's access policy when it answered `Hello`.
     pub(crate) policy_version: u64,

@@ -742,6 +742,7 @@ impl ConnectionManager {
             node: hello.node,
             core: hello.core,
             cores: hello.cores.max(1),
+            minor: hello.minor,
             limits,
             max_frame_len: hello.max_frame_len as usize,
             tunnel: None,

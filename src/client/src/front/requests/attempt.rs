@@ -9,8 +9,8 @@ use generation_proto::backup::{Backup, order};
 use generation_proto::cluster::{DRY_RUN, Verb, decode_nodes};
 use generation_proto::reply::MultiResult;
 use generation_proto::{
-    Class, Consistency as Kind, Frame, Limits, Opcode, Operation, Reply, Request, RequestOptions, Status, forward,
-    overload,
+    Class, Consistency as Kind, Frame, Limits, MULTI_TXN_MINOR, Opcode, Operation, Reply, Request, RequestOptions,
+    Status, forward, overload,
 };
 use tokio::time::Instant;
 
@@ -21,7 +21,7 @@ use crate::core::reply::Meta;
 use crate::core::routing::Target;
 use crate::core::silence::Hearing;
 use crate::front::connections::answer::{Answer, Failure, lost, protocol_error};
-use crate::front::connections::connection::{Connection, Ended, LARGE_REQUEST_BYTES};
+use crate::front::connections::connection::{Connection, Ended, LARGE_REQUEST_BYTES, Peer};
 use crate::front::connections::manager::Key;
 use crate::front::connections::pacer::Pacer;
 use crate::front::routing::detours::{BYPASS_AFTER, is_forwardable};
@@ -92,7 +92,7 @@ impl Inner {
             // Rare paths are boxed here and below, to keep every request's future small.
             None => Box::pin(self.connection_for(shard, target, may_bypass, (until, allowed))).await?,
         };
-        check_size(&operation, &connection.peer.limits)?;
+        check_for(&operation, &connection.peer)?;
         let is_write = operation.opcode().is_write();
         let pacer = to.shard().map(|_| connection.pacer(is_write));
         if let Some(pacer) = pacer.filter(|_| len < LARGE_REQUEST_BYTES && connection.needs_pacing(len)) {
@@ -489,7 +489,13 @@ impl Inner {
 /// Whether a reply refuses a write for overload. The result for one key of several has no message, so any `Busy` counts there.
 #[inline]
 fn is_refused_for_overload(frame: &Frame) -> bool {
-    if frame.opcode == Opcode::MultiPut.code() || frame.opcode == Opcode::MultiDelete.code() {
+    if [
+        Opcode::MultiPut.code(),
+        Opcode::MultiDelete.code(),
+        Opcode::MultiTxn.code(),
+    ]
+    .contains(&frame.opcode)
+    {
         let is_busy = |result: MultiResult<'_>| result.status == Status::Busy.code();
         return Reply::decode(frame)
             .is_ok_and(|reply| MultiResult::decode_all(reply.body).map_while(Result::ok).any(is_busy));
@@ -576,6 +582,17 @@ pub(super) fn is_administrative_change(operation: &Operation<'_>) -> bool {
     }
 }
 
+/// Rejects a request that this node does not know, or that is too large for it.
+#[inline]
+fn check_for(operation: &Operation<'_>, peer: &Peer) -> Result<(), Error> {
+    if matches!(operation, Operation::MultiTxn(_)) && peer.minor < MULTI_TXN_MINOR {
+        let status = Status::UnknownOperation.name().to_owned();
+        let message = format!("{} has minor version {} of the protocol", peer.addr, peer.minor);
+        return Err(Rejected::Other { status, message }.into());
+    }
+    check_size(operation, &peer.limits)
+}
+
 /// Rejects a request that is too large for a node with these limits.
 #[inline]
 pub(super) fn check_size(operation: &Operation<'_>, limits: &Limits) -> Result<(), Error> {
@@ -630,6 +647,7 @@ pub(crate) fn request_len(operation: &Operation<'_>) -> usize {
             | Operation::MultiGet(_)
             | Operation::MultiPut(_)
             | Operation::MultiDelete(_)
+            | Operation::MultiTxn(_)
             | Operation::Keys(_)
             | Operation::Entries(_)
             | Operation::Watch(_)

@@ -53,10 +53,13 @@ pub(super) fn check<'a>(principal: &Principal, database: u8, operation: &Operati
         Operation::MultiGet(keys) => keys.iter().try_for_each(|key| on_key(Read, key)),
         Operation::MultiPut(items) => items.iter().try_for_each(|item| on_key(Write, item.key)),
         Operation::MultiDelete(keys) => keys.iter().try_for_each(|key| on_key(Write, key)),
-        Operation::Txn(_) | Operation::TxnRead(_) if grants.is_unrestricted() => Ok(()),
+        Operation::Txn(_) | Operation::TxnRead(_) | Operation::MultiTxn(_) if grants.is_unrestricted() => Ok(()),
         Operation::Txn(txn) | Operation::TxnRead(txn) => {
             check_txn(database, txn, |permission, key| grants.allows(permission, key))
         }
+        Operation::MultiTxn(txns) => txns
+            .iter()
+            .try_for_each(|txn| check_txn(database, txn, |permission, key| grants.allows(permission, key))),
         Operation::Query(query) => query.keys().try_for_each(|key| on_key(Read, key)),
         Operation::Load(load) => on_key(Write, load.key),
         Operation::Job(procedure) if procedure.databases == 0 && is_followers(procedure.program) => any(Admin),
@@ -254,6 +257,7 @@ pub(super) fn audited(operation: &Operation<'_>) -> Option<String> {
         | Operation::MultiGet(_)
         | Operation::MultiPut(_)
         | Operation::MultiDelete(_)
+        | Operation::MultiTxn(_)
         | Operation::Keys(_)
         | Operation::Entries(_)
         | Operation::Watch(_)

@@ -16,7 +16,7 @@ use generation_proto::diagnostics::Topic;
 use generation_proto::prefix::DeletePrefix;
 use generation_proto::procedure::Procedure;
 use generation_proto::request::{Item, ItemList, KeyList};
-use generation_proto::txn::{Action, Compare, Program, Relation, Step, Test};
+use generation_proto::txn::{Action, Compare, Program, Relation, Step, Test, TxnList};
 use generation_proto::{
     Limits, Opcode, Operation, Place, PlaceList, Scan, ShardSession, Status, Watch, access, close_code, cluster,
 };
@@ -116,6 +116,10 @@ pub(super) fn txn(compares: &[Compare<'_>], then: &[Step<'_>], otherwise: &[Step
         ..Program::default()
     };
     program.build(&Limits::default(), buffer()).unwrap().operation()
+}
+
+pub(super) fn multi_txn(steps: [Step<'_>; 2]) -> Operation<'static> {
+    Operation::MultiTxn(TxnList::build(steps, buffer()))
 }
 
 /// A read of the first key's items.
@@ -279,6 +283,13 @@ pub(super) fn cases(opcode: Opcode) -> Vec<Case> {
             let items = [&b"app/1"[..], key].map(|key| Item { key, value, ttl_ms });
             Operation::MultiPut(ItemList::build(items, buffer()))
         }),
+        Opcode::MultiTxn => {
+            let put_if = |key, test| multi_txn([Step::put(b"app/1", b"1"), Step::put(key, b"1").when(test)]);
+            let compared = |key| put_if(key, Test::Value(Relation::Equal, b"1"));
+            let mut cases = keyed(KEYS, "", write, |key| put_if(key, Test::Present));
+            cases.extend(keyed(KEYS, "", (EDITORS, ALL_WRITERS), compared));
+            cases
+        }
         Opcode::Keys => keyed(PREFIXES, "GET /v1/keys?prefix=KEY", read, |prefix| {
             Operation::Keys(scan(prefix))
         }),

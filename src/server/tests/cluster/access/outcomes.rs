@@ -14,7 +14,7 @@ use serde_json::json;
 use tokio::runtime::Runtime;
 
 use super::front_ends::{Https, Quic, Site};
-use super::matrix::{self, buffer, load, query, txn};
+use super::matrix::{self, buffer, load, multi_txn, query, txn};
 use crate::processes::wait_until;
 
 /// More than a full node has left. `LONG` in a request line stands for as many letters.
@@ -28,6 +28,7 @@ enum Via {
 }
 
 /// Requests to a full `no-evict` node that has the keys `text` and `list`, and their outcomes. The requests of [`matrix::cases`] come on top.
+#[expect(clippy::too_many_lines, reason = "one arm for each opcode")]
 fn cases(opcode: Opcode) -> Vec<(Via, Status)> {
     use Status::{ConditionFailed, InvalidArgument, NotANumber, NotFound, Ok, OutOfMemory, WrongType};
     use Via::{Http, Quic, Redis};
@@ -109,6 +110,18 @@ fn cases(opcode: Opcode) -> Vec<(Via, Status)> {
             vec![(Quic(Operation::MultiPut(ItemList::build(items, buffer()))), OutOfMemory)]
         }
         Opcode::MultiDelete => vec![(Quic(Operation::MultiDelete(keys([b"none", b"absent"]))), NotFound)],
+        Opcode::MultiTxn => {
+            let put = Step::put(b"text", b"text");
+            let skipped = put.when(Test::Absent);
+            // These keys lie on both cores.
+            let refused = |key: &str| (Quic(multi_txn([put, Step::put(key.as_bytes(), long)])), OutOfMemory);
+            let mut cases = vec![
+                (Quic(multi_txn([skipped, put])), Ok),
+                (Quic(multi_txn([skipped, skipped])), ConditionFailed),
+            ];
+            cases.extend(["app/1", "app/2", "app/4", "other"].map(refused));
+            cases
+        }
         Opcode::DeletePrefix => vec![(Http("DELETE /v1/keys?prefix=absent"), Ok)],
         Opcode::Keys => vec![(Http("GET /v1/keys?prefix=text"), Ok)],
         Opcode::Entries => vec![(Http("GET /v1/entries?prefix=text"), Ok)],
@@ -253,7 +266,13 @@ fn every_operation_is_counted_by_its_outcome_on_every_front_end() {
     for &opcode in Opcode::ALL {
         let has_parts = matches!(
             opcode,
-            Opcode::Txn | Opcode::TxnRead | Opcode::Load | Opcode::MultiGet | Opcode::MultiPut | Opcode::MultiDelete
+            Opcode::Txn
+                | Opcode::TxnRead
+                | Opcode::Load
+                | Opcode::MultiGet
+                | Opcode::MultiPut
+                | Opcode::MultiDelete
+                | Opcode::MultiTxn
         );
         for case in matrix::cases(opcode) {
             for quic in [&scene.admin, &scene.tenant] {
