@@ -35,7 +35,7 @@ CACHE_ROWS = [
     Row("HSET 1x16", "hset", 1, 16, 300, 14_500),
     Row("a typed miss 1x16", "miss", 1, 16, 100, 80_000, 3),
     Row("100 typed hits", "hits", 1, 1, 100, 440_000, 3),
-    Row("100 typed misses", "misses", 1, 1, 30, 3_200_000, 106),
+    Row("100 typed misses", "misses", 1, 1, 30, 3_200_000, 12),
     Row("a job", "job", 1, 1, 300, 116_000, 2),
 ]
 STORE_ROWS = [

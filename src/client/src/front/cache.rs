@@ -21,6 +21,7 @@ mod claim;
 mod codec;
 #[cfg(feature = "zstd")]
 mod compression;
+mod conditional;
 mod error;
 mod expiry;
 mod invalidation;

@@ -8,6 +8,7 @@ mod connecting;
 #[path = "../fake/mod.rs"]
 mod fake;
 mod faults;
+mod fills;
 mod hedges;
 mod leaders;
 mod lifetimes;

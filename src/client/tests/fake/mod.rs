@@ -17,6 +17,7 @@ use generation_proto::options::{Moved, ReplyOptions};
 use generation_proto::placement::Placement;
 use generation_proto::reply::{self, HelloReply, MultiResult, Page, PageEntry, Reply, ReplyMeta, Stat};
 use generation_proto::request::{KeyList, Scan};
+use generation_proto::txn::{Action, Outcome, Relation, StepResult, Test, Txn};
 use generation_proto::{
     Condition, Consistency, Decoder, Frame, Limits, Notice, NoticeKind, Opcode, Operation, Request, ShardLeader,
     ShardSession, Side, SlotTable, Status, credit,
@@ -1110,6 +1111,7 @@ impl World {
             },
             Operation::Put { value, .. } => self.put(key, value, asked.ttl_ms, asked.condition),
             Operation::Delete { .. } => self.delete(key, asked.condition),
+            Operation::Txn(txn) => (Status::Ok, self.put_if_value(txn, body)),
             Operation::Incr { delta, .. } => {
                 let (value, _, expires_at_ms) = old.unwrap_or((b"0".to_vec(), 0, 0));
                 match String::from_utf8(value).ok().and_then(|text| text.parse::<i64>().ok()) {
@@ -1207,6 +1209,22 @@ impl World {
             Status::Ok,
             self.write(key, value, ttl_ms.map_or(0, |ttl_ms| now_ms() + ttl_ms)),
         )
+    }
+
+    /// Executes the only transaction that it knows: a put while the key has some value. Returns the new version, or 0.
+    fn put_if_value(&self, txn: Txn<'_>, body: &mut BytesMut) -> u64 {
+        let step = txn.then().next().unwrap();
+        let (Action::Put { value, .. }, Test::Value(Relation::Equal, expected)) = (step.action, step.condition) else {
+            panic!("an unknown step: {step:?}");
+        };
+        let mut result = StepResult::default();
+        if self.read(step.key).is_some_and(|stored| stored.0 == expected) {
+            result.version = self.write(step.key, value, 0);
+        } else {
+            result.outcome = Outcome::ConditionFailed;
+        }
+        body.extend_from_slice(&result.to_body());
+        result.version
     }
 
     fn delete(&self, key: &[u8], condition: Condition) -> (Status, u64) {

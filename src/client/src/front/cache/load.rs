@@ -12,18 +12,22 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
+use bytes::Bytes;
+use futures_util::future::{join, join_all};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout_at};
 
 use super::activity::Activity;
 use super::claim::{Candidate, Claim, Known, Purpose, Target, claim_all};
+use super::conditional::{Expected, Fill, Progress, send_together};
 use super::placeholder::{self, Placeholder};
-use super::store::{Encoded, Expected, Store};
+use super::store::{Encoded, Store};
 use crate::core::error::{Error, Rejected};
+use crate::core::reply::WriteReply;
 use crate::front::runtime::tasks::spawn;
 use crate::front::state::flights::Shared;
+use crate::front::state::outages::Access;
 
 /// The time after which a load counts as long. A shorter one renews and watches nothing. A caller has as long to take over its claims.
 const LONG_LOAD: Duration = Duration::from_millis(50);
@@ -177,11 +181,7 @@ impl Supervisor {
         };
         let upkeep = async {
             self.has_become_long().await;
-            let mut keepers = Vec::new();
-            for claim in &self.claims {
-                keepers.push(self.keep(claim));
-            }
-            join_all(keepers).await;
+            self.keep().await;
             pending::<()>().await;
         };
         tokio::select! {
@@ -200,23 +200,34 @@ impl Supervisor {
         }
     }
 
-    /// Renews the placeholder of a long load. The next caller may load as soon as the key is invalidated.
-    async fn keep(&self, claim: &Claim) {
-        match &claim.target {
-            Target::Placeholder(placeholder) => {
-                let replaced = async {
+    /// Renews the placeholders of a long load. The next caller may load a key as soon as that is invalidated.
+    async fn keep(&self) {
+        let mut claims = Vec::with_capacity(self.claims.len());
+        let mut placeholders = Vec::with_capacity(self.claims.len());
+        let mut watches = Vec::with_capacity(self.claims.len());
+        for claim in &self.claims {
+            if let Some(placeholder) = claim.target.placeholder() {
+                claims.push(claim);
+                placeholders.push(placeholder);
+            }
+            if let Target::Placeholder(placeholder) = &claim.target {
+                watches.push(async move {
                     claim.turn.awaited().await;
                     Box::pin(placeholder.replaced(&self.store)).await;
-                };
-                tokio::select! {
-                    () = placeholder.keep(&self.store) => {}
-                    () = replaced => {}
-                }
-                claim.turn.end();
+                    claim.turn.end();
+                });
             }
-            Target::Version(_, Some(placeholder)) => placeholder.keep(&self.store).await,
-            Target::Version(_, None) | Target::Nowhere(_) => {}
         }
+        let gone = |place: usize| {
+            if matches!(claims[place].target, Target::Placeholder(_)) {
+                claims[place].turn.end();
+            }
+        };
+        join(
+            placeholder::keep_all(&self.store, &placeholders, gone),
+            join_all(watches),
+        )
+        .await;
     }
 
     /// Stores the loader's values, gives its result to the callers that wait, and removes the placeholders that are left.
@@ -227,11 +238,11 @@ impl Supervisor {
             None => (Vec::new(), None),
         };
         let mut values = values.into_iter();
-        let mut fills = Vec::with_capacity(values.len());
+        let mut loaded = Vec::with_capacity(values.len());
         let mut unused = Vec::new();
         for claim in &self.claims {
             if let Some(value) = values.next().flatten() {
-                fills.push(self.fill(claim, value));
+                loaded.push((claim, value));
                 continue;
             }
             // After an invalidation the callers wait for another loader.
@@ -242,26 +253,64 @@ impl Supervisor {
             unused.extend(claim.target.placeholder().cloned());
         }
         placeholder::remove_all(&self.store, unused);
-        let left = join_all(fills).await.into_iter().flatten().cloned().collect();
+        let left = self.fill_all(loaded).await;
         placeholder::remove_all(&self.store, left);
     }
 
-    /// Stores a value, and gives it to the callers that wait. Returns the claim's placeholder if that may be left.
-    async fn fill<'c>(&self, claim: &'c Claim, (encoded, ttl): Encoded) -> Option<&'c Placeholder> {
-        let store = &self.store;
+    /// Stores values, and gives them to the callers that wait. Returns the placeholders that may be left.
+    async fn fill_all(&self, loaded: Vec<(&Claim, Encoded)>) -> Vec<Placeholder> {
+        let store = &*self.store;
         let sent = Instant::now();
-        let expected = match &claim.target {
-            Target::Placeholder(placeholder) => Ok(Expected::Value(placeholder.value())),
-            Target::Version(version, _) => Ok(Expected::Version(*version)),
-            Target::Nowhere(error) => Err(error.clone()),
-        };
-        let written = match expected {
-            Ok(expected) => store.fill(&claim.site.key, encoded.clone(), ttl, expected).await,
-            Err(error) => Err(error),
-        };
+        let mut left = Vec::new();
+        let mut fills = Vec::with_capacity(loaded.len());
+        for (claim, value) in loaded {
+            let encoded = value.0.clone();
+            let expected = match &claim.target {
+                Target::Placeholder(placeholder) => Expected::Value(placeholder.value()),
+                Target::Version(version, _) => Expected::Version(*version),
+                Target::Nowhere(error) => {
+                    self.publish(claim, encoded, sent, Err(error.clone()));
+                    continue;
+                }
+            };
+            fills.push((claim, encoded, Fill::new(&claim.site.key, value, expected)));
+        }
+        let steps = fills.iter().map(|(.., fill)| fill.step()).collect();
+        let progress = send_together(store, steps, store.timeout).await;
+        let mut alone = Vec::new();
+        for ((claim, encoded, fill), progress) in fills.into_iter().zip(progress) {
+            match progress {
+                Progress::Ended(written) => {
+                    if let Err(error) = &written {
+                        store.note_failure(&claim.site.key, Access::Write, error);
+                    }
+                    left.extend(self.publish(claim, encoded, sent, written));
+                }
+                Progress::Alone(timeout) => alone.push(async move {
+                    let written = fill.send_alone(store, timeout).await;
+                    self.publish(claim, encoded, sent, written)
+                }),
+            }
+        }
+        left.extend(join_all(alone).await.into_iter().flatten());
+        left
+    }
+
+    /// Gives a value to the callers that wait, once its fill has ended. Returns the claim's placeholder if that may be left.
+    fn publish(
+        &self,
+        claim: &Claim,
+        encoded: Bytes,
+        sent: Instant,
+        written: Result<WriteReply, Error>,
+    ) -> Option<Placeholder> {
+        let store = &self.store;
         // The latest time at which the value is known to have been current.
         let (as_of, is_answered) = match written {
-            Ok(()) => (sent, true),
+            Ok(reply) => {
+                store.note_change(&claim.site.key, &reply.meta);
+                (sent, true)
+            }
             Err(Error::Rejected(Rejected::ConditionFailed { .. })) => {
                 store.counters.discarded.increment();
                 (self.started, true)
@@ -278,6 +327,6 @@ impl Supervisor {
         claim.site.flight.publish(as_of, Shared::Value(encoded, None));
         claim.turn.end();
         let is_gone = is_answered && matches!(claim.target, Target::Placeholder(_));
-        claim.target.placeholder().filter(|_| !is_gone)
+        claim.target.placeholder().filter(|_| !is_gone).cloned()
     }
 }

@@ -4,14 +4,15 @@
 //! - No placeholder is written twice. A write that is in doubt is not repeated, and no loader relies on its placeholder.
 //! - A renewal or a removal is conditional on the placeholder's bytes. So it can be repeated, and needs no session.
 
-use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use generation_proto::txn::{Action, Expiry, Relation, Step, Test};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::availability::is_full;
+use super::conditional::{Progress, send_together};
 use super::store::Store;
 use super::stored;
 use crate::core::error::{Error, InDoubt, Rejected};
@@ -19,6 +20,7 @@ use crate::core::transaction::{Condition, Op};
 use crate::front::locks::lease::is_transient;
 use crate::front::operations::multi::Item;
 use crate::front::operations::transaction::execute_alone;
+use crate::front::requests::options::ttl_ms;
 use crate::front::state::outages::Access;
 
 /// The longest that a renewal waits for its reply before it is sent again.
@@ -97,8 +99,8 @@ pub(super) async fn write_all(store: &Arc<Store>, placeholders: &[Placeholder]) 
     written
 }
 
-/// Writes the placeholders of absent keys by multi-key requests, which can neither pin nor compare a version. `None`: it needs a request
-/// of its own.
+/// Writes the placeholders of absent keys by `MultiPut`, which can neither pin nor compare a version. `None`: it needs a request of its
+/// own.
 async fn write_absent(store: &Store, placeholders: &[Placeholder]) -> Vec<Option<Attempt>> {
     let mut attempts = vec![None; placeholders.len()];
     let is_absent = |place: &usize| placeholders[*place].replaces == 0;
@@ -131,9 +133,13 @@ pub(super) fn remove_all(store: &Arc<Store>, placeholders: Vec<Placeholder>) {
     }
     let owned = Arc::clone(store);
     tokio::spawn(store.client.inner.cleanups.track(async move {
+        let steps = placeholders.iter().map(|it| it.step(Action::Delete)).collect();
+        let progress = send_together(&owned, steps, owned.timeout).await;
         let mut removals = Vec::new();
-        for placeholder in &placeholders {
-            removals.push(placeholder.remove(&owned));
+        for (placeholder, progress) in placeholders.iter().zip(progress) {
+            if let Progress::Alone(timeout) = progress {
+                removals.push(placeholder.remove(&owned, timeout));
+            }
         }
         join_all(removals).await;
     }));
@@ -143,13 +149,56 @@ pub(super) fn remove_all(store: &Arc<Store>, placeholders: Vec<Placeholder>) {
 pub(super) async fn renew_all<T>(store: &Store, placeholders: &[Placeholder]) -> T {
     loop {
         sleep(store.renewal_interval()).await;
-        let mut renewals = Vec::new();
-        for placeholder in placeholders {
-            renewals.push(placeholder.renew(store));
-        }
+        let all: Vec<&Placeholder> = placeholders.iter().collect();
         // One that is not found may be still on its way.
-        join_all(renewals).await;
+        Box::pin(renew_once(store, &all)).await;
     }
+}
+
+/// Renews the placeholders of a load at intervals, together if they are due together. `gone` gets the position of each that is gone. It
+/// returns when none is left to renew.
+pub(super) async fn keep_all(store: &Store, placeholders: &[&Placeholder], gone: impl Fn(usize)) {
+    let mut renew_at: Vec<Option<Instant>> = placeholders.iter().map(|it| Some(it.renew_at)).collect();
+    loop {
+        let Some(next) = renew_at.iter().flatten().copied().min() else {
+            return;
+        };
+        sleep_until(next).await;
+        let sent = Instant::now();
+        let is_due = |place: &usize| renew_at[*place].is_some_and(|at| at <= sent);
+        let places: Vec<usize> = (0..placeholders.len()).filter(is_due).collect();
+        let due: Vec<&Placeholder> = places.iter().map(|place| placeholders[*place]).collect();
+        let results = Box::pin(renew_once(store, &due)).await;
+        let retry_at = Instant::now() + RETRY_DELAY.max(store.lease / 100);
+        for (place, result) in places.into_iter().zip(results) {
+            renew_at[place] = match result {
+                Ok(()) => Some(sent + store.renewal_interval()),
+                Err(Error::Rejected(Rejected::ConditionFailed { .. })) => {
+                    gone(place);
+                    None
+                }
+                Err(error) => is_transient(&error).then_some(retry_at),
+            };
+        }
+    }
+}
+
+/// Gives each placeholder a new lease, and a pin if there is room for that.
+async fn renew_once(store: &Store, placeholders: &[&Placeholder]) -> Vec<Result<(), Error>> {
+    let timeout = RENEWAL_TIMEOUT.min(store.renewal_interval());
+    let expiry = Expiry::After(ttl_ms(store.lease));
+    let mut steps = Vec::with_capacity(placeholders.len());
+    for placeholder in placeholders {
+        let value = placeholder.value();
+        let pin = true;
+        steps.push(placeholder.step(Action::Put { value, expiry, pin }));
+    }
+    let progress = send_together(store, steps, timeout).await;
+    let mut renewals = Vec::with_capacity(placeholders.len());
+    for (placeholder, progress) in placeholders.iter().zip(progress) {
+        renewals.push(placeholder.finish_renewal(store, progress, timeout));
+    }
+    join_all(renewals).await
 }
 
 impl Placeholder {
@@ -172,31 +221,28 @@ impl Placeholder {
         store.guarded(&self.key, Access::Write, write).await.map(drop)
     }
 
-    /// Renews it at intervals, and returns when it is gone.
-    pub(super) async fn keep(&self, store: &Store) {
-        let mut renew_at = self.renew_at;
-        loop {
-            sleep_until(renew_at).await;
-            let sent = Instant::now();
-            renew_at = match self.renew(store).await {
-                Ok(()) => sent + store.renewal_interval(),
-                Err(Error::Rejected(Rejected::ConditionFailed { .. })) => return,
-                Err(error) if is_transient(&error) => Instant::now() + RETRY_DELAY.max(store.lease / 100),
-                Err(_) => pending().await,
-            };
+    /// A step on its key that applies only while the key holds it.
+    fn step<'a>(&'a self, action: Action<'a>) -> Step<'a> {
+        Step::new(&self.key, action).when(Test::Value(Relation::Equal, &self.value))
+    }
+
+    /// Sends its renewal alone if it has to, and without the pin if there is no room for that.
+    async fn finish_renewal(&self, store: &Store, progress: Progress, timeout: Duration) -> Result<(), Error> {
+        let pinned = match progress {
+            Progress::Ended(result) => result.map(drop),
+            Progress::Alone(left) => self.renew(store, Op::put(&self.key, &self.value).pinned(), left).await,
+        };
+        match pinned {
+            Err(error) if is_full(&error) => self.renew(store, Op::touch(&self.key), timeout).await,
+            renewed => renewed,
         }
     }
 
-    /// Gives it a new lease, and a pin if there is room for that.
-    async fn renew(&self, store: &Store) -> Result<(), Error> {
-        let timeout = Some(RENEWAL_TIMEOUT.min(store.renewal_interval()));
-        let renewal = |op: Op| op.ttl(store.lease).only_if(Condition::value(&self.value));
-        let pinned = renewal(Op::put(&self.key, &self.value).pinned());
-        match execute_alone(&store.plain, &pinned, timeout).await {
-            Err(error) if is_full(&error) => execute_alone(&store.plain, &renewal(Op::touch(&self.key)), timeout).await,
-            renewed => renewed,
-        }
-        .map(drop)
+    async fn renew(&self, store: &Store, op: Op, timeout: Duration) -> Result<(), Error> {
+        let renewal = op.ttl(store.lease).only_if(Condition::value(&self.value));
+        // Boxed, because most renewals of a batch do not get here.
+        let renewed = Box::pin(execute_alone(&store.plain, &renewal, Some(timeout))).await;
+        renewed.map(drop)
     }
 
     /// Watches its key, and returns when that holds something else.
@@ -212,9 +258,9 @@ impl Placeholder {
         }
     }
 
-    async fn remove(&self, store: &Store) {
+    async fn remove(&self, store: &Store, timeout: Duration) {
         let delete = Op::delete(&self.key).only_if(Condition::value(&self.value));
         let send = |client, timeout| execute_alone(client, &delete, Some(timeout));
-        drop(store.repeatable(send).await);
+        drop(store.repeatable(timeout, send).await);
     }
 }

@@ -35,13 +35,6 @@ const DEFAULT_LOAD_TIMEOUT: Duration = Duration::from_mins(1);
 /// A codec's bytes, and how long the cluster is to keep them.
 pub(super) type Encoded = (Bytes, Option<Duration>);
 
-/// What a fill requires its key to hold.
-#[derive(Clone, Copy)]
-pub(super) enum Expected<'v> {
-    Value(&'v [u8]),
-    Version(u64),
-}
-
 /// The part of a cache that does not depend on its codec.
 #[derive(Clone)]
 pub(super) struct Store {
@@ -187,10 +180,11 @@ impl Store {
     /// ends it.
     pub(super) async fn repeatable<'s, T, F: Future<Output = Result<T, Error>>>(
         &'s self,
+        timeout: Duration,
         send: impl Fn(&'s Client, Duration) -> F,
     ) -> Result<T, Error> {
-        let deadline = Instant::now() + self.timeout;
-        let error = match send(&self.plain, self.timeout).await {
+        let deadline = Instant::now() + timeout;
+        let error = match send(&self.plain, timeout).await {
             Err(error) if is_transient(&error) => error,
             result => return result,
         };
@@ -310,28 +304,6 @@ impl Store {
         with_ttl(put, ttl)
     }
 
-    /// Stores a loaded value, if the key still holds what is expected.
-    pub(super) async fn fill(
-        &self,
-        key: &[u8],
-        encoded: Bytes,
-        ttl: Option<Duration>,
-        expected: Expected<'_>,
-    ) -> Result<(), Error> {
-        self.catch_up_for_load(key).await?;
-        let value = stored::escape(encoded);
-        let send = |client, timeout| {
-            let put = with_ttl(Client::put(client, key, value.clone()).timeout(timeout), ttl);
-            match expected {
-                Expected::Value(placeholder) => put.if_value(placeholder).into_future(),
-                Expected::Version(version) => put.if_version(version).into_future(),
-            }
-        };
-        let written = self.guarded(key, Access::Write, self.repeatable(send)).await?;
-        self.note_change(key, &written.meta);
-        Ok(())
-    }
-
     pub(super) async fn invalidate(&self, key: &[u8]) -> Result<(), Error> {
         let delete = self.client.delete(key).timeout(self.timeout).send();
         let deleted = self.keep_unless_confirmed(Extent::Key, key, delete).await?;
@@ -395,7 +367,7 @@ impl Store {
     }
 
     /// As [`Store::catch_up`], for a call that has a loader.
-    async fn catch_up_for_load(&self, key: &[u8]) -> Result<(), Error> {
+    pub(super) async fn catch_up_for_load(&self, key: &[u8]) -> Result<(), Error> {
         if self.is_invalidated(key) {
             let delivery = invalidation::deliver(&self.client, key, self.timeout);
             Box::pin(self.guarded(key, Access::Write, delivery)).await?;
@@ -404,7 +376,7 @@ impl Store {
     }
 }
 
-fn with_ttl<'a>(put: Put<'a, &'a [u8], Bytes>, ttl: Option<Duration>) -> Put<'a, &'a [u8], Bytes> {
+pub(super) fn with_ttl<'a>(put: Put<'a, &'a [u8], Bytes>, ttl: Option<Duration>) -> Put<'a, &'a [u8], Bytes> {
     match ttl {
         Some(ttl) => put.ttl(ttl),
         None => put,

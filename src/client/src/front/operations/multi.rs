@@ -4,6 +4,7 @@ use std::future::IntoFuture;
 use std::time::Duration;
 
 use bytes::Bytes;
+use generation_proto::txn::{Action, Step};
 use generation_proto::{Condition, Opcode, request};
 
 use crate::core::consistency::Consistency;
@@ -271,6 +272,54 @@ impl<'c, K: AsRef<[u8]> + Send + Sync + 'c> IntoFuture for MultiDelete<'c, K> {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(self.send())
+    }
+}
+
+/// Executes each step, a put, delete or expire that returns no value, as a transaction of its own. A node of protocol 1.15 is not sent
+/// its steps, and their results are errors.
+pub(crate) async fn write_steps(
+    client: &Client,
+    steps: &[Step<'_>],
+    timeout: Duration,
+) -> Vec<Result<WriteReply, Error>> {
+    let steps = Steps(steps);
+    let scatter = Scatter::new(
+        &client.inner,
+        Opcode::MultiTxn,
+        &steps,
+        Condition::None,
+        None,
+        Some(timeout),
+    );
+    let results = scatter
+        .in_database(client.database)
+        .write(client.sessions.as_deref())
+        .await;
+    results
+        .into_iter()
+        .map(|result| result.map(PerKey::into_write))
+        .collect()
+}
+
+struct Steps<'s>(&'s [Step<'s>]);
+
+impl Source for Steps<'_> {
+    fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    fn item(&self, n: usize) -> request::Item<'_> {
+        let Step { key, action, .. } = self.0[n];
+        let value = match action {
+            Action::Put { value, .. } => value,
+            _ => &[],
+        };
+        let ttl_ms = None;
+        request::Item { key, value, ttl_ms }
+    }
+
+    fn step(&self, n: usize) -> Option<Step<'_>> {
+        Some(self.0[n])
     }
 }
 

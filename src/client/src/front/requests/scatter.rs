@@ -13,6 +13,7 @@ use generation_proto::limits::{FRAME_OVERHEAD, MAX_BATCH};
 use generation_proto::placement::Placement;
 use generation_proto::reply::MultiResult;
 use generation_proto::request::{self, ItemList, KeyList};
+use generation_proto::txn::{Step, TxnList};
 use generation_proto::{Class, Condition, Opcode, Operation, RequestOptions, Status};
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
@@ -51,6 +52,11 @@ const _: () = assert!(BATCH_KEYS <= MAX_BATCH, "a batch is one request");
 pub(crate) trait Source: Sync {
     fn len(&self) -> usize;
     fn item(&self, n: usize) -> request::Item<'_>;
+
+    /// The step that writes an item. Only the source of a `MultiTxn` has steps.
+    fn step(&self, _: usize) -> Option<Step<'_>> {
+        None
+    }
 }
 
 /// Some items of another source.
@@ -66,6 +72,10 @@ impl Source for Part<'_> {
 
     fn item(&self, n: usize) -> request::Item<'_> {
         self.source.item(self.members[n])
+    }
+
+    fn step(&self, n: usize) -> Option<Step<'_>> {
+        self.source.step(self.members[n])
     }
 }
 
@@ -253,7 +263,7 @@ impl<'s> Scatter<'s> {
                 continue;
             }
             let shard = routes.shard_of_slot(self.placement.slot_of(self.database, item.key));
-            let bytes = item.key.len() + item.value.len() + ItemList::ITEM_OVERHEAD;
+            let bytes = self.len_bytes(n, &item);
             let (place, filled) = open.entry(shard).or_insert((usize::MAX, 0));
             let fits = batches
                 .get(*place)
@@ -285,6 +295,7 @@ impl<'s> Scatter<'s> {
         let len = match operation {
             Operation::MultiPut(items) => items.len_bytes(),
             Operation::MultiDelete(keys) => keys.len_bytes(),
+            Operation::MultiTxn(txns) => txns.len_bytes(),
             _ => 0,
         };
         let reader = self.reader();
@@ -329,10 +340,24 @@ impl<'s> Scatter<'s> {
         }
     }
 
+    fn step(&self, n: usize) -> Step<'s> {
+        let step = self.source.step(n);
+        step.expect("invariant: the source of a `MultiTxn` has steps")
+    }
+
+    /// The most bytes that the item at position `n` takes in a request.
+    fn len_bytes(&self, n: usize, item: &request::Item<'_>) -> usize {
+        match self.opcode {
+            Opcode::MultiTxn => TxnList::max_len_of(&self.step(n)),
+            _ => item.key.len() + item.value.len() + ItemList::ITEM_OVERHEAD,
+        }
+    }
+
     fn operation<'b>(&self, members: &[usize], buffer: &'b mut BytesMut) -> Operation<'b> {
         let items = members.iter().map(|&n| self.source.item(n));
         match self.opcode {
             Opcode::MultiPut => Operation::MultiPut(ItemList::build(items, buffer)),
+            Opcode::MultiTxn => Operation::MultiTxn(TxnList::build(members.iter().map(|&n| self.step(n)), buffer)),
             Opcode::MultiGet => Operation::MultiGet(KeyList::build(items.map(|item| item.key), buffer)),
             _ => Operation::MultiDelete(KeyList::build(items.map(|item| item.key), buffer)),
         }
@@ -499,7 +524,7 @@ impl<'s> Scatter<'s> {
                     continue;
                 }
             };
-            let bytes = item.key.len() + item.value.len() + ItemList::ITEM_OVERHEAD;
+            let bytes = self.len_bytes(n, &item);
             let place = open.entry((target, is_apart.then_some(shard))).or_insert(usize::MAX);
             let fits = batches
                 .get(*place)

@@ -6,9 +6,12 @@ use std::thread;
 use futures_util::future::join_all;
 use generation_client::cache::{CacheError, LoadError, Utf8};
 use generation_client::{Cache, Op, Transaction};
+use generation_launch::TestCluster;
 use tokio::runtime::Handle;
 
-use super::{HOUR, Paused, builder, cache_of, connect, load, start_in_memory, until};
+use super::{HOUR, Paused, builder, cache_of, connect, load, start, start_in_memory, until};
+
+const SHARDS: u64 = 2;
 
 /// Loads each key's name in upper case, and records the keys of each call of the loader.
 async fn load_all(cache: &Cache<Utf8>, keys: &[&str], calls: &RefCell<Vec<String>>) -> Vec<String> {
@@ -111,8 +114,7 @@ fn numbered(prefix: &str, count: usize) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_batch_reads_and_claims_with_one_request_for_each_shard_and_in_one_task() {
-    const SHARDS: u64 = 2;
+async fn a_batch_reads_claims_and_fills_with_one_request_for_each_shard_and_in_one_task() {
     let cluster = start_in_memory();
     let client = connect(&cluster).await;
     let cache = cache_of(&client);
@@ -131,6 +133,8 @@ async fn a_batch_reads_and_claims_with_one_request_for_each_shard_and_in_one_tas
         async { Ok::<_, ()>(missing) }
     };
     assert_eq!(cache.get_or_load_many(keys.clone(), loader).await.unwrap(), keys);
+    // On a slow machine the load counts as long, and a fourth round pins its placeholders.
+    assert!(requests() <= requests_before + 4 * SHARDS);
 
     let before = requests();
     let hits = cache.get_or_load_many(keys.clone(), async |_| Err(())).await;
@@ -140,6 +144,53 @@ async fn a_batch_reads_and_claims_with_one_request_for_each_shard_and_in_one_tas
     let before = requests();
     load(&cache_of(&client), "single", "v").await.unwrap();
     assert_eq!(requests(), before + 3);
+}
+
+/// Loads 100 keys, of which another client invalidates one, writes one and claims one again meanwhile.
+async fn assert_each_fill_has_its_own_condition(cluster: &TestCluster) {
+    let client = connect(cluster).await;
+    let cache = cache_of(&client).ttl_with(|value| value.ends_with('0').then_some(HOUR));
+    let other = cache_of(&connect(cluster).await);
+    // This waits for the leaders.
+    client.exactly_once().multi_delete(numbered("", 100)).await;
+
+    let keys = numbered("k", 100);
+    let before = client.metrics().requests;
+    let reloading = RefCell::new(None);
+    let loader = async |missing: Vec<String>| {
+        other.invalidate("k1").await.unwrap();
+        other.put("k2", &"written".to_owned()).await.unwrap();
+        other.invalidate("k3").await.unwrap();
+        reloading.replace(Some(Paused::start(&other, "k3").await));
+        Ok::<_, ()>(missing)
+    };
+    assert_eq!(cache.get_or_load_many(keys.clone(), loader).await.unwrap(), keys);
+    // A change of leader may add a few.
+    assert!(client.metrics().requests < before + 40);
+    assert_eq!((cache.metrics().discarded, cache.metrics().unstored), (3, 0));
+
+    reloading.take().unwrap().finish("reloaded").await;
+    for (key, read) in keys.iter().zip(client.multi_get(numbered("c:k", 100)).await) {
+        let read = read.unwrap();
+        let expected = match &key[..] {
+            "k1" => None,
+            "k2" => Some("written"),
+            "k3" => Some("reloaded"),
+            key => Some(key),
+        };
+        assert_eq!(read.value().map(|value| &value[..]), expected.map(str::as_bytes));
+        assert_eq!(read.ttl().is_some(), key.ends_with('0'), "{key}");
+    }
+}
+
+#[tokio::test]
+async fn each_fill_has_its_own_condition_with_one_copy() {
+    assert_each_fill_has_its_own_condition(&start_in_memory()).await;
+}
+
+#[tokio::test]
+async fn each_fill_has_its_own_condition_with_three_copies() {
+    assert_each_fill_has_its_own_condition(&start(3, &["--memory", "64MiB"])).await;
 }
 
 #[tokio::test]
@@ -199,15 +250,25 @@ async fn one_batch_refreshes_replaces_and_loads() {
 }
 
 #[tokio::test]
-async fn a_batch_that_fails_leaves_no_placeholder() {
+async fn a_batch_that_fails_removes_its_own_placeholders_with_one_request_for_each_shard() {
     let cluster = start_in_memory();
     let client = connect(&cluster).await;
-    let cache = cache_of(&client);
-    let failed = cache.get_or_load_many(numbered("", 50), async |_| Err(())).await;
+    let other = connect(&cluster).await;
+    // This opens the connections.
+    client.multi_get(numbered("", 100)).await;
+    let before = client.metrics().requests;
+    let loader = async |_| {
+        other.put("c:0", "written").await.unwrap();
+        Err(())
+    };
+    let failed = cache_of(&client).get_or_load_many(numbered("", 50), loader).await;
     assert!(matches!(failed, Err(LoadError::Loader(_))));
     until(async || {
-        let reads = client.multi_get(numbered("c:", 50)).await;
-        reads.into_iter().all(|read| !read.unwrap().is_found())
+        let reads = other.multi_get(numbered("c:", 50)).await;
+        reads.into_iter().skip(1).all(|read| !read.unwrap().is_found())
     })
     .await;
+    assert_eq!(other.get("c:0").await.unwrap().value().unwrap(), "written");
+    // The rounds read, claim, perhaps pin, and remove.
+    assert!(client.metrics().requests <= before + 4 * SHARDS);
 }
