@@ -49,6 +49,12 @@ impl Glob {
 
     /// What every match starts with.
     pub fn prefix(&self) -> Vec<u8> {
+        self.literals().next().unwrap_or_default()
+    }
+
+    /// The runs of bytes between its wildcards and classes, which every match has in this order. There is at least one, and they may be
+    /// empty. A match starts with the first and ends with the last.
+    pub fn literals(&self) -> impl Iterator<Item = Vec<u8>> {
         let literal = |token: &Token| {
             if let Token::Byte(byte) = token {
                 Some(*byte)
@@ -56,7 +62,8 @@ impl Glob {
                 None
             }
         };
-        self.0.iter().map_while(literal).collect()
+        let runs = self.0.split(move |token| literal(token).is_none());
+        runs.map(move |run| run.iter().filter_map(literal).collect())
     }
 
     /// Whether `text` matches. Each step is taken from `budget`, and running out of it is an error.
@@ -143,6 +150,8 @@ mod tests {
             );
         }
         assert_eq!(Glob::new(b"a\\?b[c]d").unwrap().prefix(), b"a?b");
+        let literals: Vec<_> = Glob::new(b"*a\\*[*]?b").unwrap().literals().collect();
+        assert_eq!(literals, [&b""[..], b"a*", b"", b"b"]);
     }
 
     #[test]

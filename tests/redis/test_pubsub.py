@@ -200,8 +200,8 @@ class Messages(unittest.TestCase):
         self.assertEqual(self.cluster.connect(2, token)("PUBSUB", "CHANNELS"), [b"small:a"])
         del many
 
-        # No literal end rules these patterns out, and together they exceed an identity's steps for a long channel.
-        costly = subscribed(self.cluster.connect(), *(f"*a{n}*" for n in range(2_000)), command="PSUBSCRIBE")
+        # No literal rules these patterns out, and together they exceed an identity's steps for a long channel.
+        costly = subscribed(self.cluster.connect(), *(f"*[a][{n}]*" for n in range(2_000)), command="PSUBSCRIBE")
         cheap = subscribed(self.cluster.connect(token=token), "small:*b*", command="PSUBSCRIBE")
         script = "for n = 1, 600 do redis.call('publish', ARGV[1], n) end"
         self.cluster.connect(2)("EVAL", script, 0, "small:" + "b" * 1_000)

@@ -7,6 +7,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `registry` | the subscriptions of this core's connections |
+//! | `patterns` | finding the subscribed patterns that a channel can match |
 //! | `audiences` | the channels and patterns with the most subscribers, for diagnostics |
 //! | `backlog` | the messages that a subscriber has not been sent yet |
 //! | `outbox` | the messages and queries that this core broadcasts to other cores |
@@ -30,6 +31,7 @@ pub(super) mod gate;
 mod hold;
 pub(super) mod notices;
 pub(super) mod outbox;
+mod patterns;
 pub(super) mod registry;
 mod sequencer;
 mod silence;

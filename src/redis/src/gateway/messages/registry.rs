@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use generation_proto::glob::Glob;
-
 use super::backlog::Held;
+use super::patterns::{Pattern, Patterns, SEARCH_STEPS};
 use crate::scheduler::ConnectionId;
 use crate::value::Error;
 
-/// Subscriptions of one connection, and patterns of one identity. Every pattern is tried on every message.
+/// Subscriptions of one connection, and patterns of one identity.
 const MAX_SUBSCRIPTIONS: usize = 1 << 18;
 const MAX_PATTERNS: usize = 4_096;
 
@@ -89,31 +88,9 @@ pub(crate) struct Offer<'a> {
     pub(crate) source: Source<'a>,
 }
 
-/// A pattern, with the literal ends by which most channels are ruled out at once.
-#[derive(Debug)]
-struct Pattern {
-    glob: Glob,
-    prefix: Vec<u8>,
-    suffix: Vec<u8>,
-}
-
-impl Pattern {
-    fn new(text: &[u8]) -> Option<Self> {
-        let glob = Glob::new(text).ok()?;
-        let is_plain = !text.iter().any(|byte| b"[\\".contains(byte));
-        let suffix = text.rsplit(|byte| b"*?".contains(byte)).next().filter(|_| is_plain);
-        Some(Self {
-            prefix: glob.prefix(),
-            suffix: suffix.unwrap_or_default().to_vec(),
-            glob,
-        })
-    }
-}
-
 /// The subscribers of one name.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Audience {
-    pattern: Option<Pattern>,
     pub(crate) members: BTreeMap<ConnectionId, Reach>,
 }
 
@@ -156,8 +133,10 @@ pub(crate) struct Registry {
     subscribers: BTreeMap<ConnectionId, Subscriber>,
     /// By topic.
     audiences: [BTreeMap<Rc<[u8]>, Audience>; 3],
+    /// The names of the audiences of patterns.
+    patterns: Patterns,
     /// By identity.
-    patterns: BTreeMap<Rc<str>, usize>,
+    pattern_counts: BTreeMap<Rc<str>, usize>,
     held: Held,
     /// At least the databases whose keyspace notifications have subscribers, a bit for each.
     notified: u16,
@@ -216,7 +195,7 @@ impl Registry {
         if own.map_or(0, Subscriber::len) + count > MAX_SUBSCRIPTIONS {
             return Err(format!("ERR a connection may have {MAX_SUBSCRIPTIONS} subscriptions").into());
         }
-        let patterns = self.patterns.get(own.map_or(identity, |own| &own.identity));
+        let patterns = self.pattern_counts.get(own.map_or(identity, |own| &own.identity));
         if topic == Topic::Pattern && patterns.unwrap_or(&0) + count > MAX_PATTERNS {
             return Err(format!("ERR an identity may subscribe to {MAX_PATTERNS} patterns on each core").into());
         }
@@ -238,15 +217,15 @@ impl Registry {
         if own.names[topic as usize].insert(Rc::clone(&name), reach).is_none() {
             own.bytes += cost(topic, &name);
             if is_pattern {
-                *self.patterns.entry(Rc::clone(&own.identity)).or_default() += 1;
+                *self.pattern_counts.entry(Rc::clone(&own.identity)).or_default() += 1;
             }
         }
-        let audience = self.audiences[topic as usize]
-            .entry(name)
-            .or_insert_with_key(|name| Audience {
-                pattern: is_pattern.then(|| Pattern::new(name)).flatten(),
-                members: BTreeMap::new(),
-            });
+        let audience = self.audiences[topic as usize].entry(name).or_insert_with_key(|name| {
+            if is_pattern {
+                self.patterns.insert(name);
+            }
+            Audience::default()
+        });
         audience.members.insert(id, reach);
     }
 
@@ -258,10 +237,10 @@ impl Registry {
             return;
         }
         own.bytes -= cost(topic, name);
-        if let (Topic::Pattern, Some(count)) = (topic, self.patterns.get_mut(&own.identity)) {
+        if let (Topic::Pattern, Some(count)) = (topic, self.pattern_counts.get_mut(&own.identity)) {
             *count -= 1;
             if *count == 0 {
-                self.patterns.remove(&own.identity);
+                self.pattern_counts.remove(&own.identity);
             }
         }
         if own.len() == 0 {
@@ -272,6 +251,9 @@ impl Registry {
             audience.members.remove(&id);
             if audience.members.is_empty() {
                 audiences.remove(name);
+                if topic == Topic::Pattern {
+                    self.patterns.remove(name);
+                }
             }
         }
     }
@@ -291,7 +273,8 @@ impl Registry {
         }
     }
 
-    /// The names that match a message. Adds the steps that finding them has taken to `work`.
+    /// The names that match a message: its channel, and then the patterns in the order of their bytes. Adds the steps that finding them
+    /// has taken to `work`.
     pub(crate) fn matching(&self, offer: Offer<'_>, work: &mut usize) -> Vec<(Match<'_>, &Audience)> {
         let channel = offer.channel;
         let is_sharded = offer.source == Source::ShardChannel;
@@ -303,15 +286,13 @@ impl Registry {
             })
             .get(channel);
         let mut found = Vec::from_iter(exact.map(|audience| (Match::Channel, audience)));
+        if is_sharded {
+            return found;
+        }
         let mut spent = BTreeMap::<&str, usize>::new();
-        for (name, audience) in self.audiences(Topic::Pattern).iter().take_while(|_| !is_sharded) {
-            let Some(Pattern { glob, prefix, suffix }) = &audience.pattern else {
-                continue;
-            };
-            *work += 2 + (prefix.len() + suffix.len()) / 16;
-            if !channel.ends_with(suffix) || !channel.starts_with(prefix) {
-                continue;
-            }
+        for Pattern { name, glob, .. } in self.patterns.candidates(channel, work) {
+            let audience = &self.audiences(Topic::Pattern)[name];
+            *work += SEARCH_STEPS;
             // The first identity that can afford it pays.
             let mut identities = self
                 .reached(audience, offer)
@@ -367,4 +348,111 @@ impl Registry {
 
 fn cost(topic: Topic, name: &[u8]) -> usize {
     SUBSCRIPTION_BYTES + name.len() * if topic == Topic::Pattern { PATTERN_BYTES } else { 2 }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use generation_proto::glob::Glob;
+    use generation_proto::splitmix;
+
+    use super::*;
+
+    fn subscribe(registry: &mut Registry, id: ConnectionId, pattern: &[u8]) {
+        let reach = Reach {
+            messages: 1,
+            ..Reach::default()
+        };
+        registry.add((id, &id.to_string().into()), Topic::Pattern, pattern, reach);
+    }
+
+    /// The deliveries of a message in their order, each with its pattern. `None` stands for one that was too expensive.
+    fn deliveries<'r>(registry: &'r Registry, channel: &[u8]) -> Vec<(Option<&'r [u8]>, ConnectionId)> {
+        let offer = Offer {
+            database: 0,
+            channel,
+            source: Source::Channel,
+        };
+        let mut all = Vec::new();
+        for (found, audience) in registry.matching(offer, &mut 0) {
+            let name = if let Match::Pattern(name) = found {
+                Some(name)
+            } else {
+                None
+            };
+            all.extend(registry.reached(audience, offer).map(|id| (name, id)));
+        }
+        all
+    }
+
+    fn below(state: &mut u64, bound: usize) -> usize {
+        (splitmix::next(state) % bound as u64) as usize
+    }
+
+    /// Joins one to six of the parts.
+    fn text(state: &mut u64, parts: &[&[u8]]) -> Vec<u8> {
+        let count = 1 + below(state, 6);
+        let chosen = (0..count).map(|_| parts[below(state, parts.len())]);
+        chosen.flatten().copied().collect()
+    }
+
+    #[test]
+    fn the_index_finds_what_trying_each_pattern_finds() {
+        let split = |parts: &'static [u8]| parts.split(|byte| *byte == b' ').collect::<Vec<_>>();
+        let of_channels = split(b"a a b b ab * ? [ ] \\ \xff longer-than-one-piece");
+        let of_patterns =
+            split(b"a b ab \xff longer-than-one-piece * * * * ? \\* \\? \\[ \\a \\ [ab] [^a] [a-c] [*] [\\]] [ ]");
+        let mut delivered = 0;
+        for seed in 0..8 {
+            let state = &mut { seed };
+            let mut registry = Registry::default();
+            let mut model = BTreeMap::<Vec<u8>, (Glob, BTreeSet<ConnectionId>)>::new();
+            for _ in 0..1_000 {
+                let id = below(state, 3);
+                if below(state, 4) == 0 && !model.is_empty() {
+                    let at = below(state, model.len());
+                    let (name, (_, members)) = model.iter_mut().nth(at).unwrap();
+                    for id in members.extract_if(id.., |_| true) {
+                        registry.remove(id, Topic::Pattern, name);
+                    }
+                } else {
+                    let star = &b"*"[..below(state, 2)];
+                    let name = [star, &text(state, &of_patterns), &star[..below(state, star.len() + 1)]].concat();
+                    subscribe(&mut registry, id, &name);
+                    let glob = Glob::new(&name).unwrap();
+                    model.entry(name).or_insert((glob, BTreeSet::new())).1.insert(id);
+                }
+                if below(state, 4) == 0 {
+                    let channel = text(state, &of_channels);
+                    let expected: Vec<_> = model
+                        .iter()
+                        .filter(|(_, (glob, _))| glob.matches(&channel, &mut { usize::MAX }).unwrap())
+                        .flat_map(|(name, (_, members))| members.iter().map(|id| (Some(&name[..]), *id)))
+                        .collect();
+                    let shown = channel.escape_ascii();
+                    assert_eq!(deliveries(&registry, &channel), expected, "seed {seed}, {shown}");
+                    delivered += expected.len();
+                }
+            }
+            for id in 0..3 {
+                registry.forget(id);
+            }
+            assert!(registry.patterns.candidates(b"ab", &mut 0).is_empty());
+        }
+        assert!(delivered > 10_000, "{delivered}");
+    }
+
+    #[test]
+    fn an_identity_pays_only_for_the_patterns_that_its_index_cannot_rule_out() {
+        let mut registry = Registry::default();
+        for number in 0..2_000 {
+            subscribe(&mut registry, 0, format!("*[{number}]*").as_bytes());
+            subscribe(&mut registry, 1, format!("*a{number}*").as_bytes());
+        }
+        subscribe(&mut registry, 1, b"small:*b*");
+        let mut all = deliveries(&registry, format!("small:{}", "b".repeat(1_000)).as_bytes());
+        all.dedup();
+        assert_eq!(all, [(None, 0), (Some(&b"small:*b*"[..]), 1)]);
+    }
 }
