@@ -19,4 +19,4 @@ pub use self::reads::{only_reads, only_reads_keys};
 pub use self::streams::StreamEnds;
 pub use self::value::{ServerError, Value};
 #[cfg(feature = "_front")]
-pub(crate) use self::words::{name_of, take_head, take_words};
+pub(crate) use self::words::{channel_of, name_of, take_head, take_words};

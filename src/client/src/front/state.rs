@@ -12,6 +12,7 @@ pub(super) mod invalidations;
 pub(super) mod outages;
 pub(super) mod own_changes;
 mod per_shard;
+pub(super) mod publishing;
 pub(super) mod queue_state;
 pub(super) mod running;
 pub(super) mod seeds;
@@ -36,6 +37,7 @@ use self::flights::Flights;
 use self::invalidations::Invalidations;
 use self::outages::Outages;
 use self::own_changes::OwnChanges;
+use self::publishing::Publishing;
 use self::queue_state::QueueState;
 use self::running::Running;
 use self::seeds::{Resolver, Seeds};
@@ -129,6 +131,7 @@ pub(crate) struct Inner {
     /// Raised when the client begins to close. Its connections stay open for the `cleanups`.
     pub(super) closing: Signal,
     pub(super) running: Running,
+    pub(super) publishing: Publishing,
     pub(super) command_keys: CommandKeys,
     pub(super) cleanups: Cleanups,
     pub(super) turns: Turns,
@@ -244,6 +247,7 @@ impl Inner {
             background: Restartable::default(),
             closing: Signal::default(),
             running: Running::default(),
+            publishing: Publishing::default(),
             command_keys: CommandKeys::default(),
             cleanups: Cleanups::default(),
             turns: Turns::default(),

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use generation_client::{Client, Error, RetryPolicy, State};
 use generation_proto::options::Moved;
 use generation_proto::{Opcode, ReplyOptions, Status};
@@ -194,4 +195,27 @@ async fn a_batch_over_two_nodes_tells_what_became_of_each_key_when_one_of_them_d
     for read in client.multi_get(&keys).await {
         assert_eq!(read.unwrap().value().unwrap(), "v");
     }
+}
+
+#[tokio::test]
+async fn concurrent_messages_go_to_one_core_and_a_lone_one_to_that_of_its_channel() {
+    let authority = Authority::new();
+    let node = FakeNode::start(&authority, 1, 4);
+    let client = authority.builder(&[&node]).connect().await.unwrap();
+    let channels = [2, 0, 3, 1].map(key_of_shard);
+    // This opens the connections.
+    for channel in &channels {
+        client.get(channel).await.unwrap();
+    }
+    let (sender, cores) = std::sync::mpsc::channel();
+    node.script(move |seen| {
+        sender.send(seen.core).unwrap();
+        Act::Refuse(Status::PermissionDenied, ReplyOptions::default())
+    });
+    join_all(channels.iter().map(|channel| client.publish(channel, "m"))).await;
+    assert_eq!(Vec::from_iter(cores.try_iter()), [2; 4]);
+    for channel in &channels {
+        client.command("PUBLISH").arg(channel).arg("m").run().await.unwrap_err();
+    }
+    assert_eq!(Vec::from_iter(cores.try_iter()), [2, 0, 3, 1]);
 }

@@ -19,7 +19,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::zone_read::ZoneRead;
-use crate::core::command::{Exchange, Step, only_reads};
+use crate::core::command::{Exchange, Step, channel_of, only_reads};
 use crate::core::error::{Error, InDoubt, NotSent, Rejected, State};
 use crate::core::retry::{Attempts, Causes, jittered};
 use crate::core::routing::Target;
@@ -91,7 +91,7 @@ pub(super) struct Call<'c> {
 }
 
 impl<'c> Call<'c> {
-    /// Prepares a command. Without a key it goes to the leader of any slot.
+    /// Prepares a command. Without a key or a channel it goes to the leader of any slot.
     pub(super) async fn new(
         client: &'c Client,
         commands: &'c [u8],
@@ -109,7 +109,8 @@ impl<'c> Call<'c> {
             allowed = Box::pin(inner.wait_for_map(timeout)).await?;
         }
         let placement = inner.placement();
-        let exchange = Exchange::new(commands, flags, database, slot_of(client, &placement, key));
+        let slot = slot_of(client, &placement, key.or_else(|| channel_of(commands)));
+        let exchange = Exchange::new(commands, flags, database, slot);
         let mut call = Self::of(client, exchange, allowed, Instant::now());
         call.is_zone_read = ZoneRead::is_possible(client, &placement, commands);
         Ok(call)

@@ -13,7 +13,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::call::{Begun, Call, Options, attempt_timeout, slot_of};
 use super::zone_read::ZoneRead;
-use crate::core::command::{Exchange, StreamEnds, job};
+use crate::core::command::{Exchange, StreamEnds, channel_of, job};
 use crate::core::error::Error;
 use crate::front::connections::answer::{Answer, Failure};
 use crate::front::connections::connection::{Ended, LARGE_REQUEST_BYTES};
@@ -30,6 +30,8 @@ pub(super) struct Short {
     request: FirstRequest,
     permit: OwnedSemaphorePermit,
     number: Option<Number>,
+    /// For a message: the slot of its [group](crate::front::state::publishing), which later ones can join while it is held.
+    _group: Option<Arc<u16>>,
 }
 
 /// The request that begins an exchange.
@@ -79,7 +81,10 @@ impl Short {
             return None;
         }
         let routes = inner.read_routes();
-        let slot = slot_of(client, routes.placement(), key);
+        let channel = channel_of(commands);
+        let own_slot = slot_of(client, routes.placement(), key.or(channel));
+        let group = channel.map(|_| inner.publishing.join(own_slot));
+        let slot = group.as_deref().map_or(own_slot, |slot| *slot);
         let shard = routes.shard_of_slot(slot);
         let is_zone_read = ZoneRead::is_possible(client, routes.placement(), commands);
         let zone_read = is_zone_read.then(|| ZoneRead::begin(client, &routes, shard));
@@ -108,6 +113,7 @@ impl Short {
             },
             permit,
             number,
+            _group: group,
         })
     }
 
