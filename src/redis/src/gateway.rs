@@ -507,7 +507,7 @@ impl Gateway {
             self.shared
                 .scheduler
                 .poll_completion(ended, outcomes, |reply_to| match reply_to {
-                    ReplyTo::Pipeline { connection, .. } => self.connections[connection].is_ended(),
+                    ReplyTo::Pipeline { connection, .. } => self.connections[connection].is_abandoned(reply, now),
                     ReplyTo::Request { id, .. } => self.direct[id].native.leaves_retry(reply, now),
                 })
         {

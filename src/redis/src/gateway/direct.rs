@@ -205,17 +205,13 @@ fn entry_of(command: Command, args: Args<'_>, terms: &Terms, shared: &mut Shared
     let slot = is_direct.then(|| common_slot(&context.routing.placement, terms.database, command.keys(args)))??;
     let place = Place::new(slot, terms.database);
     match Plan::new(command, args, context).ok()? {
-        Plan::Call(_) => {
-            let mut entry = queries::entry(command, args, place, terms.protocol(), shared);
+        // A write is always a unit, because its client may have to recover its reply from the log.
+        _ if spec.kind == Kind::Write => {
+            let mut entry = queries::procedure(shared.unit(place.database, command, args), place, shared);
             entry.may_batch = command.never_pauses(args) && terms.session.is_none() && terms.idempotency.is_none();
             Some(entry)
         }
-        // A write is always a unit, because its client may have to recover its reply from the log.
-        _ if spec.kind == Kind::Write => Some(queries::procedure(
-            shared.unit(place.database, command, args),
-            place,
-            shared,
-        )),
+        Plan::Call(_) => Some(queries::entry(command, args, place, terms.protocol(), shared)),
         plan => {
             let (steps, shape) = plan.steps()?;
             let request = shared.frames.steps(place, steps, &context.limits).ok()?;

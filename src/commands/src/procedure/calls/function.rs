@@ -57,7 +57,7 @@ fn has_short_arguments(args: Args<'_>) -> bool {
 }
 
 impl Command {
-    /// Whether the function of a write runs in one piece, whatever its keys hold.
+    /// Whether a write runs in one piece, whatever its keys hold. The exception is a step that turns out to need a long string in pieces.
     #[inline]
     pub fn never_pauses(self, args: Args<'_>) -> bool {
         match self.spec().price {

@@ -8,6 +8,7 @@ use std::time::Instant;
 use generation_commands::procedure::BRIEF_REPLY_BYTES;
 use generation_commands::procedure::program::{Unit, UnitResult};
 use generation_proto::Reply;
+use generation_proto::command::Program;
 
 use super::{Connection, MAX_RESENDS};
 use crate::gateway::chain;
@@ -57,8 +58,8 @@ impl Connection {
             && matches!(&entry.state, State::HeldProcedure(unit) if !unit.is_parcel() && unit.databases.is_power_of_two())
             // Tracking needs the version of each write, and a reply has only the highest.
             && !self.client.modes.is_tracking()
-            // The write of a proxy runs under its client's session number and deadline.
-            && self.client.native.is_none()
+            // A proxy's only write runs under its client's session number and deadline. The gateway numbers those of a pipeline.
+            && self.client.native.as_ref().is_none_or(|native| native.has(Program::PIPELINE))
     }
 
     /// Gives the unit of an entry that [fits a batch](Self::fits_batch) to the scheduler. That happens only once for an entry.
@@ -91,6 +92,9 @@ impl Connection {
         shared: &mut Shared,
     ) {
         self.pending -= 1;
+        if let Some(native) = &mut self.client.native {
+            native.meta = reply.meta;
+        }
         match outcome {
             UnitOutcome::Result(UnitResult::Reply(bytes) | UnitResult::Published { reply: bytes, .. }) => {
                 self.finish_unit((seq, State::HeldProcedure(unit)), bytes, reply, shared);
