@@ -113,11 +113,15 @@ impl Shares {
     }
 
     fn take_within(&mut self, limit: usize, holder: &Holder, amount: usize) -> bool {
-        let is_admitted = admits(limit, self.used, self.held.get(holder).copied().unwrap_or(0), amount);
-        if is_admitted {
-            self.take(holder, amount);
+        let held = self.held.get_mut(holder);
+        if !admits(limit, self.used, held.as_deref().copied().unwrap_or(0), amount) {
+            return false;
         }
-        is_admitted
+        match held {
+            Some(held) => (*held, self.used) = (*held + amount, self.used + amount),
+            None => self.take(holder, amount),
+        }
+        true
     }
 }
 

@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 
 use generation_env::types::origin::ChannelRef;
 use generation_proto::frame::HEADER_LEN;
-use generation_proto::reply::META_LEN;
-use generation_proto::{Opcode, Reply, ReplyMeta, ReplyOptions, Status};
+use generation_proto::reply::{META_LEN, ReplyWriter};
+use generation_proto::{Opcode, ReplyMeta, ReplyOptions, Status};
 
 use super::Service;
 use super::clients::{ClientId, Frontend};
@@ -75,14 +75,14 @@ impl Service {
         self.replies.channels().is_full(channel)
     }
 
-    /// Answers a command. `meta` has its status, and what its shard has said.
+    /// Answers a command. `meta` has its status, and what its shard has said. The body is given in two parts.
     pub(crate) fn answer_command(
         &mut self,
         channel: ChannelRef,
         id: u64,
         meta: ReplyMeta,
         options: ReplyOptions<'_>,
-        body: &[u8],
+        [head, rest]: [&[u8]; 2],
     ) {
         let ReplyMeta {
             server_time_ms,
@@ -94,19 +94,13 @@ impl Service {
             map_epoch,
             ..meta
         };
-        if let Some(output) = self
-            .replies
-            .channels_mut()
-            .reply_uncounted(channel, HEADER_LEN + META_LEN + body.len())
-        {
-            Reply {
-                id,
-                opcode: Opcode::Job.code(),
-                meta,
-                options,
-                body,
-            }
-            .encode(output);
+        let len_bytes = HEADER_LEN + META_LEN + head.len() + rest.len();
+        if let Some(output) = self.replies.channels_mut().reply_uncounted(channel, len_bytes) {
+            output.reserve(len_bytes);
+            let writer = ReplyWriter::begin(output, Opcode::Job.code(), id, &meta, &options);
+            output.extend_from_slice(head);
+            output.extend_from_slice(rest);
+            writer.end(output);
         }
     }
 }

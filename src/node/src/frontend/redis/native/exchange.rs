@@ -32,14 +32,14 @@ impl Asker {
             retry_after_ms: (status == Status::Busy).then_some(20),
             ..ReplyOptions::message(message)
         };
-        service.answer_command(self.channel, self.id, meta, options, &[]);
+        service.answer_command(self.channel, self.id, meta, options, [&[]; 2]);
     }
 
     pub(super) fn answer(self, service: &mut Service, meta: ReplyMeta, outcome: Outcome, bytes: &[u8]) {
         let status = Status::Ok.code();
         let meta = ReplyMeta { status, ..meta };
-        let body = [&[outcome as u8], bytes].concat();
-        service.answer_command(self.channel, self.id, meta, ReplyOptions::default(), &body);
+        let body = [&[outcome as u8][..], bytes];
+        service.answer_command(self.channel, self.id, meta, ReplyOptions::default(), body);
     }
 }
 
@@ -159,7 +159,7 @@ impl Exchange {
                     retry_after_ms: refusal.retry_after_ms,
                     ..ReplyOptions::message(&refusal.message)
                 };
-                service.answer_command(asker.channel, asker.id, meta, options, &[]);
+                service.answer_command(asker.channel, asker.id, meta, options, [&[]; 2]);
             }
             Standing::Lost => asker.refuse(service, Status::InDoubt, "the command has ended without a reply"),
         }
