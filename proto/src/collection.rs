@@ -298,6 +298,11 @@ impl<'a> Query<'a> {
         rest.split_at(u16::from_le_bytes([len[0], len[1]]) as usize).0
     }
 
+    /// Whether the first key is its only one.
+    pub const fn has_one_key(&self) -> bool {
+        self.keys.len() == size_of::<u16>() + self.key().len()
+    }
+
     /// Whether its keys are in several slots of a sharded database.
     pub fn spans_slots(&self) -> bool {
         self.keys().skip(1).any(|key| slot_of(key) != slot_of(self.key()))

@@ -13,11 +13,38 @@ use crate::collections::long_values::write_piece;
 use crate::collections::pace::{Keys, LONG, SLICE_WORK};
 use crate::collections::{Call, Held, Keyspace, NoKeys, Reply, Setting, span};
 use crate::command::{Command, Flags, Kind};
-use crate::parser::Args;
+use crate::parser::{Args, Span};
 use crate::value::{Error, ErrorKind, Protocol, Value};
 
 /// The last byte of a command's program. Without it, a replica of 0.8.0 lets a query run 16 times as long.
 const MAY_BE_PROCEDURE: u8 = 1;
+
+/// The most memory that [`Buffers`] keep for the next query, in bytes.
+const KEPT_BYTES: usize = 512 << 10;
+
+/// The memory that one query after the other works with.
+#[derive(Debug, Default)]
+pub struct Buffers {
+    body: Vec<u8>,
+    /// The positions of the command's arguments.
+    spans: Vec<Span>,
+}
+
+impl Buffers {
+    /// The body of the reply to the last query.
+    #[inline]
+    pub fn body(&self) -> &[u8] {
+        &self.body
+    }
+
+    /// Frees them if the last query has made them large.
+    #[inline]
+    pub fn trim(&mut self) {
+        if self.body.capacity() + self.spans.capacity() * size_of::<Span>() > KEPT_BYTES {
+            *self = Self::default();
+        }
+    }
+}
 
 /// What a query has done.
 #[derive(Debug, Clone, Copy)]
@@ -43,13 +70,13 @@ pub enum Unanswered {
     Malformed,
 }
 
-/// The program of a command that only reads.
-pub fn program(args: Args<'_>, protocol: Protocol) -> Vec<u8> {
-    let mut program = Vec::with_capacity(64);
-    program.push(protocol as u8);
-    put_command(&mut program, args.len(), args.iter());
-    program.push(MAY_BE_PROCEDURE);
-    program
+/// Encodes the program of a command that only reads into `buffer`, and returns it.
+pub fn program<'b>(args: Args<'_>, protocol: Protocol, buffer: &'b mut Vec<u8>) -> &'b [u8] {
+    buffer.clear();
+    buffer.push(protocol as u8);
+    put_command(buffer, args.len(), args.iter());
+    buffer.push(MAY_BE_PROCEDURE);
+    buffer
 }
 
 /// Whether the body of a reply asks for the query to be sent again as a procedure.
@@ -70,13 +97,14 @@ pub fn unit_of(program: &[u8], database: u8) -> Unit {
     unit
 }
 
-/// Runs a query on its keys, and puts the body of its reply into `body`.
+/// Runs a query on its keys, and leaves the [body](Buffers::body) of its reply in `buffers`.
 pub fn answer(
     query: &Query<'_>,
     keys: &mut dyn Keyspace,
     setting: Setting,
-    body: &mut Vec<u8>,
+    buffers: &mut Buffers,
 ) -> Result<Answered, Unanswered> {
+    let Buffers { body, spans } = buffers;
     body.clear();
     body.resize(QueryReply::HEAD_LEN, 0);
     if let Some(offset) = query.piece_offset() {
@@ -103,7 +131,7 @@ pub fn answer(
         }
         (next, limit == u32::MAX, call.work.get(), false)
     } else {
-        let (next, work, is_inspection) = command(query, keys, setting, body).ok_or(Unanswered::Malformed)?;
+        let (next, work, is_inspection) = command(query, keys, setting, (body, spans)).ok_or(Unanswered::Malformed)?;
         (next, true, work, is_inspection)
     };
     body[..QueryReply::HEAD_LEN].copy_from_slice(&next.unwrap_or(0).to_le_bytes());
@@ -119,12 +147,11 @@ fn command(
     query: &Query<'_>,
     keys: &mut dyn Keyspace,
     setting: Setting,
-    body: &mut Vec<u8>,
+    (body, spans): (&mut Vec<u8>, &mut Vec<Span>),
 ) -> Option<(Option<u64>, usize, bool)> {
     let mut rest = query.program;
-    let mut spans = Vec::new();
     let protocol = Protocol::from_code(*rest.split_off_first()?)?;
-    let Item::Command(args) = Item::take(&mut rest, &mut spans)? else {
+    let Item::Command(args) = Item::take(&mut rest, spans)? else {
         return None;
     };
     let spec = Command::of(args).ok()?.spec();

@@ -189,10 +189,10 @@ impl Bench {
 
     /// Runs a read as a query, and checks its work. Returns whether it asks to be sent as a procedure.
     fn query(&mut self, command: Command, args: &OwnedArgs) -> bool {
-        let program = query::program(args.args(), Protocol::Resp2);
-        let mut buffer = Vec::new();
-        let mut body = Vec::new();
-        let read = Query::new(command.keys(args.args()), &program, &mut buffer);
+        let [program, buffer] = &mut [Vec::new(), Vec::new()];
+        let program = query::program(args.args(), Protocol::Resp2, program);
+        let mut buffers = query::Buffers::default();
+        let read = Query::new(command.keys(args.args()), program, buffer);
         let keys: Vec<_> = read.keys().map(|key| (0, key, Access::Read)).collect();
         let setting = Setting {
             max_long_len: 0,
@@ -205,7 +205,7 @@ impl Bench {
         };
         let mut counted = 0;
         let answer = &mut |keys: &mut dyn super::Keyspace| {
-            counted = query::answer(&read, keys, setting, &mut body).unwrap().work;
+            counted = query::answer(&read, keys, setting, &mut buffers).unwrap().work;
         };
         self.model.with_keys(&keys, answer).unwrap();
         let done = self.model.work.take().saturating_sub(20 * keys.len());
@@ -213,7 +213,7 @@ impl Bench {
             done <= PIECE_WORK && done <= 2 * counted + 100,
             "{command:?}: {done}, counted as {counted}"
         );
-        query::is_long(&body)
+        query::is_long(buffers.body())
     }
 }
 

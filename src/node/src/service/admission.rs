@@ -56,7 +56,7 @@ pub(super) enum Verdict {
     Done,
 }
 
-/// A channel whose `Get` and `Put` requests are admitted, but for their keys.
+/// A channel whose `Get`, `Put` and `Query` requests are admitted, but for their keys.
 pub(super) struct Pass {
     pub(super) channel: ChannelRef,
     /// Only for shards that this node leads.
@@ -108,7 +108,7 @@ impl Admission {
         }
     }
 
-    /// Admits a channel's `Get` and `Put` requests for this turn, if they would be executed locally. It has no effects.
+    /// Admits a channel's `Get`, `Put` and `Query` requests for this turn, if they would be executed locally. It has no effects.
     #[inline]
     pub(super) fn pass(clients: &Clients, replies: &Replies, channel: ChannelRef, stopping: bool) -> Option<Pass> {
         let channels = replies.channels();

@@ -17,6 +17,7 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::BytesMut;
+use generation_commands::procedure::query;
 use generation_engine::Version;
 use generation_proto::Limits;
 
@@ -43,7 +44,7 @@ const NOT_A_STRING: &str = generation_proto::txn::Outcome::WrongType.message();
 #[derive(Debug, Default)]
 pub(super) struct Scratch {
     page: BytesMut,
-    query: Vec<u8>,
+    query: query::Buffers,
     /// A paged string in one piece.
     joined: Vec<u8>,
     /// Empty between uses: a proposer's answers, the results of unlogged writes, and the lookups of confirmed reads.

@@ -17,9 +17,7 @@
 //! The size of a command does not make it a gather. A request whose reply turns out to be too long has changed nothing, and is
 //! [repeated](super::oversized) as a procedure.
 
-use generation_commands::procedure::query;
 use generation_mutants::{Mutant, active};
-use generation_proto::collection::Query;
 use generation_proto::submission::Submission;
 use generation_proto::txn::{Compare, Step};
 
@@ -107,11 +105,6 @@ fn short_query(
     if args.len() > MAX_QUERY_ARGUMENTS || args.len_bytes() >= max_bytes || command.keys(args).any(<[u8]>::is_empty) {
         return None;
     }
-    let program = query::program(args, protocol);
-    let mut keys = Vec::new();
-    // A query holds each key twice: in its list of keys, and in its program.
-    (2 * program.len() < max_bytes).then(|| {
-        let query = Query::new(command.keys(args), &program, &mut keys);
-        shared.frames.query(database, query).into()
-    })
+    let frame = shared.frames.query(database, (command, args), protocol, max_bytes);
+    frame.map(Submission::Frame)
 }

@@ -1,4 +1,4 @@
-//! The fast path of the dispatcher, for the most common requests: a simple `Get` or `Put` on a shard of this core.
+//! The fast path of the dispatcher, for the most common requests: a simple `Get`, `Put` or `Query` of one key on a shard of this core.
 //!
 //! The general path decodes every option and runs admission for every request. This path reads only what such a request needs, and reuses
 //! the result of admission for consecutive requests of one channel. It accepts native frames and the Redis gateway's plain requests, in any
@@ -7,6 +7,7 @@
 //! It refuses nothing that the general path would accept. In any unusual case it leaves the request untouched for that path.
 
 use generation_engine::{Command, Condition};
+use generation_proto::collection::Query;
 use generation_proto::placement::UNSHARDED;
 use generation_proto::request::put_parts;
 use generation_proto::submission::{Plain, Submission, Verb};
@@ -17,6 +18,7 @@ use super::Dispatcher;
 use crate::service::admission::{Admission, Pass};
 use crate::service::batcher::Reader;
 use crate::service::inbox::{Incoming, Source};
+use crate::shard::group::What;
 use crate::shard::writer::Waiter;
 
 /// A request that may take the fast path.
@@ -24,9 +26,18 @@ struct Simple<'t> {
     /// The slot of its key, if that is known.
     slot: Option<u16>,
     key: &'t [u8],
-    /// `None` for a `Get`.
-    value: Option<&'t [u8]>,
+    action: Action<'t>,
     options: UsualOptions,
+}
+
+/// The operation of a [`Simple`] request.
+#[derive(Clone, Copy)]
+enum Action<'t> {
+    Get,
+    /// A `Put` of this value.
+    Put(&'t [u8]),
+    /// A `Query` whose body starts at this offset of the payload.
+    Query(u16),
 }
 
 impl<'t> Dispatcher<'_, 't> {
@@ -44,7 +55,7 @@ impl<'t> Dispatcher<'_, 't> {
         let Some(Simple {
             slot,
             key,
-            value,
+            action,
             options,
         }) = simple
         else {
@@ -69,7 +80,7 @@ impl<'t> Dispatcher<'_, 't> {
                     *pass = Admission::pass(self.clients, self.replies, channel, self.moment.stopping);
                 }
                 if !pass.as_ref().is_some_and(|pass| {
-                    pass.allows(database, key, value.is_some())
+                    pass.allows(database, key, matches!(action, Action::Put(_)))
                         && (!(pass.needs_leader || self.router.is_split_off(shard)) || self.map.leads(shard))
                 }) {
                     return false;
@@ -80,15 +91,23 @@ impl<'t> Dispatcher<'_, 't> {
         }
         self.count_fast_if_sticky(incoming, pass.as_ref(), shard);
         let origin = incoming.origin();
-        let Some(value) = value else {
-            let reader = Reader {
-                origin,
-                place,
-                consistency: 0,
-                database,
-            };
-            self.batcher.add_lookup(shard, self.shards.member(shard), key, reader);
-            return true;
+        let reader = Reader {
+            origin,
+            place,
+            consistency: 0,
+            database,
+        };
+        let value = match action {
+            Action::Get => {
+                self.batcher.add_lookup(shard, self.shards.member(shard), key, reader);
+                return true;
+            }
+            Action::Query(start) => {
+                let body = incoming.request.payload().slice(usize::from(start)..);
+                self.batcher.add_txn(shard, reader, What::Query(body));
+                return true;
+            }
+            Action::Put(value) => value,
         };
         let command = Command::Put {
             key,
@@ -117,42 +136,51 @@ impl<'t> Dispatcher<'_, 't> {
     fn simple_frame(&self, frame: &'t Frame) -> Option<Simple<'t>> {
         const GET: u8 = Opcode::Get.code();
         const PUT: u8 = Opcode::Put.code();
-        if !matches!(frame.opcode, GET | PUT) {
+        const QUERY: u8 = Opcode::Query.code();
+        if !matches!(frame.opcode, GET | PUT | QUERY) {
             return None;
         }
         let (options, body) = frame.payload.split_at_checked(frame.options_len.into())?;
         let options = UsualOptions::decode(options)?;
-        let (key, value) = match frame.opcode {
-            PUT => put_parts(body).map(|(key, value)| (key, Some(value)))?,
-            _ if options.ttl_ms == 0 && options.session.is_none() => (body, None),
-            _ => return None,
+        let (key, action) = match frame.opcode {
+            PUT => {
+                let (key, value) = put_parts(body).filter(|(_, value)| value.len() <= self.limits.max_value_len)?;
+                (key, Action::Put(value))
+            }
+            _ if options.ttl_ms != 0 || options.session.is_some() => return None,
+            GET => (body, Action::Get),
+            _ => (self.only_key_of_query(body)?, Action::Query(frame.options_len)),
         };
-        if key.is_empty()
-            || key.len() > self.limits.max_key_len
-            || value.is_some_and(|value| value.len() > self.limits.max_value_len)
-        {
+        if key.is_empty() || key.len() > self.limits.max_key_len {
             return None;
         }
         Some(Simple {
             slot: None,
             key,
-            value,
+            action,
             options,
         })
+    }
+
+    /// The key of a valid query that has only one. It is not inlined, so that a `Get` does not pay for it.
+    #[inline(never)]
+    fn only_key_of_query(&self, body: &'t [u8]) -> Option<&'t [u8]> {
+        let query = Query::decode(body, &self.limits).ok()?;
+        query.has_one_key().then(|| query.key())
     }
 }
 
 #[inline]
 fn simple_plain(plain: &Plain) -> Option<Simple<'_>> {
-    let (value, ttl_ms, session) = match plain.verb() {
-        (Verb::Get | Verb::Inspect { .. }, 0) => (None, 0, None),
-        (Verb::Put, ttl_ms) => (Some(plain.value()), ttl_ms, plain.session()),
+    let (action, ttl_ms, session) = match plain.verb() {
+        (Verb::Get | Verb::Inspect { .. }, 0) => (Action::Get, 0, None),
+        (Verb::Put, ttl_ms) => (Action::Put(plain.value()), ttl_ms, plain.session()),
         _ => return None,
     };
     Some(Simple {
         slot: Some(plain.slot()),
         key: plain.key(),
-        value,
+        action,
         options: UsualOptions {
             ttl_ms,
             deadline_ms: None,

@@ -21,9 +21,6 @@ use crate::service::keyspace::{FieldTime, Keys};
 /// a query that does much work for a short reply must count too.
 const BYTES_PER_WORK: usize = 32;
 
-/// The largest reply buffer that is kept for the next query, in bytes.
-const KEPT_BYTES: usize = 512 << 10;
-
 impl Executor<'_> {
     /// Answers, refuses or defers the query in `body`, and returns `None`.
     ///
@@ -45,10 +42,16 @@ impl Executor<'_> {
         let resumed = Version::from(query.resume.version);
         let now_ms = self.time.now_ms;
         // A first query has no version to resume at, and reads the current state. A later one reads only its first key.
-        let mut opened: Vec<_> = if resumed.is_absent() {
-            query.keys().map(|key| state.inspect((database, key), now_ms)).collect()
+        let (mut only, mut all);
+        let opened = if !resumed.is_absent() {
+            only = state.reopen((database, query.key()), resumed, now_ms);
+            only.as_mut_slice()
+        } else if query.has_one_key() {
+            only = Some(state.inspect((database, query.key()), now_ms));
+            only.as_mut_slice()
         } else {
-            Vec::from_iter(state.reopen((database, query.key()), resumed, now_ms))
+            all = Vec::from_iter(query.keys().map(|key| state.inspect((database, key), now_ms)));
+            all.as_mut_slice()
         };
         let mut due = opened.iter().find_map(|key| key.due(state));
         if state.has_expiring_fields() && resumed.is_absent() {
@@ -72,13 +75,14 @@ impl Executor<'_> {
             _ if decides_alone => FieldTime::Local,
             _ => FieldTime::Logged,
         };
-        let mut keys = Keys::new(state, &mut opened, self.lengths(), self.time).at(field_time);
+        let mut keys = Keys::new(state, opened, self.lengths(), self.time).at(field_time);
         let setting = keys.setting(self.time.now_ms ^ self.stats.reads.rotate_left(41));
-        let mut reply = std::mem::take(&mut self.scratch.query);
-        let answered = generation_commands::procedure::answer(&query, &mut keys, setting, &mut reply);
+        let mut buffers = std::mem::take(&mut self.scratch.query);
+        let answered = generation_commands::procedure::answer(&query, &mut keys, setting, &mut buffers);
+        let reply = buffers.body();
         // For eviction, a read counts as one use however many parts it has.
         if resumed.is_absent() && !answered.is_ok_and(|answered| answered.is_inspection) {
-            for key in &opened {
+            for key in &*opened {
                 state.count_use_of(key);
             }
         }
@@ -96,7 +100,7 @@ impl Executor<'_> {
                     ..ReplyOptions::default()
                 };
                 match (
-                    self.reply_or_defer(reader, &meta, &options, &reply),
+                    self.reply_or_defer(reader, &meta, &options, reply),
                     resumed.is_absent(),
                     answered.has_more,
                 ) {
@@ -117,9 +121,8 @@ impl Executor<'_> {
                 self.replies.fail(shard, reader.origin, status, message);
             }
         }
-        if reply.capacity() <= KEPT_BYTES {
-            self.scratch.query = reply;
-        }
+        buffers.trim();
+        self.scratch.query = buffers;
         None
     }
 }

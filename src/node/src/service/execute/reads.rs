@@ -68,6 +68,9 @@ impl Executor<'_> {
             if !batch.keys.is_empty() {
                 self.look_up_at_once(shard, (group, replica), batch);
             }
+            if !batch.txns.is_empty() && replica.is_sound() {
+                self.read_keys_at_once(shard, (group, replica), batch);
+            }
             for (reader, kind, scan) in batch.pages.drain(..) {
                 let late = replica.machine().with(|machine| {
                     self.read_page(machine.shard_mut(), (true, Freshness::Newest), &reader, kind, &scan)
@@ -166,6 +169,27 @@ impl Executor<'_> {
         batch.keys.clear();
     }
 
+    /// Answers the queries and read-only transactions of a batch at a confirmed leader whose state is committed.
+    fn read_keys_at_once(
+        &mut self,
+        shard: u16,
+        (group, replica): (&mut Group, &group::Replica),
+        batch: &mut Batch<'_>,
+    ) {
+        let mut expired = Vec::new();
+        replica.machine().with(|machine| {
+            for (reader, what) in batch.txns.drain(..) {
+                let newest = (false, Freshness::Newest);
+                if let Some(due) = self.read_keys(shard, machine.shard_mut(), newest, &reader, &what) {
+                    expired.push((lasting_as(self.requests, &reader, what), (due.hash, due.version)));
+                }
+            }
+        });
+        if !expired.is_empty() {
+            self.expire_for(shard, group, replica, expired);
+        }
+    }
+
     /// Makes all reads of a batch such as outlive their turn.
     pub(super) fn make_lasting(&self, batch: &mut Batch<'_>) {
         let lookups = batch.keys.drain(..).zip(&batch.readers);
@@ -176,15 +200,10 @@ impl Executor<'_> {
             let from = &self.requests[reader.place as usize];
             (reader, What::page(&scan, kind, from.request.payload()))
         });
+        let others = pages.chain(batch.txns.drain(..));
         batch
             .relaxed
-            .extend(pages.chain(batch.txns.drain(..)).map(|(reader, what)| Read {
-                origin: reader.origin,
-                what,
-                database: reader.database,
-                consistency: Consistency::Linearizable,
-                deadline: self.requests[reader.place as usize].effective_deadline(),
-            }));
+            .extend(others.map(|(reader, what)| lasting_as(self.requests, &reader, what)));
     }
 
     /// Answers a procedure that has taken no entry, once it is certain that this replica led when it ran.
@@ -569,15 +588,21 @@ impl Executor<'_> {
     }
 }
 
-/// A linearizable read that outlives its turn.
+/// A linearizable lookup that outlives its turn.
 #[inline]
 fn lasting(incoming: &[Incoming], reader: &Reader, key: &[u8]) -> Read {
-    let from = &incoming[reader.place as usize];
+    let key = incoming[reader.place as usize].request.payload().slice_ref(key);
+    lasting_as(incoming, reader, What::Entry(key))
+}
+
+/// A linearizable read of any kind that outlives its turn.
+#[inline]
+fn lasting_as(incoming: &[Incoming], reader: &Reader, what: What) -> Read {
     Read {
         origin: reader.origin,
-        what: What::Entry(from.request.payload().slice_ref(key)),
+        what,
         database: reader.database,
         consistency: Consistency::Linearizable,
-        deadline: from.effective_deadline(),
+        deadline: incoming[reader.place as usize].effective_deadline(),
     }
 }

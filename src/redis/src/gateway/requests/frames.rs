@@ -1,21 +1,29 @@
 //! Makes the requests for commands: plain ones, and native frames.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use generation_commands::procedure::query;
 use generation_proto::collection::{Query, Resume};
 use generation_proto::placement::Routing;
 use generation_proto::submission::{Chunks, Plain, Submission, Verb};
 use generation_proto::txn::{Action, Compare, ExpireIf, Expiry, Program, Step, Test, Txn};
 use generation_proto::{Consistency, Frame, Limits, Operation, Request, RequestOptions};
 
+use crate::command::Command;
+use crate::parser::Args;
 use crate::plan::Place;
-use crate::value::{Error, PAGE};
+use crate::value::{Error, PAGE, Protocol};
 
 /// The length from which a value is not copied out of an input that it has nearly to itself, in bytes.
 pub(crate) const LONG_BYTES: usize = 16 << 10;
 
+/// The longest program of a query whose buffers are kept for the next one, in bytes.
+const KEPT_QUERY_BYTES: usize = 4 << 10;
+
 #[derive(Debug, Default)]
 pub(crate) struct Frames {
     chunks: Chunks,
+    /// Memory for the program and for the keys of the next query.
+    query_buffers: [Vec<u8>; 2],
     pub(crate) routing: Routing,
     /// The databases that are read on leases, a bit for each.
     pub(crate) leased: u16,
@@ -188,9 +196,26 @@ impl Frames {
         }
     }
 
-    pub(crate) fn query(&mut self, database: u8, query: Query<'_>) -> Frame {
-        let operation = Operation::Query(query);
-        self.request(operation, self.options(database, &operation))
+    /// The query for a command that only reads, unless it could be longer than `max_bytes`.
+    pub(crate) fn query(
+        &mut self,
+        database: u8,
+        (command, args): (Command, Args<'_>),
+        protocol: Protocol,
+        max_bytes: usize,
+    ) -> Option<Frame> {
+        let mut buffers = std::mem::take(&mut self.query_buffers);
+        let [program, keys] = &mut buffers;
+        let program = query::program(args, protocol, program);
+        // A query holds each key twice: in its list of keys, and in its program.
+        let frame = (2 * program.len() < max_bytes).then(|| {
+            let operation = Operation::Query(Query::new(command.keys(args), program, keys));
+            self.request(operation, self.options(database, &operation))
+        });
+        if program.len() <= KEPT_QUERY_BYTES {
+            self.query_buffers = buffers;
+        }
+        frame
     }
 
     /// A copy of a query, for a later part. A body begins with its [`Resume`].
