@@ -1,13 +1,14 @@
-//! Writes of collections that share a procedure: each runs once, answers as by itself, and waits for no other.
+//! Short writes that share a procedure: each runs once, answers as by itself, and waits for no other.
 
 use std::time::Duration;
 
+use generation_client::core::command::{Exchange, Step, Value};
 use generation_engine::databases::Retention;
-use generation_proto::format;
+use generation_proto::{RequestOptions, format};
 use generation_sim::{Host, Resp, RespConnection, Sim};
 
 use crate::chains::{call, cluster, connect, replies, send};
-use crate::common::{Cluster, Mutant, guards_against};
+use crate::common::{self, Cluster, Mutant, guards_against};
 use crate::in_place::{bulk, cluster_with};
 
 /// A command for each of twenty slots, with a number in the place of `#`.
@@ -135,6 +136,45 @@ fn a_member_with_a_long_reply_takes_effect_once() {
         call(sim, connection, &across_slots("LLEN #")),
         lengths.collect::<Vec<_>>()
     );
+}
+
+#[test]
+fn native_writes_of_strings_share_a_procedure_which_ends_before_one_that_needs_pieces() {
+    let (mut cluster, [leader, ..]) = cluster_with(|setup| {
+        setup.replication = Some(common::replication(8 << 20, 8, 32 << 20));
+        setup.node_limits.max_long_len = 16 << 20;
+        setup.shard.max_value_bytes = generation_engine::MAX_VALUE_BYTES;
+    });
+    let before = procedures(&mut cluster, leader);
+    let lane = cluster.lane(leader);
+    let sim = &mut cluster.sim;
+    let lines = [
+        "INCR a\r\n",
+        "APPEND b xy\r\n",
+        "SETRANGE c 8500000 x\r\n",
+        "INCR a\r\n",
+    ];
+    let ask = |sim: &mut Sim, exchange: &mut Exchange<'_>, name| {
+        let mut buffer = Vec::new();
+        let operation = exchange.request(name, Duration::ZERO, &mut buffer);
+        common::send(sim, lane, operation, RequestOptions::default())
+    };
+    sim.freeze(leader, false);
+    let mut asked = Vec::new();
+    for (name, line) in (1..).zip(lines) {
+        let mut exchange = Exchange::new(line.as_bytes(), 0, 0, 0);
+        asked.push((ask(sim, &mut exchange, name), exchange));
+    }
+    sim.run_for(Duration::from_millis(10));
+    sim.thaw(leader);
+    for ((mut id, mut exchange), expected) in asked.into_iter().zip([1, 2, 8_500_001, 2]) {
+        while exchange.replied(&common::wait(sim, lane, id).body).unwrap() != Step::Done {
+            id = ask(sim, &mut exchange, 0);
+        }
+        assert_eq!(Value::decode(exchange.reply()).unwrap(), Value::Integer(expected));
+    }
+    // The batch has run the first two, and each of the others was sent by itself.
+    assert_eq!(procedures(&mut cluster, leader) - before, 3);
 }
 
 #[test]
