@@ -303,7 +303,11 @@ impl Handler for PeerHandler {
         let from = request.from;
         let shard = request.shard;
         let code = request.kind;
-        match (Kind::from_code(code), shard) {
+        let kind = Kind::from_code(code);
+        if matches!(kind, Some(Kind::ReadIndex | Kind::ReadIndexBatch)) {
+            self.mailbox.count_read_round();
+        }
+        match (kind, shard) {
             (Some(Kind::Forward), _) => self.mailbox.deliver(request),
             (Some(Kind::Changes), _) => {
                 for shard in polls::shards_of(&request.payload) {

@@ -27,7 +27,7 @@ mod calls;
 mod link;
 mod wire;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -214,12 +214,19 @@ pub(crate) struct Mailbox {
     pub(crate) blocking: RefCell<Vec<Bytes>>,
     /// Other nodes' polls for changes.
     pub(crate) polls: RefCell<Vec<Request>>,
+    /// The count of all requests for a read index, in this turn and the earlier ones.
+    read_rounds: Cell<u64>,
 }
 
 impl Mailbox {
     /// Queues another node's request for this turn. The peer layer bounds their number.
     pub(crate) fn deliver(&self, request: Request) {
         self.requests.borrow_mut().push(request);
+    }
+
+    /// Counts a follower's request for a read index, for which reads on its node wait.
+    pub(crate) fn count_read_round(&self) {
+        self.read_rounds.update(|count| count + 1);
     }
 }
 
@@ -318,6 +325,11 @@ impl Forwarder {
 
     pub(super) fn is_idle(&self) -> bool {
         self.tickets.is_empty()
+    }
+
+    /// How often followers have asked this core for a read index.
+    pub(super) fn read_rounds(&self) -> u64 {
+        self.mailbox.read_rounds.get()
     }
 
     /// Whether another node has yet to answer a request that is no procedure.

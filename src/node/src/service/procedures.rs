@@ -155,6 +155,11 @@ pub(super) struct Context<'a, 's> {
 }
 
 impl Context<'_, '_> {
+    /// A count that rises with each read and write of this core, and with the reads that followers serve by its confirmation.
+    fn request_count(&self) -> u64 {
+        self.executor.stats.operations() + self.forwarder.map_or(0, Forwarder::read_rounds)
+    }
+
     /// Whether a request that is no procedure needs a later turn of this core, and does not wait for a procedure.
     fn has_other_requests(&self) -> bool {
         self.shards.has_plain_requests()
@@ -291,7 +296,7 @@ impl Procedures {
         let now = cx.executor.moment.now;
         let before = (self.runner.has_room(), self.permit.is_free());
         let clock = || current().now();
-        let others = cx.executor.stats.operations();
+        let others = cx.request_count();
         let most = self.pace.begin(now, others, || cx.has_other_requests(), clock);
         self.turn_work = (self.runner.work(), most);
         self.permit.advance(now);
@@ -320,7 +325,7 @@ impl Procedures {
         // A queue that was passed over may start now.
         self.has_work |=
             !self.queues.is_empty() && ((!before.0 && self.runner.has_room()) || (!before.1 && self.permit.is_free()));
-        self.pace.end(self.work_done(), cx.executor.stats.operations(), clock);
+        self.pace.end(self.work_done(), cx.request_count(), clock);
         self.has_work &= self.pace.paused_until().is_none();
     }
 
