@@ -103,7 +103,7 @@ fn a_member_waits_for_a_script_on_its_slot_and_the_others_do_not() {
     let (mut cluster, [leader, ..]) = cluster_with(|_| ());
     let sim = &mut cluster.sim;
     let [script, first, middle, reader] = [(); 4].map(|()| connect(sim, leader, 0));
-    let source = "redis.call('RPUSH', KEYS[1], 1) for _ = 1, 1e7 do end return redis.call('LLEN', KEYS[1])";
+    let source = "redis.call('RPUSH', KEYS[1], 1) for _ = 1, 5e7 do end return redis.call('LLEN', KEYS[1])";
     script.send(sim, &["EVAL", source, "1", "locked"]);
     for (connection, keys) in [(first, ["locked", "x", "y"]), (middle, ["x", "locked", "y"])] {
         sim.run_for(Duration::from_millis(100));
