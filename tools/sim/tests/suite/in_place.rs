@@ -244,7 +244,7 @@ fn the_next_leader_aborts_a_script_whose_leader_has_died() {
 #[test]
 fn a_snapshot_within_a_script_can_take_it_back() {
     guards_against(Mutant::UnitNotInSnapshot, || {
-        let (mut cluster, [leader, one, other]) = cluster();
+        let (mut cluster, [leader, one, other]) = cluster_with(|setup| setup.node_limits.script_time *= 2);
         let before = applied(&cluster.sim, leader);
         let script = start_long(&mut cluster.sim, leader, "1e12");
         let has_snapshot =

@@ -10,8 +10,8 @@ use generation_sim::{NodeSetup, Resp, RespConnection, Sim};
 use crate::common::{Cluster, Mutant, call_with, guards_against, replication, send, status};
 use crate::in_place::{applied, ask, bulk, cluster_with, connect};
 
-/// Takes about a second.
-const SPIN: &str = "for _ = 1, 1e7 do end";
+/// Takes about half a second.
+const SPIN: &str = "for _ = 1, 5e7 do end";
 
 /// Has each command of a script logged by itself.
 const fn slice_finely(setup: &mut NodeSetup) {
