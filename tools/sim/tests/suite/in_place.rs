@@ -244,9 +244,14 @@ fn the_next_leader_aborts_a_script_whose_leader_has_died() {
 #[test]
 fn a_snapshot_within_a_script_can_take_it_back() {
     guards_against(Mutant::UnitNotInSnapshot, || {
-        let (mut cluster, [leader, one, other]) = cluster_with(|setup| setup.node_limits.script_time *= 2);
+        let (mut cluster, [leader, one, other]) = cluster();
         let before = applied(&cluster.sim, leader);
         let script = start_long(&mut cluster.sim, leader, "1e12");
+        // A snapshot is due once the log is longer than the data, which the script's own writes do not bring about.
+        let filler = "f".repeat(250_000);
+        for _ in 0..3 {
+            ask(&mut cluster.sim, leader, &["SET", "{b}", &filler]);
+        }
         let has_snapshot =
             |sim: &Sim, node: usize| sim.replicas(node)[0].replicas()[0].1.status().snapshot > Some(before + 3);
         cluster
