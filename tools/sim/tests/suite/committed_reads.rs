@@ -1,10 +1,11 @@
-//! Reads of keys that are being written: they get the committed value, and do not wait for the write.
+//! Reads of keys that are being written: they get the committed value, and do not wait for the write. They do wait for an expiry that is due.
 
 use std::time::Duration;
 
 use generation_proto::{Operation, RequestOptions, Status};
-use generation_sim::{Resp, RespConnection, Sim};
+use generation_sim::{NodeSetup, Resp, RespConnection, Sim};
 
+use crate::chains;
 use crate::common::*;
 use crate::in_place::{ask, bulk, cluster_with, connect};
 
@@ -141,4 +142,33 @@ fn a_follower_shows_no_write_that_the_next_read_at_the_leader_lacks() {
         assert_eq!(status(&wait(sim, lanes[1], write)), Status::Ok);
         assert!(seen.is_sorted() && !seen[5] && seen[59], "{seen:?}");
     });
+}
+
+#[test]
+fn the_only_voter_answers_no_query_or_transaction_with_what_has_just_expired() {
+    let setup = NodeSetup {
+        cores: 1,
+        shards: 1,
+        nodes: 1,
+        replication: Some(replication(1 << 20, 16, 64 << 10)),
+        redis_timeout: Some(Duration::from_secs(10)),
+        ..NodeSetup::default()
+    };
+    let sim = &mut Cluster::new(1, setup).sim;
+    let connection = chains::connect(sim, 0, 0);
+    for (expiry, read, counts) in [
+        ("PEXPIRE h 500", "HLEN h", [2, 0]),
+        ("HPEXPIRE h 500 FIELDS 1 f", "HLEN h", [2, 1]),
+        ("PEXPIRE h 500", "EXISTS h h", [2, 0]),
+    ] {
+        chains::call(sim, connection, &["HSET h f v g v", expiry].map(str::to_owned));
+        for count in counts {
+            assert_eq!(
+                chains::call(sim, connection, &[read.to_owned()]),
+                [Resp::Integer(count)],
+                "{expiry}"
+            );
+            sim.run_for(Duration::from_millis(500));
+        }
+    }
 }
