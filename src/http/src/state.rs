@@ -119,6 +119,12 @@ impl Routes {
         self.founding.shard_of_slot(generation_proto::limits::SLOTS - 1) + 1
     }
 
+    /// Whether a shard of a cluster of several nodes has one copy.
+    pub(crate) fn has_one_copy(&self, shard: u16) -> bool {
+        let shard = self.map.shards.get(usize::from(shard));
+        self.map.nodes.len() > 1 && shard.is_some_and(|shard| shard.replicas.len() == 1)
+    }
+
     /// The shard of a key of a database.
     pub(crate) fn shard_of(&self, caller: &Caller, database: u8, key: &[u8]) -> u16 {
         self.slots

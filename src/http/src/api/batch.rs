@@ -245,9 +245,11 @@ impl Item {
         let condition = self.condition()?;
         let key = binary("key", self.key, self.key_b64)?;
         params::check_key(&key)?;
+        let shard = shard_of(&key);
         let mut step = Step {
             verb: self.op,
-            shard: shard_of(&key),
+            shard,
+            has_one_copy: routes.has_one_copy(shard),
             key,
             value: match self.op {
                 Put => binary("value", self.value, self.value_b64)?,

@@ -48,7 +48,8 @@ impl Kind {
             (Verb::Get, Condition::None) => Some(Self::Get),
             (Verb::Put, Condition::None) => Some(Self::Put),
             (Verb::Put, Condition::IfAbsent) => Some(Self::PutIfAbsent),
-            (Verb::Delete, Condition::None) => Some(Self::Delete),
+            // If an only copy fails, a delete is repeated. A key's result in a group would not show that cause of its doubt.
+            (Verb::Delete, Condition::None) if !step.has_one_copy => Some(Self::Delete),
             _ => None,
         }
     }
@@ -249,6 +250,7 @@ mod tests {
             value: vec![0; value_len],
             delta: 1,
             shard,
+            has_one_copy: shard == 1,
             options: RequestOptions {
                 condition,
                 ..RequestOptions::default()
@@ -266,10 +268,16 @@ mod tests {
             step(Verb::Put, 0, Condition::IfAbsent, 1),
             step(Verb::Delete, 0, Condition::IfVersion(1), 0),
             step(Verb::Delete, 0, Condition::IfVersion(1), 0),
+            step(Verb::Delete, 0, Condition::None, 0),
+            step(Verb::Delete, 0, Condition::None, 0),
+            step(Verb::Delete, 1, Condition::None, 0),
+            step(Verb::Delete, 1, Condition::None, 0),
         ];
         let groups = form(&steps, 0..steps.len());
         let mut places: Vec<_> = groups.iter().map(Group::places).collect();
         places.sort_unstable();
-        assert_eq!(places, [&[0, 2][..], &[1], &[3, 5], &[4], &[6], &[7], &[8], &[9]]);
+        let (others, deletes) = places.split_at(6);
+        assert_eq!(others, [&[0, 2][..], &[1], &[3, 5], &[4], &[6], &[7]]);
+        assert_eq!(deletes, [&[8][..], &[9], &[10, 11], &[12], &[13]]);
     }
 }

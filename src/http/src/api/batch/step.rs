@@ -21,6 +21,8 @@ pub(super) struct Step {
     pub(super) value: Vec<u8>,
     pub(super) delta: i64,
     pub(super) shard: u16,
+    /// Whether its shard has one copy, which may be on another node.
+    pub(super) has_one_copy: bool,
     pub(super) options: RequestOptions,
     /// A write with an option that only a transaction can carry, and that transaction's body. `value` is then empty.
     pub(super) extended: Option<(Op, BytesMut)>,
