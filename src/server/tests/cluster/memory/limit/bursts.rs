@@ -107,8 +107,12 @@ fn http_reads(cluster: &Cluster) {
 fn native_clients_that_freeze_do_not_keep_the_buffers_of_a_full_cache() {
     let cluster = cache_limited_to(1, 192 * MIB);
     fill(&cluster, 192 * MIB);
-    let _frozen = readers_frozen_after(&cluster.config(), 4, Duration::from_millis(20));
+    // A node leaves frozen clients alone while they hold less than is free. What one holds depends on the moment at which it freezes, so
+    // their number grows until memory is short.
+    let mut frozen = Vec::new();
     wait_until("a connection to be closed for its replies", || {
+        frozen.push(readers_frozen_after(&cluster.config(), 4, Duration::from_millis(20)));
+        thread::sleep(Duration::from_millis(500));
         stat(&cluster, 1, "node.connections_overloading") > 0
     });
 }
