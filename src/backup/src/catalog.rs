@@ -20,11 +20,26 @@ const MANIFESTS_IN_FLIGHT: usize = 4;
 /// The most incarnations that a refusal lists.
 const MAX_CHOICES: usize = 20;
 
+/// The most listings that one call takes of a destination whose backups are being removed.
+const MAX_LISTINGS: usize = 4;
+
 /// All backups of a destination, oldest first. One whose manifest cannot be read does not hide the others.
 pub async fn list(destination: &dyn Destination) -> Result<Vec<Listed>, Error> {
-    let listed = stream::iter(destination.list().await?).map(|stored| inspect(destination, stored));
-    let listed: Vec<_> = listed.buffered(MANIFESTS_IN_FLIGHT).try_collect().await?;
-    Ok(listed.into_iter().flatten().collect())
+    inspect_all(destination, destination.list().await?).await
+}
+
+/// Reads the manifests of a listing. If a backup has been removed since, a newer one may have replaced it, so it takes another listing.
+async fn inspect_all(destination: &dyn Destination, mut listing: Vec<Stored>) -> Result<Vec<Listed>, Error> {
+    let mut listings = 1;
+    loop {
+        let listed = stream::iter(listing).map(|stored| inspect(destination, stored));
+        let listed: Vec<_> = listed.buffered(MANIFESTS_IN_FLIGHT).try_collect().await?;
+        if listings == MAX_LISTINGS || listed.iter().all(Option::is_some) {
+            return Ok(listed.into_iter().flatten().collect());
+        }
+        listing = destination.list().await?;
+        listings += 1;
+    }
 }
 
 /// `None`: it was removed meanwhile.
@@ -145,6 +160,23 @@ pub async fn choose(destination: &dyn Destination, id: Option<&BackupId>) -> Res
 mod tests {
     use super::*;
     use crate::incarnation::tests::backup;
+
+    #[tokio::test]
+    async fn a_backup_that_replaces_a_listed_one_is_found() {
+        let root = tempfile::tempdir().unwrap();
+        let destination = crate::destination::open(root.path().to_str().unwrap()).unwrap();
+        let [old, new] = [1, 2].map(|hour| backup(hour, "a", 1, &[1], hour).id);
+        let store = async |id| {
+            let upload = destination.begin(id).await.unwrap();
+            upload.commit(b"{}".to_vec()).await.unwrap();
+        };
+        store(&old).await;
+        let listing = destination.list().await.unwrap();
+        store(&new).await;
+        destination.remove(&old).await.unwrap();
+        let listed = inspect_all(&*destination, listing).await.unwrap();
+        assert_eq!(Vec::from_iter(listed.iter().map(|listed| &listed.id)), [&new]);
+    }
 
     #[test]
     fn a_wrong_date_does_not_make_old_data_the_default() {
