@@ -52,6 +52,8 @@ pub enum Feature {
     PolicyNotices,
     /// Claims of idempotency keys that know when they were made, and a retention of those keys that leaves out outages.
     DatedClaims,
+    /// Registrations, their renewals, and their grace after an outage.
+    Registrations,
 }
 
 impl Feature {
@@ -59,7 +61,7 @@ impl Feature {
     #[inline]
     pub const fn format(self) -> u8 {
         match self {
-            Self::ChainsAcrossSlots | Self::PolicyNotices | Self::DatedClaims => SAFE_DEFAULTS,
+            Self::ChainsAcrossSlots | Self::PolicyNotices | Self::DatedClaims | Self::Registrations => SAFE_DEFAULTS,
         }
     }
 }

@@ -92,6 +92,10 @@ opcodes! {
     DeletePrefix = 0x23, Write;
     /// Writes several entries, each under its own condition.
     MultiTxn = 0x24, MultiWrite;
+    /// Lengthens the lives of several pinned entries, and keeps their versions.
+    Renew = 0x25, MultiWrite;
+    /// Writes or renews one registration.
+    Register = 0x26, Write;
     /// A page of the keys of a shard.
     Keys = 0x30, Read;
     /// A page of the keys and values of a shard.

@@ -15,6 +15,7 @@ use crate::opcode::Opcode;
 use crate::options::{RequestOptions, Session, bit, request_tag as tag};
 use crate::prefix::DeletePrefix;
 use crate::procedure::Procedure;
+use crate::registration::{Register, RenewalList};
 use crate::txn::{Txn, TxnList};
 use crate::watch::Watch;
 use crate::wire::{take, take_bytes};
@@ -48,7 +49,7 @@ impl Opcode {
             Self::Delete => KEYED | bit(tag::IF_VERSION),
             Self::Touch => KEYED | bit(tag::TTL),
             Self::MultiPut => WRITE | bit(tag::IF_ABSENT),
-            Self::MultiDelete | Self::MultiTxn | Self::Load => WRITE,
+            Self::MultiDelete | Self::MultiTxn | Self::Load | Self::Renew | Self::Register => WRITE,
             Self::Incr | Self::Txn | Self::DeletePrefix => KEYED,
         }
     }
@@ -133,6 +134,10 @@ pub enum Operation<'a> {
     MultiDelete(KeyList<'a>),
     /// Writes several entries, each under its own condition; a result per key, no atomicity across keys.
     MultiTxn(TxnList<'a>),
+    /// Lengthens the lives of several pinned entries; a result per key.
+    Renew(RenewalList<'a>),
+    /// Writes or renews one registration.
+    Register(Register<'a>),
     /// A page of keys.
     Keys(Scan<'a>),
     /// A page of keys and values.
@@ -210,6 +215,8 @@ pub enum Multi<'a> {
     Delete(KeyList<'a>),
     /// Executes a transaction on each.
     Txn(TxnList<'a>),
+    /// Renews them.
+    Renew(RenewalList<'a>),
 }
 
 impl Multi<'_> {
@@ -219,6 +226,7 @@ impl Multi<'_> {
             Self::Get(keys) | Self::Delete(keys) => keys.len(),
             Self::Put(items) => items.len(),
             Self::Txn(txns) => txns.len(),
+            Self::Renew(renewals) => renewals.len(),
         }
     }
 }
@@ -439,6 +447,8 @@ impl<'a> Operation<'a> {
             Self::MultiPut(_) => Opcode::MultiPut,
             Self::MultiDelete(_) => Opcode::MultiDelete,
             Self::MultiTxn(_) => Opcode::MultiTxn,
+            Self::Renew(_) => Opcode::Renew,
+            Self::Register(_) => Opcode::Register,
             Self::Keys(_) => Opcode::Keys,
             Self::Entries(_) => Opcode::Entries,
             Self::Watch(_) => Opcode::Watch,
@@ -470,6 +480,8 @@ impl<'a> Operation<'a> {
             Self::MultiPut(items) => Scope::Multi(Multi::Put(items)),
             Self::MultiDelete(keys) => Scope::Multi(Multi::Delete(keys)),
             Self::MultiTxn(txns) => Scope::Multi(Multi::Txn(txns)),
+            Self::Renew(renewals) => Scope::Multi(Multi::Renew(renewals)),
+            Self::Register(request) => Scope::Key(request.key()),
             Self::Keys(scan) | Self::Entries(scan) | Self::Scan(scan) => Scope::Shard(scan.shard),
             Self::OpenSession(session) | Self::CloseSession(session) => Scope::Shard(session.shard),
             Self::Count { shard, .. } | Self::TakeSnapshot { shard } | Self::MoveShard { shard, .. } => {
@@ -561,6 +573,8 @@ impl<'a> Operation<'a> {
             Opcode::MultiDelete => Self::MultiDelete(KeyList::decode(opcode, &mut rest, limits)?),
             Opcode::MultiPut => Self::MultiPut(ItemList::decode(&mut rest, limits)?),
             Opcode::MultiTxn => Self::MultiTxn(TxnList::decode(&mut rest, limits)?),
+            Opcode::Renew => Self::Renew(RenewalList::decode(&mut rest, limits)?),
+            Opcode::Register => Self::Register(Register::decode(&mut rest, limits)?),
             Opcode::Keys => Self::Keys(Scan::decode(opcode, &mut rest)?),
             Opcode::Entries => Self::Entries(Scan::decode(opcode, &mut rest)?),
             Opcode::Watch => Self::Watch(Watch::decode(&mut rest, limits)?),
@@ -631,6 +645,8 @@ impl<'a> Operation<'a> {
             Self::MultiGet(list) | Self::MultiDelete(list) => size_of::<U32>() + list.bytes.len(),
             Self::MultiPut(list) => size_of::<U32>() + list.bytes.len(),
             Self::MultiTxn(list) => size_of::<U32>() + list.len_bytes(),
+            Self::Renew(list) => size_of::<U32>() + list.len_bytes(),
+            Self::Register(request) => request.len_bytes(),
             Self::Txn(txn) | Self::TxnRead(txn) => txn.body().len(),
             Self::Job(procedure) => procedure.len(),
             Self::Query(query) => query.len(),
@@ -693,6 +709,8 @@ impl<'a> Operation<'a> {
             }
             Self::Txn(txn) | Self::TxnRead(txn) => out.extend_from_slice(txn.body()),
             Self::MultiTxn(list) => list.encode(out),
+            Self::Renew(list) => list.encode(out),
+            Self::Register(request) => request.encode(out),
             Self::Job(procedure) => procedure.encode(out),
             Self::Query(query) => query.encode(out),
             Self::Load(load) => load.encode(out),

@@ -289,6 +289,8 @@ fn body(opcode: Opcode) -> Vec<u8> {
         Opcode::MultiPut => Operation::MultiPut(items),
         Opcode::MultiDelete => Operation::MultiDelete(keys),
         Opcode::MultiTxn => crate::vectors::multi_txn(),
+        Opcode::Renew => crate::vectors::renew(),
+        Opcode::Register => crate::vectors::register(),
         Opcode::Keys => Operation::Keys(scan),
         Opcode::Entries => Operation::Entries(scan),
         Opcode::Scan => Operation::Scan(scan),

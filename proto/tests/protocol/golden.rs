@@ -103,7 +103,7 @@ fn body_of(reply: &Reply<'_>) -> String {
         }
         Some(Opcode::DeletePrefix) => format!("{:?}", generation_proto::prefix::Deleted::decode(body)),
         Some(Opcode::Incr) => format!("{:?}", reply.counter()),
-        Some(Opcode::MultiGet | Opcode::MultiPut | Opcode::MultiDelete | Opcode::MultiTxn) => {
+        Some(Opcode::MultiGet | Opcode::MultiPut | Opcode::MultiDelete | Opcode::MultiTxn | Opcode::Renew) => {
             format!("{:?}", MultiResult::decode_all(body).collect::<Vec<_>>())
         }
         Some(Opcode::Count) => format!("{:?}", generation_proto::keyspace::KeyCounts::decode(body)),

@@ -9,6 +9,7 @@ use generation_proto::limits::{MAX_PREFIX_STEP, MAX_SHARDS, SLOTS};
 use generation_proto::map::{Map, Node, NodeState, Replica, Shard, SlotRange};
 use generation_proto::options::{Condition, Consistency, Moved, ReplyOptions, RequestOptions, Session};
 use generation_proto::prefix::DeletePrefix;
+use generation_proto::registration::{Register, Renewal, RenewalList};
 use generation_proto::reply::{HelloReply, MultiResult, Page, PageEntry, ReplyWriter, Stat};
 use generation_proto::request::{Hello, Item, ItemList, KeyList};
 use generation_proto::txn::{Compare, Program, Relation, Step, Test, TxnList};
@@ -53,6 +54,9 @@ impl Owned {
             shard: self.small.1 % MAX_SHARDS as u16,
         };
         let keys = || self.items.iter().map(|(key, ..)| &key[..]);
+        let ttl_ms = 1_000 + u32::from(self.small.0);
+        let version = self.id | 1;
+        let renewal = |key| Renewal { key, version, ttl_ms };
         let operation = match self.opcode {
             Opcode::Hello => Operation::Hello(Hello {
                 major: self.small.0,
@@ -123,6 +127,9 @@ impl Owned {
                 cursor: scan.cursor,
                 prefix: scan.prefix,
             }),
+            Opcode::Renew => Operation::Renew(RenewalList::build(keys().map(renewal), &mut buffer)),
+            Opcode::Register if self.number < 0 => Operation::Register(Register::Renew(renewal(key))),
+            Opcode::Register => Operation::Register(Register::Write { key, value, ttl_ms }),
             Opcode::MultiGet => Operation::MultiGet(KeyList::build(keys(), &mut buffer)),
             Opcode::MultiDelete => Operation::MultiDelete(KeyList::build(keys(), &mut buffer)),
             Opcode::MultiPut => {
@@ -423,6 +430,9 @@ proptest! {
                 prop_assert_eq!(items.len(), owned.items.len());
                 prop_assert!(items.iter().map(|item| (item.key, item.value, item.ttl_ms))
                     .eq(owned.items.iter().map(|(key, value, ttl_ms)| (&key[..], &value[..], *ttl_ms))));
+            }
+            Operation::Renew(renewals) => {
+                prop_assert!(renewals.iter().map(|it| it.key).eq(owned.items.iter().map(|(key, ..)| &key[..])));
             }
             Operation::MultiTxn(txns) => {
                 prop_assert_eq!(txns.len(), owned.items.len());

@@ -29,8 +29,11 @@
 //!    6 DeletePrefix
 //!    7 Effects        as drawn in `crate::atomic`
 //!    8 StagedEffects  likewise
+//!    9 Register       u16 key length, u32 ttl_ms, u8 1 if it has a grace, u32 value length, key, value
+//!      Renew          with the condition if-version: u16 key length, u32 ttl_ms, u64 version, key
 //!   16 Evict          u64 key hash, u64 version
 //!   17 Expire         u64 key hash, u64 version
+//!   18 Grace          u64 shard time before this entry
 //!   32 SessionOpen    u128 session
 //!   33 SessionExpire  u128 session
 //!   34 SessionClose   u128 session
@@ -158,6 +161,11 @@ pub enum Operation<'a> {
     ClaimKey(Claim),
     /// Keeps the time of idempotency keys running, and forgets some that have expired.
     ExpireKeys,
+    /// Renews the registrations for which the time since the last log entry was an outage. It precedes all other operations of its entry.
+    Grace {
+        /// Shard time before this log entry.
+        since_ms: u64,
+    },
     /// Replaces the configuration, unless that would change the policy of a shard that holds entries.
     Configure(Configuration),
     /// Draws the next replica id of the shard.
@@ -201,6 +209,7 @@ impl<'a> Operation<'a> {
             | Self::ExpireSession { .. }
             | Self::CloseSession { .. }
             | Self::ClaimKey(_)
+            | Self::Grace { .. }
             | Self::ExpireKeys => false,
             Self::Configure(_)
             | Self::AllocateReplicaId
@@ -236,6 +245,7 @@ impl<'a> Operation<'a> {
             | Self::ExpireSession { .. }
             | Self::CloseSession { .. }
             | Self::ClaimKey(_)
+            | Self::Grace { .. }
             | Self::ExpireKeys
             | Self::Configure(_)
             | Self::AllocateReplicaId
@@ -422,6 +432,10 @@ impl BatchWriter {
             Operation::ExpireKeys => {
                 self.buffer.extend([code::KEYS_EXPIRE, 0]);
             }
+            Operation::Grace { since_ms } => {
+                self.buffer.extend([code::GRACE, 0]);
+                self.buffer.extend(since_ms.to_le_bytes());
+            }
             Operation::Configure(configuration) => {
                 self.buffer.extend([code::CONFIGURE, 0]);
                 configuration.encode(&mut self.buffer);
@@ -532,6 +546,23 @@ impl BatchWriter {
                 self.buffer.extend(expires_at_ms.to_le_bytes());
                 self.buffer.extend_from_slice(key);
             }
+            Command::Register {
+                key,
+                value,
+                ttl_ms,
+                has_grace,
+            } => {
+                self.open_registration(0, session, key, ttl_ms);
+                self.buffer.push(has_grace.into());
+                self.buffer.extend((value.len() as u32).to_le_bytes());
+                self.buffer.extend_from_slice(key);
+                self.buffer.extend_from_slice(value);
+            }
+            Command::Renew { key, version, ttl_ms } => {
+                self.open_registration(flag::IF_VERSION, session, key, ttl_ms);
+                self.buffer.extend(version.get().to_le_bytes());
+                self.buffer.extend_from_slice(key);
+            }
             Command::Evict { hash, version } => {
                 self.buffer.extend([code::EVICT, 0]);
                 self.buffer.extend(hash.to_le_bytes());
@@ -560,6 +591,15 @@ impl BatchWriter {
         if let Some(share) = write.share {
             share.encode(&mut self.buffer);
         }
+    }
+
+    /// Appends what `Register` and `Renew` begin with, and raises the entry's version for them.
+    #[cold]
+    fn open_registration(&mut self, flags: u8, session: Option<&SessionWrite>, key: &[u8], ttl_ms: u32) {
+        self.require(versions::REGISTRATIONS);
+        self.open(code::REGISTER, flags, session);
+        self.key_len(key);
+        self.buffer.extend(ttl_ms.to_le_bytes());
     }
 
     /// Raises the entry's version for a share, and returns the flag that its date needs.
@@ -657,8 +697,11 @@ fn check(operation: &Operation<'_>) -> Result<usize, PushError> {
         return Ok(0);
     };
     let (key, value) = match *command {
-        Command::Put { key, value, .. } => (key, value),
-        Command::Delete { key, .. } | Command::Incr { key, .. } | Command::Touch { key, .. } => (key, &[][..]),
+        Command::Put { key, value, .. } | Command::Register { key, value, .. } => (key, value),
+        Command::Delete { key, .. }
+        | Command::Incr { key, .. }
+        | Command::Touch { key, .. }
+        | Command::Renew { key, .. } => (key, &[][..]),
         Command::Evict { .. } | Command::Expire { .. } if session.is_some() => return Err(PushError::SessionOnVictim),
         Command::Evict { .. } | Command::Expire { .. } => return Ok(0),
     };

@@ -15,8 +15,10 @@ pub(crate) mod code {
     pub(crate) const DELETE_PREFIX: u8 = 6;
     pub(crate) const EFFECTS: u8 = 7;
     pub(crate) const STAGED_EFFECTS: u8 = 8;
+    pub(crate) const REGISTER: u8 = 9;
     pub(crate) const EVICT: u8 = 16;
     pub(crate) const EXPIRE: u8 = 17;
+    pub(crate) const GRACE: u8 = 18;
     pub(crate) const SESSION_OPEN: u8 = 32;
     pub(crate) const SESSION_EXPIRE: u8 = 33;
     pub(crate) const SESSION_CLOSE: u8 = 34;

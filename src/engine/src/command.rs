@@ -50,6 +50,26 @@ pub enum Command<'a> {
         /// As in [`Command::Put`].
         expires_at_ms: u64,
     },
+    /// Writes a pinned value, replacing any entry.
+    Register {
+        /// 1 to [`crate::MAX_KEY_BYTES`] bytes.
+        key: &'a [u8],
+        /// As in [`Command::Put`].
+        value: &'a [u8],
+        /// Milliseconds of shard time after which the entry is gone.
+        ttl_ms: u32,
+        /// Whether it gets a [grace](crate::batch::Operation::Grace) after an outage.
+        has_grace: bool,
+    },
+    /// Lengthens the life of a pinned entry that has an expiry. It keeps the version, and is not reported as a change.
+    Renew {
+        /// 1 to [`crate::MAX_KEY_BYTES`] bytes.
+        key: &'a [u8],
+        /// The version that the entry must have.
+        version: Version,
+        /// The least milliseconds of shard time that the entry has left afterwards.
+        ttl_ms: u32,
+    },
     /// Removes the entry to make room, if it has not been written since it was proposed.
     Evict {
         /// The hash of its key, as [`crate::Shard::hash`] gives it.
@@ -72,9 +92,12 @@ impl<'a> Command<'a> {
     #[inline]
     pub const fn key(&self) -> Option<&'a [u8]> {
         match *self {
-            Self::Put { key, .. } | Self::Delete { key, .. } | Self::Incr { key, .. } | Self::Touch { key, .. } => {
-                Some(key)
-            }
+            Self::Put { key, .. }
+            | Self::Delete { key, .. }
+            | Self::Incr { key, .. }
+            | Self::Touch { key, .. }
+            | Self::Register { key, .. }
+            | Self::Renew { key, .. } => Some(key),
             Self::Evict { .. } | Self::Expire { .. } => None,
         }
     }
@@ -83,9 +106,13 @@ impl<'a> Command<'a> {
     #[inline]
     pub fn max_cost(&self) -> u64 {
         match self {
-            Self::Put { key, value, .. } => crate::cost(key.len(), value.len()),
+            Self::Put { key, value, .. } | Self::Register { key, value, .. } => crate::cost(key.len(), value.len()),
             Self::Incr { key, .. } => crate::cost(key.len(), crate::config::MAX_COUNTER_LEN),
-            Self::Delete { .. } | Self::Touch { .. } | Self::Evict { .. } | Self::Expire { .. } => 0,
+            Self::Delete { .. }
+            | Self::Touch { .. }
+            | Self::Renew { .. }
+            | Self::Evict { .. }
+            | Self::Expire { .. } => 0,
         }
     }
 }
@@ -93,7 +120,7 @@ impl<'a> Command<'a> {
 /// What a command did. A function of the log alone: every replica gives the same.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// Done. For a put or touch this is the entry's new version; for a delete, evict or expire the version of the removal itself.
+    /// Done. This is the entry's version afterwards; for a delete, evict or expire the version of the removal itself.
     Applied {
         /// The version of this command.
         version: Version,

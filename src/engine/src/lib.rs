@@ -37,6 +37,7 @@ mod memory;
 mod moves;
 mod old_formats;
 mod progress;
+mod registrations;
 mod repack;
 mod s3_fifo;
 mod samples;
@@ -74,6 +75,7 @@ pub use databases::Rule;
 pub use memory::PlainChunk;
 pub use moves::{Departure, Moves};
 pub use progress::Progress;
+pub use registrations::{MAX_REGISTRATIONS, Registrations};
 pub use repack::{IsSparse, Repack};
 pub use shard::{
     Admission, ByDatabase, Change, ChangeKind, Claim, Claimant, Cursor, EntryRef, Held, LongImage, LongImageError,

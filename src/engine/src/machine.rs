@@ -417,6 +417,10 @@ impl Machine {
             Operation::ExpireSession { .. } | Operation::CloseSession { .. } => Reply::SessionExpired,
             Operation::ClaimKey(claim) => self.claim(claim),
             Operation::ExpireKeys => self.expire_keys(),
+            Operation::Grace { since_ms } => {
+                self.shard.give_grace(*since_ms);
+                Reply::Configured
+            }
             Operation::Configure(configuration) => self.configure(configuration),
             Operation::Reconfigure(configuration) => {
                 self.shard.change_policy(configuration.policy);

@@ -38,7 +38,7 @@
 //! | kinds of value | `strings`, `collections`, `fields`, `retained` |
 //! | databases | `keyspace`, `flush`, `prefix`, `following` |
 //! | splits and snapshots | `division`, `ownership`, `weights`, `precopy`, `restore` |
-//! | other state, and reporting | `catalog`, `moves`, `changes`, `survey` |
+//! | other state, and reporting | `catalog`, `moves`, `registrations`, `changes`, `survey` |
 
 mod ahead;
 mod catalog;
@@ -60,6 +60,7 @@ mod ownership;
 mod precopy;
 mod prefix;
 mod quota;
+mod registrations;
 mod restore;
 mod retained;
 mod room;
@@ -94,6 +95,7 @@ use crate::entry::Form;
 use crate::hash::KeyHasher;
 use crate::memory::PlainChunk;
 use crate::progress::Progress;
+use crate::registrations::Registrations;
 use crate::repack::Repack;
 use crate::s3_fifo::PROMOTE_AT;
 use crate::samples::AccessSamples;
@@ -228,6 +230,10 @@ pub struct Shard {
     catalog: Catalog,
     /// State of the keys that `MOVE` transfers between this shard and others.
     moves: moves::HashedMoves,
+    /// The entries that get a grace after an outage.
+    registrations: Registrations,
+    /// What uncommitted log entries have changed in `registrations`.
+    row_changes: registrations::RowChanges,
     /// Old versions kept for long reads, and changes noted for blocked clients.
     readers: Readers,
     /// The slots that the shard owns after splits.
@@ -295,6 +301,8 @@ impl Shard {
             rules: Rules::default(),
             catalog: Catalog::default(),
             moves: moves::HashedMoves::default(),
+            registrations: Registrations::default(),
+            row_changes: registrations::RowChanges::new(),
             readers: Readers::default(),
             ownership: Ownership::default(),
             ownership_digest: 0,
@@ -445,7 +453,9 @@ impl Shard {
             Command::Put { key, .. }
             | Command::Delete { key, .. }
             | Command::Incr { key, .. }
-            | Command::Touch { key, .. } => self.hash(key),
+            | Command::Touch { key, .. }
+            | Command::Register { key, .. }
+            | Command::Renew { key, .. } => self.hash(key),
             Command::Evict { hash, .. } | Command::Expire { hash, .. } => hash,
         }
     }
@@ -467,6 +477,13 @@ impl Shard {
             Command::Delete { key, condition } => self.delete(version, hash, key, condition),
             Command::Incr { key, delta } => self.incr(version, hash, key, delta),
             Command::Touch { key, expires_at_ms } => self.touch(version, hash, key, expires_at_ms.min(MAX_EXPIRY_MS)),
+            Command::Register {
+                key,
+                value,
+                ttl_ms,
+                has_grace,
+            } => self.register((hash, version), key, value, ttl_ms, has_grace),
+            Command::Renew { key, version, ttl_ms } => self.renew((hash, version), key, ttl_ms),
             Command::Evict { version: expected, .. } => self.evict(version, hash, expected),
             Command::Expire { version: expected, .. } => self.expire(version, hash, expected),
         }
@@ -731,9 +748,13 @@ impl Shard {
     #[inline]
     pub fn growth(&self, command: &Command<'_>) -> (u64, u64) {
         let cost = match command {
-            Command::Put { key, value, .. } => self.cost(key.len(), value.len()),
+            Command::Put { key, value, .. } | Command::Register { key, value, .. } => self.cost(key.len(), value.len()),
             Command::Incr { key, .. } => self.cost(key.len(), MAX_COUNTER_LEN),
-            Command::Delete { .. } | Command::Touch { .. } | Command::Evict { .. } | Command::Expire { .. } => {
+            Command::Delete { .. }
+            | Command::Touch { .. }
+            | Command::Renew { .. }
+            | Command::Evict { .. }
+            | Command::Expire { .. } => {
                 return (0, 0);
             }
         };
@@ -748,7 +769,9 @@ impl Shard {
     pub fn needs(&self, command: &Command<'_>) -> (u64, u64) {
         let (cost, records) = self.growth(command);
         let there = match command {
-            Command::Put { key, .. } | Command::Incr { key, .. } if records > 0 => self.store.find(self.hash(key), key),
+            Command::Put { key, .. } | Command::Incr { key, .. } | Command::Register { key, .. } if records > 0 => {
+                self.store.find(self.hash(key), key)
+            }
             _ => None,
         };
         match there.filter(|entry| !self.store.is_offered(*entry)) {
@@ -940,6 +963,7 @@ impl Shard {
             rules: self.rules.each,
             catalog: self.catalog.clone(),
             moves: self.moves().clone(),
+            registrations: self.registrations.clone(),
             ownership: self.ownership,
         }
     }
@@ -1056,7 +1080,7 @@ impl Shard {
     }
 
     /// Returns a hash of the replicated state: all entries (database, key, value, version, expiry and pin) in any
-    /// order, the databases' rules, the catalog, moves, ownership and shard time.
+    /// order, the databases' rules, the catalog, moves, registrations, ownership and shard time.
     ///
     /// Replicas that have applied the same log have the same hash. Each write updates it, so this call is cheap.
     pub fn state_hash(&self) -> u128 {

@@ -46,6 +46,8 @@ pub struct SnapshotHead {
     pub catalog: crate::Catalog,
     /// The moves of keys from and to other shards.
     pub moves: crate::Moves,
+    /// The entries that get a grace after an outage.
+    pub registrations: crate::Registrations,
     /// Which slots the shard has.
     pub ownership: crate::split::Ownership,
 }

@@ -184,6 +184,10 @@ mutants! {
     AbortCommitted = "abort-committed",
     /// An entry that is to be pinned can be evicted.
     PinIgnored = "pin-ignored",
+    /// Registrations get no grace after an outage.
+    GraceForgotten = "grace-forgotten",
+    /// An idle shard logs no heartbeats, so its registrations get a grace without an outage.
+    IdlenessIsOutage = "idleness-is-outage",
     /// All writes of an entry have one version.
     PositionStuck = "position-stuck",
     /// A write that comes again is executed again.

@@ -13,6 +13,7 @@ use generation_proto::options::{Condition, Consistency, Moved, ReplyOptions, Req
 use generation_proto::peer::{Class, Message, PeerHello, Ping, Quiesce, QuiesceVerb, Refusal, control};
 use generation_proto::prefix::{DeletePrefix, Deleted};
 use generation_proto::procedure::{Procedure, ProcedureReply};
+use generation_proto::registration::{Register, Renewal, RenewalList};
 use generation_proto::reply::{self, HelloReply, MultiResult, Page, PageEntry, Reply, ReplyMeta, Stat};
 use generation_proto::request::{Hello, Item, ItemList, KeyList, Operation, Request, Scan, ShardSession};
 use generation_proto::status::Status;
@@ -199,6 +200,8 @@ pub(crate) fn each_request(mut visit: impl FnMut(&str, &Request<'_>)) {
     request("multi-put", plain, Operation::MultiPut(items));
     request("multi-delete", plain, Operation::MultiDelete(keys));
     request("multi-txn", plain, multi_txn());
+    request("renew", plain, renew());
+    request("register", plain, register());
     let cursor = 0x5566_7788;
     let database = 3;
     request(
@@ -473,6 +476,8 @@ pub(crate) fn each_reply(mut visit: impl FnMut(&str, &Reply<'_>)) {
     reply("multi-put", Opcode::MultiPut, meta, plain, &body);
     reply("multi-delete", Opcode::MultiDelete, meta, plain, &body);
     reply("multi-txn", Opcode::MultiTxn, meta, plain, &body);
+    reply("renew", Opcode::Renew, meta, plain, &body);
+    reply("register", Opcode::Register, meta, plain, b"");
     let entry = PageEntry {
         key: b"user:1",
         value: b"",
@@ -758,5 +763,19 @@ fn import_order() -> Operation<'static> {
         index: 4096,
         is_first: true,
         is_last: false,
+    })
+}
+
+pub(crate) fn renew() -> Operation<'static> {
+    let renewal = |key, version, ttl_ms| Renewal { key, version, ttl_ms };
+    let renewals = [renewal(&b"key"[..], 0x002a_0001, 10_000), renewal(b"k", 7, 1_000)];
+    Operation::Renew(RenewalList::build(renewals, Box::leak(Box::default())))
+}
+
+pub(crate) const fn register() -> Operation<'static> {
+    Operation::Register(Register::Write {
+        key: b"key",
+        value: b"value",
+        ttl_ms: 10_000,
     })
 }

@@ -280,6 +280,8 @@ fn unprefixed<'a>(reader: &mut Reader<'a>, total: usize) -> Result<Operation<'a>
             }
         }
         code::TXN | code::DELETE_PREFIX | code::EFFECTS | code::STAGED_EFFECTS => return fields.atomic(code, session),
+        code::REGISTER => fields.registration(flags)?,
+        code::GRACE => return fields.need(Reader::u64).map(|since_ms| Operation::Grace { since_ms }),
         code::EVICT => Command::Evict {
             hash: fields.need(Reader::u64)?,
             version: fields.need(Reader::version)?,
@@ -335,8 +337,10 @@ fn allowed_flags(code: u8) -> Option<u8> {
             Some(flag::SESSION)
         }
         code::KEY_CLAIM => Some(flag::DATED),
+        code::REGISTER => Some(flag::SESSION | flag::IF_VERSION),
         code::EVICT
         | code::EXPIRE
+        | code::GRACE
         | code::SESSION_OPEN
         | code::SESSION_EXPIRE
         | code::SESSION_CLOSE
@@ -396,6 +400,27 @@ impl<'a> Fields<'_, 'a> {
     fn atomic(&mut self, code: u8, session: Option<SessionWrite>) -> Result<Operation<'a>, BatchError> {
         let atomic = Atomic::decode(code, session, self.reader);
         atomic.map(Operation::Atomic).ok_or(self.invalid("atomic operation"))
+    }
+
+    #[inline(never)]
+    fn registration(&mut self, flags: u8) -> Result<Command<'a>, BatchError> {
+        let key_len = self.key_len()?;
+        let ttl_ms = self.need(Reader::u32)?;
+        if let Condition::IfVersion(version) = self.condition(flags)? {
+            let key = self.bytes(key_len)?;
+            return Ok(Command::Renew { key, version, ttl_ms });
+        }
+        let grace = self.need(Reader::u8)?;
+        let value_len = self.need(Reader::u32)? as usize;
+        if grace > 1 || value_len > MAX_VALUE_BYTES {
+            return Err(self.invalid("registration"));
+        }
+        Ok(Command::Register {
+            key: self.bytes(key_len)?,
+            value: self.bytes(value_len)?,
+            ttl_ms,
+            has_grace: grace == 1,
+        })
     }
 
     #[cold]

@@ -13,7 +13,10 @@ use crate::split::Split;
 /// The version of an entry that is [marked](super::BatchWriter::mark_page_edits) to edit strings page by page.
 pub(super) const PAGE_EDITS: u8 = format::PAGES;
 
-/// Returns the version that an operation needs, not counting its [idempotency key](of_share).
+/// The version of an entry that writes or renews a registration, or gives a grace.
+pub(super) const REGISTRATIONS: u8 = format::SAFE_DEFAULTS;
+
+/// Returns the version that an operation needs, not counting its [idempotency key](of_share) or a command on a [registration](REGISTRATIONS).
 #[inline]
 pub(super) const fn of_operation(operation: &Operation<'_>) -> u8 {
     match operation {
@@ -41,6 +44,7 @@ pub(super) const fn of_operation(operation: &Operation<'_>) -> u8 {
             format::JOBS
         }
         Operation::SetClockOffset(..0) => format::PINS,
+        Operation::Grace { .. } => REGISTRATIONS,
     }
 }
 

@@ -265,6 +265,7 @@ impl Shard {
         let mut undo = newest.expect("invariant: a closed entry has an undo log").into_undo();
         self.roll_back(&mut undo, 0);
         (self.index, self.time_ms, self.tolerated) = (before.index, before.time_ms, before.tolerated);
+        self.take_back_registrations();
         self.position = u32::from(u16::MAX) + 1;
         self.set_long(before.long);
         if self.ahead.committed_index() == Some(self.index) {

@@ -172,7 +172,11 @@ impl Shard {
             prior: Prior::Present,
         };
         let (kind, key) = match *command {
-            Command::Put { key, .. } | Command::Incr { key, .. } | Command::Touch { key, .. } => (ChangeKind::Put, key),
+            Command::Put { key, .. }
+            | Command::Incr { key, .. }
+            | Command::Touch { key, .. }
+            | Command::Register { key, .. }
+            | Command::Renew { key, .. } => (ChangeKind::Put, key),
             Command::Delete { key, .. } => (ChangeKind::Delete, key),
             Command::Evict { version, .. } | Command::Expire { version, .. } => {
                 // The command has only the key's hash, but listeners need the key, so it is copied before the entry is
@@ -212,6 +216,7 @@ impl Shard {
         let had_expired = self.store.find(hash, key).map(|entry| self.has_expired(entry));
         let outcome = self.apply(command);
         match outcome {
+            Outcome::Applied { .. } if matches!(command, Command::Renew { .. }) => {}
             Outcome::Applied { version } | Outcome::Counter { version, .. } => {
                 if let (ChangeKind::Put, Some(entry)) = (kind, self.store.find(hash, key)) {
                     let view = self.store.view(entry);

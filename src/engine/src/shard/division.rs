@@ -64,7 +64,7 @@ impl Shard {
 
     /// Completes and returns the child, with the entries of the `given` slots and their part of the limits. The parent
     /// retains the `kept` slots. The child starts at log index `index`, and inherits the parent's time, configuration,
-    /// rules, catalog and moves.
+    /// rules, catalog, moves and registrations.
     ///
     /// The shard must have no uncommitted changes.
     pub(crate) fn divide(&mut self, (kept, given): (Slots, Slots), index: u64) -> Self {
@@ -81,6 +81,7 @@ impl Shard {
         (child.index, child.position, child.time_ms) = (index, u32::from(u16::MAX) + 1, self.time_ms);
         (child.config, child.catalog) = (self.config, self.catalog.clone());
         child.moves = self.moves().clone().into();
+        child.registrations = self.registrations.clone();
         // Until the first write, the limits come from each replica's own configuration and are not replicated, so they
         // are not divided.
         if self.time_ms > 0 {

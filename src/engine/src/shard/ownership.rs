@@ -56,7 +56,9 @@ impl Shard {
     /// Returns the state hash without the contribution of the ownership.
     pub(crate) fn content_hash(&self) -> u128 {
         let beside = self.rules.digest.wrapping_add(self.catalog.digest());
-        let beside = beside.wrapping_add(self.moves.digest);
+        let beside = beside
+            .wrapping_add(self.moves.digest)
+            .wrapping_add(self.registrations.digest());
         digest::shard(self.digests.total().wrapping_add(beside), self.time_ms)
     }
 

@@ -88,6 +88,7 @@ impl Shard {
         self.tolerated = head.tolerated;
         self.catalog = head.catalog.clone();
         self.moves = head.moves.clone().into();
+        self.registrations = head.registrations.clone();
         self.set_ownership(head.ownership);
     }
 }

@@ -36,6 +36,9 @@ impl Shard {
         let room = |database: u8| self.quota(database).saturating_sub(self.unevictable_bytes(database));
         let tightest = limited.map(|database| (room(database), database)).min();
         match tightest {
+            _ if self.registrations.len() >= crate::MAX_REGISTRATIONS => {
+                format!("shard {number} holds as many registrations as it may, or is out of memory: split it")
+            }
             _ if is_out_of_records && !self.evicts() => {
                 format!("shard {number} holds as many entries as it may: {RECORDS_REMEDY}")
             }

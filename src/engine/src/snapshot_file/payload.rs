@@ -14,6 +14,7 @@
 //!       [u8 77, the ownership (`crate::split`) and u64 the shard's index, if it took part in a split]
 //!       [u8 67 and the catalog (`crate::Catalog`), from format 8 on, if it was ever replaced]
 //!       [u8 75 and the moves (`crate::Moves`), from format 9 on, if it took part in one]
+//!       [u8 82 and the registrations (`crate::Registrations`), from format 12 on, if there are any]
 //!       the rest of the state, as `crate::machine` has it
 //!
 //! entries chunk: one after the other
@@ -35,7 +36,7 @@ use crate::codec::u64_at;
 use crate::machine::{Head, HeadError};
 pub use crate::snapshot::record::{ENTRY_BYTES, decode_entry, encode_entry};
 use crate::split::Ownership;
-use crate::{Catalog, DATABASES, Moves, Rule, SnapshotHead, Tolerated};
+use crate::{Catalog, DATABASES, Moves, Registrations, Rule, SnapshotHead, Tolerated};
 
 /// What the state chunk begins with.
 const STATE_BYTES: usize = 48;
@@ -55,6 +56,9 @@ const HAS_CATALOG: u8 = 67;
 
 /// Precedes the moves.
 const HAS_MOVES: u8 = 75;
+
+/// Precedes the registrations.
+const HAS_REGISTRATIONS: u8 = 82;
 
 /// Appends the payload of the state chunk.
 pub fn encode_state(entries: &SnapshotHead, head: &Head, out: &mut Vec<u8>) {
@@ -80,6 +84,10 @@ pub fn encode_state(entries: &SnapshotHead, head: &Head, out: &mut Vec<u8>) {
     if entries.moves != Moves::default() {
         out.push(HAS_MOVES);
         entries.moves.encode(out);
+    }
+    if !entries.registrations.is_empty() {
+        out.push(HAS_REGISTRATIONS);
+        entries.registrations.encode(out);
     }
     head.encode(out);
 }
@@ -121,6 +129,12 @@ pub fn decode_state(payload: &[u8]) -> Result<(SnapshotHead, Head), HeadError> {
         moves = Moves::decode(&mut reader).ok_or(HeadError::Malformed)?;
         head = &rest[rest.len() - reader.remaining()..];
     }
+    let mut registrations = Registrations::default();
+    if let Some(rest) = head.strip_prefix(&[HAS_REGISTRATIONS]) {
+        let mut reader = Reader::new(rest);
+        registrations = Registrations::decode(&mut reader).ok_or(HeadError::Malformed)?;
+        head = &rest[rest.len() - reader.remaining()..];
+    }
     let head = Head::decode(head)?;
     let index = head.index.checked_add(head.index_offset).ok_or(HeadError::Malformed)?;
     let (ownership, index) = split.unwrap_or((Ownership::default(), index));
@@ -139,6 +153,7 @@ pub fn decode_state(payload: &[u8]) -> Result<(SnapshotHead, Head), HeadError> {
         rules,
         catalog,
         moves,
+        registrations,
     };
     Ok((entries, head))
 }

@@ -98,6 +98,7 @@ impl Model {
             | Command::Delete { key, .. }
             | Command::Incr { key, .. }
             | Command::Touch { key, .. } => key,
+            Command::Register { .. } | Command::Renew { .. } => unreachable!("the model has no pins"),
             Command::Evict {
                 hash: wanted,
                 version: expected,
@@ -182,7 +183,7 @@ impl Model {
                 self.keep(key);
                 Outcome::Applied { version }
             }
-            Command::Evict { .. } | Command::Expire { .. } => unreachable!("answered above"),
+            _ => unreachable!("answered above"),
         }
     }
 

@@ -18,6 +18,7 @@ mod following;
 mod keys;
 mod placement;
 mod procedures;
+mod registrations;
 mod sticky;
 mod stops;
 
@@ -182,6 +183,10 @@ impl<'t> Dispatcher<'_, 't> {
         if is_admitted && request.options.idempotency.is_some() && !self.accepts_key(origin, &request) {
             return;
         }
+        let is_registration = matches!(request.operation, Operation::Register(_) | Operation::Renew(_));
+        if is_admitted && is_registration && !self.accepts_registrations(origin) {
+            return;
+        }
         let admitted = Admitted {
             place,
             incoming,
@@ -259,9 +264,14 @@ impl<'t> Dispatcher<'_, 't> {
                 let expires_at_ms = self.expires_at(shard, options.ttl_ms);
                 self.write(shard, waiter, Command::Touch { key, expires_at_ms }, options);
             }
-            Operation::MultiGet(_) | Operation::MultiPut(_) | Operation::MultiDelete(_) | Operation::MultiTxn(_) => {
+            Operation::MultiGet(_)
+            | Operation::MultiPut(_)
+            | Operation::MultiDelete(_)
+            | Operation::MultiTxn(_)
+            | Operation::Renew(_) => {
                 self.multi(admitted, false);
             }
+            Operation::Register(request) => self.register(shard, waiter, request, options),
             Operation::Txn(txn) => self.write_txn(shard, waiter, txn, options),
             Operation::TxnRead(_) => self.read_keys(admitted, shard, What::Txn),
             Operation::Query(_) => self.read_keys(admitted, shard, What::Query),
@@ -308,22 +318,7 @@ impl<'t> Dispatcher<'_, 't> {
                 );
             }
             // Admission answers the verbs that do not need the controller.
-            Operation::Access { verb, body } => {
-                let body = admitted.incoming.request.payload().slice_ref(body);
-                let question = if verb == AccessVerb::Write {
-                    Question::WritePolicy
-                } else {
-                    Question::ReadPolicy
-                };
-                self.admin.ask(
-                    self.shards,
-                    self.replies,
-                    origin,
-                    question,
-                    body,
-                    self.access.enforced(),
-                );
-            }
+            Operation::Access { verb, body } => self.ask_about_policy(admitted, verb, body),
             Operation::TakeSnapshot { .. } => Admin::take_snapshot(self.shards, self.replies, origin, shard),
             Operation::MoveShard { core, .. } => self.admin.move_shard(self.shards, self.replies, origin, shard, core),
             Operation::Backup(request) => self.backup(admitted, shard, request),
@@ -333,6 +328,19 @@ impl<'t> Dispatcher<'_, 't> {
                 self.replies.refuse(origin, Status::Internal, message);
             }
         }
+    }
+
+    /// Has the controller read or replace the access policy.
+    fn ask_about_policy(&mut self, admitted: &Admitted<'t>, verb: AccessVerb, body: &[u8]) {
+        let body = admitted.incoming.request.payload().slice_ref(body);
+        let question = if verb == AccessVerb::Write {
+            Question::WritePolicy
+        } else {
+            Question::ReadPolicy
+        };
+        let enforced = self.access.enforced();
+        self.admin
+            .ask(self.shards, self.replies, admitted.origin, question, body, enforced);
     }
 
     /// The shard that an operation is about, if there is exactly one.
@@ -523,7 +531,8 @@ impl<'t> Dispatcher<'_, 't> {
             Operation::Delete { key } => Command::Delete { key, condition },
             Operation::Get { key } => return self.read(admitted, shard, origin, key),
             Operation::Txn(txn) => return self.write_txn(shard, waiter, txn, &part.options),
-            _ => unreachable!("invariant: a part is a get, a put, a delete or a transaction"),
+            Operation::Register(request) => return self.register(shard, waiter, request, &part.options),
+            _ => unreachable!("invariant: a part is a get, a put, a delete, a transaction or a renewal"),
         };
         self.write(shard, waiter, command, &part.options);
     }

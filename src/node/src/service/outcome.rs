@@ -23,14 +23,14 @@ pub(super) fn of_reply(opcode: u8, status: u8, body: &[u8]) -> u8 {
 pub(super) const fn has_parts(opcode: u8) -> bool {
     // Every reply asks, and decoding the opcode costs more than a look-up.
     const TABLE: [bool; 256] = {
-        use Opcode::{Job, Load, MultiDelete, MultiGet, MultiPut, MultiTxn, Txn, TxnRead};
+        use Opcode::{Job, Load, MultiDelete, MultiGet, MultiPut, MultiTxn, Renew, Txn, TxnRead};
         let mut table = [false; 256];
         let mut code = 0;
         while code < table.len() {
             let opcode = Opcode::from_code(code as u8);
             table[code] = matches!(
                 opcode,
-                Some(Txn | TxnRead | Job | Load | MultiGet | MultiPut | MultiDelete | MultiTxn)
+                Some(Txn | TxnRead | Job | Load | MultiGet | MultiPut | MultiDelete | MultiTxn | Renew)
             );
             code += 1;
         }

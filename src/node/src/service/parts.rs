@@ -1,5 +1,6 @@
 //! A multi-key request, seen as one single-key request per key.
 
+use generation_proto::registration::Register;
 use generation_proto::request::{Multi, Scope};
 use generation_proto::{Operation, Request};
 
@@ -42,6 +43,9 @@ impl<'t> Parts<'t> {
                 next(key, Operation::Put { key, value }, item.ttl_ms);
             }),
             Multi::Txn(txns) => txns.iter().for_each(|txn| next(txn.key(), Operation::Txn(txn), None)),
+            Multi::Renew(renewals) => renewals
+                .iter()
+                .for_each(|renewal| next(renewal.key, Operation::Register(Register::Renew(renewal)), None)),
         }
     }
 }

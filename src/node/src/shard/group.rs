@@ -28,12 +28,14 @@
 //! | `watching` | history for watchers, shared with the other replicas |
 //! | `snapshots` | snapshot requests |
 //! | `budget`, `settings` | changes of the shard's budget and configuration |
+//! | `heartbeat` | the entries of an idle shard that has registrations |
 //! | `report` | what the controller, the map and the counters show |
 //!
 //! Not here: the kinds of request, and the encoding of replies.
 
 mod budget;
 mod context;
+mod heartbeat;
 mod outages;
 mod read_queue;
 mod reads;

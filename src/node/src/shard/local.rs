@@ -327,6 +327,7 @@ impl LocalShards {
             if let Some(group) = member.group_mut() {
                 group.measure(now);
                 group.adjust(now, reading);
+                group.log_heartbeat(now, now_ms);
                 group.note_chores();
                 self.occupy(shard);
             }

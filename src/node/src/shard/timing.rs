@@ -68,6 +68,8 @@ pub(crate) fn describe(operation: &Operation<'_>) -> Option<Described> {
             Command::Delete { key, .. } => (Opcode::Delete, key),
             Command::Incr { key, .. } => (Opcode::Incr, key),
             Command::Touch { key, .. } => (Opcode::Touch, key),
+            Command::Register { key, .. } => (Opcode::Register, key),
+            Command::Renew { key, .. } => (Opcode::Renew, key),
             // A read waits for it.
             Command::Expire { .. } => (Opcode::Get, &[]),
             Command::Evict { .. } => return None,
@@ -85,6 +87,7 @@ pub(crate) fn describe(operation: &Operation<'_>) -> Option<Described> {
         Operation::CloseSession { .. } => (Opcode::CloseSession, &[]),
         Operation::ExpireSession { .. }
         | Operation::ExpireKeys
+        | Operation::Grace { .. }
         | Operation::Configure(_)
         | Operation::AllocateReplicaId
         | Operation::Reconfigure(_)

@@ -20,6 +20,7 @@
 //!   too.
 //! - No write is executed after its client's deadline, or so shortly before it that the reply would be late (see [`deadlines`]).
 //! - An operation that [changes the configuration](Operation::is_control) forms a batch of its own, and is not executed here.
+//! - An entry that ends an outage begins with the [grace](Operation::Grace) of the registrations, whatever else it holds.
 //! - A batch holds about half a megabyte, or one longer write. The same limit applies to an entry, not counting the effects of procedures.
 //! - The backlog stores writes in the log's encoding, so a batch that needs no evictions between its writes becomes the entry without a
 //!   copy.
@@ -380,10 +381,15 @@ impl<K> Writer<K> {
     /// Opens the next entry, stamped with `now_ms` unless shard time is ahead of that.
     pub(super) fn open(&mut self, machine: &mut Machine, now: Instant, now_ms: u64) {
         machine.shard_mut().set_page_edits(true);
+        let since_ms = machine.shard().shard_time_ms();
+        let is_grace_due = machine.shard().is_grace_due(now_ms);
         machine.open_entry(now_ms);
         self.evictions.begin();
         let mut batch = BatchWriter::within(self.entry_bytes);
         batch.mark_page_edits();
+        if is_grace_due {
+            give_grace(machine, &mut batch, since_ms);
+        }
         self.open = Some(Open {
             batch,
             time_ms: machine.shard().shard_time_ms(),
@@ -594,6 +600,15 @@ impl<K> Gathered<K> {
             most: (0, 0),
             control: None,
         }
+    }
+}
+
+/// Logs and executes the first operation of an entry that follows a gap since `since_ms`.
+#[cold]
+fn give_grace(machine: &mut Machine, batch: &mut BatchWriter, since_ms: u64) {
+    let grace = Operation::Grace { since_ms };
+    if batch.push(&grace).is_ok() {
+        machine.apply_operation(&grace);
     }
 }
 

@@ -101,7 +101,7 @@ fn read_body(reply: &Reply<'_>) {
                 assert_eq!(counter.to_le_bytes(), body);
             }
         }
-        Some(Opcode::MultiGet | Opcode::MultiPut | Opcode::MultiDelete | Opcode::MultiTxn) => {
+        Some(Opcode::MultiGet | Opcode::MultiPut | Opcode::MultiDelete | Opcode::MultiTxn | Opcode::Renew) => {
             if let Ok(results) = MultiResult::decode_all(body).collect::<Result<Vec<_>, _>>() {
                 results.iter().for_each(|result| result.encode(&mut again));
                 assert_eq!(again, body);

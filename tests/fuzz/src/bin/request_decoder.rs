@@ -60,6 +60,11 @@ fn check(request: &Request<'_>) {
             });
             assert_eq!(checked.count(), items.len());
         }
+        Operation::Register(request) => value(request.value()),
+        Operation::Renew(renewals) => {
+            assert!((1..=MAX_BATCH).contains(&renewals.len()));
+            assert_eq!(renewals.iter().inspect(|it| key(it.key)).count(), renewals.len());
+        }
         Operation::MultiTxn(txns) => {
             assert!((1..=MAX_BATCH).contains(&txns.len()));
             let checked = txns.iter().inspect(|txn| {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use generation_proto::backup::{Backup, order};
 use generation_proto::cluster::{DRY_RUN, Verb, decode_nodes};
+use generation_proto::registration::Register;
 use generation_proto::reply::MultiResult;
 use generation_proto::{
     Class, Consistency as Kind, Frame, Limits, MULTI_TXN_MINOR, Opcode, Operation, Reply, Request, RequestOptions,
@@ -493,6 +494,7 @@ fn is_refused_for_overload(frame: &Frame) -> bool {
         Opcode::MultiPut.code(),
         Opcode::MultiDelete.code(),
         Opcode::MultiTxn.code(),
+        Opcode::Renew.code(),
     ]
     .contains(&frame.opcode)
     {
@@ -596,7 +598,7 @@ fn check_for(operation: &Operation<'_>, peer: &Peer) -> Result<(), Error> {
 /// Rejects a request that is too large for a node with these limits.
 #[inline]
 pub(super) fn check_size(operation: &Operation<'_>, limits: &Limits) -> Result<(), Error> {
-    if let Operation::Put { value, .. } = operation {
+    if let Operation::Put { value, .. } | Operation::Register(Register::Write { value, .. }) = operation {
         let len = value.len();
         let limit = limits.max_value_len;
         if len > limit {
@@ -629,6 +631,7 @@ pub(crate) fn request_len(operation: &Operation<'_>) -> usize {
         + match operation {
             Operation::Put { key, value } => key.len() + value.len(),
             Operation::Txn(txn) | Operation::TxnRead(txn) => txn.body().len(),
+            Operation::Register(request) => request.len_bytes(),
             Operation::Query(query) => query.key().len() + query.program.len(),
             Operation::Load(load) => load.key.len() + load.items.bytes().len(),
             Operation::Job(procedure) => procedure.program.len(),
@@ -648,6 +651,7 @@ pub(crate) fn request_len(operation: &Operation<'_>) -> usize {
             | Operation::MultiPut(_)
             | Operation::MultiDelete(_)
             | Operation::MultiTxn(_)
+            | Operation::Renew(_)
             | Operation::Keys(_)
             | Operation::Entries(_)
             | Operation::Watch(_)

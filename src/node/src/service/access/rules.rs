@@ -60,6 +60,8 @@ pub(super) fn check<'a>(principal: &Principal, database: u8, operation: &Operati
         Operation::MultiTxn(txns) => txns
             .iter()
             .try_for_each(|txn| check_txn(database, txn, |permission, key| grants.allows(permission, key))),
+        Operation::Register(request) => on_key(Write, request.key()),
+        Operation::Renew(renewals) => renewals.iter().try_for_each(|renewal| on_key(Write, renewal.key)),
         Operation::Query(query) => query.keys().try_for_each(|key| on_key(Read, key)),
         Operation::Load(load) => on_key(Write, load.key),
         Operation::Job(procedure) if procedure.databases == 0 && is_followers(procedure.program) => any(Admin),
@@ -258,6 +260,8 @@ pub(super) fn audited(operation: &Operation<'_>) -> Option<String> {
         | Operation::MultiPut(_)
         | Operation::MultiDelete(_)
         | Operation::MultiTxn(_)
+        | Operation::Renew(_)
+        | Operation::Register(_)
         | Operation::Keys(_)
         | Operation::Entries(_)
         | Operation::Watch(_)

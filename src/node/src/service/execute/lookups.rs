@@ -255,7 +255,8 @@ impl Executor<'_> {
             scan.prefix,
             (scan.limit as usize, limits.page_bytes, limits.page_work),
             |key, entry| {
-                if entry.expires_at_ms != 0 && entry.expires_at_ms <= time.now_ms {
+                // The next log entry may give a registration its grace.
+                if (1..=time.now_ms).contains(&entry.expires_at_ms) && !state.is_registered(key, entry.version) {
                     late = true;
                     return;
                 }

@@ -294,7 +294,7 @@ impl Executor<'_> {
 /// The length of a write's keys and values. It is 0 for the operations of sessions and of the configuration.
 fn len_bytes(operation: &Operation<'_>) -> usize {
     match operation.scoped_command().map(|(_, command)| command) {
-        Some(Command::Put { key, value, .. }) => key.len() + value.len(),
+        Some(Command::Put { key, value, .. } | Command::Register { key, value, .. }) => key.len() + value.len(),
         Some(command) => command.key().map_or(0, <[u8]>::len),
         None => operation.atomic().map_or(0, Atomic::len_bytes),
     }

@@ -31,7 +31,7 @@ pub(super) fn accepts(frame: &Frame) -> bool {
     frame.payload.len() <= MAX_WRITE_BYTES
         && matches!(
             opcode,
-            Some(Opcode::Put | Opcode::Delete | Opcode::Incr | Opcode::Touch)
+            Some(Opcode::Put | Opcode::Delete | Opcode::Incr | Opcode::Touch | Opcode::Register)
         )
 }
 

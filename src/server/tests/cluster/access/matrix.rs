@@ -15,6 +15,7 @@ use generation_proto::collection::{Items, Kind, Load, Query};
 use generation_proto::diagnostics::Topic;
 use generation_proto::prefix::DeletePrefix;
 use generation_proto::procedure::Procedure;
+use generation_proto::registration::{Register, Renewal, RenewalList};
 use generation_proto::request::{Item, ItemList, KeyList};
 use generation_proto::txn::{Action, Compare, Program, Relation, Step, Test, TxnList};
 use generation_proto::{
@@ -120,6 +121,21 @@ pub(super) fn txn(compares: &[Compare<'_>], then: &[Step<'_>], otherwise: &[Step
 
 pub(super) fn multi_txn(steps: [Step<'_>; 2]) -> Operation<'static> {
     Operation::MultiTxn(TxnList::build(steps, buffer()))
+}
+
+pub(super) const fn register(key: &'static [u8], value: &'static [u8]) -> Operation<'static> {
+    let ttl_ms = 3_600_000;
+    Operation::Register(Register::Write { key, value, ttl_ms })
+}
+
+/// Renewals under a version that no entry has.
+pub(super) fn renew(keys: [&[u8]; 2]) -> Operation<'static> {
+    let renewals = keys.map(|key| Renewal {
+        key,
+        version: 1,
+        ttl_ms: 1_000,
+    });
+    Operation::Renew(RenewalList::build(renewals, buffer()))
 }
 
 /// A read of the first key's items.
@@ -290,6 +306,8 @@ pub(super) fn cases(opcode: Opcode) -> Vec<Case> {
             cases.extend(keyed(KEYS, "", (EDITORS, ALL_WRITERS), compared));
             cases
         }
+        Opcode::Register => keyed(KEYS, "", write, |key| register(key, b"1")),
+        Opcode::Renew => keyed(KEYS, "", write, |key| renew([b"app/1", key])),
         Opcode::Keys => keyed(PREFIXES, "GET /v1/keys?prefix=KEY", read, |prefix| {
             Operation::Keys(scan(prefix))
         }),

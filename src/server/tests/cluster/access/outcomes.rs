@@ -122,6 +122,11 @@ fn cases(opcode: Opcode) -> Vec<(Via, Status)> {
             cases.extend(["app/1", "app/2", "app/4", "other"].map(refused));
             cases
         }
+        Opcode::Register => vec![(Quic(matrix::register(b"new", long)), OutOfMemory)],
+        Opcode::Renew => vec![
+            (Quic(matrix::renew([b"none", b"absent"])), NotFound),
+            (Quic(matrix::renew([b"text", b"absent"])), ConditionFailed),
+        ],
         Opcode::DeletePrefix => vec![(Http("DELETE /v1/keys?prefix=absent"), Ok)],
         Opcode::Keys => vec![(Http("GET /v1/keys?prefix=text"), Ok)],
         Opcode::Entries => vec![(Http("GET /v1/entries?prefix=text"), Ok)],
@@ -273,6 +278,7 @@ fn every_operation_is_counted_by_its_outcome_on_every_front_end() {
                 | Opcode::MultiPut
                 | Opcode::MultiDelete
                 | Opcode::MultiTxn
+                | Opcode::Renew
         );
         for case in matrix::cases(opcode) {
             for quic in [&scene.admin, &scene.tenant] {
