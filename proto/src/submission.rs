@@ -133,6 +133,8 @@ pub struct Plain {
     seq: u64,
     /// The difference between `seq` and the session's first unacknowledged sequence number.
     unacked: u16,
+    /// The milliseconds after its arrival at which it is no longer started. 0 means that it has no deadline.
+    deadline_ms: u16,
     id: u32,
     key_len: u16,
     gap: u8,
@@ -156,6 +158,7 @@ impl Plain {
             session: [0; 16],
             seq: 0,
             unacked: 0,
+            deadline_ms: 0,
             id: 0,
             key_len,
             gap,
@@ -163,6 +166,20 @@ impl Plain {
             database,
             verb,
         }
+    }
+
+    /// Gives it a deadline. One that is more than 65 s away is shortened to that.
+    #[inline]
+    #[must_use]
+    pub fn with_deadline(self, deadline_ms: u32) -> Self {
+        let deadline_ms = u16::try_from(deadline_ms).unwrap_or(u16::MAX).max(1);
+        Self { deadline_ms, ..self }
+    }
+
+    /// As [`RequestOptions::deadline_ms`].
+    #[inline]
+    pub fn deadline_ms(&self) -> Option<u32> {
+        (self.deadline_ms != 0).then_some(self.deadline_ms.into())
     }
 
     /// Its operation's code.
@@ -227,7 +244,10 @@ impl Plain {
     /// Whether it has any option other than a session.
     #[inline]
     pub fn has_options(&self) -> bool {
-        self.database != 0 || self.verb == Verb::PutIfAbsent || (self.argument != 0 && self.verb != Verb::Incr)
+        self.database != 0
+            || self.deadline_ms != 0
+            || self.verb == Verb::PutIfAbsent
+            || (self.argument != 0 && self.verb != Verb::Incr)
     }
 
     /// The request that its frame would decode to. For [`Verb::Inspect`] it is the `Get` of its key.
@@ -237,6 +257,7 @@ impl Plain {
         let argument = (self.argument != 0).then_some(self.argument);
         let mut options = RequestOptions {
             session: self.session(),
+            deadline_ms: self.deadline_ms(),
             database: self.database & !UNSHARDED,
             ..RequestOptions::default()
         };

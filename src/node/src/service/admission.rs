@@ -56,7 +56,7 @@ pub(super) enum Verdict {
     Done,
 }
 
-/// A channel whose `Get`, `Put` and `Query` requests are admitted, but for their keys.
+/// A channel whose simple requests for one key are admitted, but for their keys.
 pub(super) struct Pass {
     pub(super) channel: ChannelRef,
     /// Only for shards that this node leads.
@@ -67,10 +67,9 @@ pub(super) struct Pass {
 
 impl Pass {
     #[inline]
-    pub(super) fn allows(&self, database: u8, key: &[u8], is_write: bool) -> bool {
-        let permission = if is_write { Permission::Write } else { Permission::Read };
+    pub(super) fn allows(&self, database: u8, key: &[u8], needed: impl FnOnce() -> &'static [Permission]) -> bool {
         let grants = self.grants.in_database(database);
-        grants.is_unrestricted() || grants.allows(permission, key)
+        grants.is_unrestricted() || needed().iter().all(|permission| grants.allows(*permission, key))
     }
 }
 

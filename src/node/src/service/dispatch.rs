@@ -8,8 +8,8 @@
 //! 4. Hand it to the shard's batch, to another core, to the forwarder for another node, or to a component such as watches or
 //!    administration.
 //!
-//! [`Dispatcher::execute`] is the one place that lists all operations and translates them into the engine's commands. A simple `Get`, `Put`
-//! or `Query` takes a shorter path, in `fast`.
+//! [`Dispatcher::execute`] is the one place that lists all operations and translates them into the engine's commands. A simple request
+//! for one key takes a shorter path, in `fast`.
 //!
 //! Nothing here waits. Each request is answered, batched, forwarded or deferred, and the dispatcher keeps no state about it.
 

@@ -1,4 +1,5 @@
-//! The fast path of the dispatcher, for the most common requests: a simple `Get`, `Put` or `Query` of one key on a shard of this core.
+//! The fast path of the dispatcher, for the most common requests: a simple `Get`, `Put`, `Delete`, `Incr` or `Query` of one key on a shard
+//! of this core.
 //!
 //! The general path decodes every option and runs admission for every request. This path reads only what such a request needs, and reuses
 //! the result of admission for consecutive requests of one channel. It accepts native frames and the Redis gateway's plain requests, in any
@@ -6,6 +7,7 @@
 //!
 //! It refuses nothing that the general path would accept. In any unusual case it leaves the request untouched for that path.
 
+use generation_access::Permission;
 use generation_engine::{Command, Condition};
 use generation_proto::collection::Query;
 use generation_proto::placement::UNSHARDED;
@@ -36,8 +38,24 @@ enum Action<'t> {
     Get,
     /// A `Put` of this value.
     Put(&'t [u8]),
+    Delete,
+    /// An `Incr` by this amount.
+    Incr(i64),
     /// A `Query` whose body starts at this offset of the payload.
     Query(u16),
+}
+
+impl Action<'_> {
+    /// The permissions that it needs for its key.
+    #[inline]
+    const fn permissions(self) -> &'static [Permission] {
+        match self {
+            Self::Get | Self::Query(_) => &[Permission::Read],
+            Self::Put(_) | Self::Delete => &[Permission::Write],
+            // The reply is the value.
+            Self::Incr(_) => &[Permission::Write, Permission::Read],
+        }
+    }
 }
 
 impl<'t> Dispatcher<'_, 't> {
@@ -80,7 +98,7 @@ impl<'t> Dispatcher<'_, 't> {
                     *pass = Admission::pass(self.clients, self.replies, channel, self.moment.stopping);
                 }
                 if !pass.as_ref().is_some_and(|pass| {
-                    pass.allows(database, key, matches!(action, Action::Put(_)))
+                    pass.allows(database, key, || action.permissions())
                         && (!(pass.needs_leader || self.router.is_split_off(shard)) || self.map.leads(shard))
                 }) {
                     return false;
@@ -97,7 +115,8 @@ impl<'t> Dispatcher<'_, 't> {
             consistency: 0,
             database,
         };
-        let value = match action {
+        let condition = Condition::None;
+        let command = match action {
             Action::Get => {
                 self.batcher.add_lookup(shard, self.shards.member(shard), key, reader);
                 return true;
@@ -107,13 +126,14 @@ impl<'t> Dispatcher<'_, 't> {
                 self.batcher.add_txn(shard, reader, What::Query(body));
                 return true;
             }
-            Action::Put(value) => value,
-        };
-        let command = Command::Put {
-            key,
-            value,
-            expires_at_ms: self.expires_at(shard, Some(options.ttl_ms).filter(|ms| *ms > 0)),
-            condition: Condition::None,
+            Action::Put(value) => Command::Put {
+                key,
+                value,
+                expires_at_ms: self.expires_at(shard, Some(options.ttl_ms).filter(|ms| *ms > 0)),
+                condition,
+            },
+            Action::Delete => Command::Delete { key, condition },
+            Action::Incr(delta) => Command::Incr { key, delta },
         };
         let options = RequestOptions {
             session: options.session,
@@ -137,7 +157,9 @@ impl<'t> Dispatcher<'_, 't> {
         const GET: u8 = Opcode::Get.code();
         const PUT: u8 = Opcode::Put.code();
         const QUERY: u8 = Opcode::Query.code();
-        if !matches!(frame.opcode, GET | PUT | QUERY) {
+        const DELETE: u8 = Opcode::Delete.code();
+        const INCR: u8 = Opcode::Incr.code();
+        if !matches!(frame.opcode, GET | PUT | DELETE | INCR | QUERY) {
             return None;
         }
         let (options, body) = frame.payload.split_at_checked(frame.options_len.into())?;
@@ -147,7 +169,13 @@ impl<'t> Dispatcher<'_, 't> {
                 let (key, value) = put_parts(body).filter(|(_, value)| value.len() <= self.limits.max_value_len)?;
                 (key, Action::Put(value))
             }
-            _ if options.ttl_ms != 0 || options.session.is_some() => return None,
+            _ if options.ttl_ms != 0 => return None,
+            DELETE => (body, Action::Delete),
+            INCR => {
+                let (delta, key) = body.split_first_chunk()?;
+                (key, Action::Incr(i64::from_le_bytes(*delta)))
+            }
+            _ if options.session.is_some() => return None,
             GET => (body, Action::Get),
             _ => (self.only_key_of_query(body)?, Action::Query(frame.options_len)),
         };
@@ -175,6 +203,8 @@ fn simple_plain(plain: &Plain) -> Option<Simple<'_>> {
     let (action, ttl_ms, session) = match plain.verb() {
         (Verb::Get | Verb::Inspect { .. }, 0) => (Action::Get, 0, None),
         (Verb::Put, ttl_ms) => (Action::Put(plain.value()), ttl_ms, plain.session()),
+        (Verb::Delete, _) => (Action::Delete, 0, plain.session()),
+        (Verb::Incr, delta) => (Action::Incr(delta.cast_signed()), 0, plain.session()),
         _ => return None,
     };
     Some(Simple {
@@ -183,7 +213,7 @@ fn simple_plain(plain: &Plain) -> Option<Simple<'_>> {
         action,
         options: UsualOptions {
             ttl_ms,
-            deadline_ms: None,
+            deadline_ms: plain.deadline_ms(),
             session,
             database: plain.database(),
         },
