@@ -2,7 +2,8 @@
 //!
 //! A connection exists to parse a stream, to keep commands in order and to buffer their replies. Most [exchanges](super::native) of a
 //! native client need none of that, because they carry one short command on one slot and have one short reply. Such a *direct command* goes
-//! straight to the [scheduler](crate::scheduler): a write as an invocation, which may join a batch, and a read as its request.
+//! straight to the [scheduler](crate::scheduler): a read as its request, and a write as a plain request if it has no number and a Redis
+//! client's would be one too. Any other write is an invocation, which may join a batch.
 //!
 //! Every other exchange runs on a proxy, which is a connection without a socket. So does a direct command that turns out to need more than
 //! one request or one reply. It is then *handed over* with what its shard has answered, so that nothing is executed twice.
@@ -17,6 +18,8 @@ use generation_commands::procedure::parcels::Reference;
 use generation_commands::procedure::program::UnitResult;
 use generation_commands::procedure::query::is_long;
 use generation_proto::command::{Outcome, Program};
+use generation_proto::submission::Submission;
+use generation_proto::txn::Test;
 use generation_proto::{Reply, ReplyMeta};
 
 use super::dispatch::{common_slot, is_held_at_gate};
@@ -75,9 +78,9 @@ impl Gateway {
         let is_in_slot = terms.session.is_none() || terms.slot == entry.slot;
         match (std::mem::replace(&mut entry.state, State::Started), command.spec().kind) {
             (State::Held(request), _) => {
+                // The scheduler numbers no request with this target. That is left to the client, as for its procedures.
                 let recipient = reply_to.of_call();
-                let target = Target::Slot(entry.slot);
-                shared.scheduler.start_call(recipient, target, request, deadline);
+                shared.scheduler.start_call(recipient, Target::Node, request, deadline);
             }
             // Only a proxy runs a read as a procedure.
             (_, Kind::Read) => return None,
@@ -204,11 +207,20 @@ fn entry_of(command: Command, args: Args<'_>, terms: &Terms, shared: &mut Shared
         && !(context.has_long_argument(args) || is_held_at_gate(command, terms.database, shared));
     let slot = is_direct.then(|| common_slot(&context.routing.placement, terms.database, command.keys(args)))??;
     let place = Place::new(slot, terms.database);
-    match Plan::new(command, args, context).ok()? {
-        // A write is always a unit, because its client may have to recover its reply from the log.
+    let plan = Plan::new(command, args, context).ok()?;
+    // A write with a number is a unit, because its client may have to recover its reply from the log. So is one with a condition, because
+    // only a unit may use the reserve of a full database for a worker's lock.
+    if let Plan::One(step, shape) = &plan
+        && (spec.kind == Kind::Write && step.writes() && step.condition == Test::Always && !terms.is_numbered())
+        && let Some(plain) = shared.frames.plain(place, step)
+    {
+        let request = Submission::Plain(plain.with_deadline(terms.time_left_ms(shared.now)));
+        return Some(Entry::of_request(request, Render::Command(*shape), place));
+    }
+    match plan {
         _ if spec.kind == Kind::Write => {
             let mut entry = queries::procedure(shared.unit(place.database, command, args), place, shared);
-            entry.may_batch = command.never_pauses(args) && terms.session.is_none() && terms.idempotency.is_none();
+            entry.may_batch = command.never_pauses(args) && !terms.is_numbered();
             Some(entry)
         }
         Plan::Call(_) => Some(queries::entry(command, args, place, terms.protocol(), shared)),

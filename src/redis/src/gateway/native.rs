@@ -7,8 +7,8 @@
 //! A *repetition* is the client's retry of a write whose outcome it does not know.
 //!
 //! # Invariants
-//! - A write to one slot is one unit of a procedure, sent under the client's sequence number or without any. The gateway never resends it when its
-//!   outcome is in doubt.
+//! - A write to one slot is one unit of a procedure under the client's sequence number, or else one request without any number. The gateway
+//!   never resends it when its outcome is in doubt.
 //! - A repetition executes no write. It sends an empty procedure under the same number. That returns the logged result if the write was
 //!   executed, and otherwise uses up the number, so that the original can no longer run.
 //! - With an idempotency key, any attempt may be a repetition. A reply that the gateway produces by itself, such as `NOSCRIPT`, is
@@ -56,13 +56,23 @@ impl Terms {
 
     /// The options that the client has given its write, with the time that is left until its deadline.
     pub(super) fn write_options(&self, now: Instant) -> RequestOptions {
-        let left = self.deadline.saturating_duration_since(now);
         RequestOptions {
             session: self.session,
             idempotency: self.idempotency,
-            deadline_ms: Some(u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1)),
+            deadline_ms: Some(self.time_left_ms(now)),
             ..RequestOptions::default()
         }
+    }
+
+    /// The time until its deadline, and at least 1.
+    pub(super) fn time_left_ms(&self, now: Instant) -> u32 {
+        let left = self.deadline.saturating_duration_since(now);
+        u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1)
+    }
+
+    /// Whether its client may ask for the logged result of its write.
+    pub(super) const fn is_numbered(&self) -> bool {
+        self.session.is_some() || self.idempotency.is_some()
     }
 }
 

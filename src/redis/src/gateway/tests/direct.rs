@@ -9,8 +9,8 @@ use generation_commands::script::Sharing;
 use generation_proto::command::{Outcome, Program};
 use generation_proto::procedure::ProcedureReply;
 use generation_proto::slot::slot_of;
-use generation_proto::submission::Chunks;
-use generation_proto::{Frame, Limits, Operation, Request, Session, Status};
+use generation_proto::submission::{Chunks, Submission};
+use generation_proto::{Frame, Limits, Opcode, Operation, Request, Session, Status};
 
 use super::{Anyone, Core, Shard, answer};
 use crate::{Carrier, ConnectionId, Direct, Host, Sender, Standing, Terms};
@@ -125,14 +125,52 @@ fn a_reply_counts_as_sent_once_and_only_when_it_is_taken() {
 }
 
 #[test]
-fn writes_of_any_type_share_a_procedure_unless_they_have_a_number() {
+fn simple_writes_without_a_number_are_plain_requests_with_their_clients_deadline() {
+    let mut core = Core::new(0, &[]);
+    let terms = terms(&core);
+    let cases = [
+        ("INCRBY a 5", Opcode::Incr, &5_i64.to_le_bytes()[..], ":5\r\n"),
+        ("SET b 1 EX 5", Opcode::Put, &[], "+OK\r\n"),
+    ];
+    for (line, opcode, body, expected) in cases {
+        let command = format!("{line}\r\n");
+        core.gateway.begin_direct((0, 1), terms, command.as_bytes()).unwrap();
+        let [(_, request @ Submission::Plain(_))] = &core.gateway.poll_requests()[..] else {
+            panic!("{line} is not one plain request");
+        };
+        let frame = request.to_frame(&mut Chunks::default());
+        let sent = Request::decode(&frame, &Limits::default()).unwrap();
+        assert_eq!(sent.operation.opcode(), opcode);
+        assert_eq!((sent.options.deadline_ms, sent.options.session), (Some(1_000), None));
+
+        core.reply(&answer(&frame, Status::Ok, INDEX, body));
+        let (_, direct) = core.gateway.poll_direct().unwrap();
+        let (_, meta, output) = core.gateway.take_answer(&direct, usize::MAX).unwrap();
+        assert_eq!((output, meta.index), (expected.as_bytes(), INDEX));
+    }
+}
+
+#[test]
+fn a_plain_write_that_is_in_doubt_is_not_sent_again() {
+    let mut core = Core::new(0, &[]);
+    core.gateway.begin_direct((0, 1), terms(&core), b"INCR a\r\n").unwrap();
+    let frame = core.gateway.poll_requests()[0].1.to_frame(&mut Chunks::default());
+    core.reply(&answer(&frame, Status::InDoubt, 0, &[]));
+
+    let (_, direct) = core.gateway.poll_direct().unwrap();
+    assert_eq!(core.gateway.take_answer(&direct, usize::MAX).unwrap().0, Standing::Lost);
+    assert!(!core.gateway.has_calls());
+}
+
+#[test]
+fn other_writes_of_any_type_share_a_procedure_unless_they_have_a_number() {
     let mut core = Core::new(0, &[]);
     let lines = [
-        "INCR a",
+        "GETSET a 1",
         "APPEND b x",
-        "SET c 1 EX 5",
+        "SET c 1 NX",
         "INCRBYFLOAT d 1",
-        "DEL e",
+        "GETDEL e",
         "HSET f g h",
     ];
     let unnumbered = terms(&core);
