@@ -34,6 +34,9 @@ const LEAF_BYTES: u64 = 4 << 10;
 /// Children of a branch. Copying one touches each of them.
 const FANOUT: usize = 16;
 
+/// The elements from which a tree's lower branches are unlikely to be in the processor's cache.
+const UNCACHED_ELEMENTS: u64 = 16 << 10;
+
 #[derive(Debug, Clone)]
 enum Node {
     /// A run as long as its sum says, and room for it to grow.
@@ -108,6 +111,10 @@ impl Tree {
                     return (bookmark, value);
                 }
                 Node::Branch(children) => {
+                    // The steps of the binary search would otherwise miss the cache one after the other.
+                    if self.sum.count >= UNCACHED_ELEMENTS {
+                        children.iter().for_each(|child| cpu::prefetch(&child.prefix));
+                    }
                     let is_reached =
                         |child: &Self| child.prefix < prefix || (child.prefix == prefix && child.first_name() <= name);
                     let place = children[1..].partition_point(is_reached);
