@@ -857,6 +857,11 @@ impl<'a> Slice<'a> {
         }
         self.calls.draft.keep()?;
         self.calls.work += len / 16;
+        if self.run.finished.units == 0 {
+            // The results of short writes are shorter than their units, so one allocation holds them all.
+            let expected_bytes = (len + self.program.units.len()).min(BRIEF_REPLY_BYTES);
+            self.run.finished.results.reserve(expected_bytes);
+        }
         result.encode(&mut self.run.finished.results);
         self.run.finished.units += 1;
         Ok(true)
