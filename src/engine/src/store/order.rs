@@ -12,7 +12,7 @@
 //!   [`IDLE_MS`].
 
 use super::ages::Ages;
-use super::{Changed, LEVELS, LISTS, PINS, Store};
+use super::{BATCH, Changed, LEVELS, LISTS, PINS, Store};
 use crate::arena::{NIL, Ref};
 use crate::config::Policy;
 use crate::entry::MAIN;
@@ -144,12 +144,15 @@ impl Store {
         };
         // The recorded ages refer to the order that is being replaced.
         self.ages = Ages::default();
-        for &(hash, recency) in &page.entries {
-            if let Some(entry) = self.find_hash(hash)
-                && !self.is_offered(entry)
-                && self.list_of(entry) != PINS
-            {
-                self.place(at, entry, recency % LEVELS as u8);
+        for window in page.entries.chunks(BATCH) {
+            self.prefetch_window(window);
+            for &(hash, recency) in window {
+                if let Some(entry) = self.find_hash(hash)
+                    && !self.is_offered(entry)
+                    && self.list_of(entry) != PINS
+                {
+                    self.place(at, entry, recency % LEVELS as u8);
+                }
             }
         }
         if page.next == 0 {
@@ -157,6 +160,17 @@ impl Store {
             self.update_tracking();
         }
         true
+    }
+
+    /// Prefetches the entries of a part of a page, so that their cache misses overlap. A hash names no database, so it
+    /// guesses that.
+    fn prefetch_window(&self, window: &[(u64, u8)]) {
+        let database = self.likely_database();
+        for fetch in [Self::prefetch_home, Self::prefetch_entry, Self::prefetch_neighbours] {
+            for &(hash, _) in window {
+                fetch(self, database, hash);
+            }
+        }
     }
 
     /// Gives an entry the received `recency`, and links it just behind the last entry that the walk has placed in the
