@@ -123,9 +123,12 @@ impl Entry {
 
     /// Which part of a collection it is; `None` for a string.
     pub(crate) fn part(&self) -> Option<Part<'_>> {
+        if self.database & Self::PART == 0 {
+            return None;
+        }
         let (&[kind, last, number @ ..], elements) = self.value.split_first_chunk::<PART_HEAD_LEN>()?;
         Some(Part {
-            kind: Kind::from_code(kind).filter(|_| self.database & Self::PART != 0 && last <= 1)?,
+            kind: Kind::from_code(kind).filter(|_| last <= 1)?,
             number: u32::from_le_bytes(number),
             is_last: last == 1,
             elements,

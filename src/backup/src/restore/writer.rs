@@ -375,10 +375,13 @@ impl<'a> Writer<'a> {
         let mut progressed = Instant::now();
         while !items.is_empty() {
             let results = send(&mut items).await;
+            if results.iter().any(Result::is_ok) {
+                progressed = Instant::now();
+            }
             let mut last_error = None;
             for (item, result) in std::mem::take(&mut items).into_iter().zip(results) {
                 match result.map_err(|error| self.failure(error)) {
-                    Ok(()) => progressed = Instant::now(),
+                    Ok(()) => {}
                     Err(error @ Error::Unavailable(_)) => {
                         last_error = Some(error);
                         items.push(item);
