@@ -1,5 +1,6 @@
 //! Writes a string or an item that no frame holds, in pieces.
 
+use std::borrow::Cow;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -25,21 +26,26 @@ pub(super) fn encoded_len(items: &[Item<'_>]) -> usize {
     items.iter().map(len).sum()
 }
 
-/// Returns a range of the encoding of some items. It copies nothing outside that range.
-pub(super) fn encode(items: &[Item<'_>], range: Range<usize>) -> Vec<u8> {
-    let mut out = Vec::with_capacity(range.len());
+/// Returns a range of the encoding of some items. It copies nothing outside that range, and borrows one that lies within a value.
+pub(super) fn encode<'a>(items: &[Item<'a>], range: Range<usize>) -> Cow<'a, [u8]> {
+    let mut out = Vec::new();
     let mut head = Vec::new();
     let mut position = 0;
     for &(name, value, expiry) in items {
         head.clear();
         Items::put_head(&mut head, (name.len(), value.len()), expiry);
+        let start = range.start.checked_sub(position + head.len() + name.len());
+        if let Some(piece) = start.and_then(|start| value.get(start..start + range.len())) {
+            return piece.into();
+        }
+        out.reserve_exact(range.len() - out.len());
         for run in [&head, name, value] {
             let within = |at: usize| at.saturating_sub(position).min(run.len());
             out.extend_from_slice(&run[within(range.start)..within(range.end)]);
             position += run.len();
         }
     }
-    out
+    out.into()
 }
 
 /// Sends a load with `items` in the place of its own, in pieces. Returns the answer that ends it.
@@ -120,7 +126,7 @@ mod tests {
         }
         assert_eq!(encoded_len(&items), whole.len());
         for (start, end) in (0..=whole.len()).flat_map(|end| (0..=end).map(move |start| (start, end))) {
-            assert_eq!(encode(&items, start..end), whole[start..end]);
+            assert_eq!(*encode(&items, start..end), whole[start..end]);
         }
     }
 }

@@ -6,6 +6,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Bytes, BytesMut};
+use generation_proto::limits::FRAME_OVERHEAD;
 use generation_proto::{Decoder, Frame, Side};
 use tokio::time::{Instant, timeout_at};
 
@@ -38,7 +39,8 @@ impl Connection {
         is_worth_waiting: impl Fn() -> bool,
         encode: impl FnOnce(u64, &mut BytesMut),
     ) -> Ended {
-        let mut request = BytesMut::with_capacity(len);
+        // `len` leaves out the options, and a buffer that grows for them is copied.
+        let mut request = BytesMut::with_capacity(len + FRAME_OVERHEAD);
         encode(0, &mut request);
         let progress = Arc::new(Mutex::default());
         let connection = Arc::clone(self);
