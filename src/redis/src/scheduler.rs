@@ -194,7 +194,7 @@ impl Scheduler {
         } else if let Numbering::Client(options) = &mut numbering {
             options.deadline_ms = timeout_ms;
         }
-        let procedure = procedure_of(&units, Some(first.place.slot), first.protocol, asks);
+        let procedure = procedure_of(units, Some(first.place.slot), first.protocol, asks);
         let key = self.submit_procedure(first.reply_to.of_call(), procedure, numbering, first.deadline);
         let call = &mut self.calls[key];
         (call.invocations, call.is_batch) = (Some(self.in_flight.insert(invocations.into_iter()) as u32), is_batch);

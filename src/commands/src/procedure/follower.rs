@@ -167,10 +167,13 @@ mod tests {
             let program = program_of(&words.split(' ').collect::<Vec<_>>());
             assert!(!is_well_formed(&program, 0), "{words}");
         }
-        let mut other = ProgramWriter::default();
-        other.add_transaction(3, b"");
-        assert!(!is_followers(&other.finish(Protocol::Resp2, Asks::default())));
-        assert!(!is_well_formed(&other.finish_for_follower(), 0));
+        let other = || {
+            let mut program = ProgramWriter::default();
+            program.add_transaction(3, b"");
+            program
+        };
+        assert!(!is_followers(&other().finish(Protocol::Resp2, Asks::default())));
+        assert!(!is_well_formed(&other().finish_for_follower(), 0));
     }
 
     #[test]

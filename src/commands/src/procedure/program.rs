@@ -96,6 +96,9 @@ const SHORT_SCRIPT_BYTES: usize = 512;
 /// The digits of a SHA-1.
 const DIGEST_LEN: usize = 40;
 
+/// The most that precedes the contents of a piece: its length, kind, database, reference and offset, and the length of its unit.
+const PIECE_HEAD_LEN: usize = 4 + 2 + Reference::LEN + 4 + 4;
+
 /// The source that marks a retry.
 const RETRY: &[u8; DIGEST_LEN + 4] = b"----------------------------------------\0\0\0\0";
 
@@ -119,8 +122,11 @@ const NEEDS_COUNTS: u8 = 32;
 const HAS_COUNTS: u8 = 64;
 const IS_FOLLOWERS: u8 = 128;
 
-/// The first bytes of every program from an import that follows another server: the flags, and an empty string of sources.
-const FOLLOWERS_HEAD: [u8; 5] = [Protocol::Resp2 as u8 | IS_FOLLOWERS, 0, 0, 0, 0];
+/// The length of the head of a program without sources and counts: the flags, and an empty string.
+const PLAIN_HEAD_LEN: usize = 5;
+
+/// The first bytes of every program from an import that follows another server.
+const FOLLOWERS_HEAD: [u8; PLAIN_HEAD_LEN] = [Protocol::Resp2 as u8 | IS_FOLLOWERS, 0, 0, 0, 0];
 
 const HAS_ABSENCES: u8 = 32;
 const GUARD_PROBE: u8 = 64;
@@ -448,7 +454,7 @@ pub fn program_of_load_piece(database: u8, load: &Load<'_>, piece: LoadPiece<'_>
     }
     .encode(&mut head);
     let len = head.len() + piece.total_bytes as usize;
-    let mut program = ProgramWriter::default();
+    let mut program = ProgramWriter::with_capacity(PIECE_HEAD_LEN + head.len() + piece.bytes.len());
     let id = piece.id;
     let len_bytes = len + 4;
     let offset = if piece.offset == 0 {
@@ -467,12 +473,19 @@ pub fn program_of_load_piece(database: u8, load: &Load<'_>, piece: LoadPiece<'_>
 }
 
 /// Builds a program.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct ProgramWriter {
+    /// The units, behind [`PLAIN_HEAD_LEN`] zeros. A program that needs no longer head is finished without a copy.
     units: Vec<u8>,
     scripts: Vec<Arc<Script>>,
     /// As [`Unit::databases`].
     pub databases: u16,
+}
+
+impl Default for ProgramWriter {
+    fn default() -> Self {
+        Self::with_capacity(256)
+    }
 }
 
 impl ProgramWriter {
@@ -519,7 +532,7 @@ impl ProgramWriter {
     /// Puts the last unit, and those that are added later, into another slot of the shard. `start` is the [length](Self::len_bytes) that
     /// the units had before the last one, which is not the first.
     pub fn change_slot(&mut self, start: usize, slot: u16) {
-        let kind_at = start + size_of::<u32>();
+        let kind_at = PLAIN_HEAD_LEN + start + size_of::<u32>();
         self.units[kind_at] |= CHANGES_SLOT;
         self.units.splice(kind_at + 2..kind_at + 2, slot.to_le_bytes());
         end_string(&mut self.units, kind_at);
@@ -527,9 +540,12 @@ impl ProgramWriter {
 
     /// Creates a writer with capacity for `len_bytes` bytes of units.
     pub fn with_capacity(len_bytes: usize) -> Self {
+        let mut units = Vec::with_capacity(PLAIN_HEAD_LEN + len_bytes);
+        units.extend([0; PLAIN_HEAD_LEN]);
         Self {
-            units: Vec::with_capacity(len_bytes),
-            ..Self::default()
+            units,
+            scripts: Vec::new(),
+            databases: 0,
         }
     }
 
@@ -565,6 +581,7 @@ impl ProgramWriter {
         let offset = upload.offset;
         let id = upload.id;
         let len_bytes = len + 4;
+        self.units.reserve(PIECE_HEAD_LEN + PIECE_BYTES.min(len));
         let start = self.begin_piece(Reference { id, len_bytes }, offset);
         if offset == 0 {
             self.units.extend((len as u32).to_le_bytes());
@@ -591,21 +608,26 @@ impl ProgramWriter {
 
     /// The length of its units.
     pub fn len_bytes(&self) -> usize {
-        self.units.len()
+        self.units.len() - PLAIN_HEAD_LEN
     }
 
-    pub(super) fn finish_for_follower(&self) -> Vec<u8> {
-        [&FOLLOWERS_HEAD[..], &self.units].concat()
+    pub(super) fn finish_for_follower(mut self) -> Vec<u8> {
+        self.units[..PLAIN_HEAD_LEN].copy_from_slice(&FOLLOWERS_HEAD);
+        self.units
     }
 
     /// Encodes the program.
-    pub fn finish(&self, protocol: Protocol, asks: Asks<'_>) -> Vec<u8> {
-        let mut out = Vec::with_capacity(self.units.len() + 256);
+    pub fn finish(mut self, protocol: Protocol, asks: Asks<'_>) -> Vec<u8> {
         let flag = |is_set, flag| if is_set { flag } else { 0 };
         let flags = flag(asks.wants_events, WANTS_EVENTS)
             | flag(asks.wants_reads, WANTS_READS)
             | flag(asks.needs_counts, NEEDS_COUNTS)
             | flag(!asks.counts.is_empty(), HAS_COUNTS);
+        if self.scripts.is_empty() && asks.counts.is_empty() {
+            self.units[0] = protocol as u8 | flags;
+            return self.units;
+        }
+        let mut out = Vec::with_capacity(self.units.len() + 256);
         out.push(protocol as u8 | flags);
         let start = begin_string(&mut out);
         for script in &self.scripts {
@@ -616,7 +638,7 @@ impl ProgramWriter {
         if !asks.counts.is_empty() {
             put_string(&mut out, asks.counts);
         }
-        out.extend_from_slice(&self.units);
+        out.extend_from_slice(&self.units[PLAIN_HEAD_LEN..]);
         out
     }
 }

@@ -153,7 +153,7 @@ pub(super) fn build(
             &[]
         },
     };
-    let procedure = procedure_of(&program, (slot != NO_SLOT).then_some(slot), pipeline.protocol, asks);
+    let procedure = procedure_of(program, (slot != NO_SLOT).then_some(slot), pipeline.protocol, asks);
     seq = first;
     for place in 1..=count {
         let entry = pipeline.get_mut(seq)?;

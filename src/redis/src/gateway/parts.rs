@@ -29,7 +29,7 @@ pub(super) enum Source {
 pub(super) fn fetch(parcel: Reference, offset: usize, slot: Option<u16>) -> Submission {
     let mut program = ProgramWriter::default();
     program.add_fetch(parcel, offset);
-    Submission::Procedure(procedure_of(&program, slot, Protocol::Resp2, Asks::default()))
+    Submission::Procedure(procedure_of(program, slot, Protocol::Resp2, Asks::default()))
 }
 
 #[derive(Debug)]

@@ -15,7 +15,7 @@ use crate::value::Protocol;
 
 /// The procedure that runs some units.
 pub(crate) fn procedure_of(
-    units: &ProgramWriter,
+    units: ProgramWriter,
     slot: Option<u16>,
     protocol: Protocol,
     asks: Asks<'_>,
@@ -25,7 +25,7 @@ pub(crate) fn procedure_of(
 
 /// A procedure without units, which only concerns its session.
 pub(super) fn empty_procedure(slot: Option<u16>) -> Box<OwnedProcedure> {
-    procedure_of(&ProgramWriter::default(), slot, Protocol::Resp2, Asks::default())
+    procedure_of(ProgramWriter::default(), slot, Protocol::Resp2, Asks::default())
 }
 
 /// Replaces a procedure's program by a copy with a mark, unless it is of a kind that has no marks.
