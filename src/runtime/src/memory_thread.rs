@@ -3,6 +3,7 @@
 //!
 //! # Invariants
 //! - It purges once a second while a core is active, and for [`TRAILING_PURGES`] seconds more. Then it sleeps without a timer.
+//! - It skips those purges while long values arrive and [memory is ample](retain), but at most [`MAX_SKIPPED_PURGES`] in a row.
 //! - A core waits for it only near the memory limit, and for at most [`RELEASE_TIMEOUT`].
 
 use std::sync::OnceLock;
@@ -19,6 +20,12 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 /// The purges after the last activity. They outlast the timers that free idle buffers and old versions.
 const TRAILING_PURGES: u32 = 120;
 
+/// The periodic purges that are skipped after a call of [`retain`].
+const SKIPPED_PURGES: u32 = 2;
+
+/// The most periodic purges that are skipped in a row.
+const MAX_SKIPPED_PURGES: u32 = 10;
+
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(5);
 
 /// The requests that may wait. Further ones are dropped.
@@ -27,6 +34,7 @@ const MAX_REQUESTS: usize = 256;
 /// `None`: the thread could not be started.
 static REQUESTS: OnceLock<Option<SyncSender<Request>>> = OnceLock::new();
 static PURGES_LEFT: AtomicU32 = AtomicU32::new(0);
+static SKIPS_LEFT: AtomicU32 = AtomicU32::new(0);
 
 enum Request {
     /// Starts the timer.
@@ -59,6 +67,12 @@ pub(crate) fn note_activity() {
     }
 }
 
+/// Has the next periodic purges skipped, because the memory that is free will probably be used again. Returning it and faulting it
+/// back in takes several times as long as filling it. [`release`] is not affected.
+pub(crate) fn retain() {
+    SKIPS_LEFT.store(SKIPPED_PURGES, Ordering::Relaxed);
+}
+
 /// Has a chunk collapsed, unless too many wait.
 pub(crate) fn collapse(chunk: PlainChunk) {
     send(Request::Collapse(chunk));
@@ -88,8 +102,17 @@ fn send(request: Request) -> bool {
     sender.is_some_and(|sender| sender.try_send(request).is_ok())
 }
 
+/// Decides whether a periodic purge is skipped. `skipped` counts those that have been skipped in a row.
+fn skips_purge(skipped: &mut u32) -> bool {
+    let wanted = SKIPS_LEFT.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
+    let skips = wanted.is_ok() && *skipped < MAX_SKIPPED_PURGES;
+    *skipped = if skips { *skipped + 1 } else { 0 };
+    skips
+}
+
 fn run(requests: &Receiver<Request>) {
     let mut last_purge = Instant::now();
+    let mut skipped = 0;
     loop {
         let request = if PURGES_LEFT.load(Ordering::Relaxed) == 0 {
             requests.recv().ok()
@@ -97,7 +120,9 @@ fn run(requests: &Receiver<Request>) {
             requests.recv_timeout(timeout).ok()
         } else {
             PURGES_LEFT.fetch_sub(1, Ordering::Relaxed);
-            generation_allocator::purge();
+            if !skips_purge(&mut skipped) {
+                generation_allocator::purge();
+            }
             last_purge = Instant::now();
             None
         };

@@ -803,6 +803,7 @@ fn node_limits(config: &Config, cores: u16) -> NodeLimits {
             program_bytes: generation_host::process::program_bytes,
             socket_bytes: crate::net::buffers::held_bytes,
             release: crate::memory_thread::release,
+            retain: crate::memory_thread::retain,
             unmap_program: crate::memory_thread::unmap_program,
         }),
         ..config.memory_limits(cores)

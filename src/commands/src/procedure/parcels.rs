@@ -114,6 +114,8 @@ pub(super) struct Parcels {
     by_id: BTreeMap<u64, Parcel>,
     /// The memory that the node has free, if that is known.
     free_bytes: Option<usize>,
+    /// The length of the longest unit that has received a piece since this was last taken.
+    longest_bytes: usize,
 }
 
 impl Parcels {
@@ -129,6 +131,11 @@ impl Parcels {
             Contents::Unit(_) | Contents::Reply(..) => 0,
         });
         self.free_bytes.unwrap_or(usize::MAX).saturating_sub(reserved.sum())
+    }
+
+    /// The length of the longest unit that has received a piece since the last call, or 0.
+    pub(super) const fn take_longest_bytes(&mut self) -> usize {
+        std::mem::replace(&mut self.longest_bytes, 0)
     }
 
     /// Takes a piece of a unit. Pieces may be repeated.
@@ -154,6 +161,7 @@ impl Parcels {
             return Ok(Receipt::Wants(0));
         };
         parcel.used_at = now;
+        self.longest_bytes = self.longest_bytes.max(len_bytes);
         if let Contents::Arriving(bytes) = &mut parcel.contents {
             if piece.offset == bytes.len() {
                 bytes.extend_from_slice(piece.bytes);

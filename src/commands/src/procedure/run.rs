@@ -206,6 +206,11 @@ impl Runner {
         self.free_bytes = self.parcels.borrow().free_bytes();
     }
 
+    /// The length of the longest unit that has been arriving as a parcel since the last call, or 0.
+    pub fn take_longest_parcel_bytes(&mut self) -> usize {
+        self.parcels.borrow_mut().take_longest_bytes()
+    }
+
     /// Whether a command has been refused for lack of free memory since the last call.
     pub const fn take_shortage(&mut self) -> bool {
         std::mem::replace(&mut self.is_short, false)

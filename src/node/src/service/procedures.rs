@@ -232,6 +232,7 @@ impl Procedures {
         if self.runner.take_shortage() {
             pool.note_shortage();
         }
+        pool.note_long_write(self.runner.take_longest_parcel_bytes(), room);
     }
 
     /// The runner, for its settings.

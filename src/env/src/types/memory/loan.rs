@@ -281,6 +281,7 @@ mod tests {
                 program_bytes: || PROGRAM.get(),
                 socket_bytes: || 0,
                 release: || (),
+                retain: || (),
                 unmap_program: || (),
             };
             let claims = Claims::default();

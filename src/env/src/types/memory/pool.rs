@@ -43,6 +43,10 @@ const SHORT_COUNT_INTERVAL: Duration = Duration::from_millis(100);
 /// The time within which the allocator returns what a buffer has freed.
 const PEAK_INTERVAL: Duration = Duration::from_millis(500);
 
+/// How many times the length of a long write must be free for the allocator to keep its freed memory. That is more than the copies
+/// which any write needs, so the next one of its size is not refused because of what is kept.
+const AMPLE_COPIES: usize = 8;
+
 /// How a core learns of the process's memory.
 #[derive(Debug, Clone, Copy)]
 pub struct MemoryProbe {
@@ -54,6 +58,8 @@ pub struct MemoryProbe {
     pub socket_bytes: fn() -> u64,
     /// Has the allocator return to the system what the calling thread has freed.
     pub release: fn(),
+    /// Has the allocator keep its free memory for a few seconds more, unless that is [released](Self::release).
+    pub retain: fn(),
     /// Takes the pages of the program out of the resident size, until they are used again.
     pub unmap_program: fn(),
 }
@@ -223,6 +229,14 @@ impl Pool {
         }
     }
 
+    /// Notes that a write of so many bytes is arriving in pieces, unless that is 0. If `room` is ample, the allocator keeps its free
+    /// memory, so that the next such write takes no page faults.
+    pub fn note_long_write(&self, len_bytes: usize, room: &Room) {
+        if (1..=room.node_bytes / AMPLE_COPIES).contains(&len_bytes) {
+            (self.probe.retain)();
+        }
+    }
+
     /// Measures what is free with the budget in force. The core's buffers and logs hold `buffer_bytes`. `count` is called now and then.
     pub fn read(
         &mut self,
@@ -333,6 +347,8 @@ mod tests {
     thread_local! {
         /// The resident size, and the part of it that the allocator would return, in MiB.
         static PROCESS: Cell<(u64, u64)> = const { Cell::new((0, 0)) };
+        /// Whether the allocator was asked to keep its free memory.
+        static RETAINS: Cell<bool> = const { Cell::new(false) };
     }
 
     const BUDGET: u64 = 200 * MIB;
@@ -344,6 +360,7 @@ mod tests {
             program_bytes: || 0,
             socket_bytes: || 0,
             release: || PROCESS.set((PROCESS.get().0 - PROCESS.get().1, 0)),
+            retain: || RETAINS.set(true),
             unmap_program: || (),
         };
         let bound = MemoryBound {
@@ -393,6 +410,18 @@ mod tests {
             assert!(pool.is_due(now + Duration::from_millis(passed + 1)));
         }
         assert_eq!(pool.empty_time(), Duration::from_millis(30));
+    }
+
+    #[test]
+    fn free_memory_is_kept_for_long_writes_only_while_many_would_fit() {
+        let ([mut pool], now) = pools();
+        PROCESS.set((128, 0));
+        let room = pool.read(now, BUDGET, 0, Holdings::default);
+        let retains = [0, 40, 41].map(|len_mib| {
+            pool.note_long_write(len_mib << 20, &room);
+            RETAINS.take()
+        });
+        assert_eq!(retains, [false, true, false]);
     }
 
     #[test]

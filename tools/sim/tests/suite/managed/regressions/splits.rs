@@ -57,6 +57,7 @@ fn full_probe() -> MemoryProbe {
         socket_bytes: || 0,
         resident_bytes: || large_bound().spare_until_bytes(0, Reserve::Full),
         release: || (),
+        retain: || (),
         unmap_program: || (),
     }
 }
