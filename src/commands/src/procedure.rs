@@ -85,6 +85,11 @@ pub trait Draft {
         Ok(reply.results.first().copied().ok_or(reason))
     }
 
+    /// About how many bytes the last step has copied or hashed to write into a string, beside those that it was given.
+    fn edit_bytes(&self) -> usize {
+        0
+    }
+
     /// Runs a step that adds a piece to what the last one has written, and so needs no rights of its own.
     fn continue_step(&mut self, database: u8, step: &Step<'_>) -> Result<StepResult<'static>, String>;
 

@@ -351,19 +351,18 @@ impl Calls<'_> {
         self.work += STEP_WORK + step.key.len() / BYTES_PER_WORK;
         let result = self.draft.step(self.database, &step, &self.context.limits)?;
         let result = result.map_err(|reason| Halt::Failed(error_of(reason)))?;
-        let written = match step.action {
-            Action::Put { value, .. } => value.len(),
-            // A write into a long value copies it.
-            Action::Append { value } | Action::SetRange { value, .. } => {
-                value.len() + result.number.unsigned_abs() as usize
-            }
-            _ => 0,
-        };
-        self.work += (written + result.value.map_or(0, <[u8]>::len)) / BYTES_PER_WORK;
+        let returned = result.value.map_or(0, <[u8]>::len);
         if self.asks.wants_events && result.outcome == Outcome::Done {
             Log::of_unit(&mut self.messages, &self.context.limits, self.context.unix_ms).add_step(self.database, &step);
         }
-        Ok(take(result))
+        let taken = take(result);
+        let written = match step.action {
+            Action::Put { value, .. } => value.len(),
+            Action::Append { value } | Action::SetRange { value, .. } => value.len() + self.draft.edit_bytes(),
+            _ => 0,
+        };
+        self.work += (written + returned) / BYTES_PER_WORK;
+        Ok(taken)
     }
 
     fn rendered(&mut self, step: Step<'_>, shape: Shape) -> Result<Value<'static>, Halt> {

@@ -276,6 +276,15 @@ impl<'a> Text<'a> {
         }
     }
 
+    /// Returns about how many bytes a write at `offset` copies or hashes, beside those that it is given.
+    pub(crate) const fn edit_bytes(self, offset: usize) -> usize {
+        let old_bytes = match self {
+            Self::Paged(pages) if !pages.is_hashed_whole() => PAGE_BYTES,
+            Self::Flat(_) | Self::Paged(_) => self.len(),
+        };
+        old_bytes + offset.saturating_sub(self.len())
+    }
+
     /// Passes the bytes in `range` to `visit` in order, as one or more contiguous pieces. The range is clipped to the
     /// string's length.
     pub fn pieces(self, range: Range<usize>, mut visit: impl FnMut(&'a [u8])) {
@@ -450,6 +459,16 @@ mod tests {
         new.write(3 << 20, &[8]);
         assert_eq!(old.apart_from(&new), PAGE_BYTES as u64 + 3);
         assert_ne!(old.digest(), new.digest());
+    }
+
+    #[test]
+    fn an_edit_counts_one_page_and_its_padding_once_the_pages_have_digests() {
+        const LEN: usize = 1 << 20;
+        let mut pages = Pages::hashed_whole(&vec![7; LEN]);
+        assert_eq!(pages.text().edit_bytes(0), LEN);
+        pages.write(0, &[8]);
+        let counted = [0, LEN, 3 * LEN].map(|offset| pages.text().edit_bytes(offset));
+        assert_eq!(counted, [PAGE_BYTES, PAGE_BYTES, PAGE_BYTES + 2 * LEN]);
     }
 
     /// The digest is that of a list with the same elements, as in every release.

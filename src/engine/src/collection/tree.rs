@@ -262,21 +262,11 @@ impl Tree {
 
     /// Returns the nodes that follow this one, if it has grown too large. It may be left empty.
     fn splice_node(&mut self, ranks: Range<u64>, added: &[u8], cut: &mut Cut<'_>) -> Vec<Self> {
-        let is_shared = self.is_shared();
         let children = match &mut self.node {
             Node::Leaf(_) => return self.splice_leaf(&ranks, added, cut),
             Node::Branch(children) => children,
         };
-        if is_shared {
-            // Their reference counts are about to be written, one after the other.
-            for child in children.iter() {
-                match &child.node {
-                    Node::Leaf(run) => cpu::prefetch(&run[0]),
-                    Node::Branch(children) => cpu::prefetch(&**children),
-                }
-            }
-        }
-        let children = Arc::make_mut(children);
+        let children = unshared(children);
         let (mut place, mut start) = locate(children, self.sum, ranks.start);
         let first = place;
         let mut left = ranks.end - ranks.start;
@@ -398,6 +388,21 @@ impl Tree {
         *self = nodes.remove(0);
         nodes
     }
+}
+
+/// The children of a branch, for an edit. They are copied first if a clone shares them.
+#[inline]
+fn unshared(children: &mut Arc<Vec<Tree>>) -> &mut Vec<Tree> {
+    if Arc::strong_count(children) > 1 {
+        // Their reference counts are about to be written, one after the other.
+        for child in children.iter() {
+            match &child.node {
+                Node::Leaf(run) => cpu::prefetch(&run[0]),
+                Node::Branch(children) => cpu::prefetch(&**children),
+            }
+        }
+    }
+    Arc::make_mut(children)
 }
 
 /// The run of a leaf that has this sum.

@@ -155,6 +155,8 @@ pub struct Unit {
     counts: Counts,
     /// The growth of the shard from the writes that have been encoded. For a long unit it covers all parts.
     growth: ending::Growth,
+    /// The result of [`Unit::edit_bytes`].
+    edit_bytes: usize,
     /// Empty edit buffers, for reuse.
     buffers: Vec<Vec<u8>>,
     /// The piece of a long element that the next part will carry.

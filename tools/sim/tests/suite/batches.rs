@@ -178,6 +178,20 @@ fn native_writes_of_strings_share_a_procedure_which_ends_before_one_that_needs_p
 }
 
 #[test]
+fn edits_of_a_long_string_share_a_procedure() {
+    let (mut cluster, leader) = cluster(format::NEWEST);
+    let connection = connect(&mut cluster.sim, leader, 0);
+    let padded = call(&mut cluster.sim, connection, &["SETRANGE long 899999 x".to_owned()]);
+    assert_eq!(padded, [Resp::Integer(900_000)]);
+    let before = procedures(&mut cluster, leader);
+    let edits = ["APPEND long x", "SETRANGE long 5000 y"].repeat(10);
+    let edits: Vec<_> = edits.into_iter().map(str::to_owned).collect();
+    let lengths = (900_001..=900_010).flat_map(|len| [len, len]).map(Resp::Integer);
+    assert_eq!(call(&mut cluster.sim, connection, &edits), lengths.collect::<Vec<_>>());
+    assert_eq!(procedures(&mut cluster, leader) - before, 1);
+}
+
+#[test]
 fn a_job_is_credited_to_the_member_that_took_it() {
     let (mut cluster, [leader, ..]) = cluster_with(|setup| {
         let database = &mut setup.databases[0];

@@ -21,15 +21,11 @@ impl Tree {
         loop {
             *work += own.len() + others.len();
             if height == other_height {
-                let addresses = |nodes: &[&Self]| {
-                    let mut addresses: Vec<usize> = nodes.iter().map(|node| node.address()).collect();
-                    addresses.sort_unstable();
-                    addresses
-                };
-                let own_addresses = addresses(&own);
-                let other_addresses = addresses(&others);
-                own.retain(|node| other_addresses.binary_search(&node.address()).is_err());
-                others.retain(|node| own_addresses.binary_search(&node.address()).is_err());
+                // Only `own` and the shared nodes are sorted, because after a long append `others` has far more.
+                let own_addresses = sorted_addresses(own.iter().copied());
+                let is_shared = |node: &mut &Self| own_addresses.binary_search(&node.address()).is_ok();
+                let shared = sorted_addresses(others.extract_if(.., is_shared));
+                own.retain(|node| shared.binary_search(&node.address()).is_err());
             }
             let level = height.max(other_height);
             if level == 0 || own.is_empty() || own.len() + others.len() > most_nodes {
@@ -84,6 +80,12 @@ impl Tree {
             Node::Branch(children) => Arc::as_ptr(children).addr(),
         }
     }
+}
+
+fn sorted_addresses<'a>(nodes: impl Iterator<Item = &'a Tree>) -> Vec<usize> {
+    let mut addresses: Vec<usize> = nodes.map(Tree::address).collect();
+    addresses.sort_unstable();
+    addresses
 }
 
 #[cfg(test)]

@@ -3,11 +3,10 @@
 //! A page is never edited. A write builds its successor from the old bytes and the new ones, so each byte is copied once and hashed once.
 
 use std::ops::Range;
-use std::sync::Arc;
 
 use super::block::Block;
 use super::sum::{Order, Sum};
-use super::{Node, Tree, branches, locate, run_in, total};
+use super::{Node, Tree, branches, locate, run_in, total, unshared};
 use crate::collection::element;
 use crate::memory::Filling;
 
@@ -40,7 +39,7 @@ impl Tree {
         self.sum = match &mut self.node {
             Node::Leaf(block) => Sum::of(run_in(block, self.sum), Order::Position),
             Node::Branch(children) => {
-                Arc::make_mut(children).iter_mut().for_each(Self::hash);
+                unshared(children).iter_mut().for_each(Self::hash);
                 total(children)
             }
         };
@@ -59,7 +58,7 @@ impl Tree {
                 *self = next_page(value);
             }
             Node::Branch(children) => {
-                let children = Arc::make_mut(children);
+                let children = unshared(children);
                 let (mut place, mut start) = locate(children, self.sum, ranks.start);
                 let mut left = ranks.end - ranks.start;
                 while left > 0 {
@@ -89,7 +88,7 @@ impl Tree {
         let Node::Branch(children) = &mut self.node else {
             return pages;
         };
-        let mut children = std::mem::take(Arc::make_mut(children));
+        let mut children = std::mem::take(unshared(children));
         let siblings = children.last_mut().map_or_default(|last| last.grow(pages));
         children.extend(siblings);
         self.become_first(branches(children))

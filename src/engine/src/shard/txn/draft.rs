@@ -17,7 +17,7 @@ use crate::arena::Ref;
 use crate::atomic::answer::bare_len;
 use crate::atomic::effects::{Origin, Unchanged};
 use crate::atomic::{Answer, Bounds};
-use crate::collection::pages::{FLAT_BYTES, Pages, Text, put_patch};
+use crate::collection::pages::{FLAT_BYTES, Pages, Text};
 use crate::collection::{Elements, Size};
 use crate::command::Victim;
 use crate::config::{MAX_STRING_BYTES, MAX_VALUE_BYTES};
@@ -86,20 +86,20 @@ pub(crate) enum Value<'a> {
     /// A new string, with the lengths at its start and end that are unchanged since before the transaction.
     String(Cow<'a, [u8]>, Unchanged),
     /// A long string that shares pages with its origin.
-    Patched(Box<Patched>),
+    Patched(Box<Patched<'a>>),
     /// A collection.
     Collection(Box<Contents<'a>>),
 }
 
 /// A long string that was edited page by page, or moved from another key.
 #[derive(Debug)]
-pub(crate) struct Patched {
+pub(crate) struct Patched<'a> {
     /// The resulting string.
     pub(in crate::shard) pages: Pages,
     /// The string to which `patches` apply. Another key is identified by its row.
     pub(in crate::shard) origin: Origin<usize>,
-    /// The encoded writes that turn the origin into `pages`.
-    pub(in crate::shard) patches: Vec<u8>,
+    /// The writes that turn the origin into `pages`, each with its offset. Only a unit encodes them, for the log.
+    pub(in crate::shard) patches: Vec<(usize, Cow<'a, [u8]>)>,
 }
 
 impl<'a> Value<'a> {
@@ -239,6 +239,8 @@ pub(crate) struct Draft<'s, 'a> {
     pub(in crate::shard) due: Option<Victim>,
     /// Bytes of values that the steps have returned or built.
     pub(in crate::shard) copied: usize,
+    /// The sum of [`Text::edit_bytes`] for the steps' writes into strings. It measures work, and limits nothing.
+    pub(in crate::shard) edit_bytes: usize,
     /// The limit on `copied`.
     allowance: usize,
     /// Length of the answer without its values.
@@ -261,6 +263,7 @@ impl<'s, 'a> Draft<'s, 'a> {
             last_writer: 0,
             due: None,
             copied: 0,
+            edit_bytes: 0,
             allowance,
             bare_len: 0,
             returned: 0,
@@ -427,15 +430,20 @@ impl<'s, 'a> Draft<'s, 'a> {
     }
 
     /// Writes `part` into a row's string at `offset`, and pads the string with zeros if necessary.
-    fn splice(&mut self, row: usize, offset: usize, part: &[u8]) -> Result<(), StepOutcome> {
+    fn splice(&mut self, row: usize, offset: usize, part: &'a [u8]) -> Result<(), StepOutcome> {
         let end = offset + part.len();
         let lifetime = self.rows[row].lifetime();
+        let edit_bytes = self.rows[row]
+            .value(self.shard)
+            .unwrap_or(Text::EMPTY)
+            .edit_bytes(offset);
         if self.shard.has_page_edits && end.max(self.len(row)) > FLAT_BYTES {
             self.check_edited_len(end)?;
             self.copy(0, end - offset.min(self.len(row)))?;
             let mut patched = self.take_pages(row);
             patched.pages.write(offset, part);
-            put_patch(&mut patched.patches, offset, Text::Flat(part));
+            patched.patches.push((offset, part.into()));
+            self.edit_bytes += edit_bytes;
             self.write(row, Value::Patched(patched), lifetime);
             return Ok(());
         }
@@ -448,6 +456,7 @@ impl<'s, 'a> Draft<'s, 'a> {
         };
         let mut value = self.take_value(row, end)?;
         value[offset..end].copy_from_slice(part);
+        self.edit_bytes += edit_bytes;
         self.write(row, Value::String(value.into(), unchanged), lifetime);
         Ok(())
     }
@@ -458,15 +467,16 @@ impl<'s, 'a> Draft<'s, 'a> {
     }
 
     /// Takes a row's string as pages. The caller must write or remove the row next.
-    fn take_pages(&mut self, row: usize) -> Box<Patched> {
+    fn take_pages(&mut self, row: usize) -> Box<Patched<'a>> {
         let stored = self.rows[row].stored;
         let mut patches = Vec::new();
         let (pages, origin) = match (self.rows[row].entry.take().map(|entry| entry.value), stored) {
             (Some(Value::Patched(earlier)), _) => return earlier,
             (Some(Value::Stored), Some(entry)) => (self.shard.store.view(entry).value.to_pages(), Origin::Own),
             (Some(Value::String(string, _)), _) => {
-                put_patch(&mut patches, 0, Text::Flat(&string));
-                (Pages::new(&string), Origin::Empty)
+                let pages = Pages::new(&string);
+                patches.push((0, string));
+                (pages, Origin::Empty)
             }
             _ => (Pages::new(&[]), Origin::Empty),
         };

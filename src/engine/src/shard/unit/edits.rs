@@ -69,8 +69,15 @@ impl Unit {
             Ok(result) if result.outcome == StepOutcome::TooLarge => Err(result.outcome),
             result => result,
         };
+        self.edit_bytes = draft.edit_bytes;
         self.commit(draft.rows, shard, result.is_ok())?;
         Ok(result)
+    }
+
+    /// Returns about how many bytes the last [step](Unit::step) has copied or hashed to write into a string, beside
+    /// those that it was given.
+    pub const fn edit_bytes(&self) -> usize {
+        self.edit_bytes
     }
 
     #[inline]
@@ -462,7 +469,13 @@ impl Unit {
 
     /// Records that the key at `place`, which holds `old`, gets a long string. If that comes from another key,
     /// `lineage` describes it.
-    fn note_patches(&mut self, place: usize, old: Text<'_>, patched: &Patched, lineage: Option<&(Source, Vec<u8>)>) {
+    fn note_patches(
+        &mut self,
+        place: usize,
+        old: Text<'_>,
+        patched: &Patched<'_>,
+        lineage: Option<&(Source, Vec<u8>)>,
+    ) {
         match (lineage, patched.origin, &self.touched[place].source) {
             (Some((source, earlier)), ..) => self.replace(place, source.clone(), earlier),
             (None, Origin::Own, Source::Patched(_)) => {}
@@ -477,8 +490,12 @@ impl Unit {
             }
             (None, ..) => self.replace(place, Source::Patched(Origin::Empty), &[]),
         }
-        self.touched[place].edits.extend_from_slice(&patched.patches);
-        self.len_bytes += patched.patches.len();
+        let edits = &mut self.touched[place].edits;
+        let before = edits.len();
+        for (offset, bytes) in &patched.patches {
+            put_patch(edits, *offset, Text::Flat(bytes));
+        }
+        self.len_bytes += edits.len() - before;
         self.met.has_produced = true;
     }
 

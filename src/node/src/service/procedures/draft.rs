@@ -298,6 +298,10 @@ impl Draft for ProcedureDraft<'_, '_> {
         Ok(result.map(|result| StepResult { value, ..result }))
     }
 
+    fn edit_bytes(&self) -> usize {
+        self.work.unit.edit_bytes()
+    }
+
     fn continue_step(&mut self, database: u8, step: &Step<'_>) -> Result<StepResult<'static>, String> {
         let context = atomic::step_context(database, self.lengths, self.time);
         let (unit, shard) = self.admit((database, Some(step.key)), |_| Ok(()))?;
