@@ -358,7 +358,7 @@ pub struct MultiResult<'a> {
     pub index: u64,
     /// When the entry expires, in milliseconds since the Unix epoch; 0: never.
     pub expires_at_ms: u64,
-    /// The value, for a `MultiGet` that found it.
+    /// The value that a `MultiGet` found, or the [counter](crate::txn::TxnList::result_of) of an increment.
     pub value: &'a [u8],
 }
 

@@ -12,8 +12,8 @@ use crate::wire::{take, take_bytes};
 
 pub(super) const HEAD_LEN: usize = 8;
 
-/// The most bytes of a put beside its key and values: action and flags, the key's length, a test, an expiry, and the value's length.
-pub(super) const MAX_PUT_OVERHEAD: usize = 2 + 2 + 9 + 9 + 4;
+/// The most bytes of a step beside its keys and values: action and flags, the key's length, a test, an expiry, and an increment's numbers.
+pub(super) const MAX_STEP_OVERHEAD: usize = 2 + 2 + 9 + 9 + 3 * 8;
 
 /// The transaction's flag.
 pub(super) const CONTINUE_ON_ERROR: u8 = 1;

@@ -840,7 +840,8 @@ fn result<'a>(meta: &ReplyMeta, options: &ReplyOptions<'_>, value: &'a [u8]) -> 
 fn replace_txn_reply(results: &mut BytesMut, start: usize) {
     let reply = MultiResult::decode_all(&results[start..]).next().and_then(Result::ok);
     let reply = reply.expect("invariant: a core of this node has encoded the result");
-    let result = TxnList::result_of(&reply);
+    let mut counter = [0; _];
+    let result = TxnList::result_of(&reply, &mut counter);
     results.truncate(start);
     result.encode(results);
 }
