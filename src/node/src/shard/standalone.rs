@@ -78,7 +78,7 @@ impl Standalone {
         self.machine.shard_mut()
     }
 
-    /// The whole state, for taking an image.
+    /// The whole state.
     pub(crate) fn machine_mut(&mut self) -> &mut Machine {
         &mut self.machine
     }

@@ -20,6 +20,8 @@ impl Executor<'_> {
         }
         if !batch.operations.is_empty() {
             self.stats.writes += batch.operations.len() as u64;
+            let operations = batch.operations.iter().map(|(_, operation)| operation);
+            standalone.machine_mut().prefetch(operations);
             let writes = batch.operations.drain(..);
             standalone.write(times, writes.map(|(origin, operation)| (Some(origin), operation)));
             self.answer_writes(shard, standalone);

@@ -73,6 +73,8 @@ impl<K: From<Origin>> Proposer<K> {
             if operations.is_empty() {
                 return unlogged.apply_commands(commands, hashes);
             }
+            let pending = operations.iter().map(|(_, operation)| operation);
+            unlogged.machine.prefetch(pending);
             let commands = commands.drain(..).map(|(waiter, command)| (waiter, command.into()));
             let all = commands.chain(operations.drain(..));
             unlogged.apply(all.map(|(waiter, operation)| (Some(waiter), operation)));
