@@ -5,6 +5,7 @@ mod body;
 mod collection;
 mod command;
 mod conditions;
+mod decimal;
 mod document;
 mod element;
 mod idempotency;

@@ -48,18 +48,18 @@ impl Answer {
 
     /// Its body, without a copy.
     pub fn body(&self) -> Bytes {
-        self.0.payload.slice_ref(self.reply().body)
+        self.slice(self.reply().body)
     }
 
-    /// Turns the refusal of a `Get` into `NotFound`, if that is a [failure miss](Outage::is_miss). Its consistency code still says so.
+    /// A part of its body, without a copy.
+    pub(crate) fn slice(&self, part: &[u8]) -> Bytes {
+        self.0.payload.slice_ref(part)
+    }
+
+    /// Turns the refusal of a `Get` into its [`failure_miss`], if it is one.
     pub(crate) fn or_failure_miss(self) -> Self {
-        let mut reply = self.reply();
-        if !Outage::of(&reply.meta).is_some_and(|outage| outage.is_miss) {
-            return self;
-        }
-        reply.meta.status = Status::NotFound.code();
-        reply.options.message = Some("the key's shard has failed, so it counts as absent; its value may yet return");
-        Self::of(&reply)
+        let miss = failure_miss(&self.reply()).map(|miss| Self::of(&miss));
+        miss.unwrap_or(self)
     }
 
     /// Turns any status but `Ok` into an error.
@@ -69,6 +69,15 @@ impl Answer {
             _ => Err(ApiError::of_reply(&self.reply())),
         }
     }
+}
+
+/// The refusal of a `Get` as `NotFound`, if it is a [failure miss](Outage::is_miss). Its consistency code still says so.
+pub(crate) fn failure_miss<'r>(refusal: &Reply<'r>) -> Option<Reply<'r>> {
+    Outage::of(&refusal.meta).filter(|outage| outage.is_miss)?;
+    let mut miss = *refusal;
+    miss.meta.status = Status::NotFound.code();
+    miss.options.message = Some("the key's shard has failed, so it counts as absent; its value may yet return");
+    Some(miss)
 }
 
 /// Where the cores deliver their messages. Their number is bounded by the pipes' windows.

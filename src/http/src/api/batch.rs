@@ -6,21 +6,25 @@
 mod group;
 mod run;
 mod step;
+mod values;
 
+use std::borrow::Cow;
 use std::fmt;
 use std::marker::PhantomData;
 
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
 use generation_client::Condition as Test;
 use generation_proto::RequestOptions;
 use http::header;
-use serde::de::{DeserializeOwned, Deserializer, Error as _, SeqAccess, Visitor};
+use serde::de::{Deserializer, Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use self::run::Run;
-use self::step::Step;
+use self::step::{Answered, Step};
+use self::values::Values;
 use super::body;
 use super::conditions::Preconditions;
 use super::idempotency::{IDEMPOTENCY_KEY, Keyed};
@@ -33,16 +37,27 @@ use crate::state::{AppState, Routes};
 
 const MAX_OPERATIONS: usize = 1_000;
 
+/// The longest body whose memory the steps share, in bytes. A longer one is freed before they run, because they may need little of it.
+const SHARED_BODY_BYTES: usize = 1 << 20;
+
+/// The usual length of a result beside its key and value, in bytes.
+const RESULT_BYTES: usize = 176;
+
 pub(super) const PARAMS: &[Param] = &[DATABASE, CONSISTENCY, SESSION_TOKEN, TIMEOUT, IDEMPOTENCY_KEY];
 
 /// The body of a batch.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct Batch {
-    #[serde(deserialize_with = "bounded::<_, _, MAX_OPERATIONS>")]
+struct Batch<'a> {
+    #[serde(borrow, deserialize_with = "bounded::<_, _, MAX_OPERATIONS>")]
     #[schema(max_items = 1000)]
-    operations: Vec<Item>,
+    operations: Vec<Item<'a>>,
 }
+
+/// A string that is borrowed from the body, unless it has an escape.
+#[derive(Debug, Deserialize)]
+#[serde(transparent)]
+struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
@@ -58,15 +73,19 @@ pub(super) enum Verb {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = Operation, examples(json!({"op": "put", "key": "greeting", "value": "hello", "ttl_ms": 60000})))]
-struct Item {
+struct Item<'a> {
     #[schema(inline)]
     op: Verb,
     /// The key as text.
-    key: Option<String>,
+    #[serde(borrow)]
+    #[schema(value_type = Option<String>)]
+    key: Option<Text<'a>>,
     /// The key in base64, instead of `key`.
     key_b64: Option<String>,
     /// put: the value as text.
-    value: Option<String>,
+    #[serde(borrow)]
+    #[schema(value_type = Option<String>)]
+    value: Option<Text<'a>>,
     /// put: the value in base64, instead of `value`.
     value_b64: Option<String>,
     /// put, touch: the time to live; without it the entry does not expire. incr: that of a counter which it creates.
@@ -99,7 +118,8 @@ struct Item {
 }
 
 /// The results of a batch, in the order of its operations.
-#[derive(Serialize, ToSchema)]
+#[derive(ToSchema)]
+#[expect(dead_code, reason = "the type only describes a body")]
 struct Results<'a> {
     results: Vec<ItemResult<'a>>,
 }
@@ -107,7 +127,7 @@ struct Results<'a> {
 /// The result of one operation.
 #[derive(Serialize, ToSchema)]
 #[serde(untagged)]
-#[expect(clippy::large_enum_variant, reason = "nearly every result is the large one")]
+#[expect(dead_code, reason = "the type only describes a body")]
 enum ItemResult<'a> {
     Done(Row<'a>),
     Failed(Failed<'a>),
@@ -145,7 +165,8 @@ pub(super) async fn batch(
     }
     let keyed = Keyed::of(&parts.headers, caller.identity())?;
     let mut received = body::read(&state, &caller, &parts.headers, body).await?;
-    let batch: Batch = parse(&std::mem::take(&mut received.bytes)).map_err(|error| {
+    let json = Bytes::from(std::mem::take(&mut received.bytes));
+    let batch: Batch<'_> = parse(&json).map_err(|error| {
         let error: String = error.to_string().chars().take(300).collect();
         ApiError::invalid(format!(
             "the body must be {{\"operations\": [{{\"op\": …, \"key\": …}}]}}: {error}"
@@ -153,51 +174,45 @@ pub(super) async fn batch(
     })?;
     let routes = state.routes(&caller, 0).await?;
     let placement = caller.routing().placement;
-    let validate = |(place, item): (usize, Item)| {
-        item.validate(options, (&consistency, &routes), |key| {
-            routes.slots.shard_of_slot(placement.slot_of(options.database, key))
-        })
-        .map_err(|error| ApiError {
+    let shard_of = |key: &[u8]| routes.slots.shard_of_slot(placement.slot_of(options.database, key));
+    let mut steps = Vec::with_capacity(batch.operations.len());
+    for (place, item) in batch.operations.into_iter().enumerate() {
+        let step = item.validate(&json, options, (&consistency, &routes), shard_of);
+        steps.push(step.map_err(|error| ApiError {
             message: format!("operations[{place}]: {}", error.message),
             ..error
-        })
-    };
-    let steps: Result<Vec<Step>, _> = batch.operations.into_iter().enumerate().map(validate).collect();
-    let mut steps = steps?;
-    let run = Run::new(&state, &caller);
+        })?);
+    }
+    drop(json);
+    let run = Run::new(&caller);
     let is_keyed = keyed.is_some();
     if let Some(keyed) = keyed {
         run.claim(keyed, &mut steps, &routes).await?;
     }
-    let answers = run.execute(&steps).await;
-    let outcomes: Vec<_> = steps
-        .iter()
-        .zip(&answers)
-        .map(|(step, answer)| step.outcome(answer))
-        .collect();
-    let results = steps.iter().zip(&outcomes).map(|(step, outcome)| {
-        let row = outcome.as_ref().map_err(ApiError::clone).and_then(|(reply, result)| {
-            match step.extended.as_ref().zip(result.as_ref()) {
-                Some(((op, _), result)) => Ok(Row::of_result(op, result, &reply.meta, &routes)),
-                None => Row::of_reply(&step.key, reply, step.options.ttl_ms, &routes),
-            }
-        });
-        match row {
-            Ok(row) => ItemResult::Done(row),
-            Err(error) => ItemResult::Failed(Failed {
-                key: Key::new(&step.key),
-                error: if is_keyed { error.under_key() } else { error },
-            }),
-        }
-    });
-    let mut json = Vec::new();
-    row::append(
-        &mut json,
-        &Results {
-            results: results.collect(),
-        },
-    );
+    let mut values = Values::new(state.budget(&caller), state.config().max_body_bytes);
+    let answers = run.execute(&steps, &mut values).await;
+    let json = encode_results(&steps, answers, &routes, is_keyed);
     Ok(([(header::CONTENT_TYPE, "application/json")], json).into_response())
+}
+
+/// The JSON of [`Results`]. Each result is written as soon as it is made, so that only one is in memory.
+fn encode_results(steps: &[Step], answers: Vec<Answered>, routes: &Routes, is_keyed: bool) -> Vec<u8> {
+    let keys_bytes: usize = steps.iter().map(|step| step.key.len() + RESULT_BYTES).sum();
+    let values_bytes: usize = answers.iter().flatten().map(|done| done.body.len()).sum();
+    let mut json = Vec::with_capacity(keys_bytes + values_bytes);
+    json.extend_from_slice(b"{\"results\":[");
+    for (place, (step, answer)) in steps.iter().zip(answers).enumerate() {
+        if place > 0 {
+            json.push(b',');
+        }
+        if let Err(error) = answer.and_then(|done| step.append_result(&mut json, &done, routes)) {
+            let key = Key::new(&step.key);
+            let error = if is_keyed { error.under_key() } else { error };
+            row::append(&mut json, &Failed { key, error });
+        }
+    }
+    json.extend_from_slice(b"]}");
+    json
 }
 
 impl Verb {
@@ -213,10 +228,11 @@ impl Verb {
     }
 }
 
-impl Item {
-    /// `options` are those of the whole batch.
+impl Item<'_> {
+    /// `json` is the body that it was read from, and `options` are those of the whole batch.
     fn validate(
         mut self,
+        json: &Bytes,
         options: RequestOptions,
         (consistency, routes): (&params::Reads, &Routes),
         shard_of: impl Fn(&[u8]) -> u16,
@@ -243,7 +259,7 @@ impl Item {
             ("max", self.max.is_some(), &[Incr]),
         ])?;
         let condition = self.condition()?;
-        let key = binary("key", self.key, self.key_b64)?;
+        let key = field_of(json, "key", self.key, self.key_b64)?;
         params::check_key(&key)?;
         let shard = shard_of(&key);
         let mut step = Step {
@@ -252,8 +268,8 @@ impl Item {
             has_one_copy: routes.has_one_copy(shard),
             key,
             value: match self.op {
-                Put => binary("value", self.value, self.value_b64)?,
-                _ => Vec::new(),
+                Put => field_of(json, "value", self.value, self.value_b64)?,
+                _ => Bytes::new(),
             },
             delta: self.by.unwrap_or(1),
             options,
@@ -301,8 +317,18 @@ impl Item {
 }
 
 /// Skips the byte order mark that Windows tools write.
-pub(super) fn parse<T: DeserializeOwned>(json: &[u8]) -> serde_json::Result<T> {
-    serde_json::from_slice(json.strip_prefix("\u{feff}".as_bytes()).unwrap_or(json))
+pub(super) fn parse<'a, T: Deserialize<'a>>(json: &'a [u8]) -> serde_json::Result<T> {
+    // One check of the whole text is quicker than one of each string.
+    let json = str::from_utf8(json).map_err(serde_json::Error::custom)?;
+    serde_json::from_str(json.strip_prefix('\u{feff}').unwrap_or(json))
+}
+
+/// A [`binary`] field of the body `json`, without a copy where that is possible.
+fn field_of(json: &Bytes, name: &str, text: Option<Text<'_>>, encoded: Option<String>) -> Result<Bytes, ApiError> {
+    match (text.map(|text| text.0), encoded) {
+        (Some(Cow::Borrowed(text)), None) if json.len() <= SHARED_BODY_BYTES => Ok(json.slice_ref(text.as_bytes())),
+        (text, encoded) => binary(name, text.map(Cow::into_owned), encoded).map(Bytes::from),
+    }
 }
 
 /// A field that is given as text or, under `NAME_b64`, in base64.

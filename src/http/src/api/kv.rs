@@ -453,6 +453,6 @@ fn describe(headers: &mut HeaderMap, reply: &Reply<'_>, routes: &Routes) {
     if reply.meta.version != 0 {
         headers.insert(header::ETAG, value(format!("\"{}\"", reply.meta.version)));
     }
-    let token = value(row::session_token(&reply.meta, routes));
+    let token = value(row::session_token(&reply.meta, routes).to_string());
     headers.insert(const { HeaderName::from_static("generation-session-token") }, token);
 }

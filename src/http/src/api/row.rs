@@ -9,6 +9,7 @@ use generation_proto::{Consistency, Opcode, Reply, ReplyMeta, Status};
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use super::decimal::{Decimal, Token};
 use crate::error::ApiError;
 use crate::state::Routes;
 
@@ -70,7 +71,8 @@ pub(super) struct Row<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) value_bytes: Option<u32>,
     /// The entry's version; "0" if there is none.
-    version: String,
+    #[schema(value_type = String)]
+    version: Decimal,
     /// The remaining time to live.
     ttl_ms: Option<u64>,
     /// The expiry, in milliseconds since the Unix epoch.
@@ -79,11 +81,13 @@ pub(super) struct Row<'a> {
     /// The key's shard.
     shard: u16,
     /// The shard's log index that the result reflects.
-    index: String,
+    #[schema(value_type = String)]
+    index: Decimal,
     /// The consistency that was achieved.
     consistency: &'static str,
     /// For later reads with `consistency=session`.
-    session_token: String,
+    #[schema(value_type = String)]
+    session_token: Token,
     #[serde(flatten)]
     #[schema(inline)]
     previous: Previous<'a>,
@@ -144,11 +148,11 @@ impl<'a> Row<'a> {
             content,
             kind: None,
             value_bytes: None,
-            version: meta.version.to_string(),
+            version: Decimal(meta.version),
             ttl_ms: expires_at_ms.map(|at| at.saturating_sub(meta.server_time_ms)),
             expires_at_ms,
             shard: meta.shard,
-            index: meta.index.to_string(),
+            index: Decimal(meta.index),
             consistency: consistency(meta),
             session_token: session_token(meta, routes),
             previous: Previous::default(),
@@ -203,11 +207,10 @@ pub(super) fn consistency(meta: &ReplyMeta) -> &'static str {
     Consistency::name_of_code(meta.consistency).unwrap_or("unknown")
 }
 
-pub(super) fn session_token(meta: &ReplyMeta, routes: &Routes) -> String {
-    match routes.map.shards.get(usize::from(meta.shard)) {
-        Some(shard) if meta.index != 0 => format!("{}.{}.{}", meta.shard, shard.epoch, meta.index),
-        _ => String::new(),
-    }
+pub(super) fn session_token(meta: &ReplyMeta, routes: &Routes) -> Token {
+    let shard = routes.map.shards.get(usize::from(meta.shard));
+    let shard = shard.filter(|_| meta.index != 0);
+    Token(shard.map(|shard| [meta.shard.into(), shard.epoch.into(), meta.index]))
 }
 
 /// Appends a value as JSON.

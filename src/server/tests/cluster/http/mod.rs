@@ -59,6 +59,7 @@ fn every_route_works(cluster: &Cluster, nodes: &[Api]) {
     assert_eq!(status["nodes"].as_array().unwrap().len(), cluster.node_count());
     api::batches(nodes);
     groups::each_operation_keeps_its_order_condition_and_result(nodes);
+    groups::a_write_has_the_same_result_in_a_group_as_alone(nodes);
     api::mistakes(&nodes[0]);
     conditions::every_form(nodes);
     atomic::options(nodes);
