@@ -45,6 +45,8 @@ pub mod request_tag {
     pub const FORWARD: u8 = 0x88;
     /// `u32`: bytes of notices that a watch on a shared stream may be sent; see [`crate::credit`]. May be ignored.
     pub const CREDIT: u8 = 0x89;
+    /// No value: a watch names only the shard of its prefix's `{tag}`; see [`crate::prefix::mark_routed`]. May be ignored.
+    pub const ROUTED: u8 = 0x8c;
     /// No value: the request was routed by the slot of an unsharded database. See [`crate::placement`]. May be ignored.
     pub const UNSHARDED: u8 = 0x90;
 }

@@ -11,7 +11,7 @@ use crate::keyspace::DATABASES;
 use crate::limits::SLOTS;
 pub use crate::options::UNSHARDED;
 use crate::options::{Consistency, next, request_tag};
-use crate::slot::slot_of;
+use crate::slot::{has_tag, slot_of};
 
 /// The slot of a sharded database.
 const NO_SLOT: u16 = u16::MAX;
@@ -76,6 +76,11 @@ impl Placement {
     #[inline]
     pub fn slot_of(&self, database: u8, key: &[u8]) -> u16 {
         self.home(database).unwrap_or_else(|| slot_of(key))
+    }
+
+    /// The slot of all keys that begin with `prefix`, if it has a whole `{tag}`. Such keys are in one slot under either placement.
+    pub fn slot_of_prefix(&self, database: u8, prefix: &[u8]) -> Option<u16> {
+        has_tag(prefix).then(|| self.slot_of(database, prefix))
     }
 
     /// [`crate::RequestOptions::database`] for a request that is routed by this placement.

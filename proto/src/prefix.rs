@@ -1,7 +1,10 @@
-//! Deleting by prefix, one bounded step of one shard at a time.
+//! Deleting by prefix, one bounded step of one shard at a time; and the option of a watch that is routed by its prefix.
 //!
 //! A client starts each shard at cursor 0 and continues with the cursor of each reply until one is the last. Cursors hold on every
 //! replica, so a deletion goes on after a failover, and a step can be repeated.
+//!
+//! A step that deletes is a log entry. A dry run without a session is a *search*: a read, which moves the cursor to the next key that has
+//! the prefix. A [`Walk`] alternates between the two, so that a stretch without such keys costs no entry.
 
 use std::time::Duration;
 
@@ -9,8 +12,11 @@ use bytes::{BufMut as _, BytesMut};
 use zerocopy::byteorder::little_endian::{U16, U32, U64};
 
 use crate::error::{ReplyError, RequestError, in_range};
+use crate::extra_option;
+use crate::frame::Frame;
 use crate::limits::{MAX_KEY_LEN, MAX_PREFIX_STEP, MAX_SHARDS};
 use crate::opcode::Opcode;
+use crate::options::request_tag;
 use crate::wire::take;
 
 /// Body of `DeletePrefix`.
@@ -105,11 +111,81 @@ impl Deleted {
     }
 }
 
+/// The requests of a deletion by prefix, or of its dry run, in one shard.
+#[derive(Debug, Clone, Copy)]
+pub struct Walk<'a> {
+    next: Option<DeletePrefix<'a>>,
+    /// The keys are only counted, so every request is a search.
+    is_dry_run: bool,
+    stride: Stride,
+}
+
+impl<'a> Walk<'a> {
+    /// After a step that has deleted so many keys, the next is sent without a search. Keys are visited in the order of their hashes, so
+    /// it is all but certain to find some.
+    const DENSE_KEYS: u32 = 16;
+
+    /// Begins at the start of a shard.
+    pub fn new(shard: u16, prefix: &'a [u8], is_dry_run: bool) -> Self {
+        let stride = Stride::default();
+        let first = DeletePrefix {
+            shard,
+            // A flush is one step.
+            dry_run: is_dry_run || !prefix.is_empty(),
+            limit: stride.limit(),
+            cursor: 0,
+            prefix,
+        };
+        Self {
+            next: Some(first),
+            is_dry_run,
+            stride,
+        }
+    }
+
+    /// The next request, or `None` at the end. If it is a dry run, it is to be sent without a session.
+    pub const fn request(&self) -> Option<DeletePrefix<'a>> {
+        self.next
+    }
+
+    /// Takes the reply to [`Walk::request`], and the time that it took. Returns the keys that it adds to the deletion's count.
+    pub fn advance(&mut self, reply: Deleted, time: Duration) -> u32 {
+        let Some(sent) = self.next else { return 0 };
+        let counts = sent.dry_run == self.is_dry_run;
+        if counts {
+            self.stride.took(time);
+        }
+        let (cursor, dry_run) = if counts || reply.count == 0 {
+            (reply.next, self.is_dry_run || reply.count < Self::DENSE_KEYS)
+        } else {
+            (Some(sent.cursor), false)
+        };
+        self.next = cursor.map(|cursor| DeletePrefix {
+            dry_run,
+            limit: self.stride.limit(),
+            cursor,
+            ..sent
+        });
+        if counts { reply.count } else { 0 }
+    }
+}
+
+/// Adds the option `routed` to the encoded `Watch` that begins at `start` and ends `out`. It says that the watch names only the shard of
+/// its prefix's `{tag}`. A node then treats a change of the database's placement as it does for the watch of a key.
+pub fn mark_routed(out: &mut BytesMut, start: usize) {
+    extra_option::add(out, start, request_tag::ROUTED, &[]);
+}
+
+/// Whether a request has the option [`routed`](mark_routed).
+pub fn is_routed(frame: &Frame) -> bool {
+    extra_option::find(frame, request_tag::ROUTED).is_some()
+}
+
 /// Chooses how many entries the next step examines.
 ///
 /// Other requests wait behind the steps in flight, so steps are short. Where the round trip dwarfs their work, they grow with it.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Stride {
+struct Stride {
     /// The least time that a step has taken.
     quickest: Option<Duration>,
 }
@@ -121,7 +197,7 @@ impl Stride {
     const ENTRIES_PER_MS: u32 = 32;
 
     /// The [limit](DeletePrefix::limit) of the next step.
-    pub fn limit(self) -> u32 {
+    fn limit(self) -> u32 {
         let round_trip_ms = self.quickest.unwrap_or_default().as_millis();
         let entries = u32::try_from(round_trip_ms * u128::from(Self::ENTRIES_PER_MS));
         entries.map_or(MAX_PREFIX_STEP, |entries| {
@@ -130,7 +206,7 @@ impl Stride {
     }
 
     /// Notes how long a step took.
-    pub fn took(&mut self, time: Duration) {
+    fn took(&mut self, time: Duration) {
         self.quickest = Some(self.quickest.map_or(time, |quickest| quickest.min(time)));
     }
 }
@@ -138,6 +214,30 @@ impl Stride {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The cursor of each request and whether it is a dry run, and the sum of the counts.
+    fn walk(prefix: &[u8], is_dry_run: bool, replies: &[(u32, Option<u64>)]) -> (Vec<(u64, bool)>, u32) {
+        let mut walk = Walk::new(0, prefix, is_dry_run);
+        let mut requests = Vec::new();
+        let mut sum = 0;
+        for &(count, next) in replies {
+            requests.extend(walk.request().map(|request| (request.cursor, request.dry_run)));
+            sum += walk.advance(Deleted { count, next }, Duration::ZERO);
+        }
+        assert_eq!(walk.request(), None);
+        (requests, sum)
+    }
+
+    #[test]
+    fn a_step_deletes_only_where_keys_were_found_or_are_dense() {
+        let replies = [(0, Some(10)), (90, Some(30)), (40, Some(20)), (3, Some(35)), (0, None)];
+        let requests = vec![(0, true), (10, true), (10, false), (20, false), (35, true)];
+        assert_eq!(walk(b"p", false, &replies), (requests, 43));
+        let requests = [0, 10, 30, 20, 35].map(|cursor| (cursor, true)).to_vec();
+        assert_eq!(walk(b"p", true, &replies), (requests, 133));
+        assert_eq!(walk(b"p", false, &[(1, None); 2]), (vec![(0, true), (0, false)], 1));
+        assert_eq!(walk(b"", false, &[(5, None)]), (vec![(0, false)], 5));
+    }
 
     #[test]
     fn steps_grow_with_the_round_trip_and_not_with_a_queue() {

@@ -25,6 +25,17 @@ pub fn slot_of(key: &[u8]) -> u16 {
     checksum_of_tag(key) % SLOTS
 }
 
+/// Whether `prefix` contains a whole `{tag}`, so that every key which begins with it has the [slot](slot_of) of the prefix itself.
+///
+/// ```
+/// use generation_proto::slot::has_tag;
+/// assert!(has_tag(b"{user1000}") && has_tag(b"cart:{user1000}:"));
+/// assert!(!has_tag(b"{user1000") && !has_tag(b"{}{user1000}"));
+/// ```
+pub fn has_tag(prefix: &[u8]) -> bool {
+    hash_tag(prefix).len() < prefix.len()
+}
+
 /// One pass over a key that is too short to be read in words. `None`: it has a `{`.
 #[inline]
 fn checksum_unless_tagged(key: &[u8]) -> Option<u16> {

@@ -8,8 +8,8 @@
 //! After the code, flags and session of [`crate::batch`], little-endian:
 //! ```text
 //! 5 Txn           u8 database, i64 lead_ms, u32 max_value_len, u32 max_len, u32 body length, body
-//! 6 DeletePrefix  u8 database, u8 flags (1 dry run, 2 confined: from format 8), u16 limit, u64 cursor,
-//!                 u16 prefix length, prefix
+//! 6 DeletePrefix  u8 database, u8 flags (1 dry run, 2 confined: from format 8, 4 found: from format 12), u16 limit,
+//!                 u64 cursor, u16 prefix length, prefix; if found: u64 next cursor or 0, u16 count, count u64 hashes
 //! 7, 8 Effects    as drawn in `effects`
 //! ```
 //!
@@ -130,6 +130,44 @@ pub struct DeletePrefix<'a> {
     /// Examines only the entries of its database, and may be a [flush](Self::is_flush). Only logs of formats 5 to 7
     /// have a step without it.
     pub is_confined: bool,
+    /// The keys that the leader has found from `cursor` on. The step then examines only those.
+    pub found: Option<Found<'a>>,
+}
+
+/// The result of [`Shard::find_deleted`](crate::Shard::find_deleted). A replica needs no index of its keys to follow it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Found<'a> {
+    /// The hashes of the keys, ascending and little-endian. They are at most the step's limit.
+    pub(crate) hashes: &'a [[u8; 8]],
+    /// The cursor at which the search has ended, or 0 if it has reached the end of the shard.
+    pub(crate) next: u64,
+}
+
+impl<'a> Found<'a> {
+    pub(crate) fn hashes(self) -> impl Iterator<Item = u64> {
+        self.hashes.iter().copied().map(u64::from_le_bytes)
+    }
+
+    const fn len_bytes(self) -> usize {
+        10 + size_of_val(self.hashes)
+    }
+
+    fn is_valid(self, limit: u16) -> bool {
+        self.hashes.len() <= limit.into() && self.hashes().is_sorted_by(|a, b| a < b)
+    }
+
+    fn encode(self, out: &mut Vec<u8>) {
+        out.extend(self.next.to_le_bytes());
+        out.extend((self.hashes.len() as u16).to_le_bytes());
+        out.extend_from_slice(self.hashes.as_flattened());
+    }
+
+    fn decode(reader: &mut Reader<'a>) -> Option<Self> {
+        let next = reader.u64()?;
+        let count = reader.u16()?;
+        let (hashes, _) = reader.take(8 * usize::from(count))?.as_chunks();
+        Some(Self { hashes, next })
+    }
 }
 
 impl DeletePrefix<'_> {
@@ -155,7 +193,7 @@ impl<'a> Atomic<'a> {
         OVERHEAD
             + match &self.request {
                 Request::Txn(txn) => txn.program.bytes().len(),
-                Request::DeletePrefix(step) => step.prefix.len(),
+                Request::DeletePrefix(step) => step.prefix.len() + step.found.map_or(0, Found::len_bytes),
                 Request::Effects(effects) => effects.len_bytes(),
             }
     }
@@ -192,7 +230,11 @@ impl<'a> Atomic<'a> {
                 Request::Txn(_) => true,
                 Request::Effects(_) => self.database == 0,
                 Request::DeletePrefix(step) => {
-                    (1..=MAX_PREFIX_STEP).contains(&step.limit) && step.prefix.len() <= MAX_KEY_BYTES
+                    (1..=MAX_PREFIX_STEP).contains(&step.limit)
+                        && step.prefix.len() <= MAX_KEY_BYTES
+                        && step
+                            .found
+                            .is_none_or(|found| step.is_confined && found.is_valid(step.limit))
                 }
             }
     }
@@ -220,11 +262,16 @@ impl<'a> Atomic<'a> {
                 out.extend_from_slice(body);
             }
             Request::DeletePrefix(step) => {
-                out.push(u8::from(step.dry_run) | u8::from(step.is_confined) << 1);
+                out.push(
+                    u8::from(step.dry_run) | u8::from(step.is_confined) << 1 | u8::from(step.found.is_some()) << 2,
+                );
                 out.extend(step.limit.to_le_bytes());
                 out.extend(step.cursor.to_le_bytes());
                 out.extend((step.prefix.len() as u16).to_le_bytes());
                 out.extend_from_slice(step.prefix);
+                if let Some(found) = step.found {
+                    found.encode(out);
+                }
             }
             Request::Effects(effects) => effects.encode(out),
         }
@@ -246,7 +293,7 @@ impl<'a> Atomic<'a> {
         } else if code != code::DELETE_PREFIX {
             Request::Effects(Effects::decode(reader, code == code::STAGED_EFFECTS)?)
         } else {
-            let flags = reader.u8().filter(|flags| *flags <= 3)?;
+            let flags = reader.u8().filter(|flags| *flags <= 7)?;
             let limit = reader.u16()?;
             let cursor = reader.u64()?;
             let len = reader.u16()?;
@@ -256,6 +303,11 @@ impl<'a> Atomic<'a> {
                 limit,
                 dry_run: flags & 1 != 0,
                 is_confined: flags & 2 != 0,
+                found: if flags & 4 == 0 {
+                    None
+                } else {
+                    Some(Found::decode(reader)?)
+                },
             })
         };
         let atomic = Self {

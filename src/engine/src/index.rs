@@ -165,6 +165,23 @@ impl Index {
             .get_or(database, hash, || self.group_from(1 << database, hash, entries))
     }
 
+    /// If [`Index::group_around`] would have to make a group of which no entry `is_wanted`, returns the number of its
+    /// entries and its last hash.
+    pub(crate) fn group_without(
+        &self,
+        database: u8,
+        hash: u64,
+        entries: &impl Entries,
+        is_wanted: impl Fn(Ref) -> bool,
+    ) -> Option<(usize, u64)> {
+        if self.scanned.covers(database, hash) {
+            return None;
+        }
+        let table = &self.tables[place(database)];
+        let count = table.count_unless_any(&self.heap, hash, entries, is_wanted)?;
+        Some((count, table.last_beside(&self.heap, hash)))
+    }
+
     /// Takes a database's table away, and leaves it an empty one.
     pub(crate) fn detach(&mut self, database: u8) -> Detached {
         self.scanned.clear();

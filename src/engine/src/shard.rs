@@ -807,14 +807,29 @@ impl Shard {
     /// It examines about `max_work` entries, and at least one page of them. A page in which nothing is due counts as
     /// one entry. Repeated calls cycle through the shard, and [`Progress::Done`] marks the end of a cycle.
     pub fn propose_expired(&mut self, now_ms: u64, max_work: usize, expired: &mut Vec<Victim>) -> Progress {
-        self.sweep(now_ms, &mut SweepBudget::of_entries(max_work), expired)
+        self.sweep_step(now_ms, true, &mut SweepBudget::of_entries(max_work), expired)
     }
 
     /// Offers expired entries like [`Shard::propose_expired`], but also bounds the work of removing them. Subtracts
     /// what it uses from `budget`.
+    ///
+    /// It pauses between two cycles, so that they begin up to half a second apart, and is [`Progress::Done`] meanwhile.
+    /// Call it at each tick, and again until it is done.
     pub fn sweep(&mut self, now_ms: u64, budget: &mut SweepBudget, expired: &mut Vec<Victim>) -> Progress {
+        self.sweep_step(now_ms, self.store.is_sweep_due(now_ms), budget, expired)
+    }
+
+    fn sweep_step(
+        &mut self,
+        now_ms: u64,
+        may_begin: bool,
+        budget: &mut SweepBudget,
+        expired: &mut Vec<Victim>,
+    ) -> Progress {
         let found = |hash, version| expired.push(Victim { hash, version });
-        let done = self.store.sweep((now_ms, self.rules.followed), budget, found);
+        let done = self
+            .store
+            .sweep((now_ms, self.rules.followed), may_begin, budget, found);
         if done { Progress::Done } else { Progress::More }
     }
 
@@ -863,7 +878,7 @@ impl Shard {
         let mut last = None;
         let mut at = cursor.0;
         loop {
-            let (group, end) = self.store.group_around(at);
+            let (group, end, skipped) = self.store.group_around(at, prefix);
             let group = &group[group.partition_point(|(hash, _)| *hash < at)..];
             for &(hash, entry) in group {
                 // Entries whose hashes are equal without their coarse bits are visited together, because a cursor
@@ -881,7 +896,7 @@ impl Shard {
                     visit(key, EntryRef::new(&view));
                 }
             }
-            work += group.len().max(1);
+            work += (group.len() + skipped).max(1);
             at = end.checked_add(1)?;
             if work >= max_work && position(at) == at {
                 return Some(Cursor(at));

@@ -439,6 +439,18 @@ impl Store {
             .find(database, hash, |entry| self.entries.has_key(entry, database, key))
     }
 
+    /// Returns the entries of the selected database whose keys have this hash. They may have expired.
+    pub(crate) fn with_hash(&self, hash: u64) -> Vec<(u64, Ref)> {
+        let mut found = Vec::new();
+        self.index.find(self.database, hash, |entry| {
+            if self.entries.hash(entry) == hash && !self.is_departed(entry) && !found.contains(&(hash, entry)) {
+                found.push((hash, entry));
+            }
+            false
+        });
+        found
+    }
+
     /// Prefetches the *home bucket* of `hash`, which is the index bucket where a search for it starts.
     #[inline]
     pub(crate) fn prefetch_home(&self, database: u8, hash: u64) {
@@ -1114,8 +1126,18 @@ impl Store {
 
     /// Returns a group like [`Store::group_from`], for a scan of the selected database. The group may start before
     /// `hash`, and may include entries that a split has given away.
-    pub(crate) fn group_around(&self, hash: u64) -> (Group, u64) {
-        self.index.group_around(self.database, hash, &self.entries)
+    ///
+    /// If none of its keys has `prefix`, the group may be returned empty, which saves hashing and sorting it. The third
+    /// result is the number of entries that were left out.
+    pub(crate) fn group_around(&self, hash: u64, prefix: &[u8]) -> (Group, u64, usize) {
+        let is_wanted = |entry| self.key(entry).starts_with(prefix);
+        if !prefix.is_empty()
+            && let Some((count, last)) = self.index.group_without(self.database, hash, &self.entries, is_wanted)
+        {
+            return (Group::default(), last, count);
+        }
+        let (group, last) = self.index.group_around(self.database, hash, &self.entries);
+        (group, last, 0)
     }
 
     /// Returns a fully used chunk of the index or the arena for which no huge page has been requested yet.

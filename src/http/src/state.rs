@@ -131,6 +131,12 @@ impl Routes {
             .shard_of_slot(caller.routing().placement.slot_of(database, key))
     }
 
+    /// The shard of all keys of a database that begin with `prefix`, if that has a whole `{tag}`.
+    pub(crate) fn shard_of_prefix(&self, caller: &Caller, database: u8, prefix: &[u8]) -> Option<u16> {
+        let slot = caller.routing().placement.slot_of_prefix(database, prefix)?;
+        Some(self.slots.shard_of_slot(slot))
+    }
+
     /// The founding shard of a key of a database.
     pub(crate) fn founding_shard_of(&self, caller: &Caller, database: u8, key: &[u8]) -> u16 {
         self.founding

@@ -640,7 +640,7 @@ impl Core {
         let control = self.control.as_mut();
         let agreed = control.and_then(|control| control.tick_agreement(&mut self.service, now, tick));
         self.set_agreed(agreed.as_ref());
-        self.service.tick(now, tick.elapsed, &clock, &self.env);
+        self.service.tick(now, &clock, &self.env);
         self.review_peers(now, clock.system_ms);
         self.judge_clock(now, &clock);
         if let Some(control) = &mut self.control {

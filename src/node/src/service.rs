@@ -509,7 +509,7 @@ impl Service {
             replies,
             forwarder,
             packer: packing::Packer::default(),
-            sweeper: Sweeper::new(config.node_limits.sweep_steps, config.node_limits.sweep_interval),
+            sweeper: Sweeper::default(),
             map: ShardMap::new(config, cores, is_managed, peers.clone()),
             watches: Watches::new(config.shards, &config.node_limits, histories, mailbox),
             admin: Admin::new(config, Rc::clone(&databases)),
@@ -768,6 +768,7 @@ impl Service {
                             database: decoded.options.database,
                             has_edits: request.has_edits,
                             credit_bytes: generation_proto::credit::of(&request.frame),
+                            is_routed: watch.is_key || generation_proto::prefix::is_routed(&request.frame),
                         },
                         is_local,
                         Vec::new(),
@@ -870,8 +871,8 @@ impl Service {
                 .any(|account| account.allowance.is_limited())
     }
 
-    /// The periodic work of the shards, and the start of a sweep step. The last tick was `elapsed` ago.
-    pub(crate) fn tick(&mut self, now: Instant, elapsed: Duration, reading: &Reading, env: &Env) {
+    /// The periodic work of the shards, and the start of the sweep.
+    pub(crate) fn tick(&mut self, now: Instant, reading: &Reading, env: &Env) {
         self.counters.reply_bytes = self.replies.buffered_bytes();
         self.access.tick(&mut self.clients, &mut self.counters.stats);
         self.map.announcer().note_policy(self.access.version());
@@ -888,7 +889,7 @@ impl Service {
         self.packer
             .tick(&mut self.shards, &attended, self.inbox.submitted(), env);
         self.sweeper
-            .begin(&mut self.shards, &attended, elapsed, self.counters.stats.writes);
+            .begin(&mut self.shards, &attended, self.counters.stats.writes);
         self.publish((!self.shards.is_full_pass()).then_some(attended));
         self.follow_databases(Some(now));
         self.blocking.tick(blocking_context!(self, now));

@@ -153,6 +153,7 @@ fn stored_bytes_are_those_of_the_golden_file() {
             limit,
             dry_run,
             is_confined: false,
+            found: None,
         }));
     }
     recorder.note_sessions();

@@ -216,6 +216,7 @@ fn an_entry_has_the_version_of_the_first_format_with_its_operation() {
             limit: 1,
             dry_run: false,
             is_confined,
+            found: None,
         }))
     };
     let effects = |stage| atomic(Request::Effects(Effects::empty(stage, 0, None)));

@@ -30,6 +30,7 @@ pub(super) const fn of_operation(operation: &Operation<'_>) -> u8 {
         Operation::RaiseIndex(_) => format::RESTORE,
         Operation::Command { .. } => format::ATOMIC,
         Operation::Atomic(atomic) => match &atomic.request {
+            Request::DeletePrefix(step) if step.found.is_some() => format::SAFE_DEFAULTS,
             Request::DeletePrefix(step) if step.is_confined => format::PAGES,
             Request::Txn(_) | Request::DeletePrefix(_) => format::ATOMIC,
             Request::Effects(effects) => match effects.stage {

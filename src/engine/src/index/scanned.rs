@@ -56,7 +56,7 @@ impl Scanned {
     }
 
     #[inline]
-    const fn covers(&self, database: u8, hash: u64) -> bool {
+    pub(super) const fn covers(&self, database: u8, hash: u64) -> bool {
         hash <= self.last.get() && hash >= self.first.get() && database == self.database.get()
     }
 }

@@ -162,6 +162,31 @@ impl Table {
         group
     }
 
+    /// The number of entries in the segment of `hash` and in its overflow, unless one of them `is_wanted`.
+    pub(super) fn count_unless_any(
+        &self,
+        heap: &SegmentHeap,
+        hash: u64,
+        entries: &impl Entries,
+        is_wanted: impl Fn(Ref) -> bool,
+    ) -> Option<usize> {
+        let overflow = self
+            .overflow
+            .range((hash, 0)..=(self.last_beside(heap, hash), Ref::MAX));
+        let mut all: Vec<Ref> = heap.segment(self.locate(hash)).refs().collect();
+        all.extend(overflow.map(|(_, entry)| entry));
+        all.iter().take(AHEAD).for_each(|&entry| entries.prefetch(entry));
+        for (at, &entry) in all.iter().enumerate() {
+            if let Some(&ahead) = all.get(at + AHEAD) {
+                entries.prefetch(ahead);
+            }
+            if is_wanted(entry) {
+                return None;
+            }
+        }
+        Some(all.len())
+    }
+
     /// Frees the segment of `hash`, appends its entries and the overflow to `out`, and returns its last hash. Nothing
     /// may be looked up in that segment's range afterwards.
     pub(super) fn drain(&mut self, heap: &mut SegmentHeap, hash: u64, out: &mut Vec<Ref>) -> u64 {
@@ -333,9 +358,11 @@ impl Table {
     }
 }
 
+/// How many entries a pass over a segment prefetches.
+const AHEAD: usize = 16;
+
 /// Every entry of a segment with its hash.
 fn hashed(heap: &SegmentHeap, number: u32, entries: &impl Entries) -> Vec<(u64, Ref)> {
-    const AHEAD: usize = 16;
     let mut hashed: Vec<(u64, Ref)> = Vec::with_capacity(usize::from(heap.infos[number as usize].entries));
     hashed.extend(heap.segment(number).refs().map(|entry| (0, entry)));
     hashed

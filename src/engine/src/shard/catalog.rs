@@ -89,6 +89,7 @@ mod tests {
             limit: 1,
             dry_run: false,
             is_confined: true,
+            found: None,
         };
         execute(&mut machine, Request::DeletePrefix(flush));
         machine.commit_entry();

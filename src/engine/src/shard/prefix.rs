@@ -3,18 +3,38 @@
 //! The deletion goes in hash order, and a step ends after a number of entries or bytes. Neither depends on the layout
 //! of a replica's index, so all replicas delete the same keys. A step compacts no more memory than a single write does,
 //! and leaves the rest to [`Shard::repack`].
+//!
+//! The index of an ordered database finds the keys faster, but a replica may not have completed it. So the leader
+//! [finds them](Shard::find_deleted), and logs their hashes with the step.
 
 use generation_mutants::mutants::{Mutant, active};
 
-use super::{Change, ChangeKind, Prior, Shard};
-use crate::atomic::{Answer, DeletePrefix};
+use super::{Change, ChangeKind, Cursor, EntryRef, Prior, Shard};
+use crate::atomic::{Answer, DeletePrefix, Found};
 use crate::version::Version;
 
 /// Total cost of matching entries after which a step ends. Removing an entry hashes its value, so the work grows with
 /// its size.
 const STEP_BYTES: u64 = 1 << 20;
 
+/// Number of entries that the leader examines to find the keys of one step.
+const SEARCH_WORK: usize = 16 << 10;
+
 impl Shard {
+    /// Returns `step` with the next keys of the selected database that have its prefix, up to its limit. It must be the
+    /// next operation that is applied, and must not be a flush. `hashes` is an empty buffer.
+    pub fn find_deleted<'a>(&self, step: &DeletePrefix<'a>, hashes: &'a mut Vec<[u8; 8]>) -> DeletePrefix<'a> {
+        let note = |key: &[u8], _: EntryRef<'_>| hashes.push(self.hash(key).to_le_bytes());
+        let limit = step.limit.into();
+        let next = self.scan(step.cursor.into(), step.prefix, limit, usize::MAX, SEARCH_WORK, note);
+        hashes.dedup();
+        let next = next.map_or(0, Cursor::get);
+        DeletePrefix {
+            found: Some(Found { hashes, next }),
+            ..*step
+        }
+    }
+
     /// Applies one step, and calls `notify` with each removal. Returns `None` if the step is a flush that must wait for a
     /// long unit.
     pub(crate) fn delete_prefix(
@@ -70,7 +90,13 @@ impl Shard {
             u16::MAX
         };
         loop {
-            let (group, end) = self.store.group_from(databases, at);
+            let (group, end) = match step.found {
+                Some(found) => {
+                    let group = found.hashes().flat_map(|hash| self.store.with_hash(hash));
+                    (group.collect(), found.next.wrapping_sub(1))
+                }
+                None => self.store.group_from(databases, at),
+            };
             for (hash, entry) in group {
                 // A cursor cannot point between entries of equal hash.
                 if (examined >= usize::from(step.limit) || bytes >= STEP_BYTES) && last != Some(hash) {
@@ -88,10 +114,10 @@ impl Shard {
                     matches.push((hash, self.store.view(entry).version));
                 }
             }
-            let Some(next) = end.checked_add(1) else {
-                return (matches, None);
-            };
-            at = next;
+            match end.checked_add(1) {
+                Some(next) if step.found.is_none() => at = next,
+                next => return (matches, next),
+            }
         }
     }
 }

@@ -1,5 +1,5 @@
 //! Finds expired entries when a write needs room, so that they are removed before live entries are evicted. The
-//! periodic [sweep](super::sweep) finds them too, but possibly much later.
+//! periodic [sweep](super::sweep) finds them too, but up to half a second later.
 //!
 //! Each page of the arena records a lower bound of its entries' expiry times. The search cycles through the pages, and
 //! reads only those whose bound has passed. One pass over all pages is a *round*.

@@ -5,6 +5,9 @@
 //! the log.
 //!
 //! # Invariants
+//! - [`Store::is_sweep_due`] holds less than half a second after the start of the last round, and sooner after a short
+//!   round. A caller that finishes each round when it is due therefore finds an entry within half a second of its
+//!   expiry, plus the time of a round.
 //! - A step ends when it has examined or found enough, in the middle of a page if necessary.
 //! - A hash with more expired fields than one `Expire` command removes is *unfinished*. It is reported again without
 //!   waiting for the next round.
@@ -29,10 +32,18 @@ const MAX_UNFINISHED: usize = 256;
 /// Minimum time between two reports of unfinished hashes. It is half of the node's tick, so that each tick reports one.
 const UNFINISHED_INTERVAL_MS: u64 = 50;
 
+/// The longest time from the start of a round until the next is due. It is less than five of the node's ticks, so that
+/// the fifth tick never misses it.
+const MAX_ROUND_INTERVAL_MS: u64 = 450;
+
+/// A round delays the next by [`PAUSE_MS`] for each time that it has examined so many entries and pages.
+const WORK_PER_PAUSE: usize = 256;
+const PAUSE_MS: u64 = 100;
+
 /// The work that a step of the expiry sweep may still do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SweepBudget {
-    /// Number of entries to examine. Each page also counts as one, and the end of a round uses up the rest.
+    /// Number of entries to examine. Each page also counts as one.
     pub entries: usize,
     /// Number of removals to offer. A long value, or a hash with many expired fields, counts as several.
     pub removals: usize,
@@ -68,10 +79,20 @@ pub(super) struct Sweep {
     page: u32,
     /// The cell at which a step stopped in the middle of a page. This round has examined the cells before it.
     cell: Ref,
+    /// When the current or the last round began.
+    began_ms: u64,
+    /// Number of entries and pages that the current or the last round has examined.
+    work: usize,
     /// Queue of the unfinished hashes, each identified by the hash of its key.
     unfinished: VecDeque<u64>,
     /// When an unfinished hash was last reported.
     last_unfinished_ms: u64,
+}
+
+impl Sweep {
+    const fn is_between_rounds(&self) -> bool {
+        self.page == 0 && self.cell == 0
+    }
 }
 
 /// Parameters of one step.
@@ -86,7 +107,15 @@ struct Step {
 }
 
 impl Store {
-    /// Takes one step, until `budget` is spent, and returns whether a round has ended.
+    /// Returns whether a round is under way, or the pause after the last one is over.
+    pub(crate) fn is_sweep_due(&self, now_ms: u64) -> bool {
+        let interval_ms = (self.sweep.work / WORK_PER_PAUSE) as u64 * PAUSE_MS;
+        !self.sweep.is_between_rounds()
+            || now_ms.abs_diff(self.sweep.began_ms) >= interval_ms.min(MAX_ROUND_INTERVAL_MS)
+    }
+
+    /// Takes one step, until `budget` is spent, and returns whether no round is left unfinished. It begins a round only
+    /// if it `may_begin` one.
     ///
     /// It offers each entry that has expired by `now_ms`, and calls `found` with its key hash and version. It also
     /// calls `found` for hashes with expired fields, but does not mark those as offered. Databases in the mask `spared`
@@ -94,6 +123,7 @@ impl Store {
     pub(crate) fn sweep(
         &mut self,
         (now_ms, spared): (u64, u16),
+        may_begin: bool,
         budget: &mut SweepBudget,
         mut found: impl FnMut(u64, Version),
     ) -> bool {
@@ -106,27 +136,38 @@ impl Store {
         if let Some(entry) = step.resumed {
             found(self.entries.hash(entry), self.version(entry));
         }
+        let is_paused = self.sweep.is_between_rounds() && !may_begin;
+        let is_done = is_paused || self.sweep_pages(step, budget, &mut found);
+        // The unfinished hash is charged last, so that one large hash cannot keep other keys from expiring.
+        if step.resumed.is_some() {
+            budget.count_removal(FIELDS_PER_STEP / FIELDS_PER_REMOVAL);
+        }
+        is_done
+    }
+
+    /// Begins or continues a round until `budget` is spent, and returns whether the round has ended.
+    fn sweep_pages(&mut self, step: Step, budget: &mut SweepBudget, found: &mut impl FnMut(u64, Version)) -> bool {
+        if self.sweep.is_between_rounds() {
+            (self.sweep.began_ms, self.sweep.work) = (step.now_ms, 0);
+        }
+        let allowed = budget.entries;
         let is_done = loop {
             let Some(cells) = self.entries.arena.page_from(self.sweep.page) else {
                 (self.sweep.page, self.sweep.cell) = (0, 0);
                 self.entries.end_sweep();
-                budget.entries = 0;
                 break true;
             };
             self.sweep.page = cells.page + 1;
             budget.count_entry();
             self.entries.has_met_expiry |= cells.earliest != NEVER;
-            if cells.earliest != NEVER && u64::from(cells.earliest) << 10 <= now_ms {
-                self.sweep_page(cells, step, budget, &mut found);
+            if cells.earliest != NEVER && u64::from(cells.earliest) << 10 <= step.now_ms {
+                self.sweep_page(cells, step, budget, found);
             }
             if budget.is_spent() {
                 break false;
             }
         };
-        // The unfinished hash is charged last, so that one large hash cannot keep other keys from expiring.
-        if step.resumed.is_some() {
-            budget.count_removal(FIELDS_PER_STEP / FIELDS_PER_REMOVAL);
-        }
+        self.sweep.work += allowed - budget.entries;
         is_done
     }
 

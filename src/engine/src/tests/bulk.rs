@@ -368,6 +368,52 @@ fn a_step_of_the_sweep_offers_fewer_entries_the_longer_they_are() {
     }
 }
 
+#[test]
+fn the_sweep_pauses_for_less_than_half_a_second_and_only_after_a_long_round() {
+    for (entries, latest_ms) in [(100_u64, 0), (20_000, 400)] {
+        let mut leader = Leader::new(ShardConfig::default());
+        // Some entries of every page expire in each tick.
+        for key in 0..entries {
+            leader.put(&key.to_le_bytes(), b"value", 5_000 + key % 20 * 100);
+        }
+        let mut expired = Vec::new();
+        let mut lateness_ms = 0;
+        for now_ms in (5_000..7_500).step_by(100) {
+            let first_ms = 5_000 + expired.len() as u64 * 20 / entries * 100;
+            let before = expired.len();
+            while leader
+                .shard
+                .sweep(now_ms, &mut SweepBudget::of_entries(500), &mut expired)
+                == Progress::More
+            {}
+            if expired.len() > before {
+                lateness_ms = lateness_ms.max(now_ms - first_ms);
+            }
+        }
+        assert_eq!((expired.len() as u64, lateness_ms), (entries, latest_ms));
+    }
+}
+
+#[test]
+fn a_scan_finds_a_few_keys_among_many_that_lack_their_prefix() {
+    let mut leader = Leader::new(ShardConfig::default());
+    for number in 0..20_000 {
+        let prefix = if number % 2_000 == 0 { "rare" } else { "usual" };
+        leader.put(format!("{prefix}:{number}").as_bytes(), b"value", 0);
+    }
+    let mut found = 0;
+    let mut pages = 0;
+    let mut next = Some(Cursor::from(0));
+    while let Some(cursor) = next {
+        next = leader
+            .shard
+            .scan(cursor, b"rare:", 100, usize::MAX, 2_000, |_, _| found += 1);
+        pages += 1;
+    }
+    assert_eq!(found, 10);
+    assert!((7..=11).contains(&pages), "{pages} pages");
+}
+
 /// Very many entries come due at once: each call does a bounded part of them, and a full round finds every one.
 #[test]
 fn expiry_of_everything_at_once_is_bounded_per_call() {

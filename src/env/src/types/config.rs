@@ -93,10 +93,8 @@ pub struct NodeLimits {
     pub drain: Duration,
     /// How long a shutdown first waits for the node's shards to move away, in a cache with one copy.
     pub evacuation: Duration,
-    /// Interval between a core's ticks, each of which takes a step of the expiry sweep. A core that rests has fewer, with longer steps.
+    /// Interval between a core's ticks, at which the expiry sweep begins its rounds. A core that rests has fewer.
     pub sweep_interval: Duration,
-    /// Steps in one full sweep of a shard.
-    pub sweep_steps: u64,
     /// The longest string or element, if that may be more than one message has; otherwise 0.
     pub max_long_len: usize,
     /// For how long one script, block or command may run.
@@ -171,7 +169,6 @@ impl Default for NodeLimits {
             drain: Duration::from_millis(750),
             evacuation: Duration::from_mins(1),
             sweep_interval: Duration::from_millis(100),
-            sweep_steps: 100,
             max_long_len: 0,
             script_time: Duration::from_secs(5),
             script_slice: Duration::from_millis(4),

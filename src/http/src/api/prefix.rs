@@ -1,4 +1,7 @@
-//! Deletion by prefix, in bounded steps of a few shards at a time.
+//! Deletion by prefix, in bounded steps of a few shards at a time. A prefix with a whole `{tag}` needs only the shard of that tag.
+//!
+//! Searches pass over the keys that lack the prefix. Under an idempotency key every step is logged instead, because only its receipt keeps a
+//! repetition from deleting the keys that were written since.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -9,7 +12,8 @@ use std::time::Instant;
 use axum::Json;
 use axum::extract::{Request, State};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use generation_proto::prefix::{DeletePrefix, Deleted, Stride};
+use generation_proto::prefix::{DeletePrefix, Deleted, Walk};
+use generation_proto::slot::has_tag;
 use generation_proto::{Operation, RequestOptions};
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -109,7 +113,11 @@ pub(super) async fn delete_prefix(
         epoch: AtomicU32::new(0),
         receipts: Mutex::default(),
     };
-    let result = run.all(&state).await;
+    let result = if has_tag(&prefix) {
+        run.tagged(&state).await
+    } else {
+        run.all(&state).await
+    };
     let count = run.count.into_inner();
     match result {
         Ok(()) => Ok(Json(Deletion { count, dry_run })),
@@ -145,27 +153,51 @@ impl Run<'_> {
         }
     }
 
+    /// Deletes in the shard of the prefix's tag, and then in the child that a split has given the tag to.
+    async fn tagged(&self, state: &AppState) -> Result<(), ApiError> {
+        let database = self.options.database;
+        let mut done = None;
+        loop {
+            let routes = state.routes(self.caller, self.epoch.load(Ordering::Relaxed)).await?;
+            // An earlier attempt may have left its receipts before a split.
+            let shard = if done.is_none() && self.keyed.is_some() {
+                routes.founding_shard_of(self.caller, database, self.first.prefix)
+            } else {
+                routes.shard_of(self.caller, database, self.first.prefix)
+            };
+            if done.replace(shard) == Some(shard) {
+                return Ok(());
+            }
+            self.shard(shard, routes.founding_count() <= shard).await?;
+        }
+    }
+
     async fn shard(&self, shard: u16, is_split_off: bool) -> Result<(), ApiError> {
+        if let Some(keyed) = &self.keyed {
+            return self.shard_with_receipts(keyed, shard, is_split_off).await;
+        }
+        let mut walk = Walk::new(shard, self.first.prefix, self.first.dry_run);
+        while let Some(step) = walk.request() {
+            let sent = Instant::now();
+            let (deleted, _) = self.step(step, self.options).await?;
+            let count = walk.advance(deleted, sent.elapsed());
+            self.count.fetch_add(count.into(), Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    async fn shard_with_receipts(&self, keyed: &Mutex<Keyed>, shard: u16, is_split_off: bool) -> Result<(), ApiError> {
         let mut next = Some(0);
-        let mut stride = Stride::default();
         while let Some(cursor) = next {
             let mut options = self.options;
-            let keyed = self.keyed.as_ref();
-            if let Some(keyed) = keyed {
-                lock(keyed).number(shard, &mut options);
-            }
-            let step = Operation::DeletePrefix(DeletePrefix {
+            lock(keyed).number(shard, &mut options);
+            let step = DeletePrefix {
                 shard,
                 cursor,
-                limit: keyed.map_or_else(|| stride.limit(), |_| KEYED_STEP_ENTRIES),
                 ..self.first
-            });
-            let sent = Instant::now();
+            };
             let (deleted, meta) = self.step(step, options).await?;
-            stride.took(sent.elapsed());
-            self.epoch.fetch_max(meta.map_epoch, Ordering::Relaxed);
-            let is_repeated =
-                keyed.is_some() && !lock(&self.receipts).insert((meta.index, meta.version, cursor)) && is_split_off;
+            let is_repeated = !lock(&self.receipts).insert((meta.index, meta.version, cursor)) && is_split_off;
             self.count
                 .fetch_add(if is_repeated { 0 } else { deleted.count.into() }, Ordering::Relaxed);
             next = deleted.next;
@@ -175,13 +207,18 @@ impl Run<'_> {
 
     async fn step(
         &self,
-        step: Operation<'_>,
+        step: DeletePrefix<'_>,
         options: RequestOptions,
     ) -> Result<(Deleted, generation_proto::ReplyMeta), ApiError> {
+        let step = Operation::DeletePrefix(step);
         let mut repetitions = 0;
         loop {
             match self.caller.call(step, options).await.and_then(crate::pipe::Answer::ok) {
-                Ok(answer) => return Ok((Deleted::decode(answer.reply().body)?, answer.reply().meta)),
+                Ok(answer) => {
+                    let reply = answer.reply();
+                    self.epoch.fetch_max(reply.meta.map_epoch, Ordering::Relaxed);
+                    return Ok((Deleted::decode(reply.body)?, reply.meta));
+                }
                 Err(error) if error.state == Outcome::InDoubt && !error.is_final() && repetitions < REPETITIONS => {
                     repetitions += 1;
                 }

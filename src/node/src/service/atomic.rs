@@ -6,6 +6,7 @@ use generation_engine::atomic::{self, Bounds, DeletePrefix, StepContext, Txn};
 use generation_engine::session::MAX_KEPT_ANSWER_BYTES;
 use generation_env::types::time::ShardTime;
 use generation_proto::limits::{MAX_KEPT_REPLY_LEN, MAX_PREFIX_STEP};
+use generation_proto::request::Scan;
 use generation_proto::txn::Body;
 use generation_proto::{Limits, prefix};
 
@@ -61,6 +62,16 @@ fn bounds(Lengths { limits, max_long_len }: Lengths, time: ShardTime) -> Bounds 
     }
 }
 
+/// The scan with which a dry run is served as a read.
+pub(super) const fn search<'a>(step: &prefix::DeletePrefix<'a>) -> Scan<'a> {
+    Scan {
+        shard: step.shard,
+        limit: step.limit,
+        cursor: step.cursor,
+        prefix: step.prefix,
+    }
+}
+
 pub(super) const fn delete_prefix<'a>(step: &prefix::DeletePrefix<'a>) -> DeletePrefix<'a> {
     DeletePrefix {
         prefix: step.prefix,
@@ -68,5 +79,6 @@ pub(super) const fn delete_prefix<'a>(step: &prefix::DeletePrefix<'a>) -> Delete
         limit: step.limit as u16,
         dry_run: step.dry_run,
         is_confined: true,
+        found: None,
     }
 }

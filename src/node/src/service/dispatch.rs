@@ -46,7 +46,7 @@ use generation_proto::trace::TraceContext;
 use generation_proto::txn::Txn;
 use generation_proto::{
     Condition as WireCondition, Consistency, Frame, Limits, Operation, Request, RequestOptions, Session, Side, Status,
-    Watch, credit,
+    Watch, credit, prefix,
 };
 
 use super::access::Access;
@@ -276,6 +276,9 @@ impl<'t> Dispatcher<'_, 't> {
             Operation::TxnRead(_) => self.read_keys(admitted, shard, What::Txn),
             Operation::Query(_) => self.read_keys(admitted, shard, What::Query),
             Operation::Load(load) => self.load(admitted, shard, &load),
+            Operation::DeletePrefix(step) if step.dry_run && options.session.is_none() => {
+                self.page(admitted, atomic::search(&step), PageKind::Search);
+            }
             Operation::DeletePrefix(step) => {
                 let step = atomic::delete_prefix(&step);
                 self.write_atomic(shard, waiter, AtomicRequest::DeletePrefix(step), options);
@@ -709,7 +712,9 @@ impl<'t> Dispatcher<'_, 't> {
         let origin = admitted.origin;
         // The places are sorted by shard, so only the last needs to be checked.
         let last = watch.places.iter().last().map_or(0, |place| place.shard);
-        if !self.exists(last, origin) || !self.is_watch_routed(admitted, watch) {
+        let frame = admitted.incoming.request.as_frame();
+        let is_routed = watch.is_key || frame.is_some_and(prefix::is_routed);
+        if !self.exists(last, origin) || (is_routed && !self.is_watch_routed(admitted, watch)) {
             return;
         }
         let account = self.replies.account_of(origin).cloned().unwrap_or_default();
@@ -726,7 +731,8 @@ impl<'t> Dispatcher<'_, 't> {
             watch,
             database: admitted.request.options.database,
             has_edits,
-            credit_bytes: admitted.incoming.request.as_frame().and_then(credit::of),
+            credit_bytes: frame.and_then(credit::of),
+            is_routed,
         };
         if !self.watches.has_room(&new, &account) {
             let message = "this client has its share of the core's watches: end some, or watch wider prefixes";

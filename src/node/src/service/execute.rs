@@ -8,6 +8,7 @@ mod queries;
 mod reads;
 mod room;
 mod screen;
+mod search;
 mod standalone;
 mod timings;
 mod txns;

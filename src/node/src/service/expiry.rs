@@ -1,18 +1,18 @@
-//! The expiry sweep: every tick it examines a share of each shard's entries, spread over turns so that none runs long.
+//! Drives the expiry sweep of a core's shards, in steps that are spread over turns so that none runs long.
 //!
-//! The share grows with the time since the last tick, so a core that ticks less often sweeps as fast.
+//! Each tick queues the shards. A shard leaves the queue when its round has ended, or at once if none is due (see [`Shard::sweep`]). So the
+//! sweep wakes no idle core, and only uses the time that requests leave. The shards take turns, so that a long round delays no short one.
 
-use std::time::{Duration, Instant};
+use std::collections::VecDeque;
+use std::time::Instant;
 
-use generation_engine::{Shard, SweepBudget};
+use generation_engine::{Progress, Shard, SweepBudget};
 use generation_env::types::time::Reading;
 
 use crate::shard::local::{LocalShards, Member};
 
-/// Entries of a shard that one step examines, at least.
-const LEAST_SWEPT: u64 = 256;
-
-/// The same for a shard that evicts what its move has no time for. Such a step covers the shard, and goes on for the writes meanwhile.
+/// Entries that a shard examines after a tick, at least, if it evicts what its move has no time for. That covers the shard, and goes on for
+/// the writes meanwhile.
 const LEAST_SHED: u64 = 1 << 20;
 
 /// Entries of all shards examined in one turn.
@@ -21,115 +21,114 @@ const SWEPT_PER_TURN: usize = 4_096;
 /// Removals in one turn. Each write since the last ones allows one more, so that the sweep keeps up with any load.
 const REMOVED_PER_TURN: usize = 512;
 
-/// A shard's part of a step.
+/// A shard in the queue.
 #[derive(Debug)]
-struct Share {
+struct Queued {
     shard: u16,
+    /// The limit for a shard that sheds entries, which has no rounds.
     entries_left: usize,
-    /// The shard's log index while its last removals wait for their entry. Further ones would be executed in the same turn as they.
-    waits_at: Option<u64>,
+    /// The shard's log index, and the removals that wait for the entry after it.
+    pending: Option<(u64, usize)>,
 }
 
 /// See the module.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Sweeper {
-    /// Steps in which the sweep covers a shard, if they are `interval` apart.
-    steps: u64,
-    interval: Duration,
-    remaining: Vec<Share>,
+    queue: VecDeque<Queued>,
     /// The core's write count at the last tick or removal.
     writes: u64,
 }
 
 impl Sweeper {
-    pub(super) fn new(steps: u64, interval: Duration) -> Self {
-        Self {
-            steps: steps.max(1),
-            interval,
-            remaining: Vec::new(),
-            writes: 0,
-        }
-    }
-
-    /// Begins a step `elapsed` after the last, unless that one can still go on. `writes` counts all that the core has had.
-    pub(super) fn begin(&mut self, shards: &mut LocalShards, active: &[u16], elapsed: Duration, writes: u64) {
+    /// Queues the `active` shards, which are ascending. Those that are queued already keep their places. `writes` counts all that the core
+    /// has had.
+    pub(super) fn begin(&mut self, shards: &mut LocalShards, active: &[u16], writes: u64) {
         self.writes = writes;
-        if self.can_go_on() {
-            return;
-        }
-        self.remaining.clear();
-        let percent = (100 * elapsed.as_micros() / self.interval.as_micros().max(1)).max(100) as u64;
-        for &shard in active {
-            let share = |shard: &mut Shard| match shard.stats().records {
-                records if shard.is_shedding() => records.max(LEAST_SHED) as usize,
-                records => ((records / self.steps).max(LEAST_SWEPT).saturating_mul(percent) / 100) as usize,
+        let unfinished = self.queue.drain(..).map(|queued| queued.shard);
+        let unfinished: Vec<u16> = unfinished.filter(|shard| active.binary_search(shard).is_ok()).collect();
+        let others = active.iter().filter(|shard| !unfinished.contains(shard));
+        for &shard in unfinished.iter().chain(others) {
+            let limit = |shard: &mut Shard| {
+                if shard.is_shedding() {
+                    shard.stats().records.max(LEAST_SHED) as usize
+                } else {
+                    usize::MAX
+                }
             };
-            if let Some(entries_left) = shards.member_mut(shard).with(|shard| share(shard)) {
-                self.remaining.push(Share {
+            if let Some(entries_left) = shards.member_mut(shard).with(|shard| limit(shard)) {
+                self.queue.push_back(Queued {
                     shard,
                     entries_left,
-                    waits_at: None,
+                    pending: None,
                 });
             }
         }
     }
 
-    /// Whether a step is unfinished.
+    /// Whether a shard is queued.
     #[inline]
-    pub(super) const fn has_work(&self) -> bool {
-        !self.remaining.is_empty()
+    pub(super) fn has_work(&self) -> bool {
+        !self.queue.is_empty()
     }
 
-    /// Does one turn's part of the step. Returns whether more can follow at once.
+    /// Does one turn's work. Returns whether more can follow at once.
     pub(super) fn advance(&mut self, shards: &mut LocalShards, now: Instant, reading: &Reading, writes: u64) -> bool {
         let removals = (REMOVED_PER_TURN + writes.saturating_sub(self.writes) as usize).min(SWEPT_PER_TURN);
         let mut budget = SweepBudget {
             entries: SWEPT_PER_TURN,
             removals,
         };
-        self.remaining.retain_mut(|share| {
-            let member = shards.member_mut(share.shard);
-            share.waits_at.take_if(|index| index_of(member) != Some(*index));
-            budget.is_spent() || share.waits_at.is_some() || share.advance(member, now, reading, &mut budget)
-        });
+        for _ in 0..self.queue.len() {
+            let Some(mut queued) = self.queue.pop_front_if(|_| !budget.is_spent()) else {
+                break;
+            };
+            let member = shards.member_mut(queued.shard);
+            queued.pending.take_if(|(index, _)| index_of(member) != Some(*index));
+            if queued.is_waiting() || queued.advance(member, now, reading, &mut budget) == Progress::More {
+                self.queue.push_back(queued);
+            }
+        }
         if budget.removals < removals {
             self.writes = writes;
         }
-        self.can_go_on()
-    }
-
-    fn can_go_on(&self) -> bool {
-        self.remaining.iter().any(|share| share.waits_at.is_none())
+        self.queue.iter().any(|queued| !queued.is_waiting())
     }
 }
 
-impl Share {
-    /// Sweeps within the budget of the `turn`. Returns whether anything is left.
-    fn advance(&mut self, member: &mut Member, now: Instant, reading: &Reading, turn: &mut SweepBudget) -> bool {
-        let entries = self.entries_left.min(turn.entries);
-        let mut budget = SweepBudget { entries, ..*turn };
+impl Queued {
+    /// Whether a turn's worth of removals waits for the next entry. Further ones would be executed in the same turn as they.
+    fn is_waiting(&self) -> bool {
+        self.pending.is_some_and(|(_, removals)| removals >= REMOVED_PER_TURN)
+    }
+
+    /// Takes one step within the turn's `budget`.
+    fn advance(&mut self, member: &mut Member, now: Instant, reading: &Reading, budget: &mut SweepBudget) -> Progress {
+        let before = *budget;
         let now_ms = member.time(reading).now_ms;
-        match member {
-            Member::Elsewhere => return false,
-            Member::Standalone(standalone) => standalone.sweep((now, now_ms), &mut budget),
+        let progress = match member {
+            Member::Elsewhere => Progress::Done,
+            Member::Standalone(standalone) => standalone.sweep((now, now_ms), budget),
             Member::Group(group) => {
                 let wake = group.wake();
                 let Some(replica) = group.replica().filter(|_| !group.proposer.is_full()) else {
-                    return false;
+                    return Progress::Done;
                 };
-                group.proposer.sweep(&replica, now, now_ms, &mut budget, &wake);
-                if budget.removals < turn.removals && group.proposer.has_backlog() {
+                let progress = group.proposer.sweep(&replica, now, now_ms, budget, &wake);
+                if budget.removals < before.removals && group.proposer.has_backlog() {
                     // That makes the core watch the proposer's deadline.
                     group.mark_ready();
-                    self.waits_at = index_of(member);
+                    let removals = self.pending.map_or(0, |(_, removals)| removals) + before.removals - budget.removals;
+                    self.pending = index_of(member).map(|index| (index, removals));
                 }
+                progress
             }
+        };
+        self.entries_left = self.entries_left.saturating_sub(before.entries - budget.entries);
+        if self.entries_left == 0 {
+            Progress::Done
+        } else {
+            progress
         }
-        // A sweep that has stopped for any other reason has nothing more to examine.
-        let examined = entries - if budget.removals == 0 { budget.entries } else { 0 };
-        (turn.entries, turn.removals) = (turn.entries - examined, budget.removals);
-        self.entries_left -= examined;
-        self.entries_left > 0
     }
 }
 

@@ -119,7 +119,8 @@ impl Incoming {
     #[inline]
     pub(super) fn work(&self) -> usize {
         let bytes = self.request.payload().len();
-        if self.request.as_frame().is_some_and(|frame| is_heavy(frame.opcode)) {
+        let is_costly = |opcode| is_heavy(opcode) || opcode == generation_proto::Opcode::DeletePrefix.code();
+        if self.request.as_frame().is_some_and(|frame| is_costly(frame.opcode)) {
             // A key takes as few as three bytes.
             PAGE_WORK + 16 * bytes
         } else {

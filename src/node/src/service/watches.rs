@@ -91,6 +91,8 @@ pub(super) struct NewWatch<'a> {
     pub(super) has_edits: bool,
     /// Its first credit, if it shares its channel.
     pub(super) credit_bytes: Option<u32>,
+    /// It names only the shard of its key or prefix.
+    pub(super) is_routed: bool,
 }
 
 impl NewWatch<'_> {
@@ -237,6 +239,7 @@ impl Watches {
             database,
             has_edits,
             credit_bytes,
+            is_routed,
         } = new;
         let prefix = Bytes::copy_from_slice(watch.prefix);
         self.number += 1;
@@ -265,6 +268,7 @@ impl Watches {
                 } else {
                     Wanted::Prefix(prefix)
                 },
+                is_routed,
                 values: watch.values,
                 has_edits,
                 cost: account.watches.charged(cost),
@@ -338,7 +342,9 @@ impl Watches {
             let followers = &mut self.shards[usize::from(shard)].followers;
             for number in followers.numbers() {
                 if let Some(watcher) = self.watchers.get_mut(&number)
-                    && matches!(&watcher.wanted, Wanted::Key(key) if has_left(watcher.database, key, shard))
+                    && watcher.is_routed
+                    && let Wanted::Key(key) | Wanted::Prefix(key) = &watcher.wanted
+                    && has_left(watcher.database, key, shard)
                 {
                     watcher.wanted = Wanted::Moved;
                     if followers.wake(number) {

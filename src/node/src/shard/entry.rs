@@ -9,7 +9,7 @@ use generation_engine::atomic::{Atomic, Effects, Request, Stage};
 use generation_engine::batch::{BatchWriter, MAX_OPERATIONS, Operation, PushError};
 use generation_engine::machine::{Machine, Reply};
 use generation_engine::session::SessionWrite;
-use generation_engine::{Change, Command, Need, Notifier, Shard, SweepBudget, Version, Victim};
+use generation_engine::{Change, Command, Need, Notifier, Progress, Shard, SweepBudget, Version, Victim};
 use generation_mutants::mutants::{Mutant, active};
 use generation_raft::history::History;
 
@@ -298,17 +298,24 @@ pub(crate) fn has_orphan(shard: &Shard) -> bool {
 const SESSIONS_PER_SWEEP: usize = 256;
 
 /// Examines entries within `budget`. Returns the expiries of those, and of the sessions and idempotency keys, that are due. While
-/// the shard [sheds](Shard::shed_unsent) the entries that its move has no time for, it returns their evictions instead.
-pub(crate) fn sweep(machine: &mut Machine, now_ms: u64, budget: &mut SweepBudget) -> Vec<Operation<'static>> {
+/// the shard [sheds](Shard::shed_unsent) the entries that its move has no time for, it returns their evictions instead, and is never done.
+pub(crate) fn sweep(
+    machine: &mut Machine,
+    now_ms: u64,
+    budget: &mut SweepBudget,
+) -> (Vec<Operation<'static>>, Progress) {
     let mut victims = Vec::new();
     let mut sessions = Vec::new();
     let shard = machine.shard_mut();
     if shard.is_shedding() {
         shard.propose_unsent(budget, &mut victims);
+        if budget.removals > 0 {
+            budget.entries = 0;
+        }
         let eviction = |Victim { hash, version }| Command::Evict { hash, version }.into();
-        return victims.into_iter().map(eviction).collect();
+        return (victims.into_iter().map(eviction).collect(), Progress::More);
     }
-    shard.sweep(now_ms, budget, &mut victims);
+    let progress = shard.sweep(now_ms, budget, &mut victims);
     // Until they are executed, they take room. Proposing one twice is harmless.
     if !victims.is_empty() {
         shard.forget_proposals();
@@ -319,5 +326,5 @@ pub(crate) fn sweep(machine: &mut Machine, now_ms: u64, budget: &mut SweepBudget
     let entries = victims.into_iter().map(|victim| expiry(victim.hash, victim.version));
     let sessions = sessions.into_iter().map(|session| Operation::ExpireSession { session });
     let keys = table.are_keys_due(now_ms).then_some(Operation::ExpireKeys);
-    entries.chain(sessions).chain(keys).collect()
+    (entries.chain(sessions).chain(keys).collect(), progress)
 }

@@ -37,7 +37,7 @@ use std::time::{Duration, Instant};
 
 use generation_engine::batch::{Operation, PushError};
 use generation_engine::machine::Reply;
-use generation_engine::{SweepBudget, Version};
+use generation_engine::{Progress, SweepBudget, Version};
 use generation_env::types::memory::Charge;
 use generation_raft::replica::{Leader, Replica};
 use generation_raft::runtime::Runtime;
@@ -341,12 +341,13 @@ impl<K> Proposer<K> {
         now_ms: u64,
         budget: &mut SweepBudget,
         wake: &Rc<dyn Fn()>,
-    ) {
+    ) -> Progress {
         if !replica.leads() || replica.ownership().is_frozen() {
-            return;
+            return Progress::Done;
         }
         self.writer.entry_bytes = replica.entry_bytes();
-        for operation in replica.machine().with(|machine| entry::sweep(machine, now_ms, budget)) {
+        let (due, progress) = replica.machine().with(|machine| entry::sweep(machine, now_ms, budget));
+        for operation in due {
             self.push(now, None, &operation);
         }
         self.send(&Context {
@@ -355,6 +356,7 @@ impl<K> Proposer<K> {
             now_ms,
             wake,
         });
+        progress
     }
 
     /// Returns every token whose answer is known, and proposes the pending batches.

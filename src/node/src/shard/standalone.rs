@@ -14,7 +14,7 @@ use std::time::Instant;
 use generation_engine::batch::Operation;
 use generation_engine::machine::{Machine, Reply};
 use generation_engine::session::SessionLimits;
-use generation_engine::{Command, Shard, ShardConfig, SweepBudget, Version};
+use generation_engine::{Command, Progress, Shard, ShardConfig, SweepBudget, Version};
 use generation_env::types::origin::Origin;
 use generation_env::types::time::{Reading, ShardClock, ShardTime};
 use generation_raft::history::History;
@@ -171,14 +171,15 @@ impl Standalone {
     }
 
     /// One bounded step of the expiry sweep.
-    pub(crate) fn sweep(&mut self, times: (Instant, u64), budget: &mut SweepBudget) {
+    pub(crate) fn sweep(&mut self, times: (Instant, u64), budget: &mut SweepBudget) -> Progress {
         if self.writer.is_open() || self.is_evicting() {
-            return;
+            return Progress::Done;
         }
-        let due = entry::sweep(&mut self.machine, times.1, budget);
+        let (due, progress) = entry::sweep(&mut self.machine, times.1, budget);
         if !due.is_empty() {
             self.write(times, due.into_iter().map(|operation| (None, operation)));
         }
+        progress
     }
 
     /// Takes the replies since the last call, in the order of execution.

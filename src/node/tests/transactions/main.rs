@@ -138,6 +138,7 @@ impl Replica {
                 limit: 100,
                 dry_run,
                 is_confined: false,
+                found: None,
             }));
             let deleted = Deleted::decode(answer.body()).unwrap();
             counts.push(deleted.count);
@@ -541,6 +542,7 @@ fn a_prefix_is_deleted_in_the_same_steps_whatever_the_layout_of_the_index() {
             limit: 4096,
             dry_run: false,
             is_confined: false,
+            found: None,
         };
         replica.apply(&[replica.atomic(Request::DeletePrefix(everything)); 5]);
         replica.fill("page:", 1_000);

@@ -4,7 +4,7 @@
 //! that have any together, so that they share a log entry.
 
 use generation_proto::keyspace::{KeyCounts, databases_in};
-use generation_proto::prefix::{DeletePrefix, Stride};
+use generation_proto::prefix::DeletePrefix;
 use generation_proto::{Frame, Opcode, Operation, Reply};
 
 use super::listing::UNREADABLE;
@@ -64,7 +64,7 @@ fn deletion(shard: u16, database: u8, shared: &mut Shared) -> (u16, Frame) {
         shard,
         dry_run: false,
         // The request needs a valid limit, which a flush ignores.
-        limit: Stride::default().limit(),
+        limit: 1,
         cursor: 0,
         prefix: &[],
     });

@@ -343,6 +343,14 @@ fn a_lone_node_follows_its_policy_file_and_its_authorities() {
 #[test]
 fn a_deletion_by_prefix_is_logged_for_each_shard_by_the_node_that_receives_it() {
     let cluster = Cluster::start(&["--nodes", "3", "--shards", "2"]);
+    // The two tags are in different shards.
+    for tag in ["{a}", "{b}"] {
+        json(&cluster, &format!("kv put counted:{tag} 1 --timeout 1m"));
+        json(&cluster, &format!("kv put native:{tag} 1 --database 2 --timeout 1m"));
+        for node in 1..=3 {
+            json(&cluster, &format!("kv put http\n{node}{tag} 1 --timeout 1m"));
+        }
+    }
     json(&cluster, "kv delete --prefix counted: --dry-run --timeout 1m");
     json(&cluster, "kv delete --prefix native: --database 2 --timeout 1m");
     // At least one node leads neither shard, and forwards both steps.

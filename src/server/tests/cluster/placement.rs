@@ -89,7 +89,7 @@ fn a_key_that_has_expired_does_not_prevent_a_change_of_placement() {
     let cluster = Cluster::start(&["--nodes", "1", "--shards", "1"]);
     block_on(async {
         let client = connect(&cluster.config()).await.exactly_once();
-        // The sweep examines a hundredth of these in a tick, so it takes seconds to come round.
+        // The sweep pauses after a round over so many, so some are still stored when the change begins.
         for batch in 0..30 {
             let entries =
                 (0..1_000).map(|number| Item::new(format!("{batch}:{number}"), "1").ttl(Duration::from_millis(1)));

@@ -413,10 +413,6 @@ fn what_is_due_at_once_goes_in_many_short_turns() {
     let setup = NodeSetup {
         cores: 1,
         shards: 4,
-        node_limits: NodeLimits {
-            sweep_steps: 1,
-            ..NodeLimits::default()
-        },
         ..NodeSetup::default()
     };
     let (mut sim, lane) = one_node(1, &setup);

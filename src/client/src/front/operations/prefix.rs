@@ -1,6 +1,7 @@
-//! Deletion by prefix: bounded steps in each shard, a few shards at a time.
+//! Deletion by prefix: bounded steps in each shard, a few shards at a time. A prefix with a whole `{tag}` needs only the shard of that tag.
 //!
-//! The steps always run in a session. A step whose reply is lost is then counted once, and cannot run after the deletion has returned.
+//! The steps always run in a session. A step whose reply is lost is then counted once, and cannot run after the deletion has returned. The
+//! searches between the steps are reads, so a shard without such keys gets neither a session nor a log entry.
 
 use std::future::IntoFuture;
 use std::sync::Arc;
@@ -10,12 +11,14 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use generation_proto::limits::MAX_KEY_LEN;
 use generation_proto::placement::UNSHARDED;
-use generation_proto::{Operation, prefix};
+use generation_proto::slot::has_tag;
+use generation_proto::{Operation, RequestOptions, prefix};
 use tokio::time::Instant;
 
 use super::transaction::write;
 use crate::core::error::{Error, Rejected};
 use crate::front::handle::Client;
+use crate::front::requests::attempt::To;
 use crate::front::requests::options::Sending;
 use crate::front::routing::placement::Route;
 
@@ -92,6 +95,9 @@ impl<'c> DeletePrefix<'c> {
             prefix => prefix.unwrap_or_default(),
         };
         client.inner.wait_for_map(self.timeout).await?;
+        if has_tag(prefix) {
+            return self.tagged(client, prefix, count).await;
+        }
         // Then the shards that were split off meanwhile.
         let mut done = 0;
         loop {
@@ -107,29 +113,41 @@ impl<'c> DeletePrefix<'c> {
         }
     }
 
+    /// Deletes in the shard of the prefix's tag, and again if that turns out to be another.
+    async fn tagged(&self, client: &Client, prefix: &[u8], count: &AtomicU64) -> Result<(), Error> {
+        let mut done = None;
+        while let Some(shard) = client.inner.shard_of_prefix(client.database, prefix)
+            && done.replace(shard) != Some(shard)
+        {
+            self.one_shard(client, shard, prefix, count).await?;
+        }
+        Ok(())
+    }
+
     async fn one_shard(&self, client: &Client, shard: u16, prefix: &[u8], count: &AtomicU64) -> Result<(), Error> {
-        let mut next = Some(0);
-        let mut stride = prefix::Stride::default();
-        while let Some(cursor) = next {
-            let step = Operation::DeletePrefix(prefix::DeletePrefix {
-                shard,
-                dry_run: self.dry_run,
-                limit: stride.limit(),
-                cursor,
-                prefix,
-            });
-            let route = Route {
-                shard,
-                database: client.database.min(!UNSHARDED),
-            };
+        let inner = &client.inner;
+        let database = client.database.min(!UNSHARDED);
+        let mut walk = prefix::Walk::new(shard, prefix, self.dry_run);
+        while let Some(step) = walk.request() {
+            let operation = Operation::DeletePrefix(step);
             let sent = Instant::now();
-            let answer = write(client, route, &step, None, self.timeout).await?;
-            stride.took(sent.elapsed());
+            let answer = if step.dry_run {
+                let options = RequestOptions {
+                    database,
+                    ..RequestOptions::default()
+                };
+                let search = inner.call(To::Shard(shard), operation, options, None, self.timeout);
+                Box::pin(search).await.map_err(Error::without_effect)?
+            } else {
+                write(client, Route { shard, database }, &operation, None, self.timeout).await?
+            };
             let deleted = prefix::Deleted::decode(&answer.body()).map_err(|error| answer.malformed(&error))?;
-            count.fetch_add(deleted.count.into(), Ordering::Relaxed);
-            next = deleted.next;
-            if next.is_none() {
-                client.inner.catch_up_with(&answer.meta, self.timeout).await?;
+            count.fetch_add(walk.advance(deleted, sent.elapsed()).into(), Ordering::Relaxed);
+            if walk.request().is_none() {
+                inner.catch_up_with(&answer.meta, self.timeout).await?;
+                if has_tag(prefix) && count.load(Ordering::Relaxed) == 0 {
+                    inner.confirm_placement(&answer.meta, self.timeout).await?;
+                }
             }
         }
         Ok(())

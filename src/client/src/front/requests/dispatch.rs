@@ -62,7 +62,7 @@ impl Inner {
         let allowed = self.allowed(allowed);
         let start = failed.as_ref().map_or_else(Instant::now, |failed| failed.start);
         let deadline = start + allowed;
-        let is_repeatable = is_administrative_change(&operation);
+        let is_repeatable = is_administrative_change(&operation) || is_search(&operation);
         let mut attempts = Attempts::new(allowed, is_repeatable).tolerating_mismatches(self.mismatches(to));
         let mut doubt = Doubt::default();
         let is_read = matches!(
@@ -177,6 +177,7 @@ impl Inner {
             Operation::Keys(_) | Operation::Entries(_) | Operation::Query(_) => {
                 READ_ATTEMPT_TIMEOUT.max(deadline.saturating_duration_since(begun) / 2)
             }
+            _ if is_search(operation) => READ_ATTEMPT_TIMEOUT,
             _ => return deadline,
         };
         if self.is_replicated.load(Ordering::Relaxed) && self.budget.has_spare() {
@@ -188,6 +189,11 @@ impl Inner {
             deadline
         }
     }
+}
+
+/// Whether a request is the dry run of a deletion by prefix. It is routed as a write, but can be repeated.
+const fn is_search(operation: &Operation<'_>) -> bool {
+    matches!(operation, Operation::DeletePrefix(step) if step.dry_run)
 }
 
 /// Rejects keys that no node accepts, before they are encoded.

@@ -7,7 +7,8 @@ use generation_proto::Status;
 use generation_proto::placement::{Placement, UNSHARDED};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::core::error::{Error, Rejected};
+use crate::core::error::{Error, NotSent, Rejected};
+use crate::core::reply::Meta;
 use crate::front::connections::manager::Key;
 use crate::front::state::Inner;
 
@@ -48,6 +49,27 @@ impl Inner {
             shard: routes.shard_of_slot(placement.slot_of(database, key)),
             database: placement.option(database),
         }
+    }
+
+    /// The shard of all keys that begin with `prefix`, if that has a whole `{tag}`.
+    pub(crate) fn shard_of_prefix(&self, database: u8, prefix: &[u8]) -> Option<u16> {
+        let routes = self.read_routes();
+        Some(routes.shard_of_slot(routes.placement().slot_of_prefix(database, prefix)?))
+    }
+
+    /// Fetches the placement, preferably from the node that has sent a reply.
+    ///
+    /// A node does not refuse a request for a whole shard that was routed by an outdated placement. Such a request finds no key, so an empty
+    /// result in the [shard of a prefix](Self::shard_of_prefix) is final only if that is still the shard afterwards.
+    pub(crate) async fn confirm_placement(
+        self: &Arc<Self>,
+        meta: &Meta,
+        allowed: Option<Duration>,
+    ) -> Result<(), Error> {
+        let after = self.allowed(allowed);
+        let from = self.read_routes().node(meta.node).map(Key::of_node);
+        let fetched = timeout_at(Instant::now() + after, Box::pin(self.refresh(from))).await;
+        fetched.unwrap_or_else(|_| Err(NotSent::Timeout { after }.into()))
     }
 
     /// Calls `send` with the key's route and the time that is left, and again whenever the route was outdated.

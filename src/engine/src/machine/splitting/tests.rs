@@ -247,6 +247,7 @@ fn entry<'a>(leader: &mut Machine, (kind, database): (u8, u8), keys: &'a [[u8; 4
                 limit: 256,
                 dry_run: false,
                 is_confined: true,
+                found: None,
             }),
             database,
             session: None,

@@ -27,6 +27,7 @@ fn deletion(database: u8, prefix: &[u8], is_confined: bool) -> Operation<'_> {
         limit: 256,
         dry_run: false,
         is_confined,
+        found: None,
     };
     Operation::Atomic(Atomic {
         request: Request::DeletePrefix(step),
@@ -345,4 +346,40 @@ fn a_step_of_a_deletion_by_prefix_moves_no_more_entries_than_one_write() {
         );
     }
     assert!(moved <= 4, "{moved}");
+}
+
+#[test]
+fn a_step_with_found_keys_deletes_those_with_the_prefix_however_far_apart_they_are() {
+    // With the second mask, hashes collide.
+    for mask in [u64::MAX, 0xffc << 52] {
+        let mut machine = machine(Policy::Lru, mask);
+        fill(&mut machine, 0, 0..MANY);
+        let mut counts = Vec::new();
+        let mut next = Some(0);
+        while let Some(cursor) = next {
+            let step = DeletePrefix {
+                prefix: &[0, 0, 1],
+                cursor,
+                limit: 200,
+                dry_run: false,
+                is_confined: true,
+                found: None,
+            };
+            let mut hashes = Vec::new();
+            let step = Operation::Atomic(Atomic {
+                request: Request::DeletePrefix(machine.shard().find_deleted(&step, &mut hashes)),
+                database: 0,
+                session: None,
+            });
+            let (Some(Reply::Atomic(answer)), _) = log(&mut machine, 1, &[step]) else {
+                panic!("a step has an answer")
+            };
+            let deleted = generation_proto::prefix::Deleted::decode(answer.body()).unwrap();
+            counts.push(deleted.count);
+            next = deleted.next;
+        }
+        machine.check();
+        assert!(counts.iter().sum::<u32>() == 256 && counts.len() <= 7, "{counts:?}");
+        assert_eq!(machine.shard().stats().records, u64::from(MANY - 256));
+    }
 }

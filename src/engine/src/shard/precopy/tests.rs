@@ -167,6 +167,7 @@ fn flush(database: u8) -> Operation<'static> {
         limit: 256,
         dry_run: false,
         is_confined: true,
+        found: None,
     };
     atomic(Request::DeletePrefix(flush), database)
 }

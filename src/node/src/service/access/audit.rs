@@ -34,6 +34,8 @@ pub(super) struct Audit {
     changes: Limit,
     flushes: Limit,
     prefix_deletions: Limit,
+    /// By identity and detail: the cursor at which a deletion by prefix was logged in the current window.
+    deletions: BTreeMap<(String, String), u64>,
     repeats: Repeats,
 }
 
@@ -121,11 +123,31 @@ impl Audit {
         }
     }
 
-    /// Logs a deletion by prefix that is about to begin in one shard. It is a warning, as a flush is.
-    pub(super) fn prefix_deletion(&mut self, now: Option<Instant>, who: Who<'_>, detail: &str, stats: &mut NodeStats) {
+    /// Logs the step at `cursor` of a deletion by prefix, unless it continues one that this window has logged for the shard. It is a warning,
+    /// as a flush is.
+    pub(super) fn prefix_deletion(
+        &mut self,
+        now: Option<Instant>,
+        who: Who<'_>,
+        (detail, cursor): (&str, u64),
+        stats: &mut NodeStats,
+    ) {
+        let (identity, address) = who;
+        self.roll_deletions(now);
+        let deletion = (identity.to_owned(), detail.to_owned());
+        if self.deletions.get(&deletion).is_some_and(|first| *first < cursor) {
+            return;
+        }
         if self.prefix_deletions.take(now, CHANGES, stats) {
-            let (identity, address) = who;
+            self.deletions.insert(deletion, cursor);
             tracing::warn!(target: "audit", identity, %address, operation = "DeletePrefix", detail, "deleting keys by prefix");
+        }
+    }
+
+    fn roll_deletions(&mut self, now: Option<Instant>) {
+        self.prefix_deletions.roll(now);
+        if self.prefix_deletions.logged == 0 {
+            self.deletions.clear();
         }
     }
 
@@ -134,7 +156,7 @@ impl Audit {
         self.refusals.roll(now);
         self.changes.roll(now);
         self.flushes.roll(now);
-        self.prefix_deletions.roll(now);
+        self.roll_deletions(now);
         self.repeats.roll(now);
     }
 }
@@ -205,6 +227,18 @@ fn cut(text: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_deletion_by_prefix_is_logged_at_its_first_step_wherever_that_starts() {
+        let now = generation_env::types::time::test_origin();
+        let who = ("app", SocketAddr::from(([127, 0, 0, 1], 1)));
+        let mut audit = Audit::default();
+        let logged = [("a", 70), ("a", 90), ("b", 90), ("a", 70)].map(|step| {
+            audit.prefix_deletion(Some(now), who, step, &mut NodeStats::default());
+            audit.prefix_deletions.logged
+        });
+        assert_eq!(logged, [1, 1, 2, 3]);
+    }
 
     #[test]
     #[allow(clippy::disallowed_methods, reason = "an Instant can be had in no other way")]

@@ -57,9 +57,7 @@ impl Access {
                     |()| Decision::Execute,
                 )
             }
-            Operation::DeletePrefix(step)
-                if step.cursor == 0 && !step.dry_run && !matches!(principal.proof, Proof::Forwarder) =>
-            {
+            Operation::DeletePrefix(step) if !step.dry_run && !matches!(principal.proof, Proof::Forwarder) => {
                 let who = (principal.name.as_str(), remote);
                 let detail = format!(
                     "database {}, shard {}, prefix {}",
@@ -67,7 +65,7 @@ impl Access {
                     step.shard,
                     rules::show(step.prefix)
                 );
-                self.audit.prefix_deletion(self.now, who, &detail, stats);
+                self.audit.prefix_deletion(self.now, who, (&detail, step.cursor), stats);
                 Decision::Execute
             }
             Operation::Job(procedure)

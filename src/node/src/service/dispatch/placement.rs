@@ -25,11 +25,11 @@ impl Dispatcher<'_, '_> {
         }
     }
 
-    /// Whether a watch names the shard of its key, if it has one. If not, it has been refused.
+    /// Whether a watch that was routed by its key or prefix names the shard of that. If not, it has been refused.
     pub(super) fn is_watch_routed(&mut self, admitted: &Admitted<'_>, watch: &Watch<'_>) -> bool {
         let database = admitted.request.options.database;
         let mut shards = watch.places.iter().map(|place| place.shard);
-        let is_routed = !watch.is_key || !shards.all(|shard| self.router.has_left(database, watch.prefix, shard));
+        let is_routed = !shards.all(|shard| self.router.has_left(database, watch.prefix, shard));
         if !is_routed {
             let message = format!(
                 "the placement of database {database} is not the one that this watch was routed by: start it again"

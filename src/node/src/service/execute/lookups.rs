@@ -189,6 +189,9 @@ impl Executor<'_> {
         if !self.may_list((scan.shard, state), reader.origin) {
             return false;
         }
+        if kind == PageKind::Search {
+            return self.search(state, leads, reader, scan);
+        }
         let (count, late) = if let PageKind::Count(databases) = kind {
             self.encode_counts(state, databases);
             (1, false)

@@ -70,6 +70,7 @@ impl Executor<'_> {
                 PageKind::Keys => (Opcode::Keys, &prefix[..]),
                 PageKind::Entries => (Opcode::Entries, &prefix[..]),
                 PageKind::Scan => (Opcode::Scan, &prefix[..]),
+                PageKind::Search => (Opcode::DeletePrefix, &prefix[..]),
                 PageKind::Count(_) => (Opcode::Count, &prefix[..]),
             },
         };

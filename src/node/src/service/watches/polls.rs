@@ -228,6 +228,7 @@ fn listener() -> Watcher {
         credit_bytes: None,
         database: 0,
         wanted: Wanted::Prefix(Bytes::new()),
+        is_routed: false,
         values: false,
         has_edits: true,
         account: Rc::default(),

@@ -34,7 +34,7 @@ pub(in crate::service) enum Sink {
 pub(super) enum Wanted {
     Key(Bytes),
     Prefix(Bytes),
-    /// A key that has moved to another shard.
+    /// Keys that have moved to another shard.
     Moved,
 }
 
@@ -46,6 +46,8 @@ pub(super) struct Watcher {
     pub(super) credit_bytes: Option<i64>,
     pub(super) database: u8,
     pub(super) wanted: Wanted,
+    /// It watches only the shard of its key or prefix, so it ends if a change of placement moves that.
+    pub(super) is_routed: bool,
     pub(super) values: bool,
     /// It is a Redis listener's. It is told of the edits of collections too, as of their creation, and gets a
     /// [`ChangeNote`] as each value.

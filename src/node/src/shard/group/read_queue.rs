@@ -39,6 +39,8 @@ pub(crate) enum PageKind {
     Scan,
     /// The key counts of the databases in this bit mask.
     Count(u16),
+    /// The reply to the dry run of a deletion by prefix.
+    Search,
 }
 
 /// The target of a read.
