@@ -1,8 +1,12 @@
 //! Listing keys and entries: shard by shard, page by page, and where to go on.
+//!
+//! A prefix with a whole `{tag}` is listed only in the shard of that tag. If a split or the database's placement turns out to have put it
+//! into another shard, the scan starts over there.
 
 use std::collections::VecDeque;
 use std::fmt;
 use std::future::Future;
+use std::ops::Range;
 use std::pin::Pin;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -67,6 +71,8 @@ pub struct Cursor {
 struct Source {
     shard: u16,
     epoch: u32,
+    /// A page up to the cursor has had a key.
+    has_found: bool,
 }
 
 impl PartialEq for Source {
@@ -84,7 +90,11 @@ impl Cursor {
     pub const START: Self = Self {
         shard: 0,
         position: 0,
-        source: Source { shard: 0, epoch: 0 },
+        source: Source {
+            shard: 0,
+            epoch: 0,
+            has_found: false,
+        },
     };
 
     pub(super) fn in_any_history(self) -> Self {
@@ -226,7 +236,7 @@ impl Scan {
     database_option!();
     read_options!();
 
-    /// Lists only keys that begin with `prefix`.
+    /// Lists only keys that begin with `prefix`. If it contains a whole `{tag}`, only the shard of that tag is read.
     pub fn prefix(mut self, prefix: impl AsRef<[u8]>) -> Self {
         self.prefix = prefix.as_ref().to_vec();
         self
@@ -268,11 +278,18 @@ impl Scan {
         }
         let inner = &self.client;
         inner.wait_for_map(self.timeout).await?;
-        let shard = cursor.shard;
         let known = inner.read_routes().shards();
-        if self.only.is_none() && shard >= known {
-            Box::pin(self.probe(known)).await?;
+        if self.only.is_none() && cursor.shard >= known {
+            let shards = self
+                .tag_shard()
+                .map_or_else(|| self.unlisted(known), |shard| shard..shard + 1);
+            Box::pin(self.probe(shards)).await?;
         }
+        let mut cursor = cursor;
+        if let Some(shard) = self.tag_shard().filter(|shard| *shard != cursor.shard) {
+            (cursor.shard, cursor.position) = (shard, 0);
+        }
+        let shard = cursor.shard;
         let scan = request::Scan {
             shard,
             limit: self.page_entries,
@@ -289,13 +306,18 @@ impl Scan {
         let answer = answer?;
         let body = answer.body();
         let (page, entries) = Page::decode(&body).map_err(|error| answer.malformed(&error))?;
+        cursor.source.has_found |= body.len() > Page::LEN;
         if page.done {
             inner.catch_up_with(&answer.meta, self.timeout).await?;
             let _ =
                 self.finished
                     .compare_exchange(shard, shard.saturating_add(1), Ordering::Relaxed, Ordering::Relaxed);
-            if self.only.is_none() && self.after(cursor, &page, &answer.meta).is_none() {
-                Box::pin(self.probe(shard)).await?;
+            if self.tag_shard().is_some() {
+                if !cursor.source.has_found {
+                    inner.confirm_placement(&answer.meta, self.timeout).await?;
+                }
+            } else if self.only.is_none() && self.after(cursor, &page, &answer.meta).is_none() {
+                Box::pin(self.probe(self.unlisted(shard))).await?;
             }
         }
         let mut listing = Listing {
@@ -360,9 +382,20 @@ impl Scan {
         }))
     }
 
-    /// Learns of the splits of the shards before `end` that this scan has not listed. Another client may have listed them by a newer map.
-    async fn probe(&self, end: u16) -> Result<(), Error> {
-        for shard in self.finished.load(Ordering::Relaxed)..end {
+    /// The shard of the prefix's tag, if it has one and no shard was named.
+    fn tag_shard(&self) -> Option<u16> {
+        let shard = self.client.shard_of_prefix(self.database, &self.prefix);
+        shard.filter(|_| self.only.is_none())
+    }
+
+    /// The shards before `end` that this scan has not listed. Another client may have listed them by a newer map.
+    fn unlisted(&self, end: u16) -> Range<u16> {
+        self.finished.load(Ordering::Relaxed)..end
+    }
+
+    /// Learns of the splits of some shards.
+    async fn probe(&self, shards: Range<u16>) -> Result<(), Error> {
+        for shard in shards {
             let operation = Operation::Keys(request::Scan {
                 shard,
                 limit: 1,
@@ -433,6 +466,7 @@ impl Scan {
         let source = Source {
             shard: cursor.shard,
             epoch: meta.shard_epoch,
+            ..cursor.source
         };
         if !page.done {
             return Some(Cursor {
@@ -441,8 +475,8 @@ impl Scan {
                 source,
             });
         }
-        let next = cursor.shard + 1;
-        let more = self.only.is_none() && next < self.client.read_routes().shards();
+        let next = self.tag_shard().unwrap_or(cursor.shard + 1);
+        let more = self.only.is_none() && next != cursor.shard && next < self.client.read_routes().shards();
         more.then_some(Cursor {
             shard: next,
             position: 0,

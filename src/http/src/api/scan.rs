@@ -1,6 +1,7 @@
 //! Keys and entries, as a stream of NDJSON or as one page of JSON. A stream fetches a page only when the client has taken the one before.
 
 use std::num::NonZeroU64;
+use std::ops::Range;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -10,6 +11,7 @@ use futures_util::{StreamExt as _, stream};
 use generation_client::{CollectionKind, Consistency};
 use generation_proto::glob::Glob;
 use generation_proto::reply::Page;
+use generation_proto::slot::has_tag;
 use generation_proto::{Operation, ReplyMeta, RequestOptions, Scan};
 use http::{HeaderMap, Uri, header};
 use serde_json::json;
@@ -20,7 +22,7 @@ use super::params::{CONSISTENCY, DATABASE, Kind, PREFIX, PREFIX_B64, Param, Quer
 use super::row::{self, Content, Row};
 use crate::caller::Caller;
 use crate::error::ApiError;
-use crate::state::AppState;
+use crate::state::{AppState, Routes};
 
 /// Entries in a page, and between two checkpoints.
 const PAGE_ENTRIES: u64 = 1_000;
@@ -265,12 +267,10 @@ impl Scanner {
     }
 
     /// The lines of one page. It advances the cursor only if it succeeds.
-    async fn page(&mut self, Cursor(shard, position): Cursor) -> Result<Vec<u8>, ApiError> {
+    async fn page(&mut self, cursor: Cursor) -> Result<Vec<u8>, ApiError> {
         let deadline = self.caller.deadline();
         let _charge = self.state.budget(&self.caller).reserve(PAGE_BYTES, deadline).await?;
-        if shard > 0 && usize::from(shard) >= self.state.routes(&self.caller, 0).await?.map.shards.len() {
-            self.catch_up().await?;
-        }
+        let Cursor(shard, position) = self.locate(cursor).await?;
         let room = self.limit - self.count;
         let wanted = if self.pattern.is_some() {
             room.max(self.stride)
@@ -296,8 +296,8 @@ impl Scanner {
         let reply = answer.reply();
         let mut routes = self.state.routes(&self.caller, reply.meta.map_epoch).await?;
         let (page, entries) = Page::decode(reply.body)?;
-        if page.done && usize::from(shard) + 1 >= routes.map.shards.len() && self.first_shard > 0 {
-            let epoch = self.probe(self.first_shard).await?;
+        if page.done && self.shard_after(shard, &routes).is_none() && self.first_shard > 0 && !has_tag(&self.prefix) {
+            let epoch = self.probe(0..self.first_shard).await?;
             routes = self.state.routes(&self.caller, epoch).await?;
         }
         let mut value_lens = Page::value_lens(reply.body).filter(|_| !self.with_values);
@@ -342,18 +342,47 @@ impl Scanner {
         }
         self.count += count;
         self.cursor = if page.done {
-            (usize::from(shard) + 1 < routes.map.shards.len()).then_some(Cursor(shard + 1, 0))
+            self.shard_after(shard, &routes).map(|next| Cursor(next, 0))
         } else {
             Some(Cursor(shard, page.next))
         };
         Ok(out)
     }
 
-    /// Asks each of the first shards for a key, and returns the highest epoch of the map in their replies. A shard answers only once this
+    /// The only shard that can hold keys with the prefix, if that has a whole `{tag}`.
+    fn only_shard(&self, routes: &Routes) -> Option<u16> {
+        routes.shard_of_prefix(&self.caller, self.options.database, &self.prefix)
+    }
+
+    /// The cursor of the page to ask for. It passes over the shards before that of the prefix's tag.
+    async fn locate(&self, cursor: Cursor) -> Result<Cursor, ApiError> {
+        if cursor.0 == 0 && !has_tag(&self.prefix) {
+            return Ok(cursor);
+        }
+        let routes = self.state.routes(&self.caller, 0).await?;
+        let only = self.only_shard(&routes);
+        let known = routes.map.shards.len() as u16;
+        if cursor.0 >= known {
+            // Waits until this node's map has every shard that a cursor can name.
+            let epoch = self.probe(only.map_or(0..known, |only| only..only + 1)).await?;
+            self.state.routes(&self.caller, epoch).await?;
+        }
+        Ok(only
+            .filter(|only| cursor.0 < *only)
+            .map_or(cursor, |only| Cursor(only, 0)))
+    }
+
+    /// The shard to list after this one. A split gives keys to a shard with a higher number.
+    fn shard_after(&self, shard: u16, routes: &Routes) -> Option<u16> {
+        let next = self.only_shard(routes).unwrap_or(shard + 1);
+        (shard < next && usize::from(next) < routes.map.shards.len()).then_some(next)
+    }
+
+    /// Asks each of these shards for a key, and returns the highest epoch of the map in their replies. A shard answers only once this
     /// node knows of its splits, which the node that served the earlier pages may have known before.
-    async fn probe(&self, shards: u16) -> Result<u32, ApiError> {
+    async fn probe(&self, shards: Range<u16>) -> Result<u32, ApiError> {
         let mut epoch = 0;
-        for shard in 0..shards {
+        for shard in shards {
             let scan = Scan {
                 shard,
                 limit: 1,
@@ -368,13 +397,6 @@ impl Scanner {
             epoch = epoch.max(answer.reply().meta.map_epoch);
         }
         Ok(epoch)
-    }
-
-    /// Waits until this node's map has every shard that a cursor can name.
-    async fn catch_up(&self) -> Result<(), ApiError> {
-        let shards = self.state.routes(&self.caller, 0).await?.map.shards.len();
-        let epoch = self.probe(shards as u16).await?;
-        self.state.routes(&self.caller, epoch).await.map(drop)
     }
 
     fn cursor_text(&self) -> Option<String> {

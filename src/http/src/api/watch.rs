@@ -16,6 +16,7 @@ use axum::response::{IntoResponse as _, Response};
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use generation_client::{Watch, WatchEvent, WatchStream, WatchToken};
 use generation_proto::access::Verb;
+use generation_proto::slot::has_tag;
 use generation_proto::{Operation, RequestOptions, Scan, Status};
 use http::{HeaderMap, Uri, header};
 use serde::Serialize;
@@ -79,8 +80,9 @@ pub(super) async fn watch(
         (None, Some(key)) => params::check_key(&key).map(|()| (key, true))?,
         (prefix, None) => (prefix.unwrap_or_default(), false),
     };
-    let target = Target {
+    let mut target = Target {
         database: query.options()?.database,
+        asked_shard: 0,
         prefix: prefix.into_owned(),
         is_key,
         with_values: !query.flag(KEYS_ONLY)?,
@@ -90,6 +92,10 @@ pub(super) async fn watch(
     let last = params::single(&headers, "last-event-id")?.map(str::parse).transpose();
     let last = last.map_err(|_| ApiError::invalid("Last-Event-ID must be the id of an event"))?;
     let caller = query.timed(caller)?.fork().await?;
+    if target.with_entries && has_tag(&target.prefix) {
+        let routes = state.routes(&caller, 0).await?;
+        target.asked_shard = routes.shard_of(&caller, target.database, &target.prefix);
+    }
     target.authorize(&caller).await?;
     let start = async {
         let lease = state.lease_watch(&caller).await?;
@@ -135,6 +141,8 @@ pub(super) async fn watch(
 /// What is watched.
 struct Target {
     database: u8,
+    /// The shard that is asked whether the caller may list. A prefix with a tag must not depend on other shards than its own.
+    asked_shard: u16,
     prefix: Vec<u8>,
     is_key: bool,
     with_values: bool,
@@ -168,7 +176,7 @@ impl Target {
             Operation::Get { key: &self.prefix }
         } else {
             Operation::Keys(Scan {
-                shard: 0,
+                shard: self.asked_shard,
                 limit: 1,
                 cursor: 0,
                 prefix: &self.prefix,

@@ -2,13 +2,14 @@
 //!
 //! A `SCAN` cursor is a shard in the upper half and a position in the lower. Positions hold on every replica, so no state is kept.
 //! An unsharded database is looked for in its own shard alone, and the upper half is 0.
+//! A pattern whose literal start has a whole `{tag}` is looked for only in the shard of that tag.
 //!
 //! A shard answers only a node that knows of its splits. So a scan that began elsewhere *probes* the shards that it has passed before it
 //! ends: the node that listed them may have known of a child that this one does not.
 
 use generation_proto::glob::Glob;
 use generation_proto::reply::{Page, PageEntry};
-use generation_proto::slot::slot_of;
+use generation_proto::slot::{has_tag, slot_of};
 use generation_proto::{Frame, Operation, Scan};
 use siphasher::sip::SipHasher13;
 
@@ -58,6 +59,8 @@ pub(super) struct Listing {
     known_shards: u16,
     has_probed: bool,
     glob: Glob,
+    /// The slot of the pattern's tag, if it has one.
+    tag_slot: Option<u16>,
     /// As [`ScanArgs::kind`].
     kind: Option<u8>,
     keys: Vec<Value<'static>>,
@@ -164,11 +167,13 @@ impl Listing {
     }
 
     fn new(purpose: Purpose, args: ScanArgs, (database, is_per_master): (u8, bool), shared: &Shared) -> Self {
-        Self {
+        let prefix = args.glob.prefix();
+        let mut listing = Self {
             purpose,
             database,
             is_per_master,
-            shards: shared.listed_shards(database, is_per_master),
+            shards: Vec::new(),
+            tag_slot: has_tag(&prefix).then(|| slot_of(&prefix)),
             place: 0,
             position: 0,
             known_shards: shared.node.shards,
@@ -179,7 +184,24 @@ impl Listing {
             count: 0,
             bytes: 0,
             stats: None,
+        };
+        listing.shards = listing.candidates(shared);
+        listing
+    }
+
+    /// The shard of the pattern's tag, if it has one and the database is sharded.
+    fn tag_shard(&self, shared: &Shared) -> Option<u16> {
+        let slot = self.tag_slot.filter(|_| shared.home_shard(self.database).is_none())?;
+        Some(shared.scheduler.shard_of(slot))
+    }
+
+    /// The shards that this node lists, and that can hold a key of the pattern.
+    fn candidates(&self, shared: &Shared) -> Vec<u16> {
+        let mut shards = shared.listed_shards(self.database, self.is_per_master);
+        if let Some(only) = self.tag_shard(shared) {
+            shards.retain(|shard| *shard == only);
         }
+        shards
     }
 
     fn choose_shards(&mut self, shared: &Shared) {
@@ -189,7 +211,7 @@ impl Listing {
                     .home_shard(self.database)
                     .unwrap_or_else(|| shared.scheduler.shard_of(slot)),
             ],
-            _ => shared.listed_shards(self.database, self.is_per_master),
+            _ => self.candidates(shared),
         };
     }
 
@@ -202,7 +224,7 @@ impl Listing {
                 (start >> 32 < shared.node.shards.into()).then_some(start)
             }
             None if self.has_probed && self.known_shards < shared.node.shards => {
-                let mut children = shared.listed_shards(self.database, self.is_per_master).into_iter();
+                let mut children = self.candidates(shared).into_iter();
                 Some(u64::from(children.find(|shard| *shard >= self.known_shards).unwrap_or(0)) << 32)
             }
             None => Some(0),
@@ -218,7 +240,9 @@ impl Listing {
             (Some(&shard), _) => (shard..shard + 1, PAGE_KEYS, self.position),
             (None, Purpose::Scan { start, .. }) if shared.node.is_replicated => {
                 self.has_probed = true;
-                (0..self.known_shards.min((start >> 32) as u16), 1, 0)
+                let passed = 0..self.known_shards.min((start >> 32) as u16);
+                let tagged = self.tag_shard(shared).map(|shard| shard..passed.end.min(shard + 1));
+                (tagged.unwrap_or(passed), 1, 0)
             }
             (None, _) => return Vec::new(),
         };
@@ -251,7 +275,7 @@ impl Listing {
             // Its keys may have moved, and positions hold in both shards.
             (_, Some(home)) => self.shards = vec![home],
             (Purpose::Scan { .. }, None) => {
-                let all = shared.listed_shards(self.database, self.is_per_master);
+                let all = self.candidates(shared);
                 self.shards.extend(all.into_iter().filter(|shard| *shard >= known));
             }
             // The others list no key twice.

@@ -3,6 +3,9 @@
 //! It keeps one subscription with each core that leads shards, and moves them when leaders change. Any replica serves a shard without a
 //! leader. [`crate::core::watch`] tracks each shard's position and source.
 //!
+//! A key, and a prefix with a whole `{tag}`, are watched only in the shard of their slot. If a change of the database's placement gives such
+//! a prefix another slot, the watch starts over there, and reports a gap.
+//!
 //! # Invariants
 //! - Every change of a key is delivered once, in version order, whichever node sends it, or [`WatchEvent::Compacted`] reports a gap in
 //!   its shard.
@@ -16,6 +19,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use generation_proto::slot::has_tag;
 use generation_proto::{Class, Frame, Notice, NoticeKind, Operation, Place, PlaceList, Reply, Request, Status, watch};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -35,6 +39,7 @@ use crate::front::connections::connection::Connection;
 use crate::front::connections::manager::Key;
 use crate::front::requests::options::in_database;
 use crate::front::routing::detours::BYPASS_AFTER;
+use crate::front::routing::placement::is_misrouted;
 use crate::front::runtime::lifetime::AbortOnDrop;
 use crate::front::scan::{Scan, keep_both};
 use crate::front::state::Inner;
@@ -88,10 +93,21 @@ impl Spec {
         }
     }
 
+    /// Whether all watched keys are in one slot.
+    fn has_one_slot(&self) -> bool {
+        self.is_key || has_tag(&self.prefix)
+    }
+
+    /// The slot of a prefix that has a whole tag.
+    fn tag_slot(&self, routes: &Routes) -> Option<u16> {
+        let slot = routes.placement().slot_of_prefix(self.database, &self.prefix);
+        slot.filter(|_| !self.is_key)
+    }
+
     /// Whether a shard has watched keys, or had them before a split.
     fn concerns(&self, routes: &Routes, shard: u16) -> bool {
         let owner = || routes.shard_of_slot(routes.placement().slot_of(self.database, &self.prefix));
-        !self.is_key || lineage(routes, owner()).any(|other| other == shard)
+        !self.has_one_slot() || lineage(routes, owner()).any(|other| other == shard)
     }
 
     /// For each shard, whether it is watched from the start; and the shards that were split off since the token, which follow.
@@ -114,10 +130,10 @@ impl Spec {
                 );
                 return false;
             }
-            if !self.is_key {
+            if !self.has_one_slot() {
                 return true;
             }
-            // A key is watched where the token left it, or else where it is.
+            // A slot is watched where the token left it, or else where it is.
             let owner = routes.shard_of_slot(routes.placement().slot_of(self.database, &self.prefix));
             lineage(routes, owner)
                 .find(|other| has_position(*other))
@@ -127,7 +143,7 @@ impl Spec {
         ((0..routes.shards()).map(is_wanted).collect(), succession)
     }
 
-    /// Waits for a newer map if the token of a key's watch names only shards that the client does not know. The watch would otherwise
+    /// Waits for a newer map if the token of one slot's watch names only shards that the client does not know. The watch would otherwise
     /// begin anew in their parent. The token may also be of another cluster, so it waits for half of the patience at most.
     async fn await_shard_of_token(&self) {
         let is_ahead = || {
@@ -137,7 +153,7 @@ impl Spec {
             first.is_some_and(|(shard, epoch)| shard >= routes.shards() && Some(epoch) >= oldest)
         };
         let deadline = Instant::now() + self.max_outage / 2;
-        while self.is_key && is_ahead() && Instant::now() < deadline {
+        while self.has_one_slot() && is_ahead() && Instant::now() < deadline {
             self.client.refresh_soon(Reason::Leader, None);
             sleep(AGAIN).await;
         }
@@ -210,6 +226,8 @@ struct Follower {
     watch: Arc<Spec>,
     /// The [`Routes::layout`] that its shards are of.
     layout: u32,
+    /// The [`Spec::tag_slot`] that its shards are of.
+    tag_slot: Option<u16>,
     following: Following,
     succession: Succession,
     /// The shards whose first notice is to report a gap.
@@ -242,6 +260,7 @@ impl Follower {
         let (wanted, succession) = watch.shards(&routes);
         Self {
             layout: routes.layout(),
+            tag_slot: watch.tag_slot(&routes),
             following: Following::new(routes.shards(), &watch.from),
             succession,
             gaps: BTreeSet::new(),
@@ -260,7 +279,7 @@ impl Follower {
         }
     }
 
-    /// Starts over in a cluster that was initialised again. Each shard that had a position reports a gap at once, because its keys may be
+    /// Starts over in a cluster that was initialised again, or in another slot. Each shard that had a position reports a gap at once, because its keys may be
     /// in others by now, and so does each new one when it is watched.
     fn restart(&mut self) -> Vec<Update> {
         let followed = (0..self.begun.len() as u16).filter(|shard| self.following.at(*shard) != (0, 0));
@@ -303,6 +322,13 @@ impl Follower {
         newest > Some(0) && newest < oldest && !positions().map(|(shard, _)| shard).eq(self.alone())
     }
 
+    /// Whether the token of a prefix with a tag is of another placement, so that it names no shard which has had the tag's slot.
+    fn has_misplaced_token(&self) -> bool {
+        let routes = self.inner().read_routes();
+        let mut shards = self.watch.from.positions().map(|(shard, _)| shard).peekable();
+        self.tag_slot.is_some() && shards.peek().is_some() && !shards.any(|shard| self.watch.concerns(&routes, shard))
+    }
+
     /// Hands updates to the consumer. The time that it takes to make room does not count against `max_outage`. `false`: it has gone.
     async fn deliver(&mut self, out: &mut Outbox, updates: Vec<Update>) -> bool {
         let start = Instant::now();
@@ -319,7 +345,7 @@ impl Follower {
 
     async fn run(mut self, mut inbox: mpsc::Receiver<(u64, Report)>, mut out: Outbox) {
         let inner = Arc::clone(self.inner());
-        let mut is_foreign = self.has_foreign_token();
+        let mut is_foreign = self.has_foreign_token() || self.has_misplaced_token();
         loop {
             let mut moved = std::pin::pin!(inner.moved.notified());
             moved.as_mut().enable();
@@ -365,12 +391,14 @@ impl Follower {
         }
     }
 
-    /// Takes on the shards that were split off, each when its turn has come. `false`: the map is that of another cluster.
+    /// Takes on the shards that were split off, each when its turn has come. `false`: the map is that of another cluster, or
+    /// the tag has another slot.
     fn follow_splits(&mut self) -> bool {
         let inner = Arc::clone(self.inner());
         let routes = inner.read_routes();
         let known = self.begun.len() as u16;
         if routes.layout() != self.layout
+            || self.watch.tag_slot(&routes) != self.tag_slot
             || routes.shards() != known
                 && (routes.shards() < known || routes.placement().founding().is_none_or(|founding| founding > known))
         {
@@ -424,6 +452,11 @@ impl Follower {
         self.failures = 0;
         if !std::mem::replace(&mut self.was_whole, true) {
             updates.push(Update::Started);
+            // A consumer may wait for the listing of every shard. Those that a tag rules out have no entries.
+            if self.tag_slot.is_some() && self.watch.with_entries && self.watch.from.positions().next().is_none() {
+                let others = (0..).zip(&self.begun).filter(|(_, has_begun)| !**has_begun);
+                updates.extend(others.map(|(shard, _)| Update::Event(WatchEvent::Listed { shard })));
+            }
         }
         for (&shard, reading) in self.listings.iter_mut().filter(|(_, reading)| reading.task.is_none()) {
             let task = list(self.watch.clone(), shard, reading.number, self.reports.clone());
@@ -559,7 +592,9 @@ impl Follower {
                 updates.push(Update::Lost(shard));
             }
         }
-        if matches!(error, Error::Rejected(_)) {
+        if self.tag_slot.is_some() && is_misrouted(&error) {
+            self.inner().refresh_soon(Reason::Leader, None);
+        } else if matches!(error, Error::Rejected(_)) {
             return updates.push(Update::Failed(error));
         }
         tracing::debug!(%error, "resuming a watch on another node");

@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use generation_proto::prefix::mark_routed;
+use generation_proto::slot::has_tag;
 use generation_proto::{Decoder, Frame, Opcode, Operation, Reply, Request, RequestOptions, Side, credit};
 use quinn::RecvStream;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -86,9 +88,11 @@ impl Subscription {
             id: this.id,
             ..*request
         };
-        this.connection
-            .watches
-            .send(this.id, |out| credit::encode(&request, FIRST_WINDOW_BYTES, out));
+        this.connection.watches.send(this.id, |out| {
+            let start = out.len();
+            credit::encode(&request, FIRST_WINDOW_BYTES, out);
+            mark_if_routed(&request, out, start);
+        });
         this
     }
 
@@ -102,6 +106,7 @@ impl Subscription {
         let mut stream = opened.unwrap_or(Err(Loss::TimedOut { queued: false }))?;
         let mut encoded = BytesMut::new();
         request.encode(&mut encoded);
+        mark_if_routed(request, &mut encoded, 0);
         stream.send.append(encoded.freeze()).await?;
         Ok(Self::new(connection, Transport::Dedicated(Box::new(stream))))
     }
@@ -155,6 +160,13 @@ impl Window {
         };
         self.size_bytes += growth_bytes;
         taken_bytes + growth_bytes
+    }
+}
+
+/// Tells the node that the watch of a prefix with a whole `{tag}`, encoded from `start` on, covers only the shard of that tag.
+fn mark_if_routed(request: &Request<'_>, out: &mut BytesMut, start: usize) {
+    if matches!(request.operation, Operation::Watch(watch) if !watch.is_key && has_tag(watch.prefix)) {
+        mark_routed(out, start);
     }
 }
 
