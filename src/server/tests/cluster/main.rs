@@ -39,6 +39,7 @@ mod shares;
 mod snapshots;
 mod splits;
 mod stops;
+mod tags;
 mod tunnels;
 mod upgrades;
 mod zones;

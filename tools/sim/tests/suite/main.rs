@@ -16,6 +16,7 @@ mod common;
 mod databases;
 mod disk;
 mod elections;
+mod expiry;
 mod faults;
 mod fitness;
 mod flushes;

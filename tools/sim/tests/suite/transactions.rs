@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use generation_engine::ShardConfig;
-use generation_proto::prefix::{DeletePrefix, Deleted};
+use generation_proto::prefix::{DeletePrefix, Deleted, Walk};
 use generation_proto::reply::MultiResult;
 use generation_proto::txn::{Action, Compare, Expiry, Outcome, Program, Relation, Step, Test, TxnList, TxnReply};
 use generation_proto::{Limits, Map, Operation, RequestOptions, Session, ShardSession, Status};
@@ -191,6 +191,41 @@ fn a_prefix_deletion_goes_on_under_the_next_leader_with_an_exact_count() {
     );
     for key in &keys {
         assert_eq!(get(&mut sim, lane, key).is_none(), key.starts_with(prefix));
+    }
+}
+
+#[test]
+fn a_prefix_deletion_logs_only_the_steps_that_find_a_key() {
+    let (mut sim, lane, shard, _) = cluster(5);
+    let keys: Vec<_> = keys_of(shard).take(3_000).collect();
+    for keys in keys.chunks(100) {
+        let items: Vec<_> = keys.iter().map(|key| (&key[..], &b"v"[..])).collect();
+        multi_put(&mut sim, lane, &items);
+    }
+    let index = |sim: &mut Sim| call(sim, lane, Operation::Get { key: &keys[0] }).meta.index;
+    let mut seq = 0;
+    for (prefix, is_dry_run) in [("absent", false), ("key-2", true), ("key-123", false)] {
+        let prefix = prefix.as_bytes();
+        let before = index(&mut sim);
+        let mut walk = Walk::new(shard, prefix, is_dry_run);
+        let mut count = 0;
+        let mut steps = 0;
+        while let Some(step) = walk.request() {
+            let mut options = RequestOptions::default();
+            if !step.dry_run {
+                (seq, steps) = (seq + 1, steps + 1);
+                options = numbered(seq);
+            }
+            let reply = Deleted::decode(&insist(&mut sim, lane, Operation::DeletePrefix(step), options).body).unwrap();
+            assert!(step.dry_run || reply.count > 0);
+            count += walk.advance(reply, Duration::ZERO) as usize;
+        }
+        assert_eq!(count, keys.iter().filter(|key| key.starts_with(prefix)).count());
+        assert_eq!(index(&mut sim) - before, steps);
+    }
+    assert!(seq > 0);
+    for key in keys.iter().filter(|key| key.starts_with(b"key-12")) {
+        assert_eq!(get(&mut sim, lane, key).is_none(), key.starts_with(b"key-123"));
     }
 }
 
