@@ -39,6 +39,7 @@
 //! [`Client::cache`] is a typed read-through cache, whose [`Cache::get_or_load`] loads a value once for all processes.
 //! [`Client::transaction`] and [`Client::update`] change several keys atomically, and [`Client::lock`] is a distributed lock.
 //! [`Client::command`] runs any Redis command, and [`Client::subscribe`] receives messages.
+//! [`Client::live_map`] keeps a typed copy of a prefix in the process, for flags, API keys and members.
 //! [`Client::queue`] is a typed job queue with acknowledgements.
 //! [`Client::collection`] and [`Client::load_collection`] carry whole hashes, sets, sorted sets, lists and streams.
 //!
@@ -119,6 +120,7 @@ pub use self::core::breaker::BreakerState;
 pub use self::core::collection::{Collection, CollectionItem, ListedCollection};
 pub use self::core::consistency::{Consistency, ParseConsistencyError};
 pub use self::core::error::{ConnectError, Error, InDoubt, NotSent, Rejected, State};
+pub use self::core::events::{Change, ChangeKind, WatchEvent};
 pub use self::core::hedge::{HedgeDelay, HedgePolicy};
 pub use self::core::metrics::{DetourMetrics, Metrics, NodeMetrics, SocketMetrics};
 pub use self::core::near::NearMetrics;
@@ -129,12 +131,13 @@ pub use self::core::session::{ParseTokenError, SessionToken};
 pub use self::core::transaction::{Condition, Op, OpResult, Transaction, TransactionReply};
 pub use self::core::watch::WatchToken;
 #[cfg(feature = "_front")]
+pub use self::front::live::{LiveMap, LiveMapBuilder, LiveMapError, Undecodable};
+#[cfg(feature = "_front")]
 pub use self::front::{
-    Change, ChangeKind, Client, ClientBuilder, ClientConfig, ConfigError, Credential, Cursor, Delete, DeletePrefix,
-    DeletePrefixError, Election, Get, Holder, Incr, Item, Listing, LoadCollection, Lock, LockGuard, LockLost,
-    MultiDelete, MultiGet, MultiPut, Observer, ParseCursorError, Put, PutItem, ReadCollection, Refused, Resolve,
-    Resolving, Scan, ScanPage, ScanStream, Touch, Transact, Transport, Update, Watch, WatchEvent, WatchStream,
-    probed_udp_payload,
+    Client, ClientBuilder, ClientConfig, ConfigError, Credential, Cursor, Delete, DeletePrefix, DeletePrefixError,
+    Election, Get, Holder, Incr, Item, Listing, LoadCollection, Lock, LockGuard, LockLost, MultiDelete, MultiGet,
+    MultiPut, Observer, ParseCursorError, Put, PutItem, ReadCollection, Refused, Resolve, Resolving, Scan, ScanPage,
+    ScanStream, Touch, Transact, Transport, Update, Watch, WatchStream, probed_udp_payload,
 };
 #[cfg(all(feature = "_front", feature = "internal"))]
 pub use self::front::{ConfigSource, crypto_provider};

@@ -9,15 +9,18 @@
 //! - A leader hint is replaced only by one with a higher (epoch, term) ([`routing::Routes`]).
 //! - Request ids are not reused, so a reply never matches the wrong request ([`pending::Pending`]).
 
+pub(crate) mod attribution;
 pub mod breaker;
 pub mod choice;
 pub mod collection;
 pub mod command;
 pub mod consistency;
 pub mod error;
+pub mod events;
 pub mod hedge;
 pub mod load;
 pub mod metrics;
+pub mod mirror;
 pub mod near;
 pub mod pending;
 pub mod refresh;
@@ -25,9 +28,9 @@ pub mod reply;
 pub mod retry;
 pub(crate) mod retryable;
 pub mod routing;
+pub mod sequencer;
 pub mod session;
 pub mod silence;
-#[cfg(feature = "_front")]
 pub(crate) mod succession;
 pub mod transaction;
 pub mod watch;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use generation_proto::Consistency as WireConsistency;
 use generation_proto::outage::Outage;
 
@@ -189,4 +189,14 @@ impl NodeStats {
 /// What is left of a time to live by the node's own clock, so that the caller's clock does not matter.
 pub(super) fn ttl(expires_at_ms: Option<u64>, server_time_ms: u64) -> Option<Duration> {
     expires_at_ms.map(|expires_at_ms| Duration::from_millis(expires_at_ms.saturating_sub(server_time_ms)))
+}
+
+/// Key and value in one allocation of their own, so that a page's buffer goes when the page is taken.
+pub(crate) fn keep_both(key: &[u8], value: &[u8]) -> (Bytes, Bytes) {
+    let mut both = BytesMut::with_capacity(key.len() + value.len());
+    both.extend_from_slice(key);
+    both.extend_from_slice(value);
+    let mut both = both.freeze();
+    let key = both.split_to(key.len());
+    (key, both)
 }

@@ -49,6 +49,15 @@ impl SessionToken {
         self.seen.get(&shard).copied().unwrap_or_default()
     }
 
+    /// Replaces the position of a shard, even with an older one. (0, 0) removes it.
+    pub(super) fn replace(&mut self, shard: u16, position: (u32, u64)) {
+        if position == (0, 0) {
+            self.seen.remove(&shard);
+        } else {
+            self.seen.insert(shard, position);
+        }
+    }
+
     pub(super) fn epochs(&self) -> impl Iterator<Item = (u16, u32)> {
         self.seen.iter().map(|(shard, (epoch, _))| (*shard, *epoch))
     }

@@ -49,6 +49,18 @@ impl Succession {
         is_narrower
     }
 
+    /// The children that wait.
+    pub(crate) fn waiting(&self) -> impl Iterator<Item = u16> {
+        self.waiting.keys().copied()
+    }
+
+    /// Notes that a listing of a shard begins, which lacks the keys of the children that it has had so far.
+    pub(crate) fn listing(&mut self, shard: u16) {
+        for (_, missing) in self.ends.get_mut(&shard).into_iter().flatten() {
+            *missing = Missing::Entries.max(*missing);
+        }
+    }
+
     /// Notes that a listing of a shard has ended, which may lack the keys of the children that wait.
     pub(crate) fn listed(&mut self, routes: &Routes, shard: u16) {
         for (child, missing) in &mut self.waiting {

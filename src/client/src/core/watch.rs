@@ -11,6 +11,9 @@ use generation_proto::{Notice, NoticeKind, Place};
 
 use super::session::{ParseTokenError, SessionToken};
 
+/// The version in a token of a shard whose listing has begun and not ended. No change has so low a version.
+pub const UNLISTED: u64 = 1;
+
 /// The position from which a watch resumes. Its text form (comma-separated `SHARD.EPOCH.VERSION`) can be stored. It is valid on every
 /// replica that still has the changes since that position.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Hash)]
@@ -30,6 +33,17 @@ impl WatchToken {
     /// Records that all changes of a shard up to this version were received.
     pub fn advance(&mut self, shard: u16, epoch: u32, version: u64) {
         self.0.observe(shard, epoch, version);
+    }
+
+    /// Whether a listing of a shard had begun and not ended. A watch with entries that resumes here reports a gap in that shard.
+    pub fn is_listing(&self, shard: u16) -> bool {
+        self.at(shard).1 == UNLISTED
+    }
+
+    /// Replaces the position of a shard, even with an older one. (0, 0) removes it.
+    #[doc(hidden)]
+    pub fn set(&mut self, shard: u16, epoch: u32, version: u64) {
+        self.0.replace(shard, (epoch, version));
     }
 }
 
@@ -124,6 +138,11 @@ impl Following {
             .map(|(shard, _)| shard)
     }
 
+    /// The source of a shard; 0 if it has none.
+    pub fn source(&self, shard: u16) -> u64 {
+        self.shards[usize::from(shard)].source
+    }
+
     /// Removes a source, and returns the shards that it served.
     pub fn lose(&mut self, source: u64) -> Vec<u16> {
         let lost: Vec<u16> = self.of(source).collect();
@@ -165,6 +184,8 @@ pub struct Listing {
     from: u64,
     /// The highest version of keys that have changed since.
     newest: BTreeMap<Bytes, u64>,
+    /// The versions after `from` that an earlier listing has delivered. Older changes would take their keys back.
+    ahead: BTreeMap<Bytes, u64>,
     /// The highest version that was listed.
     last: u64,
     is_done: bool,
@@ -179,8 +200,24 @@ impl Listing {
         }
     }
 
+    /// Starts another listing in the place of this one, in the same epoch.
+    #[must_use]
+    pub fn again(self, from: u64) -> Self {
+        let mut ahead = self.ahead;
+        ahead.extend(self.newest);
+        ahead.retain(|_, version| *version > from);
+        Self {
+            ahead,
+            last: self.last,
+            ..Self::new(from)
+        }
+    }
+
     /// Whether a change should be delivered.
     pub fn change(&mut self, key: &Bytes, version: u64) -> bool {
+        if self.ahead.get(key).is_some_and(|listed| version < *listed) {
+            return false;
+        }
         let newest = self.newest.entry(key.clone()).or_default();
         let is_new = *newest < version;
         *newest = version.max(*newest);
@@ -244,6 +281,17 @@ mod tests {
         assert_eq!(following.at(1), (7, 500), "where it goes on elsewhere");
         assert_eq!(following.lose(2), [0]);
         assert_eq!(following.hear(2, &notice(NoticeKind::Put, 9, 1)), Heard::Stale);
+    }
+
+    #[test]
+    fn a_second_listing_repeats_an_entry_and_does_not_take_it_back() {
+        let key = Bytes::from_static(b"key");
+        let mut listing = Listing::new(5);
+        assert!(listing.entry(&key, 10));
+        let mut listing = listing.again(6);
+        assert!(!listing.change(&key, 8));
+        assert!(listing.entry(&key, 10));
+        assert!(!listing.change(&key, 10));
     }
 
     proptest::proptest! {

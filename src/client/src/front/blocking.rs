@@ -44,16 +44,17 @@ use tokio::task::coop;
 pub use self::atomic::{Election, Lock, LockGuard, Observer};
 pub use self::cache::Cache;
 pub use self::command::Subscription;
+pub use self::live::{LiveMap, LiveMapBuilder};
 pub use self::queue::{Job, Queue, Worker};
 use super::client::ClientBuilder;
 use super::operations::multi::{MultiDelete, MultiGet, MultiPut, PutItem};
 use super::operations::ops::{Delete, Get, Incr, Put, Touch};
 use super::runtime::runtime_thread::RuntimeThread;
 use super::scan::{Cursor, Listing, ScanPage, ScanStream};
-use super::watches::events::WatchEvent;
 use super::watches::watch::WatchStream;
 use crate::core::consistency::Consistency;
 use crate::core::error::{ConnectError, Error};
+use crate::core::events::WatchEvent;
 use crate::core::metrics::{DetourMetrics, Metrics, SocketMetrics};
 use crate::core::reply::{GetReply, NodeStats, ScanEntry, SwapReply, WriteReply};
 use crate::core::session::SessionToken;
@@ -391,6 +392,7 @@ mod atomic;
 mod cache;
 mod collection;
 mod command;
+mod live;
 mod queue;
 
 /// What a request on several keys does when it is sent.

@@ -19,6 +19,7 @@
 //! | [`locks`] | locks and elections |
 //! | [`client`] | the methods of [`Client`], and its builder |
 //! | [`cache`] | the typed cache |
+//! | [`live`] | the live map |
 //! | [`command`] | Redis commands and messages |
 //! | [`queue`] | the typed queue |
 //! | [`retryable`] | which errors allow a call to be repeated |
@@ -31,6 +32,7 @@ pub mod command;
 mod config;
 mod connections;
 mod handle;
+pub(crate) mod live;
 mod locks;
 mod operations;
 pub mod queue;
@@ -63,5 +65,4 @@ pub use transport::crypto::crypto_provider;
 pub use transport::mtu::probed_udp_payload;
 pub use transport::tls::Refused;
 pub use transport::tunnel::Transport;
-pub use watches::events::{Change, ChangeKind, WatchEvent};
 pub use watches::watch::{Watch, WatchStream};

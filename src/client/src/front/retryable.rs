@@ -2,6 +2,7 @@
 
 use super::cache::{CacheError, LoadError};
 use super::config::ConfigError;
+use super::live::LiveMapError;
 use super::locks::lease::{LockLost, is_transient};
 use super::operations::prefix::DeletePrefixError;
 use super::queue::QueueError;
@@ -41,6 +42,12 @@ impl<E> Retryable for LoadError<E> {
             Self::Cache(CacheError::Request(error)) => error.is_retryable() || is_transient(error),
             Self::Cache(error) => error.is_retryable(),
         }
+    }
+}
+
+impl Retryable for LiveMapError {
+    fn is_retryable(&self) -> bool {
+        matches!(self, Self::Request(error) if error.is_retryable())
     }
 }
 

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures_util::Stream;
 use generation_proto::collection::Kind;
 use generation_proto::limits::MAX_BATCH;
@@ -31,7 +31,7 @@ use super::state::Inner;
 use crate::core::collection::ListedCollection;
 use crate::core::consistency::Consistency;
 use crate::core::error::{Error, NotSent, Rejected};
-use crate::core::reply::{Meta, ScanEntry};
+use crate::core::reply::{Meta, ScanEntry, keep_both};
 use crate::core::session::SessionToken;
 
 /// Entries a page is asked for, unless set otherwise.
@@ -601,14 +601,4 @@ impl fmt::Debug for ScanStream {
             .field("cursor", &self.cursor())
             .finish_non_exhaustive()
     }
-}
-
-/// Key and value in one allocation of their own, so that a page's buffer goes when the page is taken.
-pub(super) fn keep_both(key: &[u8], value: &[u8]) -> (Bytes, Bytes) {
-    let mut both = BytesMut::with_capacity(key.len() + value.len());
-    both.extend_from_slice(key);
-    both.extend_from_slice(value);
-    let mut both = both.freeze();
-    let key = both.split_to(key.len());
-    (key, both)
 }

@@ -13,6 +13,7 @@ mod hedges;
 mod leaders;
 mod lifetimes;
 mod links;
+mod live;
 mod once;
 mod overload;
 mod paused;

@@ -5,7 +5,7 @@
 
 mod relay;
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -215,8 +215,8 @@ struct Source {
 struct Events {
     source: Source,
     changes: WatchStream,
-    /// The shards whose listing has begun, with their positions then. A position advances when the listing has ended.
-    listings: BTreeMap<u16, (u32, u64)>,
+    /// The shards of which this stream has begun a listing.
+    listings: BTreeSet<u16>,
     /// The long value of the event that was appended last.
     long: Option<Long>,
     has_short_token: bool,
@@ -227,7 +227,7 @@ impl Events {
         Self {
             source,
             changes,
-            listings: BTreeMap::new(),
+            listings: BTreeSet::new(),
             long: None,
             has_short_token: true,
         }
@@ -243,7 +243,8 @@ impl Events {
 
     /// Whether resuming at `token` would begin a listing again.
     fn is_listing(&self, token: &WatchToken) -> bool {
-        self.listings.iter().any(|(shard, at)| token.at(*shard) == *at)
+        let is_listing = |shard: &u16| token.is_listing(*shard) || self.changes.token().is_listing(*shard);
+        self.listings.iter().any(is_listing)
     }
 
     /// Waits for an event, and appends it with all others that are ready.
@@ -288,8 +289,8 @@ impl Events {
         match event {
             WatchEvent::Change(change) => {
                 let (epoch, version) = self.changes.token().at(change.shard);
-                if self.source.target.with_entries && (epoch, version) == (0, 0) {
-                    self.listings.insert(change.shard, (0, 0));
+                if self.changes.token().is_listing(change.shard) {
+                    self.listings.insert(change.shard);
                 }
                 let is_long = change.value.len() >= LONG_BYTES;
                 let fields = ChangeData {
@@ -316,7 +317,7 @@ impl Events {
                 let Source { target, caller, .. } = &self.source;
                 target.authorize_listing(caller).await?;
                 if target.with_entries {
-                    self.listings.insert(*shard, self.changes.token().at(*shard));
+                    self.listings.insert(*shard);
                 }
                 data(out, &json!({ "event": "compacted", "shard": shard }));
             }

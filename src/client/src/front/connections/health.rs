@@ -36,6 +36,8 @@ pub(crate) struct NodeHealth {
     load: Load,
     zone_pause: Pause,
     answered_ns: AtomicU64,
+    /// When it last answered a ping for watches.
+    pinged_ns: AtomicU64,
     /// When the first request was sent that it was not waited for any longer, if it has not answered since; 0: none.
     silent_ns: AtomicU64,
     /// Whether there are failures that an answer would wipe out.
@@ -74,6 +76,7 @@ impl Health {
                 load: Load::default(),
                 zone_pause: Pause::default(),
                 answered_ns: AtomicU64::new(0),
+                pinged_ns: AtomicU64::new(0),
                 silent_ns: AtomicU64::new(0),
                 in_trouble: AtomicBool::new(false),
                 circuit: Mutex::default(),
@@ -136,6 +139,17 @@ impl NodeHealth {
     /// Whether its last answer is at most this old.
     pub(crate) fn has_answered_within(&self, age: Duration) -> bool {
         self.now() <= Duration::from_nanos(self.answered_ns.load(Ordering::Relaxed)) + age
+    }
+
+    /// The node has answered the ping that a connection sends for its watches.
+    pub(crate) fn answered_ping(&self) {
+        self.pinged_ns.store(self.now().as_nanos() as u64, Ordering::Relaxed);
+    }
+
+    /// When it last answered a request or such a ping.
+    pub(crate) fn answered_at(&self) -> Duration {
+        let answered_ns = self.answered_ns.load(Ordering::Relaxed);
+        Duration::from_nanos(answered_ns.max(self.pinged_ns.load(Ordering::Relaxed)))
     }
 
     /// Whether it has failed since its last answer.

@@ -29,12 +29,12 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::lease::is_transient;
 use crate::core::error::{Error, NotSent};
+use crate::core::events::{ChangeKind, WatchEvent};
 use crate::core::retry::jittered;
 use crate::core::transaction::{Condition, Op, OpResult, Transaction};
 use crate::front::handle::Client;
 use crate::front::operations::staging::companion_key;
 use crate::front::operations::transaction::Transact;
-use crate::front::watches::events::{ChangeKind, WatchEvent};
 use crate::front::watches::watch::{Watch, WatchStream};
 
 /// The time to live of the queue's keys.

@@ -13,9 +13,9 @@ use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
 use crate::core::error::Error;
+use crate::core::events::{ChangeKind, WatchEvent};
 use crate::front::runtime::lifetime::{OnDrop, Restartable};
 use crate::front::state::Inner;
-use crate::front::watches::events::{ChangeKind, WatchEvent};
 use crate::front::watches::watch::Watch;
 
 /// The delay before a watch that failed is started again.

@@ -1,39 +1,33 @@
-//! The task behind a watch: it merges the changes of all shards into one sequence.
+//! The task behind a watch: it feeds a [`Sequencer`] with the notices and the listings of all shards.
 //!
 //! It keeps one subscription with each core that leads shards, and moves them when leaders change. Any replica serves a shard without a
-//! leader. [`crate::core::watch`] tracks each shard's position and source.
-//!
-//! A key, and a prefix with a whole `{tag}`, are watched only in the shard of their slot. If a change of the database's placement gives such
-//! a prefix another slot, the watch starts over there, and reports a gap.
+//! leader.
 //!
 //! # Invariants
-//! - Every change of a key is delivered once, in version order, whichever node sends it, or [`WatchEvent::Compacted`] reports a gap in
-//!   its shard.
 //! - No events accumulate here: a slow consumer exerts back pressure on the nodes, which then drop what they cannot send.
 //! - A shard without a subscription for [`Watch::patience`](crate::Watch::patience) ends the stream with the reason.
 
 use std::collections::BTreeMap;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use generation_proto::limits::MAX_KEY_LEN;
 use generation_proto::slot::has_tag;
-use generation_proto::{Class, Frame, Notice, NoticeKind, Operation, Place, PlaceList, Reply, Request, Status, watch};
+use generation_proto::{Class, Frame, Notice, Operation, Place, PlaceList, Reply, Request, Status, watch};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::events::{Change, ChangeKind, WatchEvent};
-use super::outbox::{Outbox, Update};
+use super::outbox::Outbox;
 use super::subscriptions::{PING_INTERVAL, Subscription};
 use crate::core::error::{ConnectError, Error, NotSent, Refusal, Rejected};
+use crate::core::events::{Change, ChangeKind, Update};
 use crate::core::refresh::Reason;
 use crate::core::retry::{backoff, jittered};
-use crate::core::routing::Routes;
 use crate::core::routing::Target;
-use crate::core::succession::{Missing, Succession, lineage};
-use crate::core::watch::{Following, Heard, Listing, WatchToken};
+use crate::core::sequencer::{ListedPage, Scope, Sequencer, Settled};
+use crate::core::watch::{Heard, WatchToken};
 use crate::front::connections::answer::{lost, protocol_error};
 use crate::front::connections::connection::Connection;
 use crate::front::connections::manager::Key;
@@ -41,8 +35,8 @@ use crate::front::requests::options::in_database;
 use crate::front::routing::detours::BYPASS_AFTER;
 use crate::front::routing::placement::is_misrouted;
 use crate::front::runtime::lifetime::AbortOnDrop;
-use crate::front::scan::{Scan, keep_both};
-use crate::front::state::Inner;
+use crate::front::scan::Scan;
+use crate::front::state::{FOREVER, Inner};
 use crate::front::transport::streams::Loss;
 
 /// Default for how long a shard may be without a subscription.
@@ -53,6 +47,8 @@ const BATCHES: usize = 1;
 const AGAIN: Duration = Duration::from_millis(100);
 /// Entries per page of a listing.
 const PAGE_ENTRIES: u32 = 1000;
+/// The time between two [`Update::Current`].
+const CURRENT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The kind of QUIC stream that carries a watch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,7 +62,8 @@ pub(super) enum StreamKind {
 
 /// The parameters of a watch.
 #[derive(Debug, Clone)]
-pub(super) struct Spec {
+#[expect(clippy::struct_excessive_bools, reason = "independent switches")]
+pub(crate) struct Spec {
     pub(crate) client: Arc<Inner>,
     pub(super) stream: StreamKind,
     pub(crate) database: u8,
@@ -74,6 +71,8 @@ pub(super) struct Spec {
     pub(super) is_key: bool,
     pub(crate) values: bool,
     pub(super) with_entries: bool,
+    /// Whether the consumer gets [`Update::Current`].
+    pub(super) reports_currency: bool,
     pub(crate) from: WatchToken,
     pub(super) max_outage: Duration,
 }
@@ -88,59 +87,21 @@ impl Spec {
             is_key,
             values: true,
             with_entries: false,
+            reports_currency: false,
             from: WatchToken::default(),
             max_outage: DEFAULT_TIMEOUT,
         }
     }
 
-    /// Whether all watched keys are in one slot.
-    fn has_one_slot(&self) -> bool {
-        self.is_key || has_tag(&self.prefix)
-    }
-
-    /// The slot of a prefix that has a whole tag.
-    fn tag_slot(&self, routes: &Routes) -> Option<u16> {
-        let slot = routes.placement().slot_of_prefix(self.database, &self.prefix);
-        slot.filter(|_| !self.is_key)
-    }
-
-    /// Whether a shard has watched keys, or had them before a split.
-    fn concerns(&self, routes: &Routes, shard: u16) -> bool {
-        let owner = || routes.shard_of_slot(routes.placement().slot_of(self.database, &self.prefix));
-        !self.has_one_slot() || lineage(routes, owner()).any(|other| other == shard)
-    }
-
-    /// For each shard, whether it is watched from the start; and the shards that were split off since the token, which follow.
-    fn shards(&self, routes: &Routes) -> (Vec<bool>, Succession) {
-        let mut succession = Succession::default();
-        let has_position = |shard| self.from.at(shard) != (0, 0);
-        let is_wanted = |shard| {
-            if !self.concerns(routes, shard) {
-                return false;
-            }
-            if !has_position(shard) && lineage(routes, shard).any(has_position) {
-                // Its listing may have been under way.
-                succession.wait(
-                    shard,
-                    if self.with_entries {
-                        Missing::Entries
-                    } else {
-                        Missing::Nothing
-                    },
-                );
-                return false;
-            }
-            if !self.has_one_slot() {
-                return true;
-            }
-            // A slot is watched where the token left it, or else where it is.
-            let owner = routes.shard_of_slot(routes.placement().slot_of(self.database, &self.prefix));
-            lineage(routes, owner)
-                .find(|other| has_position(*other))
-                .unwrap_or(owner)
-                == shard
-        };
-        ((0..routes.shards()).map(is_wanted).collect(), succession)
+    /// The watch of a live map, which waits through any outage.
+    pub(crate) fn of_live_map(client: Arc<Inner>, database: u8, prefix: &[u8]) -> Self {
+        Self {
+            database,
+            with_entries: true,
+            reports_currency: true,
+            max_outage: FOREVER,
+            ..Self::new(client, prefix, false)
+        }
     }
 
     /// Waits for a newer map if the token of one slot's watch names only shards that the client does not know. The watch would otherwise
@@ -153,7 +114,7 @@ impl Spec {
             first.is_some_and(|(shard, epoch)| shard >= routes.shards() && Some(epoch) >= oldest)
         };
         let deadline = Instant::now() + self.max_outage / 2;
-        while self.has_one_slot() && is_ahead() && Instant::now() < deadline {
+        while (self.is_key || has_tag(&self.prefix)) && is_ahead() && Instant::now() < deadline {
             self.client.refresh_soon(Reason::Leader, None);
             sleep(AGAIN).await;
         }
@@ -165,6 +126,11 @@ impl Spec {
         let (reports, inbox) = mpsc::channel(BATCHES);
         let closing = self.client.closing.raised();
         let running = Box::pin(async move {
+            if self.prefix.len() > MAX_KEY_LEN {
+                let error = Rejected::InvalidArgument("the prefix exceeds the maximum key length".to_owned());
+                Outbox::new(sender).send(vec![Update::Failed(error.into())]).await;
+                return;
+            }
             self.await_shard_of_token().await;
             Follower::new(self, reports).run(inbox, Outbox::new(sender)).await;
         });
@@ -202,8 +168,7 @@ impl Receiver {
 enum Report {
     Reply(Frame),
     Ended(Error),
-    /// Entries of a shard, and whether they are the last.
-    Listed(u16, Vec<Change>, bool),
+    Listed(ListedPage),
     NotListed(Error),
 }
 
@@ -213,129 +178,53 @@ struct Feed {
     _task: AbortOnDrop,
 }
 
-/// A shard that is being listed.
-struct Reading {
-    /// Identifies the current listing, because pages of an abandoned one may still arrive.
-    number: u64,
-    listing: Listing,
-    /// `None` until every shard is watched, because the consumer has to buffer all events until then.
-    task: Option<AbortOnDrop>,
-}
-
 struct Follower {
     watch: Arc<Spec>,
-    /// The [`Routes::layout`] that its shards are of.
-    layout: u32,
-    /// The [`Spec::tag_slot`] that its shards are of.
-    tag_slot: Option<u16>,
-    following: Following,
-    succession: Succession,
-    /// The shards whose first notice is to report a gap.
-    gaps: BTreeSet<u16>,
-    /// The shards whose first notice is to start a listing, because their parent's may lack their entries.
-    unlisted: BTreeSet<u16>,
-    /// By shard.
-    listings: BTreeMap<u16, Reading>,
+    sequencer: Sequencer,
+    /// By shard: the number of its listing, and the task that reads it.
+    listings: BTreeMap<u16, (u64, AbortOnDrop)>,
     /// By number.
     feeds: BTreeMap<u64, Feed>,
-    /// For each watched shard, since when it has had no subscription.
-    alone_since: Vec<Option<Instant>>,
-    /// For each shard, whether the consumer knows that it has a subscription.
-    begun: Vec<bool>,
-    /// Every shard was watched at some moment.
-    was_whole: bool,
     numbers: u64,
     /// Subscriptions and shards lost since all shards were last subscribed.
     failures: u32,
     next_try: Instant,
+    /// When the next [`Update::Current`] is due, if the consumer wants any.
+    next_current: Option<Instant>,
     last_error: Option<Error>,
     reports: mpsc::Sender<(u64, Report)>,
 }
 
 impl Follower {
     fn new(watch: Spec, reports: mpsc::Sender<(u64, Report)>) -> Self {
-        let inner = Arc::clone(&watch.client);
-        let routes = inner.read_routes();
+        let scope = Scope {
+            database: watch.database,
+            prefix: watch.prefix.clone(),
+            is_key: watch.is_key,
+            with_entries: watch.with_entries,
+            from: watch.from.clone(),
+        };
+        let sequencer = Sequencer::new(scope, &watch.client.read_routes(), watch.client.now());
         let now = Instant::now();
-        let (wanted, succession) = watch.shards(&routes);
         Self {
-            layout: routes.layout(),
-            tag_slot: watch.tag_slot(&routes),
-            following: Following::new(routes.shards(), &watch.from),
-            succession,
-            gaps: BTreeSet::new(),
-            unlisted: BTreeSet::new(),
+            sequencer,
             listings: BTreeMap::new(),
             feeds: BTreeMap::new(),
-            alone_since: wanted.iter().map(|is_wanted| is_wanted.then_some(now)).collect(),
-            begun: vec![false; wanted.len()],
-            was_whole: false,
             numbers: 0,
             failures: 0,
             next_try: now,
+            next_current: watch.reports_currency.then_some(now),
             last_error: None,
             reports,
             watch: Arc::new(watch),
         }
     }
 
-    /// Starts over in a cluster that was initialised again, or in another slot. Each shard that had a position reports a gap at once, because its keys may be
-    /// in others by now, and so does each new one when it is watched.
-    fn restart(&mut self) -> Vec<Update> {
-        let followed = (0..self.begun.len() as u16).filter(|shard| self.following.at(*shard) != (0, 0));
-        let former: BTreeSet<u16> = followed
-            .chain(self.watch.from.positions().map(|(shard, _)| shard))
-            .collect();
-        let has_gap = !former.is_empty() || !self.gaps.is_empty();
-        let watch = Spec {
-            from: WatchToken::default(),
-            ..Spec::clone(&self.watch)
-        };
-        *self = Self {
-            numbers: self.numbers,
-            was_whole: self.was_whole,
-            ..Self::new(watch, self.reports.clone())
-        };
-        self.gaps = self.alone().filter(|_| has_gap).collect();
-        let mut updates = Vec::new();
-        for shard in former {
-            updates.extend([Update::Lost(shard), Update::Event(WatchEvent::Compacted { shard })]);
-            if self.watch.with_entries && !self.gaps.contains(&shard) {
-                updates.push(Update::Event(WatchEvent::Listed { shard }));
-            }
-        }
-        updates
-    }
-
-    /// Whether the token is of an earlier history, and names other shards than are watched. For the same ones the nodes report the gaps.
-    fn has_foreign_token(&self) -> bool {
-        let oldest = self
-            .inner()
-            .read_routes()
-            .map()
-            .shards
-            .iter()
-            .map(|shard| shard.epoch)
-            .min();
-        let positions = || self.watch.from.positions();
-        let newest = positions().map(|(_, epoch)| epoch).max();
-        newest > Some(0) && newest < oldest && !positions().map(|(shard, _)| shard).eq(self.alone())
-    }
-
-    /// Whether the token of a prefix with a tag is of another placement, so that it names no shard which has had the tag's slot.
-    fn has_misplaced_token(&self) -> bool {
-        let routes = self.inner().read_routes();
-        let mut shards = self.watch.from.positions().map(|(shard, _)| shard).peekable();
-        self.tag_slot.is_some() && shards.peek().is_some() && !shards.any(|shard| self.watch.concerns(&routes, shard))
-    }
-
     /// Hands updates to the consumer. The time that it takes to make room does not count against `max_outage`. `false`: it has gone.
     async fn deliver(&mut self, out: &mut Outbox, updates: Vec<Update>) -> bool {
         let start = Instant::now();
         let is_delivered = updates.is_empty() || out.send(updates).await;
-        for since in self.alone_since.iter_mut().flatten() {
-            *since += start.elapsed();
-        }
+        self.sequencer.excuse(start.elapsed());
         is_delivered
     }
 
@@ -345,32 +234,36 @@ impl Follower {
 
     async fn run(mut self, mut inbox: mpsc::Receiver<(u64, Report)>, mut out: Outbox) {
         let inner = Arc::clone(self.inner());
-        let mut is_foreign = self.has_foreign_token() || self.has_misplaced_token();
         loop {
             let mut moved = std::pin::pin!(inner.moved.notified());
             moved.as_mut().enable();
-            if std::mem::take(&mut is_foreign) || !self.follow_splits() {
-                let updates = self.restart();
-                if !self.deliver(&mut out, updates).await {
-                    return;
-                }
-                continue;
-            }
+            let mut updates = Vec::new();
+            self.settle(&mut updates);
             self.follow_leaders();
             let now = Instant::now();
-            let is_alone = self.alone().next().is_some();
-            let is_map_behind = self.succession.is_map_behind(&inner.read_routes());
+            let is_alone = self.sequencer.alone().next().is_some();
+            let is_map_behind = self.sequencer.is_map_behind(&inner.read_routes());
             if is_map_behind {
                 inner.refresh_soon(Reason::Leader, None);
             }
             if is_alone && self.next_try <= now {
                 self.subscribe();
             }
-            let mut updates = self.end_after_outage(now);
-            if updates.is_empty() && !self.was_whole {
-                self.start_if_whole(&mut updates);
+            updates.extend(self.current(now));
+            let patience = self.patience_left();
+            if patience == Some(Duration::ZERO) {
+                let after = self.watch.max_outage;
+                let error = self.last_error.take();
+                updates.push(Update::Failed(
+                    error.unwrap_or_else(|| NotSent::Timeout { after }.into()),
+                ));
             }
             if updates.is_empty() {
+                let next_try = Some(self.next_try).filter(|at| is_alone && *at > now);
+                let next_current = self.next_current.filter(|at| *at > now);
+                let next_map = is_map_behind.then(|| now + AGAIN);
+                let timers = [next_try, next_current, next_map, patience.map(|left| now + left)];
+                let wake_at = timers.into_iter().flatten().min();
                 tokio::select! {
                     report = inbox.recv() => {
                         // Unreachable, because this task holds a sender.
@@ -379,9 +272,7 @@ impl Follower {
                     }
                     is_open = out.flush(), if out.has_unsent() => if !is_open { return },
                     () = moved => {}
-                    () = sleep(AGAIN), if is_map_behind => {}
-                    () = sleep_until(self.next_try), if is_alone && self.next_try > now => {}
-                    () = sleep_until(self.outage_deadline().unwrap_or(now)), if self.outage_deadline().is_some() => {}
+                    () = sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() => {}
                 }
             }
             let is_over = matches!(updates.last(), Some(Update::Failed(_)));
@@ -391,107 +282,44 @@ impl Follower {
         }
     }
 
-    /// Takes on the shards that were split off, each when its turn has come. `false`: the map is that of another cluster, or
-    /// the tag has another slot.
-    fn follow_splits(&mut self) -> bool {
-        let inner = Arc::clone(self.inner());
-        let routes = inner.read_routes();
-        let known = self.begun.len() as u16;
-        if routes.layout() != self.layout
-            || self.watch.tag_slot(&routes) != self.tag_slot
-            || routes.shards() != known
-                && (routes.shards() < known || routes.placement().founding().is_none_or(|founding| founding > known))
-        {
-            return false;
-        }
-        for shard in known..routes.shards() {
-            self.following.add(shard, false);
-            self.alone_since.push(None);
-            self.begun.push(false);
-            if !self.watch.concerns(&routes, shard) {
-                continue;
-            }
-            if self.watch.from.at(shard) == (0, 0) {
-                self.succession.wait(shard, Missing::Nothing);
-            } else {
-                // The token is newer than the map was. Its watch has had all of the parent's changes, and some of the child's.
-                self.following.resume(shard, &self.watch.from);
-                self.alone_since[usize::from(shard)] = Some(Instant::now());
-                self.next_try = Instant::now();
-            }
-        }
-        for (child, missing) in self.succession.take_due(&routes) {
-            let has_gap = missing == Missing::Changes;
-            self.following.add(child, !has_gap);
-            self.unlisted.extend((missing == Missing::Entries).then_some(child));
-            self.gaps.extend((has_gap && !self.is_fresh()).then_some(child));
-            self.alone_since[usize::from(child)] = Some(Instant::now());
+    /// Shows the map to the sequencer, and starts the listings that it wants.
+    fn settle(&mut self, updates: &mut Vec<Update>) {
+        let inner = &self.watch.client;
+        let settled = self.sequencer.settle(&inner.read_routes(), inner.now(), updates);
+        if settled != Settled::Same {
             self.next_try = Instant::now();
         }
-        true
-    }
-
-    /// Whether it has no token and has not started, so that it can miss nothing yet.
-    fn is_fresh(&self) -> bool {
-        !self.was_whole && self.watch.from.positions().next().is_none()
-    }
-
-    /// Notes that every shard is watched, if it is. The first time, that starts the watch and its listings.
-    fn start_if_whole(&mut self, updates: &mut Vec<Update>) {
-        if self.alone_since.iter().any(Option::is_some) {
-            return;
+        if settled == Settled::Restarted {
+            self.feeds.clear();
+            self.listings.clear();
+            self.last_error = None;
         }
-        // A new watch that has met a split starts with the child, instead of reporting a gap in that.
-        if self.is_fresh()
-            && (self.succession.is_map_behind(&self.inner().read_routes())
-                || !self.follow_splits()
-                || self.alone_since.iter().any(Option::is_some))
-        {
-            return;
+        if settled == Settled::Restarted || self.failures > 0 && self.sequencer.is_whole() {
+            self.failures = 0;
         }
-        self.failures = 0;
-        if !std::mem::replace(&mut self.was_whole, true) {
-            updates.push(Update::Started);
-            // A consumer may wait for the listing of every shard. Those that a tag rules out have no entries.
-            if self.tag_slot.is_some() && self.watch.with_entries && self.watch.from.positions().next().is_none() {
-                let others = (0..).zip(&self.begun).filter(|(_, has_begun)| !**has_begun);
-                updates.extend(others.map(|(shard, _)| Update::Event(WatchEvent::Listed { shard })));
-            }
-        }
-        for (&shard, reading) in self.listings.iter_mut().filter(|(_, reading)| reading.task.is_none()) {
-            let task = list(self.watch.clone(), shard, reading.number, self.reports.clone());
-            reading.task = Some(AbortOnDrop(tokio::spawn(task)));
+        for (shard, number) in self.sequencer.take_listings() {
+            let task = list(Arc::clone(&self.watch), shard, number, self.reports.clone());
+            self.listings.insert(shard, (number, AbortOnDrop(tokio::spawn(task))));
         }
     }
 
-    /// Has the children of a shard that was just listed start with a listing of their own.
-    fn follow_splits_of(&mut self, shard: u16) {
-        self.follow_splits();
-        self.succession.listed(&self.watch.client.read_routes(), shard);
+    /// The next [`Update::Current`], if it is due and the watch is complete.
+    fn current(&mut self, now: Instant) -> Option<Update> {
+        self.next_current.filter(|at| *at <= now)?;
+        let inner = self.inner();
+        let answered_at = |source| {
+            let feed = self.feeds.get(&source);
+            feed.map_or(Duration::ZERO, |feed| inner.health.of(feed.target.node).answered_at())
+        };
+        let at = self.sequencer.current_at(&inner.read_routes(), answered_at)?;
+        self.next_current = Some(now + CURRENT_INTERVAL);
+        Some(Update::Current(at))
     }
 
-    /// Watched shards without a subscription.
-    fn alone(&self) -> impl Iterator<Item = u16> {
-        let unheard = self.following.of(0);
-        unheard.filter(|shard| self.alone_since[usize::from(*shard)].is_some())
-    }
-
-    /// The deadline for every shard to have a subscription.
-    fn outage_deadline(&self) -> Option<Instant> {
-        let alone = self.alone_since.iter().flatten().min();
-        alone.map(|&since| since + self.watch.max_outage)
-    }
-
-    /// The error that ends the watch once a shard has been without a subscription for too long.
-    fn end_after_outage(&self, now: Instant) -> Vec<Update> {
-        if self.outage_deadline().is_none_or(|end| now < end) {
-            return Vec::new();
-        }
-        let after = self.watch.max_outage;
-        let error = self.last_error.clone();
-        vec![Update::Failed(
-            error.unwrap_or_else(|| NotSent::Timeout { after }.into()),
-        )]
+    /// The time that is left for every shard to get a subscription, if one has none.
+    fn patience_left(&self) -> Option<Duration> {
+        let deadline = self.sequencer.alone_since()? + self.watch.max_outage;
+        Some(deadline.saturating_sub(self.inner().now()))
     }
 
     /// Drops subscriptions with cores that no longer lead one of their shards.
@@ -499,7 +327,10 @@ impl Follower {
         let inner = self.inner();
         let routes = inner.read_routes();
         let is_elsewhere = |number: &u64, feed: &Feed| {
-            let leaders = self.following.of(*number).filter_map(|shard| routes.leader(shard));
+            let leaders = self
+                .sequencer
+                .shards_of(*number)
+                .filter_map(|shard| routes.leader(shard));
             // A leader that is down for this client may be up for all others. Another replica then serves the watch.
             let mut leaders = leaders.filter(|leader| !inner.health.of(leader.node).is_down());
             leaders.any(|leader| leader != feed.target)
@@ -520,11 +351,7 @@ impl Follower {
 
     fn drop_feed(&mut self, number: u64) -> Vec<u16> {
         self.feeds.remove(&number);
-        let lost = self.following.lose(number);
-        for &shard in &lost {
-            self.alone_since[usize::from(shard)].get_or_insert_with(Instant::now);
-        }
-        lost
+        self.sequencer.leave(number, self.watch.client.now())
     }
 
     /// Subscribes to every unsubscribed shard at its leader or another replica, with one subscription per core.
@@ -533,7 +360,7 @@ impl Follower {
         let mut wanted: BTreeMap<(u64, u16), (Target, Vec<u16>)> = BTreeMap::new();
         {
             let routes = inner.read_routes();
-            for shard in self.alone() {
+            for shard in self.sequencer.alone() {
                 let first = routes.target(shard, self.failures);
                 let other = first
                     .filter(|first| inner.health.of(first.node).is_down())
@@ -560,7 +387,7 @@ impl Follower {
             let number = self.numbers;
             let places: Vec<_> = shards
                 .iter()
-                .map(|&shard| self.following.follow(shard, number))
+                .map(|&shard| self.sequencer.follow(shard, number))
                 .collect();
             let task = feed(Arc::clone(&self.watch), target, places, number, self.reports.clone());
             let task = AbortOnDrop(tokio::spawn(task));
@@ -578,26 +405,33 @@ impl Follower {
                 }
             }
             Report::Ended(error) => self.ended(source, error, updates),
-            Report::Listed(shard, entries, is_last) => self.listed(source, shard, entries, is_last, updates),
+            Report::Listed(page) => {
+                let is_current = |(number, _): &(u64, _)| *number == page.number;
+                if page.is_last && self.listings.get(&page.shard).is_some_and(is_current) {
+                    self.listings.remove(&page.shard);
+                }
+                self.sequencer.page(page, &self.watch.client.placement(), updates);
+            }
             Report::NotListed(error) => updates.push(Update::Failed(error)),
         }
     }
 
     fn ended(&mut self, source: u64, error: Error, updates: &mut Vec<Update>) {
-        if !self.feeds.contains_key(&source) {
+        if self.feeds.remove(&source).is_none() {
             return;
         }
-        for shard in self.drop_feed(source) {
-            if std::mem::take(&mut self.begun[usize::from(shard)]) {
-                updates.push(Update::Lost(shard));
-            }
-        }
-        if self.tag_slot.is_some() && is_misrouted(&error) {
+        self.sequencer.lose(source, self.watch.client.now(), updates);
+        if self.sequencer.follows_tag() && is_misrouted(&error) {
             self.inner().refresh_soon(Reason::Leader, None);
         } else if matches!(error, Error::Rejected(_)) {
             return updates.push(Update::Failed(error));
         }
         tracing::debug!(%error, "resuming a watch on another node");
+        self.back_off(error);
+    }
+
+    /// Delays the next subscription after a failure.
+    fn back_off(&mut self, error: Error) {
         let inner = self.inner();
         let wait = jittered(backoff(&inner.settings.retry, self.failures), inner.random());
         self.next_try = Instant::now() + wait;
@@ -616,12 +450,13 @@ impl Follower {
         if Status::class_of_code(reply.meta.status) != Class::Ok {
             let peer = peer.addr.to_string();
             let routes = self.inner().read_routes();
-            let is_outside = routes.epoch() == 0 || routes.layout() != self.layout;
-            let is_of_other_map =
-                reply.meta.map_epoch != routes.epoch() || routes.is_outdated() || routes.layout() != self.layout;
+            let is_outside = routes.epoch() == 0 || routes.layout() != self.sequencer.layout();
+            let is_of_other_map = reply.meta.map_epoch != routes.epoch()
+                || routes.is_outdated()
+                || routes.layout() != self.sequencer.layout();
             drop(routes);
             // A node that was wiped may have other shards, or none yet.
-            if (self.was_whole || is_outside)
+            if (self.sequencer.has_started() || is_outside)
                 && is_of_other_map
                 && reply.meta.status() != Some(Status::PermissionDenied)
             {
@@ -643,138 +478,17 @@ impl Follower {
             }
             .error());
         }
+        let now = self.inner().now();
         for notice in Notice::decode_all(reply.body) {
-            self.notice(source, &notice.map_err(malformed)?, updates);
+            let notice = notice.map_err(malformed)?;
+            if self.sequencer.notice(source, &notice, now, updates) == Heard::Gone {
+                let shard = notice.shard;
+                self.inner().write_routes().suspect(shard, peer.node);
+                self.inner().refresh_soon(Reason::Leader, None);
+                self.back_off(NotSent::NoLeader { shard }.into());
+            }
         }
         Ok(())
-    }
-
-    fn notice(&mut self, source: u64, notice: &Notice<'_>, updates: &mut Vec<Update>) {
-        let shard = notice.shard;
-        let was_known = self.following.at(shard) != (0, 0);
-        let heard = self.following.hear(source, notice);
-        match heard {
-            Heard::Stale => return,
-            Heard::Gone => {
-                self.alone_since[usize::from(shard)].get_or_insert_with(Instant::now);
-                if std::mem::take(&mut self.begun[usize::from(shard)]) {
-                    updates.push(Update::Lost(shard));
-                }
-                let inner = self.watch.client.clone();
-                if let Some(feed) = self.feeds.get(&source) {
-                    inner.write_routes().suspect(shard, feed.target.node);
-                }
-                inner.refresh_soon(Reason::Leader, None);
-                self.next_try =
-                    Instant::now() + jittered(backoff(&inner.settings.retry, self.failures), inner.random());
-                self.failures = self.failures.saturating_add(1);
-                self.last_error = Some(NotSent::NoLeader { shard }.into());
-                return;
-            }
-            Heard::Changed | Heard::Quiet | Heard::Compacted => {}
-        }
-        self.alone_since[usize::from(shard)] = None;
-        if self.was_whole {
-            self.start_if_whole(updates);
-        }
-        if !std::mem::replace(&mut self.begun[usize::from(shard)], true) {
-            updates.push(Update::Begun(shard));
-        }
-        let is_new = self.unlisted.remove(&shard) || !was_known && self.watch.with_entries;
-        if self.gaps.remove(&shard) || heard == Heard::Compacted {
-            updates.push(Update::Event(WatchEvent::Compacted { shard }));
-        }
-        if is_new || heard == Heard::Compacted && self.watch.with_entries {
-            self.list(shard, notice.version);
-        }
-        if heard != Heard::Changed && notice.expires_at_ms != 0 {
-            let missing = if !was_known || heard == Heard::Compacted {
-                Missing::Changes
-            } else if self.listings.contains_key(&shard) {
-                Missing::Entries
-            } else {
-                Missing::Nothing
-            };
-            let is_narrower = self.succession.mark(shard, notice.expires_at_ms as u16, missing);
-            updates.extend(is_narrower.then_some(Update::Narrowed(shard)));
-        }
-        if let Some(kind) = change_kind(notice.kind) {
-            let (key, value) = keep_both(notice.key, notice.value);
-            let reading = self.listings.get_mut(&shard);
-            if reading.is_none_or(|reading| reading.listing.change(&key, notice.version)) {
-                updates.push(Update::Event(WatchEvent::Change(Change {
-                    kind,
-                    key,
-                    value,
-                    version: notice.version,
-                    expires_at_ms: Some(notice.expires_at_ms).filter(|&at| at != 0),
-                    shard,
-                })));
-            }
-        }
-        self.locate(shard, updates);
-    }
-
-    /// Reports a shard's position, unless it is still being listed.
-    fn locate(&mut self, shard: u16, updates: &mut Vec<Update>) {
-        let (epoch, version) = self.following.at(shard);
-        if let Some(reading) = self.listings.get(&shard) {
-            // A watch that resumed from here would not learn of a gap in a child.
-            if !reading.listing.is_over(version) || !self.gaps.is_empty() {
-                return;
-            }
-            self.listings.remove(&shard);
-        }
-        updates.push(Update::At { shard, epoch, version });
-    }
-
-    /// Starts or restarts the listing of a shard.
-    fn list(&mut self, shard: u16, from: u64) {
-        self.numbers += 1;
-        let number = self.numbers;
-        let task = self.was_whole.then(|| {
-            let task = list(self.watch.clone(), shard, number, self.reports.clone());
-            AbortOnDrop(tokio::spawn(task))
-        });
-        let reading = Reading {
-            number,
-            listing: Listing::new(from),
-            task,
-        };
-        self.listings.insert(shard, reading);
-    }
-
-    fn listed(&mut self, number: u64, shard: u16, entries: Vec<Change>, is_last: bool, updates: &mut Vec<Update>) {
-        let reading = self.listings.get_mut(&shard);
-        let Some(Reading { listing, .. }) = reading.filter(|reading| reading.number == number) else {
-            return;
-        };
-        // A page may be older than the changes that a child has delivered. The child lists its keys itself.
-        let end = self.succession.end_of(shard);
-        let placement = *self.watch.client.read_routes().placement();
-        let is_own = |entry: &Change| end.is_none_or(|end| placement.slot_of(self.watch.database, &entry.key) < end);
-        for entry in entries.into_iter().filter(is_own) {
-            if listing.entry(&entry.key, entry.version) {
-                updates.push(Update::Event(WatchEvent::Change(entry)));
-            }
-        }
-        if is_last {
-            listing.finish();
-            updates.push(Update::Event(WatchEvent::Listed { shard }));
-            // The listing has waited for a map that shows what it lacks.
-            self.follow_splits_of(shard);
-            self.locate(shard, updates);
-        }
-    }
-}
-
-const fn change_kind(kind: NoticeKind) -> Option<ChangeKind> {
-    match kind {
-        NoticeKind::Put => Some(ChangeKind::Put),
-        NoticeKind::Delete => Some(ChangeKind::Delete),
-        NoticeKind::Evict => Some(ChangeKind::Evict),
-        NoticeKind::Expire => Some(ChangeKind::Expire),
-        NoticeKind::Mark | NoticeKind::Compacted | NoticeKind::Gone => None,
     }
 }
 
@@ -855,6 +569,14 @@ async fn subscribe(watch: &Spec, target: Target, places: Vec<Place>) -> Result<(
 async fn list(watch: Arc<Spec>, shard: u16, number: u64, reports: mpsc::Sender<(u64, Report)>) {
     let mut until = Instant::now() + watch.max_outage;
     let report = |report| reports.send((number, report));
+    let listed = |entries, is_last| {
+        Report::Listed(ListedPage {
+            shard,
+            number,
+            entries,
+            is_last,
+        })
+    };
     let change = |key, value, version, expires_at_ms| Change {
         kind: ChangeKind::Put,
         key,
@@ -866,14 +588,14 @@ async fn list(watch: Arc<Spec>, shard: u16, number: u64, reports: mpsc::Sender<(
     if watch.is_key {
         let key = Bytes::from(watch.prefix.clone());
         if watch.client.route(watch.database, &key).shard != shard {
-            let _ = report(Report::Listed(shard, Vec::new(), true)).await;
+            let _ = report(listed(Vec::new(), true)).await;
             return;
         }
         let read = watch
             .client
             .get_latest((watch.database, &key), Some(watch.max_outage))
             .await;
-        let listed = match read {
+        let outcome = match read {
             // A child has answered. It lists the key itself once the map shows it, in order with its changes.
             Ok(read) if read.meta.shard > shard => {
                 while watch.client.route(watch.database, &key).shard == shard {
@@ -885,20 +607,20 @@ async fn list(watch: Arc<Spec>, shard: u16, number: u64, reports: mpsc::Sender<(
                     watch.client.refresh_soon(Reason::Leader, None);
                     sleep(AGAIN).await;
                 }
-                Report::Listed(shard, Vec::new(), true)
+                listed(Vec::new(), true)
             }
             Ok(read) => {
                 let entry = read.entry.map(|entry| {
                     let value = if watch.values { entry.value } else { Bytes::new() };
                     change(key.clone(), value, entry.version, entry.expires_at_ms)
                 });
-                Report::Listed(shard, entry.into_iter().collect(), true)
+                listed(entry.into_iter().collect(), true)
             }
             // To a watcher, a key with a collection is absent.
-            Err(Error::Rejected(Rejected::WrongType)) => Report::Listed(shard, Vec::new(), true),
+            Err(Error::Rejected(Rejected::WrongType)) => listed(Vec::new(), true),
             Err(error) => Report::NotListed(error),
         };
-        let _ = report(listed).await;
+        let _ = report(outcome).await;
         return;
     }
     let scan = if watch.values {
@@ -930,7 +652,7 @@ async fn list(watch: Arc<Spec>, shard: u16, number: u64, reports: mpsc::Sender<(
             .strings
             .into_iter()
             .map(|entry| change(entry.key, entry.value, entry.version, entry.expires_at_ms));
-        let sent = report(Report::Listed(shard, entries.collect(), page.next.is_none())).await;
+        let sent = report(listed(entries.collect(), page.next.is_none())).await;
         // The watch itself reports a later history, and starts another listing.
         match page.next {
             Some(next) if sent.is_ok() => (cursor, until) = (next.in_any_history(), Instant::now() + watch.max_outage),

@@ -12,11 +12,10 @@ use tokio::sync::watch;
 use tokio::task::coop::consume_budget;
 use tracing::Instrument as _;
 
-use super::events::WatchEvent;
 use super::feeds::{Spec, StreamKind};
-use super::outbox::Update;
 use crate::core::consistency::Consistency;
 use crate::core::error::Error;
+use crate::core::events::{Update, WatchEvent};
 use crate::core::near::{Load, Lookup, NearCache, NearMetrics, SHARE_LIMIT};
 use crate::core::reply::GetReply;
 use crate::front::routing::placement::Route;
@@ -286,7 +285,7 @@ fn take(cache: &mut NearCache, batch: Vec<Update>) {
         match update {
             Update::Event(WatchEvent::Change(change)) => cache.changed(&change.key),
             Update::Event(WatchEvent::Compacted { shard }) | Update::Narrowed(shard) => cache.compacted(shard),
-            Update::Event(WatchEvent::Listed { .. }) | Update::Started => {}
+            Update::Event(WatchEvent::Listed { .. }) | Update::Started | Update::Current(_) => {}
             Update::At { shard, epoch, version } => cache.told(shard, epoch, version),
             Update::Begun(shard) => cache.set_live(shard, true),
             Update::Lost(shard) => cache.set_live(shard, false),

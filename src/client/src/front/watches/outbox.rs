@@ -5,32 +5,10 @@
 
 use tokio::sync::mpsc;
 
-use super::events::WatchEvent;
-use crate::core::error::Error;
+use crate::core::events::Update;
 
 /// The most updates that are kept for a consumer that does not read.
 const MAX_UNSENT: usize = 1024;
-
-/// A message from the task to the consumer.
-#[derive(Debug)]
-pub(crate) enum Update {
-    Event(WatchEvent),
-    /// All changes of the shard up to this version have been delivered.
-    At {
-        shard: u16,
-        epoch: u32,
-        version: u64,
-    },
-    /// The shard has a subscription.
-    Begun(u16),
-    /// Every watched shard has a subscription, for the first time.
-    Started,
-    /// The shard has lost its subscription.
-    Lost(u16),
-    /// The shard has given keys to another, whose changes it does not report.
-    Narrowed(u16),
-    Failed(Error),
-}
 
 /// The task's end of the channel.
 pub(super) struct Outbox {
@@ -93,6 +71,7 @@ mod tests {
     use futures_util::FutureExt as _;
 
     use super::*;
+    use crate::core::events::WatchEvent;
 
     #[test]
     fn progress_never_waits_and_passes_no_event() {

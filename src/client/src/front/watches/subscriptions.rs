@@ -226,7 +226,8 @@ async fn ping(connection: &Arc<Connection>) -> Result<(), Loss> {
         match connection.request(None, 64, (until, until), encode).await {
             // The ping has only waited behind other requests.
             Err(Loss::TimedOut { .. }) if !connection.is(Hearing::Gone) => {}
-            answer => drop(answer?),
+            Err(loss) => return Err(loss),
+            Ok(_) => connection.health.answered_ping(),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The builder of a watch, and its stream of events. [`super::feeds`] produces them and states the guarantees.
+//! The builder of a watch, and its stream of events. [`super::feeds`] produces them.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -10,10 +10,9 @@ use std::time::Duration;
 use futures_util::Stream;
 use tokio::time::{Instant, timeout_at};
 
-use super::events::{Change, WatchEvent};
 use super::feeds::{Receiver, Spec};
-use super::outbox::Update;
 use crate::core::error::{Error, NotSent, Rejected};
+use crate::core::events::{Change, Update, WatchEvent};
 use crate::core::watch::WatchToken;
 use crate::front::state::{FOREVER, Inner};
 
@@ -45,6 +44,7 @@ impl Watch {
 
     /// Starts with the existing entries, as [`ChangeKind::Put`](crate::ChangeKind::Put), and lists a shard again when changes of it are
     /// missing. If a shard is split during its listing, or before the watch resumes, the new shard is listed too, which can repeat entries.
+    /// [`WatchEvent`] says how to keep a copy with it.
     pub const fn with_entries(mut self) -> Self {
         self.spec.with_entries = true;
         self
@@ -72,9 +72,6 @@ impl Watch {
     }
 
     async fn start_once(self) -> Result<WatchStream, Error> {
-        if self.spec.prefix.len() > generation_proto::limits::MAX_KEY_LEN {
-            return Err(Rejected::InvalidArgument("the prefix exceeds the maximum key length".to_owned()).into());
-        }
         if self.spec.is_key && self.spec.prefix.is_empty() {
             return Err(Rejected::EmptyKey.into());
         }
@@ -103,7 +100,7 @@ impl Watch {
                     Update::Failed(error) => return Err(error),
                     // So that the token resumes every shard from the start. A position behind an event waits for that event.
                     Update::At { shard, epoch, version } if !has_event.contains(&shard) => {
-                        stream.token.advance(shard, epoch, version);
+                        stream.token.set(shard, epoch, version);
                     }
                     update => {
                         if let Update::Event(
@@ -135,7 +132,8 @@ pub struct WatchStream {
 }
 
 impl WatchStream {
-    /// The position after the last event taken from this stream. A shard that is being listed starts over when resumed.
+    /// The position after the last event taken from this stream. A shard whose listing has begun starts over when resumed, with
+    /// [`WatchEvent::Compacted`].
     pub const fn token(&self) -> &WatchToken {
         &self.token
     }
@@ -152,13 +150,14 @@ impl Stream for WatchStream {
                     Update::Event(event) => {
                         // The positions that follow an event belong to it.
                         while let Some(&Update::At { shard, epoch, version }) = this.updates.front() {
-                            this.token.advance(shard, epoch, version);
+                            this.token.set(shard, epoch, version);
                             this.updates.pop_front();
                         }
                         return Poll::Ready(Some(Ok(event)));
                     }
-                    Update::At { shard, epoch, version } => this.token.advance(shard, epoch, version),
-                    Update::Started | Update::Begun(_) | Update::Lost(_) | Update::Narrowed(_) => {}
+                    Update::At { shard, epoch, version } => this.token.set(shard, epoch, version),
+                    Update::Started | Update::Begun(_) | Update::Lost(_) | Update::Narrowed(_) | Update::Current(_) => {
+                    }
                     Update::Failed(error) => {
                         this.is_over = true;
                         return Poll::Ready(Some(Err(error)));

@@ -1,7 +1,11 @@
-//! The events that a watch delivers.
+//! The events that a watch delivers, and the updates that carry them to its consumer.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use generation_proto::Notice;
+
+use super::error::Error;
 
 /// How an entry has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -41,7 +45,7 @@ pub struct Change {
     pub version: u64,
     /// The [expiry](Change::expiry_ms) of a [`ChangeKind::Put`]. In a removal it is no time, and is what [`Change::became_collection`] reads.
     pub expires_at_ms: Option<u64>,
-    /// The shard it is in.
+    /// The shard that it was in at this change.
     pub shard: u16,
 }
 
@@ -59,19 +63,54 @@ impl Change {
 }
 
 /// An event of a watch.
+///
+/// To keep a copy, watch with entries, and store each key with the shard of its last change. At [`WatchEvent::Compacted`], forget the
+/// keys that are stored with its shard. Or mark them, and forget at [`WatchEvent::Listed`] those that have had no change since. Both stay
+/// right across splits. `Client::live_map` does the latter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WatchEvent {
     /// An entry has changed, or is listed.
     Change(Change),
     /// Changes of this shard are missing, so earlier knowledge of its keys may be wrong. Later changes are delivered. With
-    /// [`Watch::with_entries`](crate::Watch::with_entries) its entries are listed again.
+    /// `Watch::with_entries` its entries are listed again, and the first gap after a split is reported for every shard that may have
+    /// exchanged keys with this one.
     Compacted {
         /// The shard.
         shard: u16,
     },
-    /// All entries of this shard have been delivered since its last [`WatchEvent::Compacted`], or since the start.
+    /// All entries of this shard have been delivered since its last [`WatchEvent::Compacted`], or since the start. After a gap, so
+    /// have the entries that splits have taken from it.
     Listed {
         /// The shard.
         shard: u16,
     },
+}
+
+/// A message from a watch to its consumer.
+#[derive(Debug)]
+pub enum Update {
+    /// An event for the program.
+    Event(WatchEvent),
+    /// The position from which the shard resumes, for [`WatchToken::set`](super::watch::WatchToken::set). In a watch without entries,
+    /// all changes of the shard up to this version have been delivered.
+    At {
+        /// The shard.
+        shard: u16,
+        /// The epoch of the version.
+        epoch: u32,
+        /// The version.
+        version: u64,
+    },
+    /// The shard has a subscription.
+    Begun(u16),
+    /// Every watched shard has a subscription, for the first time.
+    Started,
+    /// The shard has lost its subscription.
+    Lost(u16),
+    /// The shard has given keys to another, whose changes it does not report.
+    Narrowed(u16),
+    /// Every shard is listed, and the changes up to this time have been delivered. Only a live map's watch reports it.
+    Current(Duration),
+    /// The watch has ended.
+    Failed(Error),
 }
