@@ -226,6 +226,8 @@ mutants! {
     SnapshotUntold = "snapshot-untold",
     /// A watch that is gone on with begins with what was told last.
     WatchRepeats = "watch-repeats",
+    /// After a gap a live copy does not list the shards that splits have given keys of that shard.
+    RelativeUnlisted = "relative-unlisted",
     /// A procedure's effects hold whatever index it read.
     JobUnguarded = "job-unguarded",
     /// A procedure that wrote nothing is answered before the entries that it saw are committed.

@@ -21,6 +21,7 @@ mod group;
 pub mod history;
 mod impairments;
 pub mod large;
+mod live;
 pub mod log;
 #[cfg(feature = "mutants")]
 pub mod mutants;

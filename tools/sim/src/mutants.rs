@@ -87,6 +87,7 @@ fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
         | Mutant::ChildIndexRestarts
         | Mutant::RangeNotInSnapshot => &["splits-ambushes"],
         Mutant::WatchRepeats => WATCHING,
+        Mutant::RelativeUnlisted => &["splits-live"],
         Mutant::LeaseRead | Mutant::LeaseWithoutMargin | Mutant::LeaseClockEarly => SUSPENDING,
         Mutant::SnapshotNotMonotonic | Mutant::ReceivedUnsynced => LAGGING,
         _ => SCENARIOS,

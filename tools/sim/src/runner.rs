@@ -19,6 +19,7 @@ use crate::failpoints::{Ambush, Kill};
 use crate::group::Group;
 use crate::history::{Event, Header, History};
 use crate::impairments::Impairments;
+use crate::live::LiveCopy;
 use crate::observer::{self, Observer};
 use crate::queues::Queues;
 use crate::remedies::Remedies;
@@ -134,26 +135,7 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
         Some(group) => Box::new(Group::new(&mut sim, group, work, workload_seed, header)),
         None => Box::new(Workload::new(&mut sim, work, plan.nodes, workload_seed, header)),
     };
-    if !plan.orders.is_empty() {
-        course.administrator = Some(Administrator::new(&mut sim, &plan.orders, plan.nodes));
-    }
-    course.tenants = plan.workload.has_tenants.then(|| {
-        Tenants::new(
-            &mut sim,
-            (plan.nodes, plan.setup.cores, plan.setup.shards),
-            !workload_seed,
-        )
-    });
-    course.queues = plan.workload.redis.filter(|_| plan.workload.has_queues).map(|redis| {
-        // A blocking command waits for up to a second.
-        let times = (redis.timeout + Duration::from_secs(1), plan.weather.distance);
-        Queues::new(&mut sim, (plan.nodes, plan.setup.cores), times, !workload_seed)
-    });
-    course.shifts = (!plan.workload.shifts.is_empty()).then(|| {
-        let shape = (plan.nodes, plan.setup.cores, plan.setup.shards);
-        Shifts::new(&mut sim, &plan.workload.shifts, shape, !workload_seed)
-    });
-    course.remedies = plan.workload.checks_remedies.then(|| Remedies::new(&mut sim, &plan));
+    course.add_participants(&mut sim, !workload_seed);
     let outcome = catch_panic(|| course.drive(&mut sim, &mut *workload));
     let operations = workload.counts();
     let counters = sim.counters();
@@ -173,7 +155,11 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
         judged.extend(tenants.judged);
     }
     let of_queues = course.queues.as_ref().map(Queues::judge);
-    for (found, counts) in of_queues.into_iter().chain(course.remedies.take().map(Remedies::judge)) {
+    let of_remedies = course.remedies.take().map(Remedies::judge);
+    for (found, counts) in [of_queues, of_remedies, course.live.take().map(LiveCopy::judge)]
+        .into_iter()
+        .flatten()
+    {
         violations.extend(found);
         judged.extend(counts);
     }
@@ -360,6 +346,7 @@ struct Course<'a> {
     queues: Option<Queues>,
     shifts: Option<Shifts>,
     remedies: Option<Remedies>,
+    live: Option<LiveCopy>,
     /// Everything was looked at again once nothing moved any more, or should not have.
     audited_again: bool,
     unsettled: Option<String>,
@@ -400,11 +387,35 @@ impl<'a> Course<'a> {
             queues: None,
             shifts: None,
             remedies: None,
+            live: None,
             audited_again: false,
             unsettled: None,
             unconverged: None,
             copies: BTreeMap::new(),
         }
+    }
+
+    /// Adds the administrator, and the clients that check themselves.
+    fn add_participants(&mut self, sim: &mut Sim, seed: u64) {
+        let plan = self.plan;
+        if !plan.orders.is_empty() {
+            self.administrator = Some(Administrator::new(sim, &plan.orders, plan.nodes));
+        }
+        self.tenants = plan
+            .workload
+            .has_tenants
+            .then(|| Tenants::new(sim, (plan.nodes, plan.setup.cores, plan.setup.shards), seed));
+        self.queues = plan.workload.redis.filter(|_| plan.workload.has_queues).map(|redis| {
+            // A blocking command waits for up to a second.
+            let times = (redis.timeout + Duration::from_secs(1), plan.weather.distance);
+            Queues::new(sim, (plan.nodes, plan.setup.cores), times, seed)
+        });
+        self.shifts = (!plan.workload.shifts.is_empty()).then(|| {
+            let shape = (plan.nodes, plan.setup.cores, plan.setup.shards);
+            Shifts::new(sim, &plan.workload.shifts, shape, seed)
+        });
+        self.remedies = plan.workload.checks_remedies.then(|| Remedies::new(sim, plan));
+        self.live = (plan.workload.has_live_copy).then(|| LiveCopy::new(sim, plan.nodes, seed));
     }
 
     fn drive(&mut self, sim: &mut Sim, workload: &mut dyn Clients) {
@@ -434,6 +445,9 @@ impl<'a> Course<'a> {
                 && self.queues.as_ref().is_none_or(Queues::is_done);
             (self.audited && is_done && self.has_settled(sim, workload)).then_some(())
         });
+        if let Some(live) = &mut self.live {
+            live.finish(sim);
+        }
         self.unconverged = convergence::check(sim, self.plan);
         if self.plan.removals == Removals::Logged {
             // What is under way reaches the journals.
@@ -556,6 +570,9 @@ impl<'a> Course<'a> {
         }
         if let Some(remedies) = &mut self.remedies {
             remedies.turn(sim);
+        }
+        if let Some(live) = &mut self.live {
+            live.turn(sim);
         }
     }
 

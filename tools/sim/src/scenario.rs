@@ -129,6 +129,7 @@ pub const SCENARIOS: &[Scenario] = &[
     splits::REDIS,
     splits::QUEUES,
     splits::BUDGETS,
+    splits::LIVE,
     shifting::CALM,
     shifting::FAULTS,
     discovery::REDIS,

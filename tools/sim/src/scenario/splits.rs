@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use generation_engine::Policy;
+
 use super::group::{self, Draw};
-use super::{Incident, Plan, Scenario, budgets, managed, redis};
+use super::{Incident, Plan, Removals, Scenario, budgets, managed, redis};
 use crate::administrator::Order;
 use crate::dice::Dice;
 use crate::workload::Transactions;
@@ -54,6 +56,23 @@ pub(super) const BUDGETS: Scenario = Scenario {
     name: "splits-budgets",
     about: "shards that are split on full nodes, whose budgets are shared with the children",
     plan: |dice| with_splits(budgets::squeezed(managed::calm(dice), dice), dice),
+};
+
+/// With a live copy of all keys.
+pub(super) const LIVE: Scenario = Scenario {
+    name: "splits-live",
+    about: "a live copy of shards that are split, evict, and forget their histories, while nodes are killed and cut off",
+    plan: |dice| {
+        let mut plan = with_incidents(dice, &[group::kill, group::kill, group::partition, group::freeze]);
+        plan.removals = Removals::Untold;
+        let workload = &mut plan.workload;
+        (workload.has_live_copy, workload.watchers, workload.transactions) = (true, 0, None);
+        (workload.keys, workload.perishable_per_mille) = (40 + dice.below(40), 100);
+        plan.setup.shard.policy = Policy::Lru;
+        plan.setup.shard.max_records = Some(workload.keys / 2 / u64::from(plan.setup.shards));
+        plan.setup.node_limits.watch_history_bytes = 500 + dice.below(1_500) as usize;
+        plan
+    },
 };
 
 fn with_incidents(dice: &mut Dice, kinds: &[Draw]) -> Plan {

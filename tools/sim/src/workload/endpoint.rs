@@ -88,6 +88,16 @@ impl Endpoint {
         }
     }
 
+    /// A new process, which gives up a silent connection after three seconds.
+    pub(crate) fn of_workload(sim: &mut Sim, nodes: usize) -> Self {
+        let limits = generation_quic::Limits {
+            idle_timeout: Duration::from_secs(3),
+            keep_alive: Some(Duration::from_secs(1)),
+            ..generation_quic::Limits::default()
+        };
+        Self::new(sim.client(limits), nodes)
+    }
+
     /// The connection to a core of a node, by the node's number; begins one if there is none.
     pub(crate) fn way(&mut self, sim: &mut Sim, node: usize, core: u16) -> Way {
         let now = sim.now();

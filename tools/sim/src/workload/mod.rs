@@ -7,6 +7,7 @@
 mod agent;
 mod endpoint;
 mod redis;
+mod sources;
 mod txns;
 mod watcher;
 
@@ -19,6 +20,7 @@ pub(crate) use self::agent::late;
 pub use self::endpoint::{Endpoint, Way};
 pub use self::redis::RedisClients;
 use self::redis::{Author, RedisAgent};
+pub(crate) use self::sources::Sources;
 pub use self::txns::Transactions;
 use self::watcher::Watcher;
 use crate::dice::Dice;
@@ -93,6 +95,8 @@ pub struct WorkloadSetup {
     pub detours: bool,
     /// Clients that watch every key.
     pub watchers: usize,
+    /// Whether a further client keeps a live copy of every key.
+    pub has_live_copy: bool,
     /// The transactions that make up half of the operations, if any.
     pub transactions: Option<Transactions>,
     /// Redis clients, if any. Each of their pipelines counts as one of the `operations`.
@@ -151,6 +155,7 @@ impl Default for WorkloadSetup {
             any_node: false,
             detours: false,
             watchers: 0,
+            has_live_copy: false,
             transactions: None,
             redis: None,
             is_unsharded: false,
@@ -256,13 +261,8 @@ impl Workload {
     /// Clients of a cluster of `nodes` nodes.
     pub fn new(sim: &mut Sim, setup: WorkloadSetup, nodes: usize, seed: u64, header: Header) -> Self {
         let mut dice = Dice::new(seed);
-        let limits = generation_quic::Limits {
-            idle_timeout: Duration::from_secs(3),
-            keep_alive: Some(Duration::from_secs(1)),
-            ..generation_quic::Limits::default()
-        };
         let endpoints: Vec<_> = (0..setup.endpoints)
-            .map(|_| Endpoint::new(sim.client(limits.clone()), nodes).awaiting(setup.is_unsharded))
+            .map(|_| Endpoint::of_workload(sim, nodes).awaiting(setup.is_unsharded))
             .collect();
         let agents: Vec<_> = (0..setup.endpoints * setup.agents)
             .map(|number| {

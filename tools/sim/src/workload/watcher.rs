@@ -5,14 +5,12 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use bytes::BytesMut;
-use generation_client::core::routing::Target;
 use generation_client::core::watch::{Following, Heard, WatchToken};
-use generation_proto::{Notice, NoticeKind, Operation, PlaceList, RequestOptions, Status, Watch};
-use generation_quic::{ConnectionKey, StreamId};
+use generation_proto::{Notice, NoticeKind};
 
 use super::Log;
-use super::endpoint::{Endpoint, Way};
+use super::endpoint::Endpoint;
+use super::sources::Sources;
 use crate::dice::Dice;
 use crate::history::{Cause, Event, Told};
 use crate::sim::Sim;
@@ -24,13 +22,6 @@ const PAUSE: Duration = Duration::from_millis(50);
 const STAY_MS: u64 = 3_000;
 const STALL_MS: u64 = 1_500;
 
-/// What a core of a node tells, by the number of the request.
-#[derive(Debug)]
-struct Source {
-    key: ConnectionKey,
-    stream: StreamId,
-}
-
 #[derive(Debug)]
 pub(super) struct Watcher {
     number: u32,
@@ -38,7 +29,7 @@ pub(super) struct Watcher {
     following: Option<Following>,
     /// How many shards it follows.
     shards: Option<u16>,
-    sources: BTreeMap<u64, Source>,
+    sources: Sources,
     /// The version of each key, as it was last told, and its shard.
     versions: BTreeMap<String, (u16, u64)>,
     next_try: Instant,
@@ -55,7 +46,7 @@ impl Watcher {
             endpoint,
             following: None,
             shards: None,
-            sources: BTreeMap::new(),
+            sources: Sources::default(),
             versions: BTreeMap::new(),
             next_try: now,
             move_at: now,
@@ -90,23 +81,22 @@ impl Watcher {
                 what: Told::Mark,
             });
         }
-        let numbers: Vec<u64> = self.sources.keys().copied().collect();
-        for number in numbers {
+        for number in self.sources.numbers() {
             self.hear(sim, endpoint, log, number);
         }
         if self.read_at.is_some_and(|at| at <= now) {
             self.read_at = None;
-            self.read(sim, endpoint, true);
+            self.sources.set_reading(sim, endpoint, true);
         }
         if self.move_at <= now {
             self.move_at = now + Duration::from_millis(self.dice.below(STAY_MS));
             sim.wake_at(self.move_at);
             if self.dice.chance(300) {
-                self.read(sim, endpoint, false);
+                self.sources.set_reading(sim, endpoint, false);
                 let at = now + Duration::from_millis(self.dice.below(STALL_MS));
                 self.read_at = Some(at);
                 sim.wake_at(at);
-            } else if let Some(number) = self.sources.keys().next().copied() {
+            } else if let Some(&number) = self.sources.numbers().first() {
                 self.leave(sim, endpoint, number);
             }
         }
@@ -115,25 +105,13 @@ impl Watcher {
         }
     }
 
-    /// Whether what nodes tell is read.
-    fn read(&self, sim: &mut Sim, endpoint: &Endpoint, reads: bool) {
-        for source in self.sources.values() {
-            sim.clients[endpoint.client].set_reading(source.key, source.stream, reads);
-        }
-    }
-
     /// Takes what a source has told.
     fn hear(&mut self, sim: &mut Sim, endpoint: &Endpoint, log: &mut Log, number: u64) {
         let Some(following) = &mut self.following else { return };
-        let Some(source) = self.sources.get(&number) else {
-            return;
-        };
         let at = sim.elapsed().as_nanos() as u64;
-        let client = &mut sim.clients[endpoint.client];
-        let mut is_over = client.closed(source.key).is_some() || client.has_ended(source.key, source.stream);
-        for response in client.reported(source.key, number) {
-            is_over |= response.meta.status() != Some(Status::Ok);
-            for notice in Notice::decode_all(&response.body) {
+        let (bodies, is_over) = self.sources.take(sim, endpoint, number);
+        for body in bodies {
+            for notice in Notice::decode_all(&body) {
                 let notice = notice.expect("a node's notices can be read");
                 if matches!(following.hear(number, &notice), Heard::Stale | Heard::Gone) {
                     continue;
@@ -156,9 +134,7 @@ impl Watcher {
 
     /// Does not listen to a source any more.
     fn leave(&mut self, sim: &mut Sim, endpoint: &Endpoint, number: u64) {
-        if let Some(source) = self.sources.remove(&number) {
-            sim.clients[endpoint.client].finish(source.key, source.stream);
-        }
+        self.sources.close(sim, endpoint, number);
         if let Some(following) = &mut self.following {
             following.lose(number);
         }
@@ -168,46 +144,12 @@ impl Watcher {
 
     /// Has somebody tell of the shards that nobody tells of.
     fn subscribe(&mut self, sim: &mut Sim, endpoint: &mut Endpoint) {
-        let (Some(following), Some(routes)) = (&mut self.following, &endpoint.routes) else {
-            return;
-        };
-        let mut wanted: BTreeMap<(u64, u16), Vec<u16>> = BTreeMap::new();
-        let turn = self.dice.roll();
-        for shard in following.of(0) {
-            let replicas: Vec<Target> = routes.replicas(shard).collect();
-            let target = match routes.leader(shard) {
-                Some(leader) if turn.is_multiple_of(2) => Some(leader),
-                _ if replicas.is_empty() => routes.target(shard, turn as u32),
-                _ => Some(replicas[turn as usize / 2 % replicas.len()]),
-            };
-            if let Some(target) = target {
-                wanted.entry((target.node, target.core)).or_default().push(shard);
-            }
-        }
-        if wanted.is_empty() {
-            return;
-        }
-        self.next_try = sim.now() + PAUSE;
-        sim.wake_at(self.next_try);
-        for ((node, core), shards) in wanted {
-            let node = (node - 1) as usize;
-            let Way::Open(key, _) = endpoint.way(sim, node, core) else {
-                continue;
-            };
-            let client = &mut sim.clients[endpoint.client];
-            let Some(stream) = client.open(key) else { continue };
-            let number = client.next_id();
-            let places: Vec<_> = shards.iter().map(|&shard| following.follow(shard, number)).collect();
-            let mut buffer = BytesMut::new();
-            let watch = Watch {
-                prefix: b"",
-                is_key: false,
-                values: true,
-                places: PlaceList::build(places, &mut buffer),
-            };
-            let sent = client.send(key, stream, Operation::Watch(watch), RequestOptions::default());
-            assert_eq!(sent, number, "the next request has the next number");
-            self.sources.insert(number, Source { key, stream });
+        let Some(following) = &mut self.following else { return };
+        let shards: Vec<u16> = following.of(0).collect();
+        let follow = |shard, number| following.follow(shard, number);
+        if self.sources.subscribe(sim, endpoint, &shards, self.dice.roll(), follow) {
+            self.next_try = sim.now() + PAUSE;
+            sim.wake_at(self.next_try);
         }
     }
 }
