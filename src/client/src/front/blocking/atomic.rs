@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{Background, Client, Request};
 use crate::core::error::Error;
 use crate::core::reply::Entry;
-use crate::core::transaction::{Op, Transaction, TransactionReply};
+use crate::core::transaction::{Condition, Op, Transaction, TransactionReply};
 use crate::front::locks::lease::{self, LockLost};
 use crate::front::locks::lock::{self, Holder};
 use crate::front::operations::prefix::{DeletePrefix, DeletePrefixError};
@@ -148,6 +148,18 @@ impl LockGuard {
     /// The fencing token; see [`crate::LockGuard::token`].
     pub fn token(&self) -> u64 {
         self.guard.as_ref().map_or(0, lease::LockGuard::token)
+    }
+
+    /// The lock's key.
+    pub fn key(&self) -> &[u8] {
+        self.guard.as_ref().map_or(&[], lease::LockGuard::key)
+    }
+
+    /// A condition on the lock's key that holds while this guard holds the lock; see [`crate::LockGuard::condition`].
+    pub fn condition(&self) -> Condition {
+        self.guard
+            .as_ref()
+            .map_or_else(|| Condition::value([]), lease::LockGuard::condition)
     }
 
     /// Whether the lock is still held, as far as this process can know. It sends no request.

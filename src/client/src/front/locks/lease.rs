@@ -102,6 +102,28 @@ impl LockGuard {
         self.token
     }
 
+    /// The lock's key.
+    pub fn key(&self) -> &[u8] {
+        self.lease.as_ref().map_or(&[], |lease| &lease.key)
+    }
+
+    /// A condition on the lock's [key](LockGuard::key) that holds from this acquisition until the lock is released, expires or is removed.
+    /// It fences writes to keys of the lock's slot. The [token](LockGuard::token) cannot, because each renewal changes the entry's version.
+    ///
+    /// ```no_run
+    /// # async fn example(client: generation_client::Client) -> Result<(), generation_client::Error> {
+    /// use generation_client::{Op, Transaction};
+    ///
+    /// let guard = client.lock("{billing}:lock").acquire().await?;
+    /// let fenced = Transaction::new().when(guard.key(), guard.condition()).then(Op::incr("{billing}:runs", 1));
+    /// let was_held = client.transaction(&fenced).await?.succeeded;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn condition(&self) -> Condition {
+        Condition::value(self.lease.as_ref().map_or(&[][..], |lease| &lease.value))
+    }
+
     /// Whether the lock is still held, as far as this process can know. It sends no request.
     pub fn is_held(&self) -> bool {
         matches!(*self.validity.borrow(), Ok(until) if Instant::now() < until)
@@ -235,19 +257,24 @@ impl Lease {
 
     /// Deletes the entry. Returns `false` if it is known to have been gone.
     async fn release(&self) -> Result<bool, Error> {
-        let delete = Op::delete(&self.key).only_if(Condition::value(&self.value));
-        let allowed = self.client.inner.allowed(None);
-        let deadline = Instant::now() + allowed;
-        let mut may_be_done = false;
-        loop {
-            match execute_alone(&self.client, &delete, Some(ATTEMPT_TIMEOUT.min(allowed))).await {
-                Ok(_) => return Ok(true),
-                Err(Error::Rejected(Rejected::ConditionFailed { .. })) => return Ok(may_be_done),
-                Err(error) if !is_transient(&error) || Instant::now() >= deadline => return Err(error),
-                Err(error) => may_be_done |= matches!(error, Error::InDoubt(_)),
-            }
-            sleep(RETRY_DELAY).await;
+        delete_if(&self.client, &self.key, Condition::value(&self.value)).await
+    }
+}
+
+/// Deletes an entry under a condition, and repeats that for the client's timeout. Returns `false` if the condition is known not to have held.
+pub(crate) async fn delete_if(client: &Client, key: &[u8], condition: Condition) -> Result<bool, Error> {
+    let delete = Op::delete(key).only_if(condition);
+    let allowed = client.inner.allowed(None);
+    let deadline = Instant::now() + allowed;
+    let mut may_be_done = false;
+    loop {
+        match execute_alone(client, &delete, Some(ATTEMPT_TIMEOUT.min(allowed))).await {
+            Ok(_) => return Ok(true),
+            Err(Error::Rejected(Rejected::ConditionFailed { .. })) => return Ok(may_be_done),
+            Err(error) if !is_transient(&error) || Instant::now() >= deadline => return Err(error),
+            Err(error) => may_be_done |= matches!(error, Error::InDoubt(_)),
         }
+        sleep(RETRY_DELAY).await;
     }
 }
 

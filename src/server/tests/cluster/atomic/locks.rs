@@ -87,7 +87,17 @@ pub(super) async fn renewal(client: &Client) {
         .await
         .unwrap();
     assert!(read.results[0].pinned, "a renewal keeps the pin");
+
+    let fenced = Transaction::new()
+        .when(guard.key(), guard.condition())
+        .then(Op::get("renewed"));
+    let holds = async || client.transaction(&fenced).await.unwrap().succeeded;
+    assert!(holds().await, "the condition outlasts renewals");
     assert_eq!(guard.release().await, Ok(true));
+    assert!(!holds().await);
+    let successor = client.lock("renewed").acquire().await.unwrap();
+    assert!(!holds().await, "the same client and owner hold it again");
+    successor.release().await.unwrap();
 }
 
 /// Locks leave streams for the client's other work, and those beyond its watches still change hands.
