@@ -48,6 +48,10 @@ pub struct CommandGuide;
 pub struct QueueGuide;
 
 #[cfg(doctest)]
+#[doc = include_str!("../../docs/registrations.md")]
+pub struct RegistrationGuide;
+
+#[cfg(doctest)]
 #[doc = include_str!("../../docs/atomic.md")]
 pub struct AtomicGuide;
 

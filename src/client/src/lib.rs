@@ -142,6 +142,8 @@ pub use self::front::{
 #[cfg(all(feature = "_front", feature = "internal"))]
 pub use self::front::{ConfigSource, crypto_provider};
 #[cfg(feature = "_front")]
+pub use self::front::{Register, Registration, RegistrationLost};
+#[cfg(feature = "_front")]
 pub use self::front::{blocking, cache, cache::Cache, command, queue, queue::Queue};
 pub use generation_proto::Map;
 pub use generation_proto::collection::{Kind as CollectionKind, stream};

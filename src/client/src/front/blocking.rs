@@ -46,6 +46,7 @@ pub use self::cache::Cache;
 pub use self::command::Subscription;
 pub use self::live::{LiveMap, LiveMapBuilder};
 pub use self::queue::{Job, Queue, Worker};
+pub use self::registration::{Register, Registration};
 use super::client::ClientBuilder;
 use super::operations::multi::{MultiDelete, MultiGet, MultiPut, PutItem};
 use super::operations::ops::{Delete, Get, Incr, Put, Touch};
@@ -394,6 +395,7 @@ mod collection;
 mod command;
 mod live;
 mod queue;
+mod registration;
 
 /// What a request on several keys does when it is sent.
 macro_rules! send_all {

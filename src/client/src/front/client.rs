@@ -608,7 +608,7 @@ impl Client {
     ///
     /// It finishes the release of every lock whose guard was dropped, ends the sessions, and notifies the nodes. Watches and waits for
     /// locks end with [`NotSent::Closed`], and requests in flight fail. A guard that is still alive reports its lock as lost. That lock is
-    /// left to expire, because the work that it protects may still run.
+    /// left to expire, because the work that it protects may still run. The keys of all registrations are removed.
     pub async fn close(&self) {
         self.inner.close().await;
     }

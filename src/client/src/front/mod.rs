@@ -17,6 +17,7 @@
 //! | [`handle`] | the fields of [`Client`] |
 //! | [`operations`] | the builders of reads and writes |
 //! | [`locks`] | locks and elections |
+//! | [`registrations`] | keys that exist for as long as their process lives |
 //! | [`client`] | the methods of [`Client`], and its builder |
 //! | [`cache`] | the typed cache |
 //! | [`live`] | the live map |
@@ -36,6 +37,7 @@ pub(crate) mod live;
 mod locks;
 mod operations;
 pub mod queue;
+mod registrations;
 mod requests;
 mod retryable;
 mod routing;
@@ -58,7 +60,9 @@ pub use operations::multi::{Item, MultiDelete, MultiGet, MultiPut, PutItem};
 pub use operations::ops::{Delete, Get, Incr, Put, Touch};
 pub use operations::prefix::{DeletePrefix, DeletePrefixError};
 pub use operations::transaction::{Transact, Update};
+pub use registrations::registration::{Register, Registration};
 pub use scan::{Cursor, Listing, ParseCursorError, Scan, ScanPage, ScanStream};
+pub use state::rosters::RegistrationLost;
 pub use state::seeds::{Resolve, Resolving};
 #[cfg(feature = "internal")]
 pub use transport::crypto::crypto_provider;

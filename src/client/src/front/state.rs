@@ -14,6 +14,7 @@ pub(super) mod own_changes;
 mod per_shard;
 pub(super) mod publishing;
 pub(super) mod queue_state;
+pub(super) mod rosters;
 pub(super) mod running;
 pub(super) mod seeds;
 pub(super) mod sessions;
@@ -39,6 +40,7 @@ use self::outages::Outages;
 use self::own_changes::OwnChanges;
 use self::publishing::Publishing;
 use self::queue_state::QueueState;
+use self::rosters::Rosters;
 use self::running::Running;
 use self::seeds::{Resolver, Seeds};
 use self::sessions::Sessions;
@@ -61,7 +63,7 @@ use crate::core::silence::Hearing;
 /// Effectively unlimited, but safe to add to an `Instant`.
 pub(super) const FOREVER: Duration = Duration::from_hours(24 * 365 * 10);
 
-/// How long a closing client waits for the releases of locks and the acknowledgements of jobs.
+/// How long a closing client waits for the releases of locks, the removals of registrations and the acknowledgements of jobs.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How many watches of near caches get a stream of their own, of a connection's 64. Further ones share a stream.
@@ -122,6 +124,8 @@ pub(crate) struct Inner {
     /// The invalidations of its typed caches that have yet to be delivered.
     pub(super) invalidations: Invalidations,
     pub(super) queues: QueueState,
+    /// Its registrations.
+    pub(super) rosters: Rosters,
     /// The requests of its typed caches that are known to fail.
     pub(super) outages: Arc<Outages>,
     pub(super) failed_shards: FailedShards,
@@ -241,6 +245,7 @@ impl Inner {
             cache_changes: Mutex::default(),
             invalidations: Invalidations::default(),
             queues: QueueState::default(),
+            rosters: Rosters::default(),
             outages: Arc::default(),
             failed_shards: FailedShards::default(),
             near_streams: Semaphore::new(NEAR_STREAMS),

@@ -456,7 +456,7 @@ const fn if_version(version: u64) -> Wire {
     }
 }
 
-async fn write(
+pub(crate) async fn write(
     client: &Client,
     operation: &Operation<'_>,
     options: Option<&RequestOptions>,

@@ -11,6 +11,7 @@ use futures_util::StreamExt;
 use futures_util::stream;
 use generation_proto::limits::{FRAME_OVERHEAD, MAX_BATCH};
 use generation_proto::placement::Placement;
+use generation_proto::registration::{Renewal, RenewalList};
 use generation_proto::reply::MultiResult;
 use generation_proto::request::{self, ItemList, KeyList};
 use generation_proto::txn::{Step, TxnList};
@@ -57,6 +58,11 @@ pub(crate) trait Source: Sync {
     fn step(&self, _: usize) -> Option<Step<'_>> {
         None
     }
+
+    /// The renewal of an item. Only the source of a `Renew` has renewals.
+    fn renewal(&self, _: usize) -> Option<Renewal<'_>> {
+        None
+    }
 }
 
 /// Some items of another source.
@@ -76,6 +82,10 @@ impl Source for Part<'_> {
 
     fn step(&self, n: usize) -> Option<Step<'_>> {
         self.source.step(self.members[n])
+    }
+
+    fn renewal(&self, n: usize) -> Option<Renewal<'_>> {
+        self.source.renewal(self.members[n])
     }
 }
 
@@ -358,6 +368,10 @@ impl<'s> Scatter<'s> {
         match self.opcode {
             Opcode::MultiPut => Operation::MultiPut(ItemList::build(items, buffer)),
             Opcode::MultiTxn => Operation::MultiTxn(TxnList::build(members.iter().map(|&n| self.step(n)), buffer)),
+            Opcode::Renew => {
+                let renewals = members.iter().filter_map(|&n| self.source.renewal(n));
+                Operation::Renew(RenewalList::build(renewals, buffer))
+            }
             Opcode::MultiGet => Operation::MultiGet(KeyList::build(items.map(|item| item.key), buffer)),
             _ => Operation::MultiDelete(KeyList::build(items.map(|item| item.key), buffer)),
         }

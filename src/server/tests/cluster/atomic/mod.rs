@@ -4,10 +4,14 @@ mod commands;
 mod failover;
 mod locks;
 mod processes;
+mod registrations;
 mod requests;
 mod turns;
 mod waiters;
 
+#[path = "../../../../client/examples/discovery.rs"]
+#[expect(dead_code, reason = "the test calls its two roles instead of `main`")]
+mod discovery;
 #[path = "../../../../client/examples/fenced_lock.rs"]
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
 mod fenced_lock;
