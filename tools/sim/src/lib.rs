@@ -23,6 +23,7 @@ mod impairments;
 pub mod large;
 mod live;
 pub mod log;
+mod members;
 #[cfg(feature = "mutants")]
 pub mod mutants;
 mod network;

@@ -68,6 +68,7 @@ fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
         Mutant::PingConfirms | Mutant::ConfirmsAnybody => &["cluster-deposed"],
         Mutant::CompareIgnored | Mutant::AbortCommitted => &["bank"],
         Mutant::StepConditionIgnored | Mutant::PinIgnored => &["locks"],
+        Mutant::GraceForgotten | Mutant::IdlenessIsOutage => &["members"],
         Mutant::JobSessionless | Mutant::JobReplyUnstored | Mutant::ChainRepeated => &["redis-doubts"],
         Mutant::StoppedScriptKept | Mutant::UnitsShareVersion | Mutant::UnitsUntold => &["redis-cluster"],
         Mutant::RemovalUnapplied | Mutant::WakeLost => &["redis-queues"],

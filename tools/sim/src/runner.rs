@@ -20,6 +20,7 @@ use crate::group::Group;
 use crate::history::{Event, Header, History};
 use crate::impairments::Impairments;
 use crate::live::LiveCopy;
+use crate::members::Members;
 use crate::observer::{self, Observer};
 use crate::queues::Queues;
 use crate::remedies::Remedies;
@@ -156,9 +157,15 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
     }
     let of_queues = course.queues.as_ref().map(Queues::judge);
     let of_remedies = course.remedies.take().map(Remedies::judge);
-    for (found, counts) in [of_queues, of_remedies, course.live.take().map(LiveCopy::judge)]
-        .into_iter()
-        .flatten()
+    let of_members = course.members.take().map(Members::judge);
+    for (found, counts) in [
+        of_queues,
+        of_remedies,
+        of_members,
+        course.live.take().map(LiveCopy::judge),
+    ]
+    .into_iter()
+    .flatten()
     {
         violations.extend(found);
         judged.extend(counts);
@@ -343,6 +350,7 @@ struct Course<'a> {
     audited: bool,
     administrator: Option<Administrator>,
     tenants: Option<Tenants>,
+    members: Option<Members>,
     queues: Option<Queues>,
     shifts: Option<Shifts>,
     remedies: Option<Remedies>,
@@ -384,6 +392,7 @@ impl<'a> Course<'a> {
             audited: false,
             administrator: None,
             tenants: None,
+            members: None,
             queues: None,
             shifts: None,
             remedies: None,
@@ -415,6 +424,8 @@ impl<'a> Course<'a> {
             Shifts::new(sim, &plan.workload.shifts, shape, seed)
         });
         self.remedies = plan.workload.checks_remedies.then(|| Remedies::new(sim, plan));
+        let shape = (plan.nodes, plan.setup.shards);
+        self.members = plan.workload.has_members.then(|| Members::new(sim, shape, seed));
         self.live = (plan.workload.has_live_copy).then(|| LiveCopy::new(sim, plan.nodes, seed));
     }
 
@@ -447,6 +458,9 @@ impl<'a> Course<'a> {
         });
         if let Some(live) = &mut self.live {
             live.finish(sim);
+        }
+        if let Some(members) = &mut self.members {
+            members.finish(sim);
         }
         self.unconverged = convergence::check(sim, self.plan);
         if self.plan.removals == Removals::Logged {
@@ -561,6 +575,9 @@ impl<'a> Course<'a> {
         }
         if let Some(tenants) = &mut self.tenants {
             tenants.turn(sim);
+        }
+        if let Some(members) = &mut self.members {
+            members.turn(sim);
         }
         if let Some(queues) = &mut self.queues {
             queues.turn(sim);

@@ -14,6 +14,7 @@ mod leases;
 mod links;
 mod long_scripts;
 mod managed;
+mod members;
 mod mistakes;
 mod overload;
 mod redis;
@@ -102,6 +103,7 @@ pub const SCENARIOS: &[Scenario] = &[
     forwarded::DOUBTS,
     transactions::BANK,
     transactions::LOCKS,
+    members::MEMBERS,
     budgets::FIXED,
     budgets::MANAGED,
     redis::SINGLE,

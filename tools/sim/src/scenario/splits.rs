@@ -75,7 +75,7 @@ pub(super) const LIVE: Scenario = Scenario {
     },
 };
 
-fn with_incidents(dice: &mut Dice, kinds: &[Draw]) -> Plan {
+pub(super) fn with_incidents(dice: &mut Dice, kinds: &[Draw]) -> Plan {
     let mut plan = managed::calm(dice);
     let workload = &mut plan.workload;
     (workload.keys, workload.operations) = (6 + dice.below(10), 600 + dice.below(900));

@@ -105,6 +105,8 @@ pub struct WorkloadSetup {
     pub is_unsharded: bool,
     /// Whether other databases have settings and clients of their own.
     pub has_tenants: bool,
+    /// Whether a further client keeps registrations.
+    pub has_members: bool,
     /// Whether an administrator checks that no replica is rebuilt, and that the nodes stay ready.
     pub checks_remedies: bool,
     /// Whether Redis clients also push and pop jobs.
@@ -160,6 +162,7 @@ impl Default for WorkloadSetup {
             redis: None,
             is_unsharded: false,
             has_tenants: false,
+            has_members: false,
             checks_remedies: false,
             has_queues: false,
             shifts: Vec::new(),

@@ -34,6 +34,7 @@ mod links;
 mod long_units;
 mod maintenance;
 mod managed;
+mod members;
 mod mistakes;
 mod moving;
 mod overload;
