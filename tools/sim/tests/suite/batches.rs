@@ -149,10 +149,10 @@ fn native_writes_of_strings_share_a_procedure_which_ends_before_one_that_needs_p
     let lane = cluster.lane(leader);
     let sim = &mut cluster.sim;
     let lines = [
-        "INCR a\r\n",
+        "APPEND a x\r\n",
         "APPEND b xy\r\n",
         "SETRANGE c 8500000 x\r\n",
-        "INCR a\r\n",
+        "APPEND a x\r\n",
     ];
     let ask = |sim: &mut Sim, exchange: &mut Exchange<'_>, name| {
         let mut buffer = Vec::new();
