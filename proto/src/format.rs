@@ -54,6 +54,8 @@ pub enum Feature {
     DatedClaims,
     /// Registrations, their renewals, and their grace after an outage.
     Registrations,
+    /// The setting that gives a database an index of its keys.
+    OrderedDatabases,
 }
 
 impl Feature {
@@ -61,7 +63,11 @@ impl Feature {
     #[inline]
     pub const fn format(self) -> u8 {
         match self {
-            Self::ChainsAcrossSlots | Self::PolicyNotices | Self::DatedClaims | Self::Registrations => SAFE_DEFAULTS,
+            Self::ChainsAcrossSlots
+            | Self::PolicyNotices
+            | Self::DatedClaims
+            | Self::Registrations
+            | Self::OrderedDatabases => SAFE_DEFAULTS,
         }
     }
 }

@@ -24,6 +24,9 @@ pub const PINNED_SHARE: u64 = 4;
 /// What an entry costs beyond its key and value: header, links, index share.
 const ENTRY_OVERHEAD_BYTES: u64 = 40;
 
+/// Bytes that each entry of an ordered database is charged beyond its [`cost`], for its place in the index of keys.
+pub const ORDER_BYTES: u64 = 8;
+
 /// The share of key and value that is charged for rounding to size classes, as a divisor.
 const ROUNDING_SHARE: u64 = 32;
 

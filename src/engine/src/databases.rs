@@ -1,4 +1,4 @@
-//! The settings of the numbered databases: placement, policy, quota, reads and lease.
+//! The settings of the numbered databases: placement, policy, quota, reads, lease and order.
 //!
 //! One record decides them: the controller's, or without a controller the log of shard 0. Each shard's leader copies them into its own log.
 //!
@@ -18,6 +18,7 @@
 //! 16  u16  slot, all ones: none
 //! 18  u8   policy: 0 default, 1 evict, 2 no-evict, 3 volatile (from format 7)
 //! 19  u8   1 unsharded + 2 changing + 4 session reads + 8 followed (from format 8) + 16 lease on or 32 off (from format 9)
+//!          + 64 ordered (from format 12)
 //! ```
 //! A [`Rule`] adds u16 parts of the quota, and u8 1 if it is closed. From format 11, 0x8000 + N in place of the parts stands for N + 1
 //! [units](Rule::UNITS) of the quota.
@@ -33,7 +34,7 @@ pub use shortage::Shortage;
 pub use workers::{KeyPatterns, KeyRole, WorkerKeys};
 
 use crate::codec::Reader;
-use crate::config::{DATABASES, Policy, SHARD_BYTES};
+use crate::config::{DATABASES, ORDER_BYTES, Policy, SHARD_BYTES};
 use crate::slots::{SLOTS, Slots};
 use crate::units::{parse_size, size_text};
 
@@ -99,6 +100,8 @@ pub struct Database {
     pub is_followed: bool,
     /// Whether its reads may rely on the leader's lease.
     pub lease: LeaseUse,
+    /// Whether each replica keeps an index of its keys in ascending order.
+    pub is_ordered: bool,
 }
 
 /// The settings of all databases, by number.
@@ -119,10 +122,12 @@ pub enum Setting {
     Followed(bool),
     /// [`Database::lease`].
     Lease(LeaseUse),
+    /// [`Database::is_ordered`].
+    Ordered(bool),
 }
 
 impl Setting {
-    /// Reads `placement`, `policy`, `quota`, `reads`, `lease` or `followed` with its value. The error says what was expected.
+    /// Reads `placement`, `policy`, `quota`, `reads`, `lease`, `ordered` or `followed` with its value. The error says what was expected.
     pub fn parse(name: &str, value: &str) -> Result<Self, &'static str> {
         match (name, value) {
             ("placement", "sharded" | "unsharded") => Ok(Self::Unsharded(value == "unsharded")),
@@ -141,12 +146,13 @@ impl Setting {
             ("reads", "linearizable" | "session") => Ok(Self::SessionReads(value == "session")),
             ("reads", _) => Err("linearizable or session"),
             ("followed", "yes" | "no") => Ok(Self::Followed(value == "yes")),
-            ("followed", _) => Err("yes or no"),
+            ("ordered", "yes" | "no") => Ok(Self::Ordered(value == "yes")),
+            ("followed" | "ordered", _) => Err("yes or no"),
             ("lease", _) => {
                 let found = LeaseUse::ALL.into_iter().find(|lease| lease.name() == value);
                 found.map(Self::Lease).ok_or("on, off or default")
             }
-            _ => Err("placement, policy, quota, reads or lease"),
+            _ => Err("placement, policy, quota, reads, lease or ordered"),
         }
     }
 
@@ -163,6 +169,8 @@ impl Setting {
             Self::Followed(true) => ("followed", "yes".to_owned()),
             Self::Followed(false) => ("followed", "no".to_owned()),
             Self::Lease(lease) => ("lease", lease.name().to_owned()),
+            Self::Ordered(true) => ("ordered", "yes".to_owned()),
+            Self::Ordered(false) => ("ordered", "no".to_owned()),
         }
     }
 }
@@ -196,14 +204,20 @@ impl Database {
         }
     }
 
+    /// The bytes that each of its entries is charged beyond its [cost](crate::cost).
+    pub const fn surcharge(&self) -> u64 {
+        if self.is_ordered { ORDER_BYTES } else { 0 }
+    }
+
     /// The settings that a configuration file and a backup hold. Whether it is followed is not among them.
-    pub const fn settings(&self) -> [Setting; 5] {
+    pub const fn settings(&self) -> [Setting; 6] {
         [
             Setting::Unsharded(self.is_unsharded),
             Setting::Retention(self.retention),
             Setting::Quota(self.quota_bytes),
             Setting::SessionReads(self.has_session_reads),
             Setting::Lease(self.lease),
+            Setting::Ordered(self.is_ordered),
         ]
     }
 
@@ -230,6 +244,7 @@ impl Database {
             Setting::SessionReads(has_them) => self.has_session_reads = has_them,
             Setting::Followed(is_followed) => self.is_followed = is_followed,
             Setting::Lease(lease) => self.lease = lease,
+            Setting::Ordered(is_ordered) => self.is_ordered = is_ordered,
         }
         self
     }
@@ -281,7 +296,8 @@ impl Database {
             | u8::from(self.is_changing) << 1
             | u8::from(self.has_session_reads) << 2
             | u8::from(self.is_followed) << 3
-            | (self.lease as u8) << 4;
+            | (self.lease as u8) << 4
+            | u8::from(self.is_ordered) << 6;
         out.extend([self.retention as u8, flags]);
     }
 
@@ -293,7 +309,7 @@ impl Database {
         let slot = reader.u16()?;
         let retention = *Retention::ALL.get(usize::from(reader.u8()?))?;
         let flags = reader.u8()?;
-        let is_valid = slot < SLOTS || (slot == NO_SLOT && flags.trailing_zeros() >= 2);
+        let is_valid = flags < 128 && (slot < SLOTS || (slot == NO_SLOT && flags.trailing_zeros() >= 2));
         (is_valid && reader.remaining() == 0).then_some(Self {
             revision,
             slot: (slot != NO_SLOT).then_some(slot),
@@ -303,7 +319,8 @@ impl Database {
             quota_bytes,
             has_session_reads: flags & 4 != 0,
             is_followed: flags & 8 != 0,
-            lease: *LeaseUse::ALL.get(usize::from(flags >> 4))?,
+            lease: *LeaseUse::ALL.get(usize::from(flags >> 4 & 3))?,
+            is_ordered: flags & 64 != 0,
         })
     }
 }
@@ -508,12 +525,13 @@ mod tests {
             ..default
         };
         assert!(set.has_settings_of(&default) && default.has_settings_of(&set));
-        let others: [Setting; 5] = [
+        let others: [Setting; 6] = [
             Setting::Unsharded(true),
             Setting::Retention(Retention::NoEvict),
             Setting::Quota(8 << 20),
             Setting::SessionReads(true),
             Setting::Lease(LeaseUse::Off),
+            Setting::Ordered(true),
         ];
         for (own, other) in default.settings().into_iter().zip(others) {
             assert!(set.with(own).has_settings_of(&default), "{own:?}");
@@ -527,6 +545,7 @@ mod tests {
             .with(Setting::Quota(8 << 20))
             .with(Setting::SessionReads(true))
             .with(Setting::Lease(LeaseUse::Off))
+            .with(Setting::Ordered(true))
             .with(Setting::Followed(true));
         for setting in database.settings().into_iter().chain([Setting::Followed(true)]) {
             let (name, value) = setting.text();

@@ -31,6 +31,7 @@ mod entry;
 mod ghost;
 pub mod hash;
 mod index;
+mod key_tree;
 mod list;
 mod memo;
 mod memory;
@@ -68,7 +69,7 @@ pub use census::KeyCount;
 pub use collection::pages::{Pages, Text};
 pub use command::{Command, Condition, Outcome, Victim};
 pub use config::{
-    DATABASES, MAX_KEY_BYTES, MAX_STRING_BYTES, MAX_VALUE_BYTES, PINNED_SHARE, Policy, ShardConfig, cost,
+    DATABASES, MAX_KEY_BYTES, MAX_STRING_BYTES, MAX_VALUE_BYTES, ORDER_BYTES, PINNED_SHARE, Policy, ShardConfig, cost,
 };
 pub use curve::{CURVE_SIZES, MissCurve};
 pub use databases::Rule;
@@ -78,9 +79,9 @@ pub use progress::Progress;
 pub use registrations::{MAX_REGISTRATIONS, Registrations};
 pub use repack::{IsSparse, Repack};
 pub use shard::{
-    Admission, ByDatabase, Change, ChangeKind, Claim, Claimant, Cursor, EntryRef, Held, LongImage, LongImageError,
-    LongLoader, Mark, Met, Misfit, Need, Notifier, Obstacle, Opened, Prior, Purpose, Restore, RestoreError, Shard,
-    Surveyed, Unit, UnitLimit, Weight, Weights,
+    Admission, ByDatabase, Change, ChangeKind, Claim, Claimant, Cursor, EntryRef, Held, KeyRange, LongImage,
+    LongImageError, LongLoader, Mark, Met, Misfit, Need, Notifier, Obstacle, Opened, Prior, Purpose, Restore,
+    RestoreError, Shard, Surveyed, Unit, UnitLimit, Unordered, Weight, Weights,
 };
 pub use snapshot::precopy::PrecopyStatus;
 pub use snapshot::{Part, SnapshotBusy, SnapshotEntry, SnapshotHead, Tolerated};

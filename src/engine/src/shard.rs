@@ -14,6 +14,7 @@
 //! - *Shard time* is the highest timestamp among the log entries so far. An entry has expired once shard time reaches
 //!   its expiry, so all replicas agree on that.
 //! - An entry's *cost* is the number of bytes that it counts against the shard's *budget* and its database's *quota*.
+//!   An entry of an *ordered* database counts a *surcharge* on top, and the sum is its *charge*. Totals of bytes include surcharges.
 //!   Counts named `records` are numbers of entries.
 //! - The *ceiling* is the size above which writes are refused. In a shard that evicts, it is 2 % above the budget.
 //! - A shard removes entries only while it applies the log. To evict or expire entries, the leader asks it for
@@ -36,7 +37,7 @@
 //! | transactions and procedures | `txn`, `unit`, `opened`, `effects`, `long_units` |
 //! | limits and eviction | `rules`, `quota`, `need`, `victims`, `room`, `uses` |
 //! | kinds of value | `strings`, `collections`, `fields`, `retained` |
-//! | databases | `keyspace`, `flush`, `prefix`, `following` |
+//! | databases | `keyspace`, `flush`, `prefix`, `ordered`, `following` |
 //! | splits and snapshots | `division`, `ownership`, `weights`, `precopy`, `restore` |
 //! | other state, and reporting | `catalog`, `moves`, `registrations`, `changes`, `survey` |
 
@@ -56,6 +57,7 @@ mod long_units;
 mod moves;
 mod need;
 mod opened;
+mod ordered;
 mod ownership;
 mod precopy;
 mod prefix;
@@ -111,6 +113,7 @@ pub use changes::{Change, ChangeKind, Notifier, Prior};
 pub use long_units::{LongImage, LongImageError, LongLoader};
 pub use need::Need;
 pub use opened::{Held, Opened};
+pub use ordered::{KeyRange, Unordered};
 pub use quota::ByDatabase;
 pub use restore::{Restore, RestoreError};
 pub use survey::Surveyed;
@@ -758,6 +761,7 @@ impl Shard {
                 return (0, 0);
             }
         };
+        let cost = cost + self.store.surcharge(self.store.database);
         if cost > self.ceiling(self.config.budget_bytes, self.tolerated.bytes) || self.never_fits_quota(cost) {
             return (0, 0);
         }
@@ -775,7 +779,7 @@ impl Shard {
             _ => None,
         };
         match there.filter(|entry| !self.store.is_offered(*entry)) {
-            Some(entry) => (cost.saturating_sub(self.store.cost(entry)), 0),
+            Some(entry) => (cost.saturating_sub(self.store.charge(entry)), 0),
             None => (cost, records),
         }
     }
@@ -845,6 +849,8 @@ impl Shard {
     /// It stops after visiting `max_entries` entries or `max_bytes` of keys and values, or after examining `max_work`
     /// entries. The entry that exceeds `max_bytes` is still visited. `max_work` is rounded up to a group of entries
     /// that lie together in the index, which has fewer than a thousand.
+    ///
+    /// In an ordered database it examines only entries with the prefix, where that is faster. The order and the cursors are the same.
     pub fn scan(
         &self,
         cursor: Cursor,
@@ -877,8 +883,15 @@ impl Shard {
         let mut work = 0;
         let mut last = None;
         let mut at = cursor.0;
+        let sparse = self.sparse_prefix(prefix, (max_entries, max_bytes, max_work));
         loop {
-            let (group, end, skipped) = self.store.group_around(at, prefix);
+            let (group, end, skipped) = match &sparse {
+                Some((span, wanted)) => {
+                    let (group, end) = span.group_around(at, *wanted);
+                    (group, end, span.work())
+                }
+                None => self.store.group_around(at, prefix),
+            };
             let group = &group[group.partition_point(|(hash, _)| *hash < at)..];
             for &(hash, entry) in group {
                 // Entries whose hashes are equal without their coarse bits are visited together, because a cursor
@@ -1080,11 +1093,10 @@ impl Shard {
 
     /// Returns the counters and gauges of one database.
     pub fn database_stats(&self, database: u8) -> DatabaseStats {
-        let census = self.store.census();
         let place = usize::from(database);
         DatabaseStats {
-            records: census.databases[place].keys,
-            used_bytes: census.usage[place].bytes,
+            records: self.key_counts()[place].keys,
+            used_bytes: self.store.usage(database).bytes,
             ..self.by_database[place]
         }
     }
@@ -1150,6 +1162,7 @@ impl Shard {
                         );
                         elements.size().cost(key.len())
                     });
+                used += self.store.surcharge(database);
                 records += 1;
                 sum.add(database, view_digest(hash, &view));
             }
@@ -1353,8 +1366,9 @@ impl Shard {
     /// Returns whether a limit refuses a string entry of this cost. `old` has the cost and the pin of the entry that it would replace.
     #[inline]
     fn refuses_entry(&self, old: Option<(u64, Pin)>, cost: u64, is_pinned: bool) -> bool {
+        let surcharge = || self.store.surcharge(self.store.database);
         let old_cost = old.map_or(0, |(cost, _)| cost);
-        let bytes = self.store.used_bytes() - old_cost + cost;
+        let bytes = self.store.used_bytes() - old_cost + cost + if old.is_none() { surcharge() } else { 0 };
         let over = bytes > self.ceiling(self.config.budget_bytes, self.tolerated.bytes);
         let refused = cost > old_cost && over && !active(Mutant::BudgetIgnored);
         let too_many = self
@@ -1363,7 +1377,9 @@ impl Shard {
             .is_some_and(|max| old.is_none() && self.store.len() >= self.ceiling(max, self.tolerated.records));
         let breaks_rules = (is_pinned || self.is_governed()) && {
             let mut delta = Delta::default();
-            delta.add(old, Some((cost, if is_pinned { Pin::Expiring } else { Pin::None })));
+            let charged = |(cost, pin)| (cost + surcharge(), pin);
+            let new = (cost, if is_pinned { Pin::Expiring } else { Pin::None });
+            delta.add(old.map(charged), Some(charged(new)));
             self.refusal(std::iter::once((self.store.database, delta)), false, Shares::Enforced)
                 .is_some()
         };

@@ -6,7 +6,7 @@
 //! - An *entry* is a key with its value, version and expiry. It occupies one *cell* of the *arena*, the store's
 //!   allocator, which groups cells of one size into *pages*. A [`Ref`] is the address of a cell. It is *stale* once its
 //!   entry has been moved or freed.
-//! - An entry's *cost* is the number of bytes that it counts against the budget.
+//! - An entry's *cost* is the number of bytes that it counts against the budget. In an [ordered] database it is *charged* a few more.
 //! - An entry's *name* is the hash of its key together with its version. The log identifies entries to evict or expire
 //!   by name.
 //! - A *victim* is an entry chosen for removal, by eviction or because it has expired. The leader *offers* it, which
@@ -48,6 +48,7 @@ mod expired;
 mod flushed;
 mod mirror;
 mod order;
+mod ordered;
 mod own;
 mod packing;
 mod precopy;
@@ -66,6 +67,8 @@ use self::mirror::Mirror;
 pub(crate) use self::mirror::{Changed, Selection};
 pub use self::order::OrderPage;
 use self::order::Walks;
+use self::ordered::KeyIndexes;
+pub(crate) use self::ordered::KeySpan;
 use self::own::OwnLists;
 use self::removals::Removals;
 use self::sweep::Sweep;
@@ -175,6 +178,8 @@ pub(crate) struct Store {
     entries: Entries,
     /// The hash tables from key to entry, one for each database.
     index: Index,
+    /// The indexes of the ordered databases' keys.
+    ordered: KeyIndexes,
     /// The selected database, to which keys refer unless a method takes a database.
     pub(crate) database: u8,
     /// The database of the last evicted entry. An eviction in the log names no database, so this one is searched first.
@@ -217,7 +222,7 @@ pub(crate) struct Store {
     /// The copy of some entries to the child of a split, while one is in progress.
     mirror: Option<Box<Mirror>>,
     /// Whether an entry that leaves its place in a list needs extra bookkeeping: for per-database lists, `ages`,
-    /// `walks` or `mirror`.
+    /// `walks`, `mirror` or `ordered`.
     is_tracking: bool,
     /// Mask of the databases for which [`Store::touch`] cannot take LRU's fast path.
     tracked: u16,
@@ -248,6 +253,7 @@ impl Store {
             policy,
             entries: Entries::new(hasher, budget_bytes),
             index: Index::new(budget_bytes),
+            ordered: KeyIndexes::default(),
             database: 0,
             victims_database: 0,
             flushed: Flushed::default(),
@@ -372,21 +378,24 @@ impl Store {
         self.records.iter().sum::<u64>() - self.flushed.records
     }
 
-    /// Returns the total cost of the entries, including offered ones and excluding flushed ones.
+    /// Returns the total charge of the entries, including offered ones and excluding flushed ones.
     pub(crate) fn used_bytes(&self) -> u64 {
-        self.bytes.iter().sum::<u64>() - self.flushed.bytes
+        self.bytes.iter().sum::<u64>() - self.flushed.bytes + self.ordered.charged_bytes
     }
 
-    /// Returns the total cost and the number of the offered entries.
+    /// Returns the total charge and the number of the offered entries.
     pub(crate) fn offered(&self) -> (u64, u64) {
-        (self.bytes[GIVEN_UP], self.records[GIVEN_UP])
+        (
+            self.bytes[GIVEN_UP] + self.ordered.offered_bytes,
+            self.records[GIVEN_UP],
+        )
     }
 
-    /// Returns the total cost and the number of the entries that are neither offered nor flushed.
+    /// Returns the total charge and the number of the entries that are neither offered nor flushed.
     #[inline]
     pub(crate) fn kept(&self) -> (u64, u64) {
         (
-            self.listed_bytes() - self.flushed.bytes,
+            self.listed_bytes() - self.flushed.bytes + self.ordered.charged_bytes - self.ordered.offered_bytes,
             self.records[FIRST] + self.records[SECOND] + self.records[PINS] - self.flushed.records,
         )
     }
@@ -404,7 +413,7 @@ impl Store {
 
     /// Returns the memory that the entries, the index, the ghost queue and the snapshot's copies take.
     pub(crate) fn resident_bytes(&self) -> u64 {
-        self.entries.resident_bytes() + self.index.resident_bytes() + self.ghost.resident_bytes() + self.image_bytes()
+        self.entries.resident_bytes() + self.index_bytes() + self.ghost.resident_bytes() + self.image_bytes()
     }
 
     /// Returns the memory that the ghost queue will take once entries are evicted.
@@ -417,7 +426,7 @@ impl Store {
     }
 
     pub(crate) fn index_bytes(&self) -> u64 {
-        self.index.resident_bytes()
+        self.index.resident_bytes() + self.ordered.resident_bytes()
     }
 
     /// Returns the memory taken by entries that were copied for the snapshot in progress.
@@ -662,6 +671,7 @@ impl Store {
         self.census.add(self.database, self.entries.header(entry).flags(), cost);
         self.has_held[usize::from(self.database)] = true;
         self.index.insert(self.database, hash, entry, &self.entries);
+        self.add_to_order(hash, entry);
         self.replay_write(hash, entry);
         if self.own.any != 0 || lifetime.is_pinned {
             self.enlist_new(entry);
@@ -773,6 +783,7 @@ impl Store {
             Policy::NoEvict => {}
         }
         self.index.insert(from.database, hash, entry, &self.entries);
+        self.add_to_order(hash, entry);
         let list = if from.is_pinned || own == Some(PINS) {
             &mut self.lists[PINS]
         } else {
@@ -943,6 +954,9 @@ impl Store {
     /// Unlinks and frees an entry that has already been removed from the index.
     fn discard(&mut self, entry: Ref) {
         self.before_change(entry);
+        if self.ordered.mask != 0 {
+            self.remove_from_order(entry);
+        }
         let header = self.delist(entry);
         let cost = self.entries.cost_by(&header, entry);
         self.census.remove(self.entries.database(entry), header.flags(), cost);
@@ -1059,6 +1073,7 @@ impl Store {
         let cost = self.entries.cost_by(&header, entry);
         if self.is_tracking {
             self.vacate(list, entry, cost);
+            self.ordered.offered_bytes += self.surcharge_of(entry);
         }
         if self.kept[list] == entry {
             self.kept[list] = header.newer.get();
@@ -1101,6 +1116,7 @@ impl Store {
             self.kept[list] = self.lists[list].oldest;
         }
         (self.bytes[GIVEN_UP], self.records[GIVEN_UP]) = (0, 0);
+        self.ordered.offered_bytes = 0;
         self.scouts = [Scout::HOME; 2];
     }
 
@@ -1318,6 +1334,9 @@ impl Store {
         links.older = header.older;
         self.moved(old, new);
         self.index.replace(key.0, hash, old, new);
+        if self.ordered.mask != 0 {
+            self.replace_in_order(old, Some(new));
+        }
         self.entries.release(&header, old);
         new
     }
@@ -1407,6 +1426,7 @@ impl Store {
         if self.is_tracking {
             if account == GIVEN_UP {
                 self.leave_place(list, entry);
+                self.ordered.offered_bytes -= self.surcharge_of(entry);
             } else {
                 self.vacate(list, entry, cost);
             }
@@ -1459,6 +1479,7 @@ impl Store {
         let mut records = [0; 4];
         let mut census = Census::default();
         let mut flushed = (0, 0);
+        let mut offered_surcharge = 0;
         for (number, list) in self.lists.iter().enumerate() {
             let mut kept = NIL;
             let offered = records[GIVEN_UP];
@@ -1485,7 +1506,9 @@ impl Store {
                     census.add(self.entries.database(entry), flags, self.entries.cost(entry));
                 }
                 let account = self.account_of(entry);
-                if account != GIVEN_UP {
+                if account == GIVEN_UP {
+                    offered_surcharge += self.surcharge_of(entry);
+                } else {
                     assert_eq!(
                         records[GIVEN_UP], offered,
                         "an entry is kept that is older than one that was offered"
@@ -1508,6 +1531,7 @@ impl Store {
         assert_eq!(flushed, counted, "flushed entries are miscounted");
         assert_eq!(listed, live, "an entry is in no list");
         self.check_tracking();
+        self.check_ordered(offered_surcharge);
         self.check_precopy();
     }
 }

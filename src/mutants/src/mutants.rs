@@ -206,6 +206,8 @@ mutants! {
     FlushTearsSnapshot = "flush-tears-snapshot",
     /// An entry that was flushed is chosen for eviction.
     FlushedOffered = "flushed-offered",
+    /// Every second new key is not added to a complete index of an ordered database.
+    OrderMissesInserts = "order-misses-inserts",
     /// A deletion by prefix examines the entries of all databases.
     WalkUnconfined = "walk-unconfined",
     /// A replica that has stopped applying keeps its watchers.

@@ -41,6 +41,7 @@ pub(super) const fn of_operation(operation: &Operation<'_>) -> u8 {
             },
         },
         Operation::Split(Split::Divide(_)) => format::CACHES,
+        Operation::SetDatabase(_, rule) if rule.database.is_ordered => format::SAFE_DEFAULTS,
         Operation::ClaimKey(_) | Operation::ExpireKeys | Operation::SetDatabase(..) | Operation::Split(_) => {
             format::JOBS
         }

@@ -37,8 +37,9 @@ impl Shard {
     /// expired entry.
     #[inline]
     pub fn may_need_room(&self, (bytes, records): (u64, u64)) -> bool {
+        let bytes = bytes + records * self.max_surcharge();
         let is_over_quota = |number: u8| {
-            self.store.census().usage[usize::from(number)].bytes + bytes > self.quota(number)
+            self.store.usage(number).bytes + bytes > self.quota(number)
                 && !(self.is_held() && self.is_database_spared(number))
                 && (self.is_evictable(number) || self.may_reclaim_expired_in(number))
         };
@@ -63,7 +64,7 @@ impl Shard {
     /// Returns whether a database that evicts nothing is above its quota, and has no expired entries that could make
     /// room.
     pub fn exceeds_fixed_quota(&self, database: u8) -> bool {
-        let used = self.store.census().usage[usize::from(database)].bytes;
+        let used = self.store.usage(database).bytes;
         !self.is_evictable(database)
             && (1..used).contains(&self.quota(database))
             && !self.may_reclaim_expired_in(database)
@@ -87,10 +88,10 @@ impl Shard {
                     let is_aborted = draft.run(txn.program).1.is_some();
                     for row in draft.rows.iter().filter(|row| row.is_modified() && !is_aborted) {
                         if row.entry.is_some() {
-                            added = (added.0 + row.cost(self), added.1 + 1);
+                            added = (added.0 + row.charge(self), added.1 + 1);
                         }
                         if let Some(entry) = row.stored {
-                            freed = (freed.0 + self.store.cost(entry), freed.1 + 1);
+                            freed = (freed.0 + self.store.charge(entry), freed.1 + 1);
                         }
                     }
                     (need.bytes, need.records) =
@@ -151,7 +152,7 @@ impl Shard {
             let place = usize::from(number);
             let before = choice.freed.0;
             let added = need.by_database[place];
-            let held = self.store.census().usage[place].bytes;
+            let held = self.store.usage(number).bytes;
             // A paused procedure makes room for its own growth, so other writes do not evict for it.
             if self.is_held()
                 && (self.is_database_spared(number)
@@ -195,7 +196,7 @@ impl Shard {
             if added == 0 || !self.may_reclaim_expired_in(number) {
                 return true;
             }
-            let excess = (self.store.census().usage[place].bytes + added).saturating_sub(self.quota(number));
+            let excess = (self.store.usage(number).bytes + added).saturating_sub(self.quota(number));
             while choice.freed.0 - before < excess
                 && choice.goes_on(true)
                 && let Some(victim) = self.next_expired_in(number)
@@ -259,7 +260,7 @@ impl Choice<'_> {
             return self.spared.push(entry);
         }
         self.victims_left -= usize::from(self.freed.0 >= self.lost_bytes);
-        self.freed = (self.freed.0 + shard.store.cost(entry), self.freed.1 + 1);
+        self.freed = (self.freed.0 + shard.store.charge(entry), self.freed.1 + 1);
         self.victims.push(victim);
     }
 }

@@ -36,7 +36,7 @@ impl Shard {
     /// slot is skipped, and may stay above its quota until the lock ends.
     pub fn exceeded_quota(&self) -> Option<u8> {
         numbers(self.rules.bounded).find(|&number| {
-            let usage = self.store.census().usage[usize::from(number)];
+            let usage = self.store.usage(number);
             let limit = self.quota(number).max(self.unevictable_bytes(number));
             usage.bytes > limit
                 && usage.bytes - self.store.offered_in(number) > limit
@@ -66,21 +66,23 @@ impl Shard {
     ) -> bool {
         let needs_expired = |number: u8| {
             let own = commands.clone().filter(|(database, _)| *database == number);
-            let used = self.store.census().usage[usize::from(number)].bytes;
+            let used = self.store.usage(number).bytes;
+            let surcharge = self.store.surcharge(number);
             self.may_reclaim_expired_in(number)
-                && used + own.map(|(_, command)| command.max_cost()).sum::<u64>() > self.quota(number)
+                && used + own.map(|(_, command)| command.max_cost() + surcharge).sum::<u64>() > self.quota(number)
         };
         let mut fits = !self.with_fixed_quota().any(needs_expired);
         for number in numbers(self.rules.bounded).filter(|_| !active(Mutant::QuotaIgnored)) {
             let quota = self.quota(number);
             let ceiling = self.quota_ceiling(number);
-            let usage = self.store.census().usage[usize::from(number)];
+            let usage = self.store.usage(number);
             let own = || {
                 let own = commands.clone().filter(|(database, _)| *database == number);
                 own.map(|(_, command)| command)
                     .filter(|command| command.key().is_some())
             };
-            if usage.bytes + own().map(Command::max_cost).sum::<u64>() <= quota {
+            let surcharge = self.store.surcharge(number);
+            if usage.bytes + own().map(|command| command.max_cost() + surcharge).sum::<u64>() <= quota {
                 continue;
             }
             let mut incoming = 0;

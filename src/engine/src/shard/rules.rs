@@ -167,11 +167,16 @@ impl Shard {
         let current = &mut self.rules.each[usize::from(number)];
         if rule.database.revision >= current.database.revision && rule != *current {
             let has_moved = rule.database.home() != current.database.home();
+            let gains_index = rule.database.is_ordered && !current.database.is_ordered;
             *current = rule;
             if has_moved {
                 self.free_departed();
             }
             self.follow_rules();
+            // As after a cut of the budget, writes go on while the excess is evicted.
+            if gains_index && self.evicts() {
+                self.tolerated.bytes = self.store.used_bytes();
+            }
         }
     }
 
@@ -204,7 +209,7 @@ impl Shard {
 
     /// Returns the total cost of each database's entries, which is what counts against its quota.
     pub fn bytes_by_database(&self) -> [u64; DATABASES as usize] {
-        self.store.census().usage.each_ref().map(|usage| usage.bytes)
+        std::array::from_fn(|number| self.store.usage(number as u8).bytes)
     }
 
     /// Returns the total cost of a database's entries that cannot be evicted, because of its policy or their pins.
@@ -214,9 +219,8 @@ impl Shard {
 
     /// Returns the total cost and the number of a database's protected entries.
     fn protected_in(&self, database: u8) -> (u64, u64) {
-        let census = self.store.census();
-        let usage = census.usage[usize::from(database)];
-        let count = census.databases[usize::from(database)];
+        let usage = self.store.usage(database);
+        let count = self.key_counts()[usize::from(database)];
         match (
             self.rules.evictable >> database & 1,
             self.rules.volatile >> database & 1,
@@ -261,16 +265,16 @@ impl Shard {
             return (0, 0);
         }
         let evicting = numbers(databases & self.rules.evictable & !self.rules.volatile);
-        let lasting = evicting.map(|number| self.store.census().usage[usize::from(number)].lasting);
+        let lasting = evicting.map(|number| self.store.usage(number).lasting);
         lasting.fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1))
     }
 
     /// Returns the total cost and the number of the pinned entries with an expiry in a mask of `databases`.
     pub(super) fn pinned_in(&self, databases: u16) -> (u64, u64) {
-        if self.pinned().1 == 0 || databases == u16::MAX {
+        if self.pinned().1 == 0 || (databases == u16::MAX && self.store.ordered() == 0) {
             return self.pinned();
         }
-        let pinned = numbers(databases).map(|number| self.store.census().usage[usize::from(number)].pinned);
+        let pinned = numbers(databases).map(|number| self.store.usage(number).pinned);
         pinned.fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1))
     }
 
@@ -284,7 +288,7 @@ impl Shard {
         self.quota(database).saturating_add(self.quota(database) / SLACK)
     }
 
-    /// Recomputes the masks, the digest and the store's lists. Call it after the rules or the shard's policy have
+    /// Recomputes the masks, the digest and the store's lists and indexes. Call it after the rules or the shard's policy have
     /// changed.
     pub(super) fn follow_rules(&mut self) {
         let each = self.rules.each;
@@ -317,6 +321,7 @@ impl Shard {
             digest: if is_set { digest::entry(0, &bytes, 0, 0) } else { 0 },
         };
         self.store.set_lists(governed, volatile, evictable);
+        self.store.set_ordered(mask(&|rule| rule.database.is_ordered));
     }
 
     /// Returns the reason why the rules refuse a write, if they do. `deltas` is its change of each database, and `is_applied` says whether
@@ -340,7 +345,7 @@ impl Shard {
         let mut shared_pins = (0, 0);
         let mut shared_lasting = 0;
         for (number, delta) in deltas {
-            let usage = self.store.census().usage[usize::from(number)];
+            let usage = self.store.usage(number);
             let quota = self.quota(number);
             let has = |mask: u16| mask >> number & 1 == 1;
             let pins = (delta.pinned_bytes, i64::from(delta.pinned_records));

@@ -123,11 +123,13 @@ impl Shard {
         let mut deltas = [Delta::default(); DATABASES as usize];
         let mut changed = 0;
         for row in rows.iter().filter(|row| row.is_modified()) {
-            let old = row.stored.map(|entry| (self.store.cost(entry), self.store.pin(entry)));
+            let old = row
+                .stored
+                .map(|entry| (self.store.charge(entry), self.store.pin(entry)));
             let new = row
                 .entry
                 .as_ref()
-                .map(|entry| (row.cost(self), Pin::of(entry.pinned, entry.expires_at_ms)));
+                .map(|entry| (row.charge(self), Pin::of(entry.pinned, entry.expires_at_ms)));
             if self.is_governed() || [old, new].into_iter().flatten().any(|(_, pin)| pin != Pin::None) {
                 deltas[usize::from(row.database)].add(old, new);
                 changed |= 1 << row.database;

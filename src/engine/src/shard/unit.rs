@@ -407,7 +407,7 @@ impl Unit {
             let touched = Touched {
                 name: self.name(name),
                 hash,
-                before: stored.map(|entry| (store.version(entry), store.cost(entry), store.pin(entry))),
+                before: stored.map(|entry| (store.version(entry), store.charge(entry), store.pin(entry))),
                 was: Was::of(shard, stored),
                 source: Source::Same,
                 edits: self.buffers.pop().unwrap_or_default(),

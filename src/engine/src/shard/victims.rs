@@ -53,7 +53,7 @@ impl Shard {
         Some(Victim { hash, version })
     }
 
-    /// Offers the next victim of a database, and returns it with its cost. Returns `None` if there is none, or if it is
+    /// Offers the next victim of a database, and returns it with its charge. Returns `None` if there is none, or if it is
     /// live and `is_spared` accepts its hash.
     pub(super) fn next_victim_in(&mut self, database: u8, is_spared: impl Fn(u64) -> bool) -> Option<(Victim, u64)> {
         let expired = self.may_reclaim_expired().then(|| {
@@ -63,7 +63,7 @@ impl Shard {
         let (hash, version, cost) = expired
             .flatten()
             .or_else(|| self.store.give_up_in(database, is_spared))?;
-        Some((Victim { hash, version }, cost))
+        Some((Victim { hash, version }, cost + self.store.surcharge(database)))
     }
 
     /// Returns the command that removes an offered victim: `Expire` if it has expired, and otherwise `Evict`.

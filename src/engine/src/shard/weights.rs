@@ -84,7 +84,7 @@ impl Shard {
             let slot = slot_of(self.store.key(entry));
             let run = runs.get(runs.partition_point(|run| run.end <= slot));
             if let Some(run) = run.filter(|run| run.contains(slot)) {
-                let bytes = self.store.cost(entry);
+                let bytes = self.store.charge(entry);
                 let weight = Weight {
                     bytes,
                     pinned_bytes: if self.store.is_pinned(entry) { bytes } else { 0 },

@@ -36,6 +36,7 @@ impl Store {
             return;
         }
         self.census.subtract(counts);
+        self.recharge();
         self.flushed.count(self.bytes.iter().sum(), (bytes, records));
         self.flushed.departed = Some(Box::new(Departed {
             selection,
@@ -89,6 +90,7 @@ impl Store {
     pub(super) fn release_departed(&mut self, hash: u64, entry: Ref) {
         let database = self.entries.database(entry);
         self.index.remove(database, hash, |found| found == entry, &self.entries);
+        self.replace_in_order(entry, None);
         self.release_flushed(entry);
         self.entries.arena.tighten();
     }

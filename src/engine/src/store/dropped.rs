@@ -13,7 +13,7 @@ impl Store {
     /// Frees about `most` heap blocks or pages of 4 KiB, and returns whether there were any. No entry may be used after
     /// the first call.
     pub(crate) fn dismantle(&mut self, most: usize) -> bool {
-        self.entries.dismantle(most)
+        self.ordered.dismantle(most) || self.entries.dismantle(most)
     }
 }
 

@@ -21,6 +21,7 @@
 use generation_mutants::mutants::{Mutant, active};
 
 use super::departed::Departed;
+use super::ordered::KeyIndex;
 use super::{LISTS, OWN, PINS, Store};
 use crate::arena::{NIL, Ref};
 use crate::census::{KeyCount, Usage};
@@ -41,6 +42,8 @@ struct Flush {
     version: Version,
     /// The database's former hash table.
     table: Detached,
+    /// The database's former index of keys, if it had one and none of the entries has been freed.
+    key_index: Option<Box<KeyIndex>>,
     /// The database's former counts, for undoing the flush.
     counts: (KeyCount, Usage),
     /// Whether the snapshot in progress began before the flush, and so must include its entries.
@@ -111,13 +114,15 @@ impl Store {
         self.curve.flush(self.database);
         self.mirror = None;
         let database = self.database;
-        let flushed = &mut self.flushed;
         let counts = self.census.take(database);
+        let key_index = self.exchange_index(database, None);
+        let flushed = &mut self.flushed;
         flushed.count(self.bytes.iter().sum(), (counts.1.bytes, counts.0.keys));
         flushed.flushes.push(Flush {
             database,
             version,
             table: self.index.detach(database),
+            key_index,
             counts,
             is_in_snapshot: self.snapshot.is_some() && !active(Mutant::FlushTearsSnapshot),
         });
@@ -131,6 +136,7 @@ impl Store {
         self.flushed.records -= flush.counts.0.keys;
         self.census.put_back(flush.database, flush.counts);
         self.index.attach(flush.database, flush.table);
+        self.exchange_index(flush.database, flush.key_index);
     }
 
     /// Returns whether a flush or a split has left entries to free or index segments to compact.
@@ -196,6 +202,7 @@ impl Store {
             self.flushed.is_packing &= moved == PACKED_PER_STEP;
             return moved;
         };
+        self.ordered.discard(self.flushed.flushes[place].key_index.take());
         let mut work = 0;
         for (hash, entry) in self
             .index
@@ -255,6 +262,7 @@ impl Store {
         let Some(place) = self.flush_of(entry).filter(|&place| self.flushed.is_final(place)) else {
             return false;
         };
+        self.ordered.discard(self.flushed.flushes[place].key_index.take());
         let table = &mut self.flushed.flushes[place].table;
         let hash = self.entries.hash(entry);
         self.index.replace_detached(table, hash, entry, None);
@@ -262,15 +270,19 @@ impl Store {
         true
     }
 
-    /// Updates the hash table that holds an entry, which may be a detached one, after the entry has moved from cell
+    /// Updates the hash table and the index of keys that hold an entry, which may be detached ones, after the entry has moved from cell
     /// `old` to cell `new`.
     pub(super) fn reindex(&mut self, old: Ref, new: Ref) {
         let hash = self.entries.hash(old);
         if let Some(place) = self.flush_of(old) {
-            let table = &mut self.flushed.flushes[place].table;
-            self.index.replace_detached(table, hash, old, Some(new));
+            let flush = &mut self.flushed.flushes[place];
+            self.index.replace_detached(&mut flush.table, hash, old, Some(new));
+            if let Some(key_index) = &mut flush.key_index {
+                key_index.replace(&self.entries, old, Some(new));
+            }
         } else {
             self.index.replace(self.entries.database(old), hash, old, new);
+            self.replace_in_order(old, Some(new));
         }
     }
 

@@ -172,6 +172,7 @@ impl Store {
         self.add_to_census(copy);
         self.has_held[usize::from(database)] = true;
         self.index.insert(database, hash, copy, &self.entries);
+        self.add_to_order(hash, copy);
         self.enlist(copy);
     }
 

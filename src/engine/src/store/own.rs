@@ -271,11 +271,11 @@ impl Store {
         self.ages.count_use(records, newest);
     }
 
-    /// Recomputes `is_tracking` and `tracked`. Call it after the layout or the evictable databases have changed, and
+    /// Recomputes `is_tracking` and `tracked`. Call it after the layout, the evictable or the ordered databases have changed, and
     /// after a walk or a mirror has begun or ended.
     pub(super) fn update_tracking(&mut self) {
         let is_walked = !self.walks.is_empty() || self.mirror.is_some();
-        self.is_tracking = self.own.any != 0 || is_walked;
+        self.is_tracking = self.own.any != 0 || is_walked || self.ordered.mask != 0;
         let follows_all = self.own.needs_ages() || is_walked;
         self.tracked = if follows_all { u16::MAX } else { self.own.any as u16 };
         if !self.own.needs_ages() {
@@ -325,14 +325,14 @@ impl Store {
         false
     }
 
-    /// Returns the total cost of the offered entries in a database's own lists.
+    /// Returns the total charge of the offered entries in a database's own lists.
     pub(crate) fn offered_in(&self, database: u8) -> u64 {
         if self.records[GIVEN_UP] == 0 {
             return 0;
         }
         let lists = own_queues(database)..own_queues(database) + 2;
         let offered = lists.flat_map(|list| self.walk(list).take_while(move |entry| *entry != self.kept[list]));
-        offered.map(|entry| self.entries.cost(entry)).sum()
+        offered.map(|entry| self.charge(entry)).sum()
     }
 
     /// Returns all entries of a list, oldest first.

@@ -253,6 +253,7 @@ fn disturb(transfer: &mut Transfer, (kind, database, size): (u8, u8, usize)) {
                 is_closed: false,
             };
             (rule.database.revision, rule.database.quota_bytes) = (revision as _, (size as u64 % 2) << 30);
+            rule.database.is_ordered = size % 3 > 0;
             control(sender, &Operation::SetDatabase(database, rule));
         }
         16 => {
@@ -315,6 +316,28 @@ fn keys_that_change_after_they_were_sent_are_sent_again_or_removed() {
     let (_, received) = transfer.finish(|_| ());
     let len_of = |key: u32| received.peek(&key.to_be_bytes()).map(|entry| entry.len_bytes());
     assert_eq!([0, 1, 2].map(len_of), [Some(3), None, Some(100)]);
+}
+
+#[test]
+fn the_receivers_index_has_a_key_that_was_flushed_and_written_again_once() {
+    for is_undone in [false, true] {
+        let mut sender = filled(Policy::Lru);
+        let mut rule = Rule::default();
+        (rule.database.revision, rule.database.is_ordered) = (1, true);
+        control(&mut sender, &Operation::SetDatabase(1, rule));
+        let mut transfer = Transfer::begin(sender);
+        transfer.send_all();
+        execute(&mut transfer.sender, &[flush(1)]);
+        each_key(&mut transfer.sender, (1, 0..100), put, 3);
+        transfer.send_all();
+        if is_undone {
+            transfer.sender.rewind();
+        }
+        commit(&mut transfer.sender);
+        let (_, received) = transfer.finish(|_| ());
+        assert!(received.is_ordered(1) && !received.has_index_work());
+        assert_eq!(received.key_counts()[1].keys, if is_undone { 500 } else { 100 });
+    }
 }
 
 #[test]

@@ -196,12 +196,13 @@ impl<'a> Row<'a> {
         }
     }
 
-    /// Returns the cost of the key's entry. The result is meaningful only if the key is present.
-    pub(in crate::shard) fn cost(&self, shard: &Shard) -> u64 {
-        match self.contents() {
+    /// Returns the charge of the key's entry. The result is meaningful only if the key is present.
+    pub(in crate::shard) fn charge(&self, shard: &Shard) -> u64 {
+        let cost = match self.contents() {
             Some(contents) => contents.size.cost(self.key.len()),
             None => shard.cost(self.key.len(), self.value(shard).map_or(0, Text::len)),
-        }
+        };
+        cost + shard.store.surcharge(self.database)
     }
 
     fn version(&self) -> Version {

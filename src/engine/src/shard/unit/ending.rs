@@ -231,7 +231,7 @@ impl Unit {
             let found = shard.store.find_in(database, touched.hash, key);
             let found = found.map(|entry| (entry, shard.store.view(entry)));
             let mut old = touched.before.map(|(_, cost, pin)| (cost, pin));
-            let new = found.map(|(_, view)| (view.cost(key.len()), view.pin()));
+            let new = found.map(|(_, view)| (view.cost(key.len()) + shard.store.surcharge(database), view.pin()));
             if let Some((_, view)) = found.filter(|(_, view)| view.is_pinned() && view.is_collection) {
                 // What a collection held before it was pinned is not refused.
                 old = old.map(|(cost, pin)| (cost, if pin == Pin::None { view.pin() } else { pin }));

@@ -62,10 +62,7 @@ fn margin_of(limit: u64) -> u64 {
 /// Returns the two limits on a database, each as `(limit, used)` in bytes: its quota, and the shard's budget. A limit
 /// of 0 means that there is none.
 fn limits(shard: &Shard, database: u8) -> [(u64, u64); 2] {
-    let quota = (
-        shard.quota(database),
-        shard.store.census().usage[usize::from(database)].bytes,
-    );
+    let quota = (shard.quota(database), shard.store.usage(database).bytes);
     let budget = (shard.config.budget_bytes, shard.store.used_bytes());
     [quota, budget]
 }
