@@ -48,6 +48,7 @@ struct List {
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("settings").required(true).multiple(true))]
+#[expect(clippy::struct_excessive_bools, reason = "they are the command's flags")]
 struct Set {
     #[command(flatten)]
     connection: Connection,
@@ -75,6 +76,13 @@ struct Set {
     /// store, and on in a cache. `cluster.lease_reads` overrides this.
     #[arg(long, group = "settings", value_name = "on|off|default", value_parser = setting("lease"))]
     lease: Option<Setting>,
+    /// Keep an index of its keys, so that they can be listed in order, and a prefix is found without a scan of all keys. The index takes
+    /// 8 bytes for each key.
+    #[arg(long, group = "settings", conflicts_with = "unordered")]
+    ordered: bool,
+    /// Drop the index of its keys.
+    #[arg(long, group = "settings")]
+    unordered: bool,
     /// The keys with which the workers of its queues keep their books, and which may therefore exceed a full quota. Commas separate the
     /// patterns, and each may begin and end with `*`.
     #[arg(long, group = "settings", value_name = "PATTERNS|default|none", value_parser = patterns(KeyRole::Bookkeeping))]
@@ -83,7 +91,7 @@ struct Set {
     #[arg(long, group = "settings", value_name = "PATTERNS|default|none", value_parser = patterns(KeyRole::Result))]
     result_keys: Option<KeyPatterns>,
     /// Give up an import that follows a server: keys expire and are evicted again, and the import cannot be resumed.
-    #[arg(long, group = "settings", conflicts_with_all = ["unsharded", "sharded", "policy", "quota", "reads", "lease", "worker_keys", "result_keys"])]
+    #[arg(long, group = "settings", conflicts_with_all = ["unsharded", "sharded", "policy", "quota", "reads", "lease", "ordered", "unordered", "worker_keys", "result_keys"])]
     unfollow: bool,
     #[command(flatten)]
     consent: Consent,
@@ -162,7 +170,7 @@ impl Set {
             answer => answer.map(|_| true).map_err(administrative)?,
         };
         let placement = (self.unsharded || self.sharded).then_some(Setting::Unsharded(self.unsharded));
-        let settings: Vec<Setting> = [placement, self.policy, self.quota, self.reads, self.lease]
+        let settings: Vec<Setting> = [placement, self.policy, self.quota, self.reads, self.lease, self.order()]
             .into_iter()
             .flatten()
             .collect();
@@ -198,6 +206,10 @@ impl Set {
         print(client, &[(self.number, listed)], &report, globals)
     }
 
+    fn order(&self) -> Option<Setting> {
+        (self.ordered || self.unordered).then_some(Setting::Ordered(self.ordered))
+    }
+
     /// The patterns that the options give.
     fn key_patterns(&self) -> impl Iterator<Item = (KeyRole, &KeyPatterns)> {
         let options = KeyRole::ALL.into_iter().zip([&self.worker_keys, &self.result_keys]);
@@ -219,6 +231,9 @@ impl Set {
         for (name, value) in settings.chain(patterns) {
             // Writing to a string does not fail.
             let _ = write!(change, " --{}={}", name.replace('_', "-"), shell::quoted(value));
+        }
+        if self.order().is_some() {
+            change.push_str(if self.ordered { " --ordered" } else { " --unordered" });
         }
         let commands = [
             format!("kv export database-{number}.ndjson --database {number}"),
@@ -261,6 +276,7 @@ fn print(client: &Client, rows: &[(u8, Listed)], report: &Report, globals: &Glob
         "misses",
         "evicted",
         "lease",
+        "ordered",
     ];
     let mut lines = vec![titles.map(str::to_owned)];
     for (number, listed) in rows {
@@ -276,7 +292,7 @@ fn print(client: &Client, rows: &[(u8, Listed)], report: &Report, globals: &Glob
         }
         // Writing to a string does not fail.
         let _ = writeln!(text, "{json}");
-        let [placement, policy, quota, reads, _] = listed.settings.settings().map(|setting| setting.text().1);
+        let [placement, policy, quota, reads, _, ordered] = listed.settings.settings().map(|setting| setting.text().1);
         lines.push([
             number.to_string(),
             shard.map_or(placement.clone(), |shard| format!("{placement} (shard {shard})")),
@@ -292,6 +308,7 @@ fn print(client: &Client, rows: &[(u8, Listed)], report: &Report, globals: &Glob
             listed.misses.to_string(),
             listed.evictions.to_string(),
             lease_text(listed),
+            ordered,
         ]);
     }
     if !globals.json {

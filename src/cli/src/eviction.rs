@@ -1,17 +1,18 @@
-//! The consent that a command needs before it makes a store evict entries, and the estimates of what a lower limit would evict.
+//! The consent that a command needs before it makes a store evict entries, and the estimates of what a lower limit or a new index would evict.
 //!
 //! A [cache](generation_placement::cluster::cache) may lose any entry, so it needs no consent. Entries that cannot be evicted are never
-//! at risk: the nodes keep them above any limit.
+//! at risk: the nodes keep them above any limit. An index that does not fit beside them is refused.
 
 use bytesize::ByteSize;
 use generation_backup::quota_parts;
 use generation_client::{Client, Error};
 use generation_engine::databases::{Database, Retention, Setting as DatabaseSetting};
 use generation_engine::settings::Key;
-use generation_engine::{DATABASES, Policy};
+use generation_engine::{DATABASES, ORDER_BYTES, Policy};
 use generation_health::databases::Report;
 use generation_health::survey::{Group, Survey};
 use generation_placement::cluster::Cluster;
+use generation_placement::cluster::databases::parse_name;
 use generation_placement::cluster::preflight::Setting;
 use generation_placement::cluster::records::REPLICATION_FACTORS;
 use generation_proto::cluster::Verb;
@@ -44,6 +45,11 @@ impl Consent {
         (name, value): (&str, &str),
         node: Option<u64>,
     ) -> Result<(), Failure> {
+        if let Some((number @ ..DATABASES, name)) = parse_name(name)
+            && let Ok(setting @ DatabaseSetting::Ordered(_)) = DatabaseSetting::parse(name, value)
+        {
+            return self.check_database(client, number, &[setting]).await;
+        }
         let Ok(setting @ (Setting::Replication | Setting::Shared(Key::Budget | Key::MaxRecords))) = Setting::find(name)
         else {
             return Ok(());
@@ -75,8 +81,9 @@ impl Consent {
         number: u8,
         settings: &[DatabaseSetting],
     ) -> Result<(), Failure> {
-        let has_quota = |setting: &DatabaseSetting| matches!(setting, DatabaseSetting::Quota(1..));
-        if !settings.iter().any(has_quota) {
+        let needs_room =
+            |setting: &DatabaseSetting| matches!(setting, DatabaseSetting::Quota(1..) | DatabaseSetting::Ordered(true));
+        if !settings.iter().any(needs_room) {
             return Ok(());
         }
         let Some(held) = Holdings::take(client).await? else {
@@ -84,7 +91,14 @@ impl Consent {
         };
         let before = held.databases.settings()[usize::from(number)];
         let after = settings.iter().copied().fold(before, Database::with);
-        let is_lowered = !(1..=after.quota_bytes).contains(&before.quota_bytes);
+        if after.is_ordered && !before.is_ordered {
+            let loss = size(held.evicted_for_index(number, &after)?);
+            return loss.map_or(Ok(()), |loss| {
+                let loss = format!("the index of database {number} evicts about {loss}");
+                self.require(held.survey.is_cache(), &loss)
+            });
+        }
+        let is_lowered = after.quota_bytes > 0 && !(1..=after.quota_bytes).contains(&before.quota_bytes);
         let evicts = is_lowered && !after.is_followed && after.retention.evicts(held.policy());
         let loss = size(held.above_quota(number, &after)).filter(|_| evicts);
         loss.map_or(Ok(()), |loss| {
@@ -217,6 +231,46 @@ impl Holdings {
         let stored: u64 = self.shards().map(|shard| self.of_shard(shard, "used_bytes")).sum();
         let evictable = self.shards().map(|shard| self.evictable_bytes(shard)).sum();
         stored.saturating_sub(capacity).min(evictable)
+    }
+
+    /// The bytes that are evicted when a database gets an index along with the settings `after`. Fails if the index does not fit beside
+    /// the entries that cannot be evicted.
+    fn evicted_for_index(&self, number: u8, after: &Database) -> Result<u64, Failure> {
+        let counter = |name: &str| format!("database.{number}.{name}");
+        let refusal = |lacking_bytes: u64, limit: &str| {
+            let lacking = ByteSize::b(lacking_bytes).display().iec();
+            let message = format!(
+                "the index of database {number} does not fit {limit}, which is {lacking} too small: raise it, or delete entries first"
+            );
+            Failure::new(Exit::Rejected, message)
+        };
+        let mut for_quota = 0;
+        for shard in self.shards().filter(|_| after.quota_bytes > 0) {
+            let of_database = |name| self.of_shard(shard, &counter(name));
+            let part = |database: &Database| database.shard_quota_bytes(self.parts[usize::from(shard)]);
+            let index_bytes = of_database("records") * ORDER_BYTES;
+            let unevictable = if after.retention_in_force().evicts(self.policy()) {
+                part(&self.databases.settings()[usize::from(number)]) / 1_000 * of_database("quota_permille")
+            } else {
+                of_database("used_bytes")
+            };
+            if let Some(lacking @ 1..) = (unevictable + index_bytes).checked_sub(part(after)) {
+                return Err(refusal(lacking, &format!("its quota's part in shard {shard}")));
+            }
+            for_quota += (of_database("used_bytes") + index_bytes).saturating_sub(part(after));
+        }
+        let mut for_budget = 0;
+        for node in self.survey.nodes() {
+            let sum = |name: &str| -> u64 { self.shards().map(|shard| self.of_replica(node, shard, name)).sum() };
+            let index_bytes = sum(&counter("records")) * ORDER_BYTES;
+            let excess = |name| (sum(name) + index_bytes).saturating_sub(self.budget_bytes(node));
+            if index_bytes > 0 && excess("unevictable_bytes") > 0 {
+                let limit = format!("the memory budget of node {node}");
+                return Err(refusal(excess("unevictable_bytes"), &limit));
+            }
+            for_budget = excess("used_bytes").min(index_bytes).max(for_budget);
+        }
+        Ok(for_quota.max(for_budget))
     }
 
     /// The bytes by which the shards exceed their parts of a database's quota.

@@ -152,6 +152,7 @@ impl Report {
                     "quota_bytes" => settings.quota_bytes = value,
                     "session_reads" => settings.has_session_reads = value == 1,
                     "lease" => settings.lease = *LeaseUse::ALL.get(usize::try_from(value).ok()?)?,
+                    "ordered" => settings.is_ordered = value == 1,
                     "followed" => settings.is_followed = value == 1,
                     _ => {}
                 }
@@ -312,7 +313,7 @@ impl Report {
 impl Listed {
     /// For programs.
     pub fn json(&self, number: u8, map: &generation_proto::Map) -> Value {
-        let [placement, policy, _, reads, lease] = self.settings.settings().map(|setting| setting.text().1);
+        let [placement, policy, _, reads, lease, _] = self.settings.settings().map(|setting| setting.text().1);
         json!({
             "database": number,
             "placement": placement,
@@ -323,6 +324,7 @@ impl Listed {
             "reads": reads,
             "lease": lease,
             "leased": self.is_leased,
+            "ordered": self.settings.is_ordered,
             "followed": self.settings.is_followed,
             "keys": self.keys,
             "used_bytes": self.used_bytes,

@@ -91,6 +91,7 @@ interface Database {
   reads: "linearizable" | "session";
   lease: "default" | "on" | "off";
   leased: boolean;
+  ordered: boolean;
   keys: number;
   used_bytes: number;
   hits: number;

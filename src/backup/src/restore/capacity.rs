@@ -103,6 +103,7 @@ pub(super) async fn measure(
             let (database, key, Some(bytes)) = (entry.database_number(), &entry.key, costs.add(&entry)) else {
                 continue;
             };
+            let bytes = bytes + settings.after[usize::from(database)].surcharge();
             let shard = demand.incoming.add(database, key, bytes);
             let (all, pinned) = demand.parts.entry((shard, database)).or_default();
             all.add(bytes);

@@ -42,8 +42,8 @@ pub(crate) fn section(databases: &Databases) -> Option<Section> {
         .zip(databases)
         .filter(|(_, database)| !database.has_settings_of(&Database::default()));
     let text = |setting: Setting| (setting.text().0.to_owned(), setting.text().1);
-    // The section names a lease only if it is set.
-    let is_needed = |setting: &Setting| *setting != Setting::Lease(LeaseUse::Default);
+    // The section names a lease and an order only if they are set, so that releases without them can read it.
+    let is_needed = |setting: &Setting| !matches!(setting, Setting::Lease(LeaseUse::Default) | Setting::Ordered(false));
     let named: Named = set
         .map(|(number, database)| {
             (

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::BytesMut;
 use generation_engine::databases::{Database, Databases, KeyRole, Vote, WorkerKeys};
-use generation_engine::{DATABASES, DatabaseStats, Shard, Version};
+use generation_engine::{DATABASES, DatabaseStats, ORDER_BYTES, Shard, Version};
 use generation_proto::limits::MAX_SHARDS;
 
 use crate::types::stats;
@@ -129,6 +129,37 @@ pub struct Standing {
     pub votes: Vec<Vote>,
     /// The databases that it holds keys of, a bit for each.
     pub occupied: u16,
+    /// Its room for indexes of keys. That changes with every write, so it is present only while the files ask for a new index.
+    pub index_room: Option<Box<IndexRoom>>,
+}
+
+/// The figures of a replica that decide whether a database's index of keys fits.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct IndexRoom {
+    /// The entries of all databases that cannot be evicted.
+    unevictable_bytes: u64,
+    /// By database: the charge for its index, or `None` if its quota has no room for that.
+    index_bytes: [Option<u64>; DATABASES as usize],
+}
+
+impl IndexRoom {
+    /// Reads it from a shard's state.
+    pub fn of(shard: &Shard) -> Self {
+        let index_bytes = |place: usize| {
+            let bytes = shard.key_counts()[place].keys * ORDER_BYTES;
+            let needed_bytes = shard.unevictable_bytes(place as u8) + bytes;
+            (!(1..needed_bytes).contains(&shard.rules()[place].part_bytes())).then_some(bytes)
+        };
+        Self {
+            unevictable_bytes: shard.all_unevictable_bytes(),
+            index_bytes: std::array::from_fn(index_bytes),
+        }
+    }
+
+    /// The budget that the replica needs once a database has an index, or `None` if the database's quota has no room for it.
+    pub fn needed_bytes(&self, database: u8) -> Option<u64> {
+        Some(self.unevictable_bytes + self.index_bytes[usize::from(database)]?)
+    }
 }
 
 impl Standing {
@@ -139,6 +170,7 @@ impl Standing {
             databases: is_set.then(|| Box::new(shard.rules().map(|rule| rule.database))),
             votes: shard.votes().collect(),
             occupied: shard.occupied_databases(),
+            index_room: None,
         }
     }
 }
@@ -223,6 +255,7 @@ pub fn encode_of_core(core: u16, databases: &Databases, out: &mut BytesMut) {
             ("quota_bytes", database.quota_bytes),
             ("session_reads", database.has_session_reads.into()),
             ("lease", database.lease as u64),
+            ("ordered", database.is_ordered.into()),
             ("followed", database.is_followed.into()),
         ];
         for (name, value) in settings.into_iter().filter(|_| core == 0) {

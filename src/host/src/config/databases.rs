@@ -24,6 +24,9 @@ pub struct Database {
     pub reads: Option<String>,
     /// `on`, `off` or `default`.
     pub lease: Option<String>,
+    /// Whether it has an index of its keys in ascending order.
+    #[serde(default)]
+    pub ordered: bool,
     /// The patterns of the keys with which its workers keep their books.
     pub worker_keys: Option<String>,
     /// The patterns of the keys that hold the results of its jobs.
@@ -34,6 +37,7 @@ impl Database {
     fn settings(&self) -> Result<databases::Database, String> {
         let mut database = databases::Database::default()
             .with(Setting::Unsharded(self.unsharded))
+            .with(Setting::Ordered(self.ordered))
             .with(Setting::Quota(self.quota.map_or(0, |quota| quota.as_u64().max(1))));
         for (name, value) in [("policy", &self.policy), ("reads", &self.reads), ("lease", &self.lease)] {
             if let Some(value) = value {
@@ -139,6 +143,7 @@ mod tests {
             (read.is_unsharded, read.retention, read.quota_bytes),
             (true, Retention::NoEvict, 8 << 20)
         );
+        assert!(!read.is_ordered && settings(&format!("{entry}ordered = true")).unwrap()[2].is_ordered);
         for (text, error) in [
             (
                 format!("{entry}policy = 'lru'"),

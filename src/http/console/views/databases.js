@@ -21,6 +21,7 @@ const COLUMNS = [
   { title: "Misses", class: "number", cell: ({ misses }) => format.count(misses) },
   { title: "Evicted", class: "number", cell: ({ evictions }) => format.count(evictions) },
   { title: "Lease", cell: leaseText },
+  { title: "Ordered", cell: ({ ordered }) => (ordered ? "yes" : "no") },
 ];
 
 /** @param {Database} database */

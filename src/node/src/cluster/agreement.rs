@@ -42,7 +42,7 @@ use generation_env::types::view::{CONTROLLER, View};
 use generation_mutants::mutants::{Mutant, active};
 use generation_peers::{Kind, PeerError, Peers};
 use generation_placement::cluster::{Cluster, memory, survivor};
-use generation_proto::format::{self, OLDEST_RUNNING};
+use generation_proto::format::{self, Feature, OLDEST_RUNNING};
 use generation_proto::peer::Refusal;
 use generation_raft::runtime::Runtime;
 use generation_raft::shards::Shards;
@@ -475,7 +475,7 @@ impl Agreement {
             decided,
             effective: effective.with(Key::MaxValue, max_value),
             is_informed,
-            databases: self.common_databases(view),
+            databases: self.common_databases(view, format.max(self.get().format)),
         };
         let before = self.agreed.replace(agreed);
         if !view.managed && (before.format, before.is_confirmed) != (agreed.format, agreed.is_confirmed) {
@@ -488,19 +488,30 @@ impl Agreement {
     }
 
     /// With a fixed node list: the settings of each database that a majority of the files has.
-    fn common_databases(&self, view: &View) -> [Option<Database>; generation_engine::DATABASES as usize] {
+    fn common_databases(&self, view: &View, format: u8) -> [Option<Database>; generation_engine::DATABASES as usize] {
         if view.managed {
             return Default::default();
         }
         let announcements = self.announcements.borrow();
         let others = self.others(view).filter_map(|node| announcements.get(&node));
+        let own = self.file_databases(format);
         let files: Vec<_> = others
             .map(|announcement| &announcement.databases)
-            .chain([&self.databases.file])
+            .chain([&own])
             .collect();
         std::array::from_fn(|place| {
             let all = || files.iter().map(|file| file[place]);
             all().find(|one| 2 * all().filter(|other| other == one).count() > view.members.len())
+        })
+    }
+
+    /// The databases' settings in this node's file, without those that a cluster of this format cannot have. A node that does not know one
+    /// of them would ignore the rest too.
+    fn file_databases(&self, format: u8) -> Databases {
+        let may_order = format::supports(format, Feature::OrderedDatabases);
+        self.databases.file.map(|database| Database {
+            is_ordered: database.is_ordered && may_order,
+            ..database
         })
     }
 
@@ -559,7 +570,7 @@ impl Agreement {
             },
             value_capacity: self.value_capacity,
             file: self.inherited(),
-            databases: self.databases.file,
+            databases: self.file_databases(agreed.format),
         }
     }
 

@@ -16,10 +16,11 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use generation_engine::databases::{self, Database, Databases, KeyPatterns, KeyRole, Setting, Vote, WorkerKeys};
+use generation_engine::settings::Key;
 use generation_engine::slots::Slots;
 use generation_engine::{DATABASES, Rule, Shard};
 use generation_env::types::databases::{
-    Answered, DatabasesConfig, FollowRequests, SharedRecord, StandaloneRecord, Standing,
+    Answered, DatabasesConfig, FollowRequests, IndexRoom, SharedRecord, StandaloneRecord, Standing,
 };
 use generation_env::types::mesh::Agreed;
 use generation_env::types::splits::Partition;
@@ -68,6 +69,9 @@ pub(crate) struct KnownDatabases {
     pub(crate) worker_keys: RefCell<[WorkerKeys; DATABASES as usize]>,
     /// With a fixed node list: what shard 0 is to log next.
     next: Cell<Option<(u8, Database)>>,
+    /// With a fixed node list: the databases that the files ask to become ordered, and those of them whose index was reported not to fit.
+    awaiting_index: Cell<u16>,
+    refused_index: Cell<u16>,
     ballots: Ballots,
     pub(crate) quota_groups: LedQuotaGroups,
     pub(crate) answered: Answered,
@@ -105,6 +109,8 @@ impl KnownDatabases {
             current: RefCell::default(),
             worker_keys: RefCell::new(config.worker_keys.clone()),
             next: Cell::new(None),
+            awaiting_index: Cell::new(0),
+            refused_index: Cell::new(0),
             ballots: Ballots::default(),
             quota_groups: LedQuotaGroups::default(),
             answered: config.answered.clone(),
@@ -259,6 +265,8 @@ impl KnownDatabases {
             mask << 1 | u16::from(expected.is_unsharded != current[place].is_unsharded)
         });
         self.replace(&current, differing & !occupied);
+        let awaits_index = |place: usize| u16::from(file_of(place).is_ordered && !current[place].is_ordered) << place;
+        self.awaiting_index.set((0..current.len()).map(awaits_index).sum());
         let ranges = Slots::at_bootstrap(self.shards);
         self.next.set((0..DATABASES).find_map(|number| {
             let database = &current[usize::from(number)];
@@ -266,6 +274,9 @@ impl KnownDatabases {
             let votes = standings.iter().map(|standing| &standing.votes[..]);
             let is_possible = |setting: &Setting| match setting {
                 Setting::Unsharded(_) => occupied >> number & 1 == 0,
+                Setting::Ordered(true) if !database.is_ordered && occupied >> number & 1 == 1 => {
+                    self.index_fits(number, standings, agreed)
+                }
                 _ => true,
             };
             let set = |setting| databases::set(&current, number, setting, &ranges, 0);
@@ -284,6 +295,32 @@ impl KnownDatabases {
             };
             Some((number, next?))
         }));
+    }
+
+    /// With a fixed node list: what a replica tells the node's cores.
+    pub(crate) fn standing(&self, shard: &Shard) -> Standing {
+        Standing {
+            index_room: (self.awaiting_index.get() != 0).then(|| Box::new(IndexRoom::of(shard))),
+            ..Standing::of(shard)
+        }
+    }
+
+    /// Whether a database's index is known to fit its quota and the node's budget, beside the entries that cannot be evicted.
+    fn index_fits(&self, number: u8, standings: &[Standing], agreed: &Agreed) -> bool {
+        let occupied = standings.iter().filter(|standing| standing.occupied != 0);
+        let rooms: Option<Vec<_>> = occupied.map(|standing| standing.index_room.as_deref()).collect();
+        let Some(rooms) = rooms else { return false };
+        let needed_bytes: Option<u64> = rooms.iter().map(|room| room.needed_bytes(number)).sum();
+        let share_bytes = agreed.effective.get(Key::Budget).unwrap_or(u64::MAX);
+        let fits = needed_bytes.is_some_and(|bytes| bytes <= share_bytes.saturating_mul(self.shards.into()));
+        if !fits && self.refused_index.get() >> number & 1 == 0 {
+            self.refused_index.update(|mask| mask | 1 << number);
+            tracing::warn!(
+                database = number,
+                "the database does not become ordered until its index fits: raise `memory.budget` or its quota, or delete entries"
+            );
+        }
+        fits
     }
 
     /// With a fixed node list: asks that a database be followed, or no longer. Only the leader of shard 0 acts on it.
@@ -449,7 +486,7 @@ mod tests {
                 databases: files.map(Some),
             };
             known.follow(
-                &shards.iter().map(Standing::of).collect::<Vec<_>>(),
+                &shards.iter().map(|shard| known.standing(shard)).collect::<Vec<_>>(),
                 &agreed,
                 Some(test_origin()),
             );
@@ -520,6 +557,31 @@ mod tests {
                 assert!(database.is_followed && !database.is_changing && database.is_unsharded != races);
                 assert_eq!(known.role_of(0, b"done:1"), Some(KeyRole::Result));
             }
+        }
+    }
+
+    #[test]
+    fn the_files_order_a_database_once_its_index_fits() {
+        let known = KnownDatabases::new(&DatabasesConfig::default(), (1, 1), false);
+        let mut shards = [Shard::new(ShardConfig::default())];
+        shards[0].begin(1, 1);
+        shards[0].apply(&Command::Put {
+            key: b"foo",
+            value: b"v",
+            expires_at_ms: 0,
+            condition: Condition::None,
+        });
+        let needed_bytes = shards[0].used_bytes() + generation_engine::ORDER_BYTES;
+        let mut files = Databases::default();
+        files[0].retention = Retention::NoEvict;
+        for (quota_bytes, is_ordered) in [
+            (needed_bytes - 1, false),
+            (needed_bytes - 1, true),
+            (needed_bytes, true),
+        ] {
+            (files[0].quota_bytes, files[0].is_ordered) = (quota_bytes, is_ordered);
+            settle(&known, &mut shards, &files, |_| {});
+            assert_eq!(shards[0].is_ordered(0), quota_bytes == needed_bytes);
         }
     }
 

@@ -109,13 +109,14 @@ impl Budgets {
         let Some(utilization) = member.utilization() else {
             return;
         };
-        let mut demand = waiting::demand(batch);
+        let surcharge = account::surcharge(member);
+        let mut demand = waiting::demand(batch, surcharge);
         if self.write_gate.checks(demand.largest_bytes) {
             self.write_gate.screen(shard, batch, replies, now);
             if batch.operations.is_empty() {
                 return;
             }
-            demand = waiting::demand(batch);
+            demand = waiting::demand(batch, surcharge);
         }
         if utilization.used_bytes + demand.bytes <= utilization.budget_bytes && self.borrowing.is_empty() {
             return;

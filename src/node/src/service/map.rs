@@ -152,8 +152,10 @@ impl ShardMap {
             let Some(shard) = group.view() else { continue };
             let led = if self.is_managed { group.led() } else { None };
             let replica = group.replica().filter(|_| !self.is_managed);
-            let standing = replica.map(|replica| replica.machine().with(|machine| Standing::of(machine.shard())));
-            let standing = standing.unwrap_or_default();
+            let standing = replica.zip(shards.context()).map_or_default(|(replica, context)| {
+                let databases = &context.agreement.databases;
+                replica.machine().with(|machine| databases.standing(machine.shard()))
+            });
             let place = usize::from(number);
             if *self.shard(number) != shard || self.led[place] != led || self.standings[place] != standing {
                 let view = ShardView {

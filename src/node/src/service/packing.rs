@@ -1,4 +1,4 @@
-//! A core's background work on its shards' memory. It frees what has been deleted, asks for huge pages while it is idle, and runs the
+//! A core's background work on its shards' memory. It builds the indexes of ordered databases, frees what has been deleted, asks for huge pages while it is idle, and runs the
 //! rounds that [move](Repack) long values and collections out of sparse pages of the heap.
 //!
 //! The shards of a core share its allocator's pages, so what one frees can leave another's blocks alone in theirs. A round therefore covers
@@ -15,6 +15,9 @@ const STEP_WORK: usize = 1_024;
 
 /// The blocks that one turn frees: 4 MiB of long values.
 const FREED_PER_STEP: usize = 1_024;
+
+/// The entries that one turn adds to an index of keys, which takes some 0.3 ms in a large one.
+const INDEXED_PER_STEP: usize = 256;
 
 /// The steps of a tick, and the most while they move much.
 const STEPS: usize = 4;
@@ -38,6 +41,8 @@ pub(super) struct Packer {
     steps_left: usize,
     /// The shards that may have something to free in this tick.
     freeing: Vec<u16>,
+    /// The shards with an index of keys to build or to free. They stay here while they are dormant.
+    indexing: Vec<u16>,
     /// The core's request count at the last tick.
     requests: u64,
     /// By shard: its log index when it was last attended.
@@ -49,7 +54,7 @@ impl Packer {
     pub(super) fn tick(&mut self, shards: &mut LocalShards, attended: &[u16], requests: u64, env: &Env) {
         let mut is_idle = std::mem::replace(&mut self.requests, requests) == requests;
         self.indexes.resize(shards.members_mut().len(), 0);
-        self.is_behind = self.round.is_some() || !self.freeing.is_empty();
+        self.is_behind = self.has_tasks();
         self.freeing.clear();
         for &number in attended {
             shards.member_mut(number).with(|shard| {
@@ -60,12 +65,15 @@ impl Packer {
                 if shard.has_leftovers() {
                     self.freeing.push(number);
                 }
+                if shard.has_index_work() && !self.indexing.contains(&number) {
+                    self.indexing.push(number);
+                }
             });
         }
         if self.round.is_none() && std::mem::take(&mut self.is_due) {
             self.round = env.is_sparse().map(|is_sparse| (is_sparse, 0));
         }
-        let has_work = self.round.is_some() || !self.freeing.is_empty();
+        let has_work = self.has_tasks();
         (self.steps, self.steps_left) = (0, if has_work { STEPS } else { 0 });
         if has_work || !is_idle {
             env.note_activity();
@@ -75,6 +83,10 @@ impl Packer {
         if is_idle && let Some(chunk) = attended.iter().find_map(plain_chunk) {
             env.collapse(chunk);
         }
+    }
+
+    const fn has_tasks(&self) -> bool {
+        self.round.is_some() || !self.freeing.is_empty() || !self.indexing.is_empty()
     }
 
     /// Sets whether memory is short. A round follows when it becomes so.
@@ -96,7 +108,7 @@ impl Packer {
 
     /// Takes one step. Returns whether another may follow.
     pub(super) fn advance(&mut self, shards: &mut LocalShards) -> bool {
-        if !self.free(shards) {
+        if !self.free(shards) && !self.index(shards) {
             self.repack(shards);
         }
         self.steps += 1;
@@ -119,6 +131,19 @@ impl Packer {
             self.freeing.pop();
         }
         false
+    }
+
+    /// Builds or frees a part of an index of keys. Returns whether that took the step.
+    fn index(&mut self, shards: &mut LocalShards) -> bool {
+        let Some(&number) = self.indexing.first() else {
+            return false;
+        };
+        let member = shards.members_mut().get_mut(usize::from(number));
+        let progress = member.and_then(|member| member.with(|shard| shard.advance_indexes(INDEXED_PER_STEP)));
+        if progress != Some(Progress::More) {
+            self.indexing.remove(0);
+        }
+        true
     }
 
     fn repack(&mut self, shards: &mut LocalShards) {

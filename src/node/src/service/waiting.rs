@@ -49,13 +49,18 @@ pub(super) enum Increase {
     Required { budget_bytes: u64, spare_bytes: u64 },
 }
 
-/// Returns an upper bound of what a batch's writes add to their shard.
+/// Returns an upper bound of what a batch's writes add to their shard, which charges up to `surcharge` more for each new entry.
 #[inline]
-pub(super) fn demand(batch: &Batch<'_>) -> Demand {
-    let plain = batch.writes.iter().map(|(_, command)| command.max_cost());
-    plain
-        .chain(batch.operations.iter().map(|(_, operation)| operation.max_cost()))
-        .fold(Demand::default(), Demand::with)
+pub(super) fn demand(batch: &Batch<'_>, surcharge: u64) -> Demand {
+    let plain = || batch.writes.iter().map(|(_, command)| command.max_cost());
+    let operations = || batch.operations.iter().map(|(_, operation)| operation);
+    let costs = plain().chain(operations().map(Operation::max_cost));
+    let mut demand = costs.fold(Demand::default(), Demand::with);
+    if surcharge > 0 {
+        let records = plain().filter(|cost| *cost > 0).count() as u64;
+        demand.bytes += surcharge * (records + operations().map(Operation::max_records).sum::<u64>());
+    }
+    demand
 }
 
 /// One item of the queue: copies of writes that arrived in the same turn.
@@ -110,10 +115,10 @@ impl Waiting {
     }
 
     /// Moves `operations` to the end of the queue, as one item or as several if they exceed a log entry. An operation
-    /// that cannot be encoded is answered with `ValueTooLarge` instead.
+    /// that cannot be encoded is answered with `ValueTooLarge` instead. `surcharge` is as for [`demand`].
     pub(super) fn push(
         &mut self,
-        shard: u16,
+        (shard, surcharge): (u16, u64),
         now: Instant,
         operations: &mut Vec<(Waiter<Origin>, Operation<'_>)>,
         replies: &mut Replies,
@@ -130,6 +135,7 @@ impl Waiting {
                 Ok(_) => {
                     held.origins.push(origin);
                     held.demand = held.demand.with(operation.max_cost());
+                    held.demand.bytes += surcharge * operation.max_records();
                 }
                 Err(error) => replies.fail(shard, origin.token, Status::ValueTooLarge, &error.to_string()),
             }

@@ -127,9 +127,12 @@ impl LocalShards {
         for (number, member) in (0..).zip(&mut self.members) {
             while let Member::Standalone(standalone) = member
                 && let Some((place, rule)) = databases.next_rule(number, standalone.shard())
-                && rule.database != standalone.shard().rules()[usize::from(place)].database
-                // An open entry can be taken back, and bring keys back, so the shard votes after it.
-                && !(rule.database.is_changing && standalone.check_open())
+                && let applied = standalone.shard().rules()[usize::from(place)].database
+                && rule.database != applied
+                // An open entry can be taken back, and bring keys back, so the shard votes after it. It also measures its own growth,
+                // which must not include the charge for an index.
+                && !((rule.database.is_changing || rule.database.is_ordered != applied.is_ordered)
+                    && standalone.check_open())
             {
                 standalone.shard_mut().set_rule(place, rule);
             }

@@ -242,8 +242,8 @@ impl<K> Proposer<K> {
     }
 
     /// What the writes that wait for their entry may add.
-    pub(crate) fn pending_bytes(&self) -> u64 {
-        self.writer.pending_bytes()
+    pub(crate) fn pending_bytes(&self, surcharge: u64) -> u64 {
+        self.writer.pending_bytes(surcharge)
     }
 
     /// Whether any operation waits for its entry.

@@ -304,8 +304,9 @@ impl<K> Writer<K> {
     }
 
     /// An upper bound on the bytes that the writes in the backlog will add to the shard.
-    pub(super) fn pending_bytes(&self) -> u64 {
-        self.backlog.iter().map(|gathered| gathered.most.0).sum()
+    pub(super) fn pending_bytes(&self, surcharge: u64) -> u64 {
+        let most = self.backlog.iter().map(|gathered| gathered.most);
+        most.map(|(bytes, records)| bytes + surcharge * records).sum()
     }
 
     /// Whether an entry would have anything to execute.

@@ -5,6 +5,7 @@
 
 use generation_engine::DATABASES;
 use generation_engine::databases::{self, Database, Databases, KeyPatterns, KeyRole, Retention, Setting, WorkerKeys};
+use generation_proto::format::{self, Feature};
 
 use super::cache;
 use super::growth::{Wanted, quotas};
@@ -109,6 +110,13 @@ pub fn set(cluster: &Cluster, number: u8, (name, value): (&str, &str), unix_ms: 
     );
     if protects && cluster.config().is_some_and(Config::is_cache) {
         return Err(cache::MUST_EVICT.to_owned());
+    }
+    let may_order = |config: &Config| format::supports(config.format, Feature::OrderedDatabases);
+    if setting == Setting::Ordered(true) && !cluster.config().is_some_and(may_order) {
+        return Err(format!(
+            "an ordered database needs format {}: upgrade all nodes, and remove `cluster.max_format` if it is set",
+            Feature::OrderedDatabases.format()
+        ));
     }
     let splits = Splits::of(cluster);
     let parts = quotas::most_parts(cluster, Wanted::recorded(&splits, cluster.shard_count()));

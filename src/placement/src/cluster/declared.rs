@@ -164,7 +164,7 @@ fn default_of(name: &str) -> Option<String> {
         Some("placement") => "sharded",
         Some("quota") => "none",
         Some("reads") => "linearizable",
-        Some("followed") => "no",
+        Some("followed" | "ordered") => "no",
         Some(_) => "default",
         None if name == growth::AUTO_SETTING => "on",
         // A node's file always has a value for the shared ones.

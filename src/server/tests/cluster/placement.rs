@@ -25,9 +25,9 @@ async fn add_to_all(client: &Client) -> Result<(), Error> {
     client.transaction(&add).await.map(drop)
 }
 
-fn settings(cluster: &Cluster, database: usize) -> [Value; 4] {
+fn settings(cluster: &Cluster, database: usize) -> [Value; 5] {
     let listed = &json(cluster, "database list --all")[database];
-    ["placement", "policy", "quota_bytes", "reads"].map(|name| listed[name].clone())
+    ["placement", "policy", "quota_bytes", "reads", "ordered"].map(|name| listed[name].clone())
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn a_backup_restores_the_settings_unless_they_are_in_a_file() {
     let old = Cluster::start(&["--nodes", "1", "--shards", "4"]);
     json(
         &old,
-        "database set 1 --unsharded --policy no-evict --quota 1MiB --reads session",
+        "database set 1 --unsharded --policy no-evict --quota 1MiB --reads session --ordered",
     );
     json(&old, "database set 2 --quota 2MiB");
     block_on(async {

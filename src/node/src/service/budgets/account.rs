@@ -93,7 +93,8 @@ impl Account {
     ) -> bool {
         batch.merge_writes();
         self.refuse_oversized(shard, member, batch, replies, (now, true));
-        let demand = waiting::demand(batch);
+        let surcharge = surcharge(member);
+        let demand = waiting::demand(batch, surcharge);
         if !member
             .utilization()
             .is_some_and(|utilization| self.must_wait(member, utilization, demand, now))
@@ -102,7 +103,8 @@ impl Account {
             return false;
         }
         if has_space {
-            self.waiting.push(shard, now, &mut batch.operations, replies);
+            self.waiting
+                .push((shard, surcharge), now, &mut batch.operations, replies);
         }
         for (origin, _) in batch.operations.drain(..) {
             replies.awaiting_memory(shard, origin.token);
@@ -208,6 +210,12 @@ impl Account {
     }
 }
 
+/// The most that a shard charges for a new entry beyond its cost.
+#[inline]
+pub(super) fn surcharge(member: &mut Member) -> u64 {
+    member.with(|shard| shard.max_surcharge()).unwrap_or(0)
+}
+
 /// Under `no-evict`, answers `Busy` to the writes that exceed the shard's budget. Those that add nothing, such as overwrites, stay.
 pub(super) fn defer_excess(shard: u16, member: &mut Member, batch: &mut Batch<'_>, replies: &mut Replies) {
     let Some(utilization) = member.utilization() else {
@@ -215,7 +223,7 @@ pub(super) fn defer_excess(shard: u16, member: &mut Member, batch: &mut Batch<'_
     };
     let mut free_bytes = utilization.budget_bytes.saturating_sub(utilization.used_bytes);
     member.with(|state| {
-        if state.evicts() || waiting::demand(batch).bytes <= free_bytes {
+        if state.evicts() || waiting::demand(batch, state.max_surcharge()).bytes <= free_bytes {
             return;
         }
         batch.merge_writes();

@@ -73,8 +73,8 @@ impl Group {
     /// The budget and the part of it in use, if this replica leads.
     pub(crate) fn utilization(&mut self) -> Option<Utilization> {
         let replica = self.leading()?;
-        let pending = self.proposer.pending_bytes();
         Some(replica.machine().with(|machine| {
+            let pending = self.proposer.pending_bytes(machine.shard().max_surcharge());
             let used_bytes = machine.shard().used_bytes() + pending;
             self.allotment
                 .current
@@ -86,7 +86,8 @@ impl Group {
     pub(crate) fn refine(&mut self, usage: Usage) -> Option<Usage> {
         let replica = self.leading()?;
         let applied = replica.machine().with(|machine| self.applied_budget(machine.shard()));
-        let pending = self.proposer.pending_bytes();
+        let surcharge = replica.machine().with(|machine| machine.shard().max_surcharge());
+        let pending = self.proposer.pending_bytes(surcharge);
         Some(self.allotment.current.refine(usage, applied, pending))
     }
 

@@ -225,7 +225,7 @@ fn writes_that_span_two_entries_count_once_while_only_the_first_is_applied() {
         };
         proposer.propose(&replica, now(), 1_000, &mut (0..3).map(write).collect(), &wake);
         let used = || replica.machine().with(|machine| machine.shard().used_bytes());
-        let total = used() + proposer.pending_bytes();
+        let total = used() + proposer.pending_bytes(0);
         let mut answered = 0;
         proposer.hold(true);
         while answered == 0 {
@@ -233,7 +233,7 @@ fn writes_that_span_two_entries_count_once_while_only_the_first_is_applied() {
             proposer.drain(&replica, now(), 1_000, &wake, |_, _| answered += 1);
         }
         assert_eq!(answered, 2);
-        assert_eq!(used() + proposer.pending_bytes(), total);
+        assert_eq!(used() + proposer.pending_bytes(0), total);
 
         // The fourth of four entries needs no eviction.
         let token = 3;
