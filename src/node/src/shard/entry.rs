@@ -5,7 +5,7 @@
 //! - No key that a transaction or a paused procedure uses is evicted for it.
 //! - A write to a locked slot is not executed.
 
-use generation_engine::atomic::{Atomic, Effects, Request, Stage};
+use generation_engine::atomic::{Atomic, DeletePrefix, Effects, Request, Stage};
 use generation_engine::batch::{BatchWriter, MAX_OPERATIONS, Operation, PushError};
 use generation_engine::machine::{Machine, Reply};
 use generation_engine::session::SessionWrite;
@@ -124,7 +124,9 @@ impl Entry<'_> {
         operations: impl Iterator<Item = &'o Operation<'c>> + Clone,
         most: Growth,
     ) -> bool {
-        if self.shard().has_lock() {
+        let shard = self.machine.shard();
+        let needs_search = |operation: &Operation<'_>| indexed_deletion(shard, operation).is_some();
+        if shard.has_lock() || (shard.max_surcharge() > 0 && operations.clone().any(needs_search)) {
             return false;
         }
         !self.needs_room(most)
@@ -163,13 +165,30 @@ impl Entry<'_> {
             };
         }
         let most = growth(operation);
-        if most != (0, 0) && self.needs_room(most) {
+        if most == (0, 0) {
+            if let Some(deletion) = indexed_deletion(self.machine.shard(), operation) {
+                return self.delete_found(deletion);
+            }
+        } else if self.needs_room(most) {
             let mut need = self.shard().need_of(operation);
             if !self.evict(&mut need) {
                 return Written::Full;
             }
         }
         let appended = self.append(operation);
+        appended.map_or(Written::Full, |(ordinal, reply)| Written::Done(ordinal, reply))
+    }
+
+    /// Executes a step of a deletion by prefix, and logs it with the keys that this replica finds for it.
+    #[cold]
+    fn delete_found(&mut self, (atomic, step): (&Atomic<'_>, &DeletePrefix<'_>)) -> Written {
+        let mut hashes = Vec::new();
+        let buffer = &mut hashes;
+        let found = (self.shard()).in_database(atomic.database, move |shard| shard.find_deleted(step, buffer));
+        let appended = self.append(&Operation::Atomic(Atomic {
+            request: Request::DeletePrefix(found),
+            ..*atomic
+        }));
         appended.map_or(Written::Full, |(ordinal, reply)| Written::Done(ordinal, reply))
     }
 
@@ -285,6 +304,19 @@ impl Entry<'_> {
             },
             _ => false,
         }
+    }
+}
+
+/// The parts of an operation that is a step of a deletion by prefix in an ordered database, whose index can find the step's keys.
+#[inline]
+fn indexed_deletion<'o, 'c>(
+    shard: &Shard,
+    operation: &'o Operation<'c>,
+) -> Option<(&'o Atomic<'c>, &'o DeletePrefix<'c>)> {
+    let atomic = operation.atomic()?;
+    match &atomic.request {
+        Request::DeletePrefix(step) if shard.is_ordered(atomic.database) && !step.is_flush() => Some((atomic, step)),
+        _ => None,
     }
 }
 
