@@ -244,15 +244,18 @@ impl Holdings {
             );
             Failure::new(Exit::Rejected, message)
         };
+        let before = &self.databases.settings()[usize::from(number)];
+        let evicts = |database: &Database| database.retention_in_force().evicts(self.policy());
         let mut for_quota = 0;
         for shard in self.shards().filter(|_| after.quota_bytes > 0) {
             let of_database = |name| self.of_shard(shard, &counter(name));
             let part = |database: &Database| database.shard_quota_bytes(self.parts[usize::from(shard)]);
             let index_bytes = of_database("records") * ORDER_BYTES;
-            let unevictable = if after.retention_in_force().evicts(self.policy()) {
-                part(&self.databases.settings()[usize::from(number)]) / 1_000 * of_database("quota_permille")
-            } else {
-                of_database("used_bytes")
+            // The nodes report what cannot be evicted only as a share of the quota, and by the present policy.
+            let unevictable = match (evicts(before), evicts(after)) {
+                (_, false) => of_database("used_bytes"),
+                (true, true) => part(before) / 1_000 * of_database("quota_permille"),
+                (false, true) => 0,
             };
             if let Some(lacking @ 1..) = (unevictable + index_bytes).checked_sub(part(after)) {
                 return Err(refusal(lacking, &format!("its quota's part in shard {shard}")));

@@ -136,3 +136,32 @@ pub fn set(cluster: &Cluster, number: u8, (name, value): (&str, &str), unix_ms: 
         )
     }))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::placement;
+    use crate::cluster::records::Node;
+    use crate::cluster::step::Draft;
+
+    #[test]
+    fn a_database_becomes_ordered_only_in_a_format_that_has_the_setting() {
+        for format in [format::OLDEST_RUNNING, format::NEWEST] {
+            let config = Config {
+                format,
+                ..Config::new("store", 1, 1, 1)
+            };
+            let node = Node::new(1, ([127, 0, 0, 1], 1).into(), "", 1, 1);
+            let mut draft = Draft::new(&Cluster::new());
+            for record in placement::found(&config, &[node], 1).unwrap() {
+                draft
+                    .extend([Step::new(draft.cluster(), &record, "").unwrap()])
+                    .unwrap();
+            }
+            let step = set(draft.cluster(), 1, ("ordered", "yes"), 1);
+            assert_eq!(step.is_ok(), format == format::NEWEST);
+            draft.extend(step.unwrap_or_default()).unwrap();
+            assert_eq!(of(draft.cluster())[1].is_ordered, format == format::NEWEST);
+        }
+    }
+}

@@ -24,6 +24,7 @@ mod faults;
 mod growth;
 mod hit_counts;
 mod http;
+mod indexes;
 mod load;
 mod membership;
 mod memory;
