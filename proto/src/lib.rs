@@ -39,6 +39,7 @@ pub mod peer;
 pub mod placement;
 pub mod prefix;
 pub mod procedure;
+pub mod range;
 pub mod registration;
 pub mod reply;
 pub mod request;

@@ -106,6 +106,8 @@ opcodes! {
     Scan = 0x33, Read;
     /// The number of keys of a shard, by database.
     Count = 0x34, Read;
+    /// A page of a range of the keys of a shard, in order.
+    Range = 0x35, Read;
     /// Opens a session in a shard.
     OpenSession = 0x40, Session;
     /// Ends a session in a shard.

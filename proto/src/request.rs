@@ -15,6 +15,7 @@ use crate::opcode::Opcode;
 use crate::options::{RequestOptions, Session, bit, request_tag as tag};
 use crate::prefix::DeletePrefix;
 use crate::procedure::Procedure;
+use crate::range::Range;
 use crate::registration::{Register, RenewalList};
 use crate::txn::{Txn, TxnList};
 use crate::watch::Watch;
@@ -41,7 +42,14 @@ impl Opcode {
             | Self::MoveShard
             | Self::Backup => ANY,
             Self::Watch | Self::Access => ANY | bit(tag::DATABASE),
-            Self::Get | Self::TxnRead | Self::Query | Self::MultiGet | Self::Keys | Self::Entries | Self::Scan => READ,
+            Self::Get
+            | Self::TxnRead
+            | Self::Query
+            | Self::MultiGet
+            | Self::Keys
+            | Self::Entries
+            | Self::Scan
+            | Self::Range => READ,
             Self::OpenSession => ANY | bit(tag::IDEMPOTENCY),
             Self::Count => ANY | bit(tag::CONSISTENCY),
             Self::Job => ANY | bit(tag::SESSION) | bit(tag::IDEMPOTENCY),
@@ -154,6 +162,8 @@ pub enum Operation<'a> {
         /// The databases to count, a bit for each; at least one.
         databases: u16,
     },
+    /// A page of a range of keys, in order ([`crate::range::RangePage`]).
+    Range(Range<'a>),
     /// Opens a session, which the writes to be executed exactly once then name in their options.
     OpenSession(ShardSession),
     /// Ends a session.
@@ -454,6 +464,7 @@ impl<'a> Operation<'a> {
             Self::Watch(_) => Opcode::Watch,
             Self::Scan(_) => Opcode::Scan,
             Self::Count { .. } => Opcode::Count,
+            Self::Range(_) => Opcode::Range,
             Self::OpenSession(_) => Opcode::OpenSession,
             Self::CloseSession(_) => Opcode::CloseSession,
             Self::TakeSnapshot { .. } => Opcode::TakeSnapshot,
@@ -488,6 +499,7 @@ impl<'a> Operation<'a> {
                 Scope::Shard(shard)
             }
             Self::DeletePrefix(step) => Scope::Shard(step.shard),
+            Self::Range(range) => Scope::Shard(range.shard),
             Self::Backup(request) => Scope::Backup(request),
             Self::Hello(_)
             | Self::Job(_)
@@ -580,6 +592,7 @@ impl<'a> Operation<'a> {
             Opcode::Watch => Self::Watch(Watch::decode(&mut rest, limits)?),
             Opcode::Scan => Self::Scan(Scan::decode(opcode, &mut rest)?),
             Opcode::Count => Self::decode_count(*take(&mut rest).ok_or(cut)?)?,
+            Opcode::Range => Self::Range(Range::decode(std::mem::take(&mut rest))?),
             Opcode::OpenSession => Self::OpenSession(ShardSession::decode(opcode, &mut rest)?),
             Opcode::CloseSession => Self::CloseSession(ShardSession::decode(opcode, &mut rest)?),
             Opcode::TakeSnapshot => {
@@ -653,6 +666,7 @@ impl<'a> Operation<'a> {
             Self::Load(load) => load.len(),
             Self::DeletePrefix(step) => step.len(),
             Self::Keys(scan) | Self::Entries(scan) | Self::Scan(scan) => size_of::<ScanHead>() + scan.prefix.len(),
+            Self::Range(range) => range.len(),
             Self::Watch(watch) => watch.len(),
             Self::OpenSession(_) | Self::CloseSession(_) => size_of::<SessionBody>(),
             Self::TakeSnapshot { .. } => size_of::<U16>(),
@@ -715,6 +729,7 @@ impl<'a> Operation<'a> {
             Self::Query(query) => query.encode(out),
             Self::Load(load) => load.encode(out),
             Self::DeletePrefix(step) => step.encode(out),
+            Self::Range(range) => range.encode(out),
             Self::Watch(watch) => watch.encode(out),
             Self::OpenSession(session) | Self::CloseSession(session) => {
                 let body = SessionBody {

@@ -217,6 +217,7 @@ fn request_options() -> Vec<(u8, &'static str, Vec<u8>)> {
 }
 
 /// The body of some request of each operation.
+#[expect(clippy::too_many_lines, reason = "one arm for each opcode")]
 fn body(opcode: Opcode) -> Vec<u8> {
     let mut keys = BytesMut::new();
     let mut items = BytesMut::new();
@@ -295,6 +296,7 @@ fn body(opcode: Opcode) -> Vec<u8> {
         Opcode::Entries => Operation::Entries(scan),
         Opcode::Scan => Operation::Scan(scan),
         Opcode::Count => Operation::Count { shard: 0, databases: 1 },
+        Opcode::Range => crate::vectors::range(),
         Opcode::Watch => Operation::Watch(watch),
         Opcode::OpenSession => Operation::OpenSession(ShardSession { id: 1, shard: 0 }),
         Opcode::CloseSession => Operation::CloseSession(ShardSession { id: 1, shard: 0 }),

@@ -107,6 +107,7 @@ fn body_of(reply: &Reply<'_>) -> String {
             format!("{:?}", MultiResult::decode_all(body).collect::<Vec<_>>())
         }
         Some(Opcode::Count) => format!("{:?}", generation_proto::keyspace::KeyCounts::decode(body)),
+        Some(Opcode::Range) => format!("{:?}", generation_proto::range::RangePage::decode(body)),
         Some(Opcode::Keys | Opcode::Entries | Opcode::Scan) => match Page::decode(body) {
             Ok((page, entries)) => format!("{page:?} {:?}", entries.collect::<Vec<_>>()),
             Err(error) => format!("{error:?}"),

@@ -196,6 +196,30 @@ fn databases_and_short_cursors_are_in_range() {
 }
 
 #[test]
+fn ranges_outside_their_limits_are_refused() {
+    let is_accepted = |head: [u32; 4], bounds_len: usize| {
+        let body = [head.map(u32::to_le_bytes).concat(), vec![b'k'; bounds_len]].concat();
+        request(Opcode::Range, &[], &body).is_ok()
+    };
+    assert!(is_accepted([1, 1, 0, 0], 0));
+    assert!(is_accepted([65_536, 512 << 10, 65_536, 3 << 16 | 0xfff], 2 * 65_536));
+    for (head, bounds_len) in [
+        ([0, 1, 0, 0], 0),
+        ([65_537, 1, 0, 0], 0),
+        ([1, 0, 0, 0], 0),
+        ([1, (512 << 10) + 1, 0, 0], 0),
+        ([1, 1, 2, 0], 1),
+        ([1, 1, 65_537, 0], 65_537),
+        ([1, 1, 0, 0], 65_537),
+        ([1, 1, 0, 0x1000], 0),
+        ([1, 1, 0, 4 << 16], 0),
+        ([1, 1, 0, 1 << 24], 0),
+    ] {
+        assert!(!is_accepted(head, bounds_len), "{head:?} with {bounds_len} bytes");
+    }
+}
+
+#[test]
 fn bodies_that_do_not_add_up_are_malformed() {
     for opcode in Opcode::ALL {
         let accepted: Vec<usize> = (0..40)

@@ -155,6 +155,15 @@ impl Owned {
                 cursor: scan.cursor >> 32,
                 ..scan
             }),
+            Opcode::Range => Operation::Range(generation_proto::range::Range {
+                shard: scan.shard,
+                limit: scan.limit,
+                max_bytes: u32::from(self.small.0) + 1,
+                has_values: self.id & 1 == 1,
+                is_descending: self.id & 2 == 2,
+                start: scan.prefix,
+                end: &key[1..],
+            }),
             Opcode::Count => Operation::Count {
                 shard: scan.shard,
                 databases: self.small.1.max(1),
@@ -257,7 +266,10 @@ fn options(opcode: Opcode) -> impl Strategy<Value = RequestOptions> {
                 Condition::IfAbsent => matches!(opcode, Put | MultiPut),
                 Condition::IfVersion(_) => matches!(opcode, Put | Delete),
             };
-            let reads = matches!(opcode, Get | MultiGet | Keys | Entries | Opcode::Scan | Opcode::Query);
+            let reads = matches!(
+                opcode,
+                Get | MultiGet | Keys | Entries | Opcode::Scan | Opcode::Range | Opcode::Query
+            );
             RequestOptions {
                 ttl_ms: ttl_ms.filter(|_| matches!(opcode, Put | Touch)),
                 condition: if may { condition } else { Condition::None },

@@ -136,8 +136,9 @@ pub use self::front::live::{LiveMap, LiveMapBuilder, LiveMapError, Undecodable};
 pub use self::front::{
     Client, ClientBuilder, ClientConfig, ConfigError, Credential, Cursor, Delete, DeletePrefix, DeletePrefixError,
     Election, Get, Holder, Incr, Item, Listing, LoadCollection, Lock, LockGuard, LockLost, MultiDelete, MultiGet,
-    MultiPut, Observer, ParseCursorError, Put, PutItem, ReadCollection, Refused, Resolve, Resolving, Scan, ScanPage,
-    ScanStream, Touch, Transact, Transport, Update, Watch, WatchStream, probed_udp_payload,
+    MultiPut, Observer, OrderedEntry, OrderedPage, OrderedScan, OrderedStream, ParseCursorError, Put, PutItem,
+    ReadCollection, Refused, Resolve, Resolving, Scan, ScanPage, ScanStream, Touch, Transact, Transport, Update, Watch,
+    WatchStream, probed_udp_payload,
 };
 #[cfg(all(feature = "_front", feature = "internal"))]
 pub use self::front::{ConfigSource, crypto_provider};

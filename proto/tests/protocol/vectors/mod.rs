@@ -13,6 +13,7 @@ use generation_proto::options::{Condition, Consistency, Moved, ReplyOptions, Req
 use generation_proto::peer::{Class, Message, PeerHello, Ping, Quiesce, QuiesceVerb, Refusal, control};
 use generation_proto::prefix::{DeletePrefix, Deleted};
 use generation_proto::procedure::{Procedure, ProcedureReply};
+use generation_proto::range::{Range, RangeEntry, RangePage};
 use generation_proto::registration::{Register, Renewal, RenewalList};
 use generation_proto::reply::{self, HelloReply, MultiResult, Page, PageEntry, Reply, ReplyMeta, Stat};
 use generation_proto::request::{Hello, Item, ItemList, KeyList, Operation, Request, Scan, ShardSession};
@@ -212,6 +213,7 @@ pub(crate) fn each_request(mut visit: impl FnMut(&str, &Request<'_>)) {
     let shard = 5;
     let databases = 0x8001;
     request("count", plain, Operation::Count { shard, databases });
+    request("range", plain, range());
     request("keys", plain, Operation::Keys(scan));
     request("entries", plain, Operation::Entries(Scan { prefix: b"", ..scan }));
     let place = |shard, epoch, after| Place { shard, epoch, after };
@@ -508,6 +510,7 @@ pub(crate) fn each_reply(mut visit: impl FnMut(&str, &Reply<'_>)) {
     counts.0[0] = KeyCount { keys: 300, expiring: 2 };
     counts.0[15] = KeyCount { keys: 1, expiring: 0 };
     counts.encode(&mut body);
+    reply("range", Opcode::Range, meta, plain, &range_page());
     reply("count", Opcode::Count, meta, plain, &body);
     body.clear();
     let last = Page {
@@ -778,4 +781,44 @@ pub(crate) const fn register() -> Operation<'static> {
         value: b"value",
         ttl_ms: 10_000,
     })
+}
+
+pub(crate) fn range() -> Operation<'static> {
+    Operation::Range(Range {
+        shard: 5,
+        limit: 1_000,
+        max_bytes: 65_536,
+        has_values: true,
+        is_descending: true,
+        start: b"user:",
+        end: b"user:3",
+    })
+}
+
+fn range_page() -> BytesMut {
+    let string = RangeEntry {
+        key: b"user:2",
+        value: Some(b"two"),
+        kind: None,
+        len_bytes: 3,
+        version: 7,
+        expires_at_ms: 1_700_000_000_000,
+    };
+    let collection = RangeEntry {
+        key: b"user:1",
+        value: None,
+        kind: generation_proto::collection::Kind::from_code(1),
+        expires_at_ms: 0,
+        ..string
+    };
+    let page = RangePage {
+        home: Some(77),
+        last: Some(b"user:0"),
+    };
+    let mut body = BytesMut::new();
+    RangePage::begin(&mut body);
+    string.encode(&mut body);
+    collection.encode(&mut body);
+    page.finish(&mut body);
+    body
 }

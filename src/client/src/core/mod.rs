@@ -19,6 +19,7 @@ pub mod error;
 pub mod events;
 pub mod hedge;
 pub mod load;
+pub mod merge;
 pub mod metrics;
 pub mod mirror;
 pub mod near;

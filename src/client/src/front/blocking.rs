@@ -45,6 +45,7 @@ pub use self::atomic::{Election, Lock, LockGuard, Observer};
 pub use self::cache::Cache;
 pub use self::command::Subscription;
 pub use self::live::{LiveMap, LiveMapBuilder};
+pub use self::ordered::{OrderedIter, OrderedScan};
 pub use self::queue::{Job, Queue, Worker};
 pub use self::registration::{Register, Registration};
 use super::client::ClientBuilder;
@@ -394,6 +395,7 @@ mod cache;
 mod collection;
 mod command;
 mod live;
+mod ordered;
 mod queue;
 mod registration;
 

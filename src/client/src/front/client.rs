@@ -22,6 +22,7 @@ use super::operations::multi::{MultiDelete, MultiGet, MultiPut, PutItem};
 use super::operations::ops::{Delete, Get, Incr, Put, Touch};
 use super::operations::prefix::DeletePrefix;
 use super::operations::transaction::{Transact, Update};
+use super::ordered::OrderedScan;
 use super::requests::attempt::{TRACE, To};
 use super::scan::Scan;
 use super::state::seeds::{Resolve, Resolver};
@@ -350,6 +351,31 @@ impl Client {
     /// ```
     pub fn entries(&self) -> Scan {
         Scan::entries(Arc::clone(&self.inner)).database(self.database)
+    }
+
+    /// Lists a range of keys in order. The database must be ordered: `generation database set N --ordered`.
+    pub fn ordered_keys(&self) -> OrderedScan {
+        OrderedScan::new(Arc::clone(&self.inner), false).database(self.database)
+    }
+
+    /// As [`Client::ordered_keys`], with the values of strings. A collection is listed with its kind instead.
+    ///
+    /// ```no_run
+    /// # async fn example(client: generation_client::Client) -> Result<(), generation_client::Error> {
+    /// let newest = client.ordered_entries().prefix("{chat:7}:").descending().limit(50);
+    /// let page = newest.page().await?;
+    /// for message in &page.entries {
+    ///     println!("{:?} = {:?}", message.key, message.value);
+    /// }
+    /// if let Some(last) = page.next {
+    ///     let older = newest.after(last).page().await?;
+    ///     println!("{} older messages", older.entries.len());
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn ordered_entries(&self) -> OrderedScan {
+        OrderedScan::new(Arc::clone(&self.inner), true).database(self.database)
     }
 
     /// Watches all keys that begin with `prefix`. Every change by any client is delivered, including evictions and expiries.

@@ -362,17 +362,8 @@ impl Scan {
     /// Reads a string that a page has passed over for its length, unless it is gone.
     async fn long_entry(&self, key: &[u8], shard: u16) -> Result<Option<ScanEntry>, Error> {
         let consistency = self.consistency.as_ref().unwrap_or(&self.client.settings.consistency);
-        let start = generation_proto::collection::Resume {
-            version: 0,
-            skip: u64::MAX,
-        };
-        let found = pieces::read(
-            &self.client,
-            (self.database, key),
-            (start, false),
-            (Some(consistency), self.timeout),
-        )
-        .await?;
+        let how = (Some(consistency), self.timeout);
+        let found = pieces::read_string(&self.client, (self.database, key), how).await?;
         Ok(found.map(|(answer, value)| ScanEntry {
             key: Bytes::copy_from_slice(key),
             value,

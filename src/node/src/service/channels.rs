@@ -65,9 +65,13 @@ pub(crate) fn is_heavy(opcode: u8) -> bool {
     const ENTRIES: u8 = Opcode::Entries.code();
     const SCAN: u8 = Opcode::Scan.code();
     const COUNT: u8 = Opcode::Count.code();
+    const RANGE: u8 = Opcode::Range.code();
     const STATS: u8 = Opcode::Stats.code();
     const DIAGNOSTICS: u8 = Opcode::Diagnostics.code();
-    matches!(opcode, MULTI_GET | KEYS | ENTRIES | SCAN | COUNT | STATS | DIAGNOSTICS)
+    matches!(
+        opcode,
+        MULTI_GET | KEYS | ENTRIES | SCAN | COUNT | RANGE | STATS | DIAGNOSTICS
+    )
 }
 
 /// A request that waits to be executed, with the time of its arrival and its deadline.

@@ -38,6 +38,7 @@ use generation_proto::access::Verb as AccessVerb;
 use generation_proto::backup::{Backup, order};
 use generation_proto::cluster::Verb as ClusterVerb;
 use generation_proto::diagnostics::{Reason, Topic, Unready};
+use generation_proto::format::Feature;
 use generation_proto::limits::SESSION_WINDOW;
 use generation_proto::options::Idempotency;
 use generation_proto::request::{Scan, Scope, ShardSession};
@@ -184,7 +185,7 @@ impl<'t> Dispatcher<'_, 't> {
             return;
         }
         let is_registration = matches!(request.operation, Operation::Register(_) | Operation::Renew(_));
-        if is_admitted && is_registration && !self.accepts_registrations(origin) {
+        if is_admitted && is_registration && !self.accepts(Feature::Registrations, "registrations", origin) {
             return;
         }
         let admitted = Admitted {
@@ -287,6 +288,7 @@ impl<'t> Dispatcher<'_, 't> {
             Operation::Entries(scan) => self.page(admitted, scan, PageKind::Entries),
             Operation::Scan(scan) => self.page(admitted, scan, PageKind::Scan),
             Operation::Count { databases, .. } => self.count(admitted, shard, databases),
+            Operation::Range(_) => self.range(admitted, shard),
             Operation::Watch(watch) => self.watch(admitted, &watch),
             Operation::OpenSession(session) => match options.idempotency {
                 Some(option) => self.claim_key(origin, session, option),
@@ -402,6 +404,12 @@ impl<'t> Dispatcher<'_, 't> {
         let Some(shard) = admitted.shard.filter(|_| is_forwardable(operation.opcode())) else {
             return self.execute(admitted);
         };
+        // The leader may not know the operation.
+        if matches!(operation, Operation::Range(_))
+            && !self.accepts(Feature::OrderedDatabases, "ordered listings", admitted.origin)
+        {
+            return;
+        }
         if self.exists(shard, admitted.origin) {
             self.forward_to_leader(admitted, shard);
         }
@@ -637,6 +645,18 @@ impl<'t> Dispatcher<'_, 't> {
             prefix: &[],
         };
         self.page(admitted, whole, PageKind::Count(databases));
+    }
+
+    /// Queues a page of a range likewise. It is later executed from the encoded body of its request.
+    fn range(&mut self, admitted: &Admitted<'t>, shard: u16) {
+        let frame = admitted.incoming.frame();
+        let body = Scan {
+            shard,
+            limit: 1,
+            cursor: 0,
+            prefix: &frame.payload[usize::from(frame.options_len)..],
+        };
+        self.page(admitted, body, PageKind::Range);
     }
 
     fn page(&mut self, admitted: &Admitted<'t>, scan: Scan<'t>, kind: PageKind) {
@@ -878,6 +898,26 @@ impl<'t> Dispatcher<'_, 't> {
         if let Some(operation) = self.admin.backups().handle(cx, request) {
             self.batcher.add_operation(shard, Waiter::new(origin), operation);
         }
+    }
+
+    /// Whether the cluster's format has a feature, whose requests are `what`. If not, the request has been refused, so that it is
+    /// neither logged nor forwarded.
+    fn accepts(&mut self, feature: Feature, what: &str, origin: Origin) -> bool {
+        let Some(agreed) = self.shards.context().map(|context| context.agreement.get()) else {
+            return true;
+        };
+        let is_supported = agreed.supports(feature);
+        if !is_supported && agreed.is_confirmed {
+            let message = format!(
+                "{what} need format {}: finish the upgrade of the cluster",
+                feature.format()
+            );
+            self.reject(origin, Status::UnknownOperation, &message);
+        } else if !is_supported {
+            let message = "this node has yet to learn the format of its cluster";
+            self.replies.refuse(origin, Status::Busy, message);
+        }
+        is_supported
     }
 
     /// Whether a shard exists. If not, the request has been rejected.

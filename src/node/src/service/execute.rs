@@ -5,6 +5,7 @@
 
 mod lookups;
 mod queries;
+mod ranges;
 mod reads;
 mod room;
 mod screen;

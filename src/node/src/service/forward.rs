@@ -775,7 +775,7 @@ fn time_for_parcel(frame: &Frame) -> Duration {
 fn is_about_whole_shard(opcode: u8) -> bool {
     matches!(
         Opcode::from_code(opcode),
-        Some(Opcode::Keys | Opcode::Entries | Opcode::Scan | Opcode::Count | Opcode::DeletePrefix)
+        Some(Opcode::Keys | Opcode::Entries | Opcode::Scan | Opcode::Count | Opcode::Range | Opcode::DeletePrefix)
     )
 }
 

@@ -113,6 +113,14 @@ fn read_body(reply: &Reply<'_>) {
                 assert_eq!(again, body);
             }
         }
+        Some(Opcode::Range) => {
+            if let Ok((page, entries)) = generation_proto::range::RangePage::decode(body) {
+                generation_proto::range::RangePage::begin(&mut again);
+                entries.iter().for_each(|entry| entry.encode(&mut again));
+                page.finish(&mut again);
+                assert_eq!(again, body);
+            }
+        }
         Some(Opcode::Keys | Opcode::Entries | Opcode::Scan) => {
             if let Ok((page, entries)) = Page::decode(body)
                 && let Ok(entries) = entries.collect::<Result<Vec<PageEntry<'_>>, _>>()

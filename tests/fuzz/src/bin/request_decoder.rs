@@ -73,6 +73,11 @@ fn check(request: &Request<'_>) {
             });
             assert_eq!(checked.count(), txns.len());
         }
+        Operation::Range(range) => {
+            assert!((1..=MAX_BATCH).contains(&(range.limit as usize)));
+            assert!(usize::from(range.shard) < MAX_SHARDS);
+            assert!(range.start.starts_with(range.prefix()));
+        }
         Operation::Keys(scan) | Operation::Entries(scan) | Operation::Scan(scan) => {
             assert!((1..=MAX_BATCH).contains(&(scan.limit as usize)));
             assert!(usize::from(scan.shard) < MAX_SHARDS);

@@ -141,7 +141,11 @@ impl Inner {
         };
         let has_long_reply = matches!(
             operation,
-            Operation::Keys(_) | Operation::Entries(_) | Operation::Query(_) | Operation::Backup(Backup::Read { .. })
+            Operation::Keys(_)
+                | Operation::Entries(_)
+                | Operation::Range(_)
+                | Operation::Query(_)
+                | Operation::Backup(Backup::Read { .. })
         );
         let alone = len >= LARGE_REQUEST_BYTES || has_long_reply;
         let underway = connection.health.load().begin();
@@ -636,6 +640,7 @@ pub(crate) fn request_len(operation: &Operation<'_>) -> usize {
             Operation::Load(load) => load.key.len() + load.items.bytes().len(),
             Operation::Job(procedure) => procedure.program.len(),
             Operation::DeletePrefix(step) => step.prefix.len(),
+            Operation::Range(range) => range.start.len() + range.end.len(),
             Operation::Get { key }
             | Operation::Delete { key }
             | Operation::Incr { key, .. }

@@ -72,6 +72,7 @@ impl Inner {
                 | Operation::Query(_)
                 | Operation::Keys(_)
                 | Operation::Entries(_)
+                | Operation::Range(_)
         );
         if is_read {
             attempts = attempts.of_read();
@@ -174,7 +175,7 @@ impl Inner {
         let timeout = match operation {
             Operation::Get { .. } | Operation::MultiGet(_) | Operation::TxnRead(_) => READ_ATTEMPT_TIMEOUT,
             // A page can be megabytes.
-            Operation::Keys(_) | Operation::Entries(_) | Operation::Query(_) => {
+            Operation::Keys(_) | Operation::Entries(_) | Operation::Range(_) | Operation::Query(_) => {
                 READ_ATTEMPT_TIMEOUT.max(deadline.saturating_duration_since(begun) / 2)
             }
             _ if is_search(operation) => READ_ATTEMPT_TIMEOUT,

@@ -23,6 +23,19 @@ pub(crate) fn is_too_long(error: &Error) -> bool {
     matches!(error, Error::Rejected(Rejected::Other { status, .. }) if status == Status::ValueTooLarge.name())
 }
 
+/// [Reads](read) a string that a listing has passed over for its length.
+pub(crate) async fn read_string(
+    inner: &Arc<Inner>,
+    key: (u8, &[u8]),
+    how: (Option<&Consistency>, Option<Duration>),
+) -> Result<Option<(Answer, Bytes)>, Error> {
+    let start = Resume {
+        version: 0,
+        skip: u64::MAX,
+    };
+    read(inner, key, (start, false), how).await
+}
+
 /// Reads a key's string, or the page with only the item at `resume`. Returns it with the first answer, unless it is absent. Without a
 /// consistency it reads at the leader, as it does once a replica has lacked the version of the first piece.
 pub(crate) async fn read(

@@ -75,6 +75,7 @@ pub(super) fn check<'a>(principal: &Principal, database: u8, operation: &Operati
         Operation::Keys(scan) | Operation::Entries(scan) | Operation::Scan(scan) => {
             need(grants, Read, Scope::Prefix(scan.prefix))
         }
+        Operation::Range(range) => need(grants, Read, Scope::Prefix(range.prefix())),
         Operation::Count { databases, .. } => databases_in(databases)
             .try_for_each(|database| need(principal.grants.in_database(database), Read, Scope::Prefix(&[]))),
         Operation::OpenSession(_) | Operation::CloseSession(_) => any(Write),
@@ -266,6 +267,7 @@ pub(super) fn audited(operation: &Operation<'_>) -> Option<String> {
         | Operation::Entries(_)
         | Operation::Watch(_)
         | Operation::Scan(_)
+        | Operation::Range(_)
         | Operation::Count { .. }
         | Operation::OpenSession(_)
         | Operation::CloseSession(_)

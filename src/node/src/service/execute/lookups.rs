@@ -189,14 +189,19 @@ impl Executor<'_> {
         if !self.may_list((scan.shard, state), reader.origin) {
             return false;
         }
-        if kind == PageKind::Search {
-            return self.search(state, leads, reader, scan);
-        }
-        let (count, late) = if let PageKind::Count(databases) = kind {
-            self.encode_counts(state, databases);
-            (1, false)
-        } else {
-            state.in_database(reader.database, |state| self.encode_page(state, kind, scan))
+        let encoded = match kind {
+            PageKind::Count(databases) => {
+                self.encode_counts(state, databases);
+                Some((1, false))
+            }
+            PageKind::Search => return self.search(state, leads, reader, scan),
+            PageKind::Range => self.encode_range(state, reader, scan.prefix),
+            PageKind::Keys | PageKind::Entries | PageKind::Scan => {
+                Some(state.in_database(reader.database, |state| self.encode_page(state, kind, scan)))
+            }
+        };
+        let Some((count, late)) = encoded else {
+            return false;
         };
         if late && !leads {
             return true;

@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use generation_commands::procedure::command_of_operation;
 use generation_proto::diagnostics::Key;
+use generation_proto::range::Range;
 use generation_proto::txn::Body as Program;
 use generation_proto::{Opcode, Status};
 
@@ -70,6 +71,10 @@ impl Executor<'_> {
                 PageKind::Keys => (Opcode::Keys, &prefix[..]),
                 PageKind::Entries => (Opcode::Entries, &prefix[..]),
                 PageKind::Scan => (Opcode::Scan, &prefix[..]),
+                PageKind::Range => (
+                    Opcode::Range,
+                    Range::decode(prefix).map_or_default(|range| range.prefix()),
+                ),
                 PageKind::Search => (Opcode::DeletePrefix, &prefix[..]),
                 PageKind::Count(_) => (Opcode::Count, &prefix[..]),
             },

@@ -37,6 +37,8 @@ pub(crate) enum PageKind {
     Entries,
     /// Keys, with a 32-bit cursor.
     Scan,
+    /// A range of keys in order. The body of its request takes the place of the prefix.
+    Range,
     /// The key counts of the databases in this bit mask.
     Count(u16),
     /// The reply to the dry run of a deletion by prefix.

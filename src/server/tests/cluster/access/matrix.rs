@@ -15,6 +15,7 @@ use generation_proto::collection::{Items, Kind, Load, Query};
 use generation_proto::diagnostics::Topic;
 use generation_proto::prefix::DeletePrefix;
 use generation_proto::procedure::Procedure;
+use generation_proto::range::{Range, end_of_prefix};
 use generation_proto::registration::{Register, Renewal, RenewalList};
 use generation_proto::request::{Item, ItemList, KeyList};
 use generation_proto::txn::{Action, Compare, Program, Relation, Step, Test, TxnList};
@@ -92,6 +93,18 @@ fn native(operation: Operation<'static>, allowed: Who) -> Case {
         http: None,
         allowed,
     }
+}
+
+fn range(start: &'static [u8], end: &'static [u8]) -> Operation<'static> {
+    Operation::Range(Range {
+        shard: 0,
+        limit: 10,
+        max_bytes: 1_000,
+        has_values: true,
+        is_descending: false,
+        start,
+        end,
+    })
 }
 
 /// Cases for names inside and outside the prefix `app/`. `http` has `KEY` in the place of the name.
@@ -315,6 +328,18 @@ pub(super) fn cases(opcode: Opcode) -> Vec<Case> {
             Operation::Entries(scan(prefix))
         }),
         Opcode::Scan => keyed(PREFIXES, "", read, |prefix| Operation::Scan(scan(prefix))),
+        Opcode::Range => {
+            let mut cases = keyed(PREFIXES, "GET /v1/keys?order=desc&prefix=KEY", read, |prefix| {
+                range(prefix, end_of_prefix(prefix).leak())
+            });
+            cases.extend([
+                native(range(b"app/1", b"app/5"), READERS),
+                native(range(b"app/1", b"app0\0"), ALL_READERS),
+                native(range(b"app/1", b""), ALL_READERS),
+                native(range(b"app.", b"app/5"), ALL_READERS),
+            ]);
+            cases
+        }
         Opcode::Count => vec![native(
             Operation::Count {
                 shard: 0,
