@@ -13,6 +13,7 @@ mod item;
 mod kv;
 mod openapi;
 mod options;
+mod ordered;
 mod page;
 mod params;
 mod prefix;

@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
-use generation_client::{Client, CollectionKind, Consistency, Listing, Meta, Scan};
+use generation_client::{Client, CollectionKind, Consistency, Listing, Meta, OrderedEntry, OrderedScan, Scan};
 
 use super::collection::{Found, Printer, Style};
 use super::output::{Output, Row, Stop, escape};
@@ -53,15 +53,56 @@ pub(super) async fn entries(
         }
         let mut collections = pin!(printer.read_all(&page.collections));
         while let Some((key, found)) = collections.try_next().await? {
-            match found {
-                Found::Collection(lines) => lines.copy(|piece| out.raw(piece))?,
-                Found::Other(reply) if reply.is_found() => print_entry(&Row::of_reply(key, &reply), json, out)?,
-                Found::Other(_) => {}
-            }
+            print_found(key, found, json, out)?;
         }
         Ok(())
     };
     for_each_page(scan, limit, print).await
+}
+
+pub(super) async fn ordered_keys(
+    scan: OrderedScan,
+    limit: Option<u64>,
+    form: KeyForm,
+    out: &mut Output,
+) -> Result<Exit, Stop> {
+    let print = async |entry: OrderedEntry| {
+        let row = Row {
+            kind: entry.kind,
+            ..row(&entry.key, entry.version, entry.expires_at_ms, &entry.meta)
+        };
+        print_key(&row, form, out)
+    };
+    for_each_entry(scan, limit, print).await
+}
+
+pub(super) async fn ordered_entries(
+    scan: OrderedScan,
+    limit: Option<u64>,
+    printer: Printer<'_>,
+    json: bool,
+    out: &mut Output,
+) -> Result<Exit, Stop> {
+    let print = async |entry: OrderedEntry| {
+        if entry.kind.is_some() {
+            return print_found(&entry.key, printer.read(&entry.key).await?, json, out);
+        }
+        let row = Row {
+            value: Some(&entry.value),
+            ..row(&entry.key, entry.version, entry.expires_at_ms, &entry.meta)
+        };
+        print_entry(&row, json, out)
+    };
+    for_each_entry(scan, limit, print).await
+}
+
+/// Prints what a key holds that was listed as a collection.
+fn print_found(key: &[u8], found: Found, json: bool, out: &mut Output) -> Result<(), Stop> {
+    match found {
+        Found::Collection(lines) => lines.copy(|piece| out.raw(piece)),
+        Found::Other(reply) if reply.is_found() => print_entry(&Row::of_reply(key, &reply), json, out),
+        Found::Other(_) => Ok(()),
+    }
 }
 
 /// Prints collections among other entries.
@@ -133,6 +174,21 @@ async fn for_each_page(
         left -= page.collections.len();
         cursor = page.next;
         print(page).await?;
+    }
+    Ok(Exit::Ok)
+}
+
+/// Passes at most `limit` entries to `print`, in order.
+async fn for_each_entry(
+    scan: OrderedScan,
+    limit: Option<u64>,
+    mut print: impl AsyncFnMut(OrderedEntry) -> Result<(), Stop>,
+) -> Result<Exit, Stop> {
+    if limit != Some(0) {
+        let mut entries = scan.limit(limit.unwrap_or(u64::MAX)).stream();
+        while let Some(entry) = entries.try_next().await? {
+            print(entry).await?;
+        }
     }
     Ok(Exit::Ok)
 }

@@ -11,6 +11,7 @@ mod export;
 mod import;
 mod list;
 mod lookalike;
+mod order;
 mod output;
 pub(crate) mod progress;
 mod records;
@@ -30,6 +31,7 @@ use generation_proto::keyspace::DATABASES;
 
 use self::bulk::Bulk;
 use self::collection::{Found, Printer, Style};
+use self::order::Order;
 use self::output::{Output, Row, Stop, escape};
 use super::connection::{Connection, block_on, block_on_printing};
 use super::{Exit, Failure, Globals};
@@ -210,12 +212,15 @@ struct Mget {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
     generation kv keys --prefix user: --limit 10\n  \
+    generation kv keys --prefix user: --order desc --limit 10\n  \
     generation kv keys --null | xargs -0 -n1 generation kv get\n\n\
-    Keys are printed in no particular order, as raw bytes (escaped on a terminal). A key that exists\n\
-    for the whole listing is printed at least once.")]
+    Keys are printed as raw bytes (escaped on a terminal). A key that exists for the whole listing is\n\
+    printed at least once, and in an ordered listing exactly once.")]
 struct Keys {
     #[command(flatten)]
     prefix: Prefix,
+    #[command(flatten)]
+    order: Order,
     /// Maximum number of keys to print.
     #[arg(long, value_name = "N")]
     limit: Option<u64>,
@@ -234,12 +239,15 @@ struct Keys {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
     generation kv entries --prefix user: --limit 10\n  \
+    generation kv entries --start log:2025-01 --end log:2025-02\n  \
     generation kv entries --json > entries.ndjson     # `kv import` reads it\n\n\
     Prints key, tab, value, with control characters and backslashes escaped; --json is for\n\
     programs, `kv export` for files. A collection has a line for each item: key, type, and the item's columns.")]
 struct Entries {
     #[command(flatten)]
     prefix: Prefix,
+    #[command(flatten)]
+    order: Order,
     /// Maximum number of entries to print.
     #[arg(long, value_name = "N")]
     limit: Option<u64>,
@@ -298,25 +306,37 @@ async fn execute(command: &KvCommand, connection: &Connection, json: bool, out: 
         KvCommand::Call(args) => call::run(args, connection, json, out).await,
         KvCommand::Keys(args) => {
             let consistency = args.read.consistency()?;
+            let range = args.order.range()?;
             let client = args.bulk.connect(connection).await?;
-            let scan = client.keys().prefix(args.prefix.bytes()).consistency(consistency);
+            let prefix = args.prefix.bytes();
             let form = list::KeyForm {
                 json,
                 null: args.null,
                 types: args.types,
             };
-            let listed = list::keys(scan, args.limit, form, out).await;
+            let listed = if let Some(range) = range {
+                let scan = client.ordered_keys().prefix(prefix).consistency(consistency);
+                list::ordered_keys(range.of(scan), args.limit, form, out).await
+            } else {
+                let scan = client.keys().prefix(prefix).consistency(consistency);
+                list::keys(scan, args.limit, form, out).await
+            };
             client.close().await;
             listed
         }
         KvCommand::Entries(args) => {
             let consistency = args.read.consistency()?;
+            let range = args.order.range()?;
             let client = args.bulk.connect(connection).await?;
-            let scan = client
-                .entries()
-                .prefix(args.prefix.bytes())
-                .consistency(consistency.clone());
-            let listed = list::entries(scan, args.limit, list::printer(&client, &consistency, json), json, out).await;
+            let prefix = args.prefix.bytes();
+            let printer = list::printer(&client, &consistency, json);
+            let listed = if let Some(range) = range {
+                let scan = client.ordered_entries().prefix(prefix).consistency(consistency.clone());
+                list::ordered_entries(range.of(scan), args.limit, printer, json, out).await
+            } else {
+                let scan = client.entries().prefix(prefix).consistency(consistency.clone());
+                list::entries(scan, args.limit, printer, json, out).await
+            };
             client.close().await;
             listed
         }

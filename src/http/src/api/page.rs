@@ -27,7 +27,7 @@ pub(super) const ACCEPT: Param = Param {
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "the type only describes a body")]
 pub(super) struct EntryPage<'a> {
-    /// In no particular order. A page that is not the last may have fewer than `limit`, or none.
+    /// In no particular order, unless one was asked for. A page that is not the last may have fewer than `limit`, or none.
     entries: Vec<Row<'a>>,
     /// Where the next page begins; null after the last.
     #[schema(required)]

@@ -321,7 +321,7 @@ pub(super) fn check_key(key: &[u8]) -> Result<(), ApiError> {
     check_length(key)
 }
 
-fn check_length(key: &[u8]) -> Result<(), ApiError> {
+pub(super) fn check_length(key: &[u8]) -> Result<(), ApiError> {
     if key.len() > MAX_KEY_LEN {
         let message = format!("the key has {} bytes, more than the limit of {MAX_KEY_LEN}", key.len());
         return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "key_too_large", message));

@@ -17,6 +17,7 @@ use http::{HeaderMap, Uri, header};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+use super::ordered::{self, Allowance, Context, Ordered};
 use super::page::{self, ACCEPT, EntryPage};
 use super::params::{CONSISTENCY, DATABASE, Kind, PREFIX, PREFIX_B64, Param, Query, SESSION_TOKEN, TIMEOUT};
 use super::row::{self, Content, Row};
@@ -46,7 +47,7 @@ const MATCH: Param = Param::query(
 );
 const CURSOR: Param = Param::query(
     "cursor",
-    Kind::Pattern(r"^[0-9]+\.[0-9]{1,20}$"),
+    Kind::Pattern(r"^([0-9]+\.[0-9]{1,20}|k\.[A-Za-z0-9_-]*)$"),
     "Where to continue, from an earlier response.",
 );
 const LIMIT: Param = Param::query(
@@ -59,6 +60,11 @@ pub(super) const PARAMS: &[Param] = &[
     PREFIX,
     PREFIX_B64,
     MATCH,
+    ordered::ORDER,
+    ordered::START,
+    ordered::START_B64,
+    ordered::END,
+    ordered::END_B64,
     DATABASE,
     CURSOR,
     LIMIT,
@@ -69,6 +75,8 @@ pub(super) const PARAMS: &[Param] = &[
 ];
 
 /// List keys.
+///
+/// With `order`, `start` or `end`, an ordered database lists them in order, and each key once.
 ///
 /// With `Accept: application/json` the response is one page: repeat the request with its `cursor` until that is null.
 ///
@@ -120,6 +128,13 @@ impl std::str::FromStr for Cursor {
     }
 }
 
+/// Where a listing goes on.
+enum Position {
+    Shard(Cursor),
+    Ordered(Box<Ordered>),
+    End,
+}
+
 enum Phase {
     Running,
     Failed(ApiError),
@@ -139,8 +154,7 @@ struct Scanner {
     limit: u64,
     /// The keys to fetch at once for a pattern. It shrinks when a page has more matches than the limit leaves room for.
     stride: u64,
-    /// The next page; `None` after the last.
-    cursor: Option<Cursor>,
+    position: Position,
     count: u64,
     /// The count and the time of the last checkpoint.
     checkpoint: (u64, Instant),
@@ -158,21 +172,26 @@ impl Scanner {
             .as_ref()
             .map(Glob::prefix)
             .filter(|start| start.starts_with(&prefix));
-        let cursor: Cursor = query
-            .get(CURSOR, "a cursor of an earlier response")?
-            .unwrap_or_default();
+        let prefix = start.unwrap_or_else(|| prefix.into_owned());
+        let ordered = Ordered::of(&query, CURSOR, &prefix, with_values)?;
+        let cursor: Cursor = match ordered {
+            Some(_) => Cursor::default(),
+            None => query
+                .get(CURSOR, "a cursor of an earlier response without an order")?
+                .unwrap_or_default(),
+        };
         Ok(Self {
             state,
             caller: query.timed(caller)?,
             options: query.options()?,
-            prefix: start.unwrap_or_else(|| prefix.into_owned()),
+            prefix,
             pattern,
             with_values,
             consistency: query.consistency()?,
             limit: limit.map_or(u64::MAX, NonZeroU64::get),
             stride: PAGE_ENTRIES,
             first_shard: cursor.0,
-            cursor: Some(cursor),
+            position: ordered.map_or(Position::Shard(cursor), |ordered| Position::Ordered(Box::new(ordered))),
             count: 0,
             checkpoint: (0, Instant::now()),
             phase: Phase::Running,
@@ -198,8 +217,8 @@ impl Scanner {
         let mut is_first = true;
         let start = Instant::now();
         let mut charges = Vec::new();
-        while let Some(cursor) = self.cursor.filter(|_| self.count < self.limit) {
-            match self.page(cursor).await {
+        while !self.is_done() && self.count < self.limit {
+            match self.page().await {
                 Ok(more) => {
                     charges.push(self.state.budget(&self.caller).charge(more.len()));
                     lines.extend(more);
@@ -248,10 +267,10 @@ impl Scanner {
     /// Fetches pages until there is something to send.
     async fn lines(&mut self) -> Result<Vec<u8>, ApiError> {
         let mut out = Vec::new();
-        while let Some(cursor) = self.cursor.filter(|_| out.is_empty()) {
-            out = self.page(cursor).await?;
+        while !self.is_done() && out.is_empty() {
+            out = self.page().await?;
             let (count, time) = self.checkpoint;
-            let line = if self.cursor.is_none() || self.count >= self.limit {
+            let line = if self.is_done() || self.count >= self.limit {
                 self.phase = Phase::Ended;
                 json!({ "end": true, "count": self.count, "cursor": self.cursor_text() })
             } else if self.count - count >= PAGE_ENTRIES || time.elapsed() >= CHECKPOINT_INTERVAL {
@@ -267,7 +286,34 @@ impl Scanner {
     }
 
     /// The lines of one page. It advances the cursor only if it succeeds.
-    async fn page(&mut self, cursor: Cursor) -> Result<Vec<u8>, ApiError> {
+    async fn page(&mut self) -> Result<Vec<u8>, ApiError> {
+        let ordered = match &mut self.position {
+            &mut Position::Shard(cursor) => return self.page_of_shard(cursor).await,
+            Position::Ordered(ordered) => ordered,
+            Position::End => return Ok(Vec::new()),
+        };
+        let context = Context {
+            state: &self.state,
+            caller: &self.caller,
+            options: self.options,
+            consistency: &self.consistency,
+            pattern: self.pattern.as_ref(),
+            deadline: self.caller.deadline(),
+        };
+        let allowance = Allowance {
+            entries: PAGE_ENTRIES.min(self.limit - self.count),
+            bytes: PAGE_BYTES,
+            match_steps: MATCH_STEPS,
+        };
+        let (lines, count) = ordered.page(&context, allowance).await?;
+        self.count += count;
+        if ordered.is_done() {
+            self.position = Position::End;
+        }
+        Ok(lines)
+    }
+
+    async fn page_of_shard(&mut self, cursor: Cursor) -> Result<Vec<u8>, ApiError> {
         let deadline = self.caller.deadline();
         let _charge = self.state.budget(&self.caller).reserve(PAGE_BYTES, deadline).await?;
         let Cursor(shard, position) = self.locate(cursor).await?;
@@ -341,11 +387,12 @@ impl Scanner {
             return Ok(Vec::new());
         }
         self.count += count;
-        self.cursor = if page.done {
+        let next = if page.done {
             self.shard_after(shard, &routes).map(|next| Cursor(next, 0))
         } else {
             Some(Cursor(shard, page.next))
         };
+        self.position = next.map_or(Position::End, Position::Shard);
         Ok(out)
     }
 
@@ -400,6 +447,14 @@ impl Scanner {
     }
 
     fn cursor_text(&self) -> Option<String> {
-        self.cursor.map(|Cursor(shard, position)| format!("{shard}.{position}"))
+        match &self.position {
+            Position::Shard(Cursor(shard, position)) => Some(format!("{shard}.{position}")),
+            Position::Ordered(ordered) => Some(ordered.cursor_text()),
+            Position::End => None,
+        }
+    }
+
+    const fn is_done(&self) -> bool {
+        matches!(self.position, Position::End)
     }
 }

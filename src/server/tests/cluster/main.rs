@@ -31,6 +31,7 @@ mod memory;
 mod monitoring;
 mod placement;
 mod policies;
+mod ranges;
 mod recency;
 mod redis_clients;
 mod reloads;

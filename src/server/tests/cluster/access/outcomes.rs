@@ -131,6 +131,7 @@ fn cases(opcode: Opcode) -> Vec<(Via, Status)> {
         Opcode::Keys => vec![(Http("GET /v1/keys?prefix=text"), Ok)],
         Opcode::Entries => vec![(Http("GET /v1/entries?prefix=text"), Ok)],
         Opcode::Scan => vec![(Redis(&["SCAN", "0"]), Ok)],
+        Opcode::Range => vec![(Http("GET /v1/keys?prefix=text&order=asc"), InvalidArgument)],
         Opcode::Count => vec![(Redis(&["DBSIZE"]), Ok)],
         // The status says all, and the matrix has their requests.
         Opcode::Hello
