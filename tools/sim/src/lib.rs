@@ -32,6 +32,7 @@ pub mod overload;
 mod pki;
 mod ports;
 mod queues;
+mod ranges;
 mod remedies;
 mod removals;
 mod replica_state;

@@ -81,6 +81,7 @@ fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
         Mutant::SharedFaultCounted | Mutant::SharedFaultUnready => &["remedies-shared"],
         Mutant::EndedFaultCounted => &["remedies-passing"],
         Mutant::ProtectedEvicted | Mutant::QuotaIgnored | Mutant::AcknowledgedIgnored => &["databases-fixed"],
+        Mutant::OrderMissesInserts => &["splits-ranges"],
         Mutant::OccupiedClosed => &["databases-managed"],
         Mutant::ChangeNotCopied
         | Mutant::RangeUnchecked

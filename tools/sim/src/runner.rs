@@ -23,6 +23,7 @@ use crate::live::LiveCopy;
 use crate::members::Members;
 use crate::observer::{self, Observer};
 use crate::queues::Queues;
+use crate::ranges::Ranges;
 use crate::remedies::Remedies;
 use crate::removals;
 use crate::scenario::{Incident, IncidentKind, Plan, Removals, Scenario};
@@ -162,6 +163,7 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
         of_queues,
         of_remedies,
         of_members,
+        course.ranges.take().map(Ranges::judge),
         course.live.take().map(LiveCopy::judge),
     ]
     .into_iter()
@@ -352,6 +354,7 @@ struct Course<'a> {
     tenants: Option<Tenants>,
     members: Option<Members>,
     queues: Option<Queues>,
+    ranges: Option<Ranges>,
     shifts: Option<Shifts>,
     remedies: Option<Remedies>,
     live: Option<LiveCopy>,
@@ -394,6 +397,7 @@ impl<'a> Course<'a> {
             tenants: None,
             members: None,
             queues: None,
+            ranges: None,
             shifts: None,
             remedies: None,
             live: None,
@@ -423,6 +427,7 @@ impl<'a> Course<'a> {
             let shape = (plan.nodes, plan.setup.cores, plan.setup.shards);
             Shifts::new(sim, &plan.workload.shifts, shape, seed)
         });
+        self.ranges = plan.workload.has_ranges.then(|| Ranges::new(sim, plan.nodes, seed));
         self.remedies = plan.workload.checks_remedies.then(|| Remedies::new(sim, plan));
         let shape = (plan.nodes, plan.setup.shards);
         self.members = plan.workload.has_members.then(|| Members::new(sim, shape, seed));
@@ -453,6 +458,7 @@ impl<'a> Course<'a> {
             workload.turn(sim);
             let is_done = workload.is_done()
                 && self.tenants.as_ref().is_none_or(Tenants::is_done)
+                && self.ranges.as_ref().is_none_or(Ranges::is_done)
                 && self.queues.as_ref().is_none_or(Queues::is_done);
             (self.audited && is_done && self.has_settled(sim, workload)).then_some(())
         });
@@ -564,6 +570,7 @@ impl<'a> Course<'a> {
             if let Some(queues) = &mut self.queues {
                 queues.audit(sim);
             }
+            self.ranges.iter_mut().for_each(|ranges| ranges.audit(sim));
             workload.audit(self.plan.setup.shards);
             if let Some(administrator) = &mut self.administrator {
                 administrator.survey();
@@ -581,6 +588,9 @@ impl<'a> Course<'a> {
         }
         if let Some(queues) = &mut self.queues {
             queues.turn(sim);
+        }
+        if let Some(ranges) = &mut self.ranges {
+            ranges.turn(sim);
         }
         if let Some(shifts) = &mut self.shifts {
             shifts.turn(sim);

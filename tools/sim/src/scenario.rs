@@ -132,6 +132,7 @@ pub const SCENARIOS: &[Scenario] = &[
     splits::QUEUES,
     splits::BUDGETS,
     splits::LIVE,
+    splits::RANGES,
     shifting::CALM,
     shifting::FAULTS,
     discovery::REDIS,

@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use generation_engine::Policy;
+use generation_engine::databases::Setting;
 
 use super::group::{self, Draw};
 use super::{Incident, Plan, Removals, Scenario, budgets, managed, redis};
 use crate::administrator::Order;
 use crate::dice::Dice;
+use crate::ranges;
 use crate::workload::Transactions;
 
 /// When the first split may be ordered.
@@ -72,6 +74,26 @@ pub(super) const LIVE: Scenario = Scenario {
         plan.setup.shard.max_records = Some(workload.keys / 2 / u64::from(plan.setup.shards));
         plan.setup.node_limits.watch_history_bytes = 500 + dice.below(1_500) as usize;
         plan
+    },
+};
+
+/// With ordered listings. The database has keys by the time that it is ordered.
+pub(super) const RANGES: Scenario = Scenario {
+    name: "splits-ranges",
+    about: "ordered listings of a database that evicts, on shards that are split, with every fault there is",
+    plan: |dice| {
+        let mut plan = managed::calm(dice);
+        plan.removals = Removals::Untold;
+        plan.setup.shard.policy = [Policy::Lru, Policy::S3Fifo][dice.below(2) as usize];
+        plan.setup.shards = 2 + dice.below(2) as u16;
+        plan.setup.shard.budget_bytes = 128 << 10;
+        plan.workload.has_ranges = true;
+        plan.workload.operations = 200;
+        let order = Order::SetDatabase(ranges::DATABASE, Setting::Ordered(true));
+        plan.orders.push((Duration::from_millis(dice.below(2_000)), order));
+        let machines = plan.nodes;
+        group::add_incidents(&mut plan, dice, group::ALL, machines);
+        with_splits(plan, dice)
     },
 };
 

@@ -107,6 +107,8 @@ pub struct WorkloadSetup {
     pub has_tenants: bool,
     /// Whether a further client keeps registrations.
     pub has_members: bool,
+    /// Whether further clients write an ordered database, and list its ranges.
+    pub has_ranges: bool,
     /// Whether an administrator checks that no replica is rebuilt, and that the nodes stay ready.
     pub checks_remedies: bool,
     /// Whether Redis clients also push and pop jobs.
@@ -163,6 +165,7 @@ impl Default for WorkloadSetup {
             is_unsharded: false,
             has_tenants: false,
             has_members: false,
+            has_ranges: false,
             checks_remedies: false,
             has_queues: false,
             shifts: Vec::new(),

@@ -13,6 +13,9 @@ fn every_scenario_of_splits_splits_and_holds() {
             let run = run(scenario, seed, &Omission::default());
             let line = replay_line(scenario, seed, &Omission::default());
             assert_eq!(run.violations, [], "{line}");
+            if run.plan.workload.has_ranges {
+                assert!(run.judged["ranges"] > 100 && run.judged["ranges_evicted"] > 0, "{line}");
+            }
             published += run.points.get(SPLIT_PUBLISHED).map_or(0, |(passed, _)| *passed);
             for (sum, name) in of_live_copy.iter_mut().zip(["live_relatives", "live_evictions"]) {
                 *sum += run.judged.get(name).unwrap_or(&0);
