@@ -20,6 +20,8 @@ const PLAIN: &[(&str, u64, MetricType, &str, &str)] = &[
     ("slow_requests", 1, Counter, "slow_requests", "Entries added to the slow-request log."),
     ("requests_to_other_nodes", 1, Counter, "forwarded_requests", "Attempts to execute a request on another node."),
     ("failure_misses", 1, Counter, "failure_misses", "Plain reads of a cache that were misses because the only copy of their shard had failed."),
+    ("shards_lost", 1, Counter, "shards_lost", "Shards of a cache that were lost and started empty. Every node counts those of the whole cluster."),
+    ("entries_lost", 1, Counter, "entries_lost", "An estimate of the entries in the shards that a cache has lost. Every node counts those of the whole cluster."),
     ("requests_shed", 1, Counter, "overload_refusals", "Requests that were refused because their shard, or the link to it, was overloaded."),
     ("overloaded_ms", 1_000, Counter, "overloaded_seconds", "Time for which cores refused requests for overload or did not keep up with their input, summed."),
     ("overloaded_cores", 1, Gauge, "overloaded_cores", "Cores that are offered more than their CPU, disk or links can carry."),

@@ -39,7 +39,7 @@ use crate::shard::assignment::{Assignment, exchange};
 use crate::shard::beat::Beat;
 use crate::shard::bundled::Bundled;
 use crate::shard::confirmer::Confirmer;
-use crate::shard::group::{GroupContext, Outages, ReadySet};
+use crate::shard::group::{GroupContext, Losses, Outages, ReadySet};
 use crate::shard::redistribution::{self, redistribute};
 use crate::shard::relocator::{self, Relocator};
 use crate::shard::upkeep::Upkeep;
@@ -311,6 +311,7 @@ pub(super) async fn open_groups(
         agreement,
         bundled: Bundled::default(),
         outages: Outages::default(),
+        losses: Losses::default(),
     };
     Ok(Groups {
         context: Rc::new(context),

@@ -193,6 +193,7 @@ impl Counters {
                 if context.views.cache().is_some() {
                     stats::encode_of_node("cache", 1, out);
                     stats::encode_of_node("cache_fenced", context.has_lost_lease().into(), out);
+                    context.losses.encode_stats(out);
                 }
                 stats::encode_of_node("differing_settings", context.agreement.differing(), out);
                 let controller = context.controller.as_ref();

@@ -23,6 +23,7 @@
 //! | `ready` | the set of shards with work for the reactor |
 //! | `redirect` | redirects and refusals when this replica cannot serve |
 //! | `outages` | whether a cache's shard has failed, and whether requests wait for it |
+//! | `losses` | when a cache has lost which shards |
 //! | `read_queue`, `reads`, `withheld` | waiting reads, and when each may be served |
 //! | `transfer` | leadership transfer, and draining before a move to another core |
 //! | `watching` | history for watchers, shared with the other replicas |
@@ -36,6 +37,7 @@
 mod budget;
 mod context;
 mod heartbeat;
+mod losses;
 mod outages;
 mod read_queue;
 mod reads;
@@ -57,6 +59,7 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 
 use self::budget::TermAllotment;
 pub(crate) use self::context::GroupContext;
+pub(crate) use self::losses::Losses;
 pub(crate) use self::outages::Outages;
 pub(crate) use self::read_queue::{Executed, Outcome, PageKind, Read, What};
 use self::read_queue::{PostponedReads, ReadQueue};

@@ -19,6 +19,7 @@ use generation_raft::shards::Shards;
 use generation_raft::transport::Transport;
 use generation_raft::types::recoveries_of;
 
+use super::losses::Losses;
 use super::outages::Outages;
 use super::ready::ReadySet;
 use crate::cluster::agreement::Agreement;
@@ -61,6 +62,7 @@ pub(crate) struct GroupContext {
     pub(crate) splitter: Rc<Splitter>,
     pub(crate) bundled: Bundled,
     pub(crate) outages: Outages,
+    pub(crate) losses: Losses,
 }
 
 impl GroupContext {
@@ -106,7 +108,7 @@ impl GroupContext {
         self.views.cache().is_some() && (self.has_lost_lease() || self.views.with(is_barred))
     }
 
-    /// Keeps [`Self::outage`] up to date in a cache. `liveness_version` changes whenever a node comes or goes.
+    /// Keeps [`Self::outage`] and the losses up to date in a cache. `liveness_version` changes whenever a node comes or goes.
     pub(crate) fn track_outages(&self, now: Instant, liveness_version: u64) {
         if self.views.cache().is_some() {
             let liveness = (liveness_version, |node| {
@@ -115,6 +117,10 @@ impl GroupContext {
             let is_leased = !self.has_lost_lease();
             self.views
                 .with(|view| self.outages.tick(now, view, is_leased, liveness));
+            if self.core == 0 {
+                self.views
+                    .with(|view| self.losses.tick(now, view, is_leased, &self.shards));
+            }
         }
     }
 
