@@ -13,6 +13,7 @@ pub mod following;
 pub mod formats;
 mod fullness;
 mod hit_curve;
+mod losses;
 mod memory;
 pub mod monitor;
 mod quotas;

@@ -11,6 +11,7 @@ mod series;
 #[cfg(test)]
 mod tests;
 mod topology;
+mod totals;
 
 use std::collections::VecDeque;
 
@@ -24,6 +25,7 @@ pub use self::observation::Observation;
 use self::sample::Sample;
 use self::series::Interval;
 use self::topology::{Controller, Node, Onsets, Shard, Topology};
+use self::totals::Totals;
 use crate::hit_curve::HitCurve;
 use crate::quotas;
 
@@ -38,6 +40,7 @@ pub struct Monitor {
     first_ms: Option<u64>,
     onsets: Onsets,
     refusals: Refusals,
+    totals: Totals,
     samples: VecDeque<Sample>,
     events: EventLog,
 }
@@ -53,6 +56,7 @@ pub struct Overview {
     findings: Vec<Finding>,
     backup: Value,
     databases: Vec<Value>,
+    failure_misses: u64,
     hit_curve: Option<HitCurve>,
     /// Oldest first.
     samples: Vec<Sample>,
@@ -68,7 +72,7 @@ enum Level {
     Ok,
     /// Normal operation.
     Notice,
-    /// Every key is served, but an operator should act.
+    /// Every shard serves, but an operator should act, or know that a cache has lost entries.
     Warning,
     /// Keys are unavailable.
     Critical,
@@ -87,7 +91,9 @@ struct Document<'a> {
     backup: Option<&'a Value>,
     nodes: &'a [Node],
     shards: &'a [Shard],
+    budget_bytes: u64,
     databases: &'a [Value],
+    failure_misses: u64,
     hit_curve: Option<&'a HitCurve>,
     samples: &'a [Sample],
     events: Vec<&'a Event>,
@@ -119,7 +125,9 @@ impl Monitor {
             self.samples.pop_front();
         }
         let databases = quotas::report(&now.survey);
-        let listed = databases.in_use().map(|(number, listed)| listed.json(number, &now.map));
+        self.totals.update(&now, &databases);
+        let listed = self.totals.databases(&databases).into_iter();
+        let listed = listed.map(|(number, listed)| listed.json(number, &now.map));
         let overview = Overview {
             cluster: now.map.cluster.clone(),
             durability: now.survey.durability(),
@@ -129,6 +137,7 @@ impl Monitor {
             topology,
             backup: now.backups.json(),
             databases: listed.collect(),
+            failure_misses: self.totals.failure_misses,
             hit_curve: HitCurve::of(&now.survey),
             samples: self.samples.iter().copied().collect(),
             events: self.events.newest_first(),
@@ -175,7 +184,9 @@ impl Overview {
             backup: with_backups.then_some(&self.backup),
             nodes: &self.topology.nodes,
             shards: &self.topology.shards,
+            budget_bytes: self.topology.budget_bytes,
             databases: &self.databases,
+            failure_misses: self.failure_misses,
             hit_curve: self.hit_curve.as_ref(),
             samples: &self.samples[self.samples.partition_point(|sample| sample.at_ms <= after_ms)..],
             events: events.collect(),

@@ -17,7 +17,7 @@ use crate::memory::Memory;
 use crate::quotas::{self, FullQuota};
 use crate::survey::{Group, Health, Liveness, Survey};
 use crate::zones::Zones;
-use crate::{Schedules, redundancy, stops, warnings};
+use crate::{Schedules, losses, redundancy, stops, warnings};
 
 /// The nodes, shards and backups of a cluster at one moment.
 #[derive(Debug)]
@@ -202,6 +202,7 @@ impl Status {
             "zones": self.zones.json(),
             "capacity": capacity::of(&self.survey).as_ref().map(capacity::json),
             "hit_curve": HitCurve::of(&self.survey),
+            "losses": losses::of(&self.survey).iter().map(losses::Loss::json).collect::<Value>(),
             "broken_links": self.broken_links(),
             "quotas": self.quotas.iter().map(FullQuota::json).collect::<Value>(),
             "evicted_queues": self.evicted_queues.iter().map(EvictedQueues::json).collect::<Value>(),
@@ -347,6 +348,7 @@ impl Status {
         text.extend(capacity::of(&self.survey).as_ref().map(capacity::text));
         text.extend(capacity::loans_text(&self.survey));
         text.extend(HitCurve::of(&self.survey).as_ref().map(HitCurve::text));
+        text.push_str(&losses::text(&self.survey));
         text.push_str(&self.zones.text());
         text.extend(redundancy::warning(&self.shards).map(|warning| format!("note: {warning}\n")));
         for quota in self.quotas.iter().filter(|quota| !quota.is_reached) {

@@ -1,14 +1,19 @@
 //! Events: the differences between one observation and the last known state. Shards that change alike share one event.
+//!
+//! Backups and a cache's losses carry their own times. Any other change has the time of the observation that finds it. If that is the first
+//! one, or follows a long pause, the change may be much older, and its event says so.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Instant;
 
 use serde::Serialize;
 
 use super::Level;
-use super::findings::{nodes_are, shards, shards_are};
+use super::findings::{nodes_are, shards, shards_are, shards_were};
 use super::observation::Observation;
-use super::series::Interval;
+use super::series::{Interval, LONGEST_INTERVAL_S};
 use super::topology::{Direction, NodeState, ShardState, Topology};
+use crate::losses;
 use crate::survey::{self, Group};
 
 /// The number of events that are kept.
@@ -17,6 +22,8 @@ pub(super) const MAX_EVENTS: usize = 200;
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Event {
     at_ms: u64,
+    /// It happened at an unknown time before `at_ms`.
+    is_undated: bool,
     pub(super) kind: Kind,
     level: Level,
     text: String,
@@ -38,14 +45,19 @@ pub(super) struct EventLog {
     /// Oldest first.
     events: VecDeque<Event>,
     now_ms: u64,
+    observed_at: Option<Instant>,
+    /// No observation was made shortly before the present one.
+    follows_pause: bool,
     nodes: BTreeMap<u64, NodeState>,
     /// The last leader of each group, and its term.
     leaders: BTreeMap<Group, (u64, u64)>,
     /// The shards that are under-replicated or unavailable.
     troubled: BTreeMap<usize, ShardState>,
     moving: BTreeSet<usize>,
-    /// The nodes of each shard when it was last at rest.
-    placements: BTreeMap<usize, BTreeSet<u64>>,
+    /// The epoch and the nodes of each shard when it was last at rest.
+    placements: BTreeMap<usize, (u32, BTreeSet<u64>)>,
+    /// The epoch that followed the last reported loss of each shard.
+    losses: BTreeMap<u64, u64>,
     /// The times of the last good backup and of the last failure.
     backups: (u64, u64),
 }
@@ -53,11 +65,14 @@ pub(super) struct EventLog {
 impl EventLog {
     pub(super) fn update(&mut self, now: &Observation, topology: &Topology, interval: &Interval) {
         self.now_ms = now.at_ms;
+        let previous = self.observed_at.replace(now.at);
+        self.follows_pause = previous.is_none_or(|at| now.at.duration_since(at).as_secs_f64() > LONGEST_INTERVAL_S);
         self.compare_backups(now);
         self.compare_nodes(topology, interval);
         self.compare_leaders(now, topology);
         self.compare_moves(topology);
         self.compare_shards(topology);
+        self.compare_losses(now);
     }
 
     pub(super) fn newest_first(&self) -> Vec<Event> {
@@ -65,15 +80,23 @@ impl EventLog {
     }
 
     fn push(&mut self, kind: Kind, level: Level, text: String) {
-        self.insert(self.now_ms, kind, level, text);
+        self.insert(None, kind, level, text);
     }
 
-    fn insert(&mut self, at_ms: u64, kind: Kind, level: Level, text: String) {
+    /// Adds an event about a new state, of which `subject` is a phrase such as `node 2 is`.
+    fn push_state(&mut self, kind: Kind, level: Level, subject: &str, state: &str) {
+        let already = if self.follows_pause { " already" } else { "" };
+        self.push(kind, level, format!("{subject}{already} {state}"));
+    }
+
+    fn insert(&mut self, own_ms: Option<u64>, kind: Kind, level: Level, text: String) {
+        let at_ms = own_ms.unwrap_or(self.now_ms);
         let place = self.events.partition_point(|event| event.at_ms <= at_ms);
         self.events.insert(
             place,
             Event {
                 at_ms,
+                is_undated: own_ms.is_none() && self.follows_pause,
                 kind,
                 level,
                 text,
@@ -112,7 +135,7 @@ impl EventLog {
             changes.entry(change).or_default().push(id);
         }
         for ((level, what), ids) in changes {
-            self.push(Kind::Node, level, format!("{} {what}", nodes_are(&ids)));
+            self.push_state(Kind::Node, level, &nodes_are(&ids), what);
         }
         if !known.is_empty() {
             self.push(
@@ -156,7 +179,8 @@ impl EventLog {
         }
     }
 
-    /// A small shard moves between two observations, so a completed move is told by the placement alone.
+    /// A small shard moves between two observations, so a completed move is told by the placement alone. A shard in a new epoch
+    /// has not moved, but was restarted.
     fn compare_moves(&mut self, topology: &Topology) {
         let to = |nodes: BTreeSet<u64>| {
             if nodes.is_empty() {
@@ -180,10 +204,10 @@ impl EventLog {
             } else {
                 self.moving.remove(&shard.id);
                 let nodes: BTreeSet<u64> = shard.replicas.iter().map(|replica| replica.node.0).collect();
-                let before = self.placements.insert(shard.id, nodes.clone());
+                let before = self.placements.insert(shard.id, (shard.epoch, nodes.clone()));
                 before
-                    .filter(|before| !before.is_empty() && *before != nodes)
-                    .map(|before| {
+                    .filter(|(epoch, before)| *epoch == shard.epoch && !before.is_empty() && *before != nodes)
+                    .map(|(_, before)| {
                         let text = if nodes.is_subset(&before) {
                             format!("left {}", survey::nodes(&before - &nodes))
                         } else {
@@ -230,16 +254,26 @@ impl EventLog {
             changes.entry(change).or_default().push(shard.id as u64);
         }
         for ((level, what), ids) in changes {
-            self.push(Kind::Shard, level, format!("{} {what}", shards_are(&ids)));
+            self.push_state(Kind::Shard, level, &shards_are(&ids), what);
         }
     }
 
-    /// Backups carry their own times, so those before the first observation are listed too.
+    fn compare_losses(&mut self, now: &Observation) {
+        let mut lost = losses::lost_shards(&now.survey);
+        lost.retain(|lost| self.losses.get(&lost.shard) < Some(&lost.epoch));
+        self.losses.extend(lost.iter().map(|lost| (lost.shard, lost.epoch)));
+        for loss in losses::grouped(lost) {
+            let text = format!("{} lost, {}", shards_were(&loss.shards), loss.extent());
+            let at_ms = now.at_ms.saturating_sub(loss.age_ms);
+            self.insert(Some(at_ms), Kind::Shard, Level::Critical, text);
+        }
+    }
+
     fn compare_backups(&mut self, now: &Observation) {
         if let Some(id) = now.backups.last_good().filter(|id| id.started_ms() > self.backups.0) {
             self.backups.0 = id.started_ms();
             self.insert(
-                id.started_ms(),
+                Some(id.started_ms()),
                 Kind::Backup,
                 Level::Ok,
                 format!("backup {id} was taken"),
@@ -248,7 +282,7 @@ impl EventLog {
         if let Some((at_ms, node, message)) = now.backups.last_error().filter(|(at_ms, ..)| *at_ms > self.backups.1) {
             self.backups.1 = at_ms;
             self.insert(
-                at_ms,
+                Some(at_ms),
                 Kind::Backup,
                 Level::Warning,
                 format!("a backup failed on node {node}: {message}"),

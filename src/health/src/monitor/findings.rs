@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use generation_engine::databases::SHARD_REMEDY;
+use generation_placement::cluster::cache;
 use serde::Serialize;
 
 use super::Level;
@@ -14,10 +15,13 @@ use super::topology::{NodeState, Shard, ShardState, Topology};
 use crate::quotas::FullQuota;
 use crate::survey::{self, Health, Liveness, Member, Survey};
 use crate::zones::Zones;
-use crate::{capacity, redundancy};
+use crate::{capacity, losses, redundancy};
 
 /// How long refused writes are reported after the last one.
 const REFUSAL_MEMORY: Duration = Duration::from_secs(30);
+
+/// How long a cache's loss of shards is reported, in milliseconds.
+const LOSS_MEMORY_MS: u64 = 300_000;
 
 /// The most lines of detail in one finding.
 const MAX_DETAILS: usize = 5;
@@ -78,7 +82,8 @@ impl Finding {
 }
 
 pub(super) fn of(now: &Observation, topology: &Topology, refusals: &Refusals, quotas: Vec<FullQuota>) -> Vec<Finding> {
-    let mut findings = of_nodes(topology, &now.survey);
+    let mut findings = of_losses(now);
+    findings.extend(of_nodes(topology, &now.survey));
     findings.extend(of_shards(topology, &now.survey));
     if let Some(controller) = topology
         .controller
@@ -144,9 +149,32 @@ pub(super) fn of(now: &Observation, topology: &Topology, refusals: &Refusals, qu
     findings
 }
 
+fn of_losses(now: &Observation) -> Vec<Finding> {
+    let mut remedy = "lost shards start empty, so their keys miss until they are written again".to_owned();
+    if now.records.as_ref().is_some_and(cache::has_one_copy) {
+        remedy.push_str("; with the cluster setting `replication` at 3, the failure of one node loses nothing");
+    }
+    let recent = losses::of(&now.survey)
+        .into_iter()
+        .filter(|loss| loss.age_ms < LOSS_MEMORY_MS);
+    let findings = recent.map(|loss| {
+        let summary = format!(
+            "{} lost {} ago, {}",
+            shards_were(&loss.shards),
+            loss.age(),
+            loss.extent()
+        );
+        Finding::new(Level::Warning, summary, &remedy)
+    });
+    findings.collect()
+}
+
 fn of_nodes(topology: &Topology, survey: &Survey) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let restart = if topology.controller.is_some() {
+    let restart = if survey.is_cache() {
+        "a cache heals by itself, and forgets a node that stays down for five minutes; to use its memory again, check the machine and \
+         the node's log, then start it"
+    } else if topology.controller.is_some() {
         "check the machine and the node's log, then start it with its data directory; if the data is lost, see \
          `generation cluster replace --help`"
     } else {
@@ -265,6 +293,11 @@ pub(super) fn nodes_are(ids: &[u64]) -> String {
 /// `shard 2 is`, `shards 0-3, 5 are`, or `31 shards are`.
 pub(super) fn shards_are(ids: &[u64]) -> String {
     format!("{} {}", shards(ids), if ids.len() == 1 { "is" } else { "are" })
+}
+
+/// `shard 2 was`, or `shards 0-3, 5 were`.
+pub(super) fn shards_were(ids: &[u64]) -> String {
+    format!("{} {}", shards(ids), if ids.len() == 1 { "was" } else { "were" })
 }
 
 /// `shard 2`, `shards 0-3, 5`, or `31 shards`.

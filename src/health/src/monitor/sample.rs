@@ -40,6 +40,7 @@ impl Sample {
             let counts = topology.nodes.iter().filter_map(|node| node.clients.as_ref());
             counts.map(count).reduce(|a, b| a + b)
         };
+        let is_complete = topology.shards.iter().all(|shard| shard.budget_bytes.is_some());
         let lookups = interval.hits + interval.misses;
         Self {
             at_ms,
@@ -58,7 +59,7 @@ impl Sample {
             redis_clients: clients(|clients| clients.redis),
             http_clients: clients(|clients| clients.http),
             used_bytes: topology.shards.iter().map(|shard| shard.used_bytes).sum(),
-            budget_bytes: topology.shards.iter().map(|shard| shard.budget_bytes).sum(),
+            budget_bytes: is_complete.then_some(topology.budget_bytes),
         }
     }
 }

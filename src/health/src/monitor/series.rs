@@ -7,8 +7,8 @@ use generation_proto::{Class, Opcode, OpcodeKind, Status};
 
 use super::observation::Observation;
 
-/// Rates over a longer time than this would be drawn as if they were current.
-const LONGEST_INTERVAL_S: f64 = 60.0;
+/// Rates and changes over a longer time than this would be shown as if they were current.
+pub(super) const LONGEST_INTERVAL_S: f64 = 60.0;
 
 /// What happened between two observations, on the nodes that answered both.
 #[derive(Debug, Default)]
@@ -91,7 +91,7 @@ impl Interval {
                 _ => {}
             },
             ["shard", _, "hits", ""] => self.hits += increase,
-            ["shard", _, "misses", ""] => self.misses += increase,
+            ["shard", _, "misses", ""] | ["node", "failure_misses", "", ""] => self.misses += increase,
             _ => {}
         }
     }

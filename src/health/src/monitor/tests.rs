@@ -374,3 +374,123 @@ fn two_replicas_are_healthy_with_the_advice_to_add_a_node() {
         ["add a third node to survive a failure"]
     );
 }
+
+#[test]
+fn a_change_that_nobody_has_watched_has_no_time() {
+    let mut scene = Scene::new();
+    let all = scene.counters.clone();
+    scene.monitor = Monitor::default();
+    scene.counters.remove(&3);
+    let first = scene.next()["events"].take();
+    assert_eq!(
+        column(&first, "text"),
+        ["shard 0 is already under-replicated", "node 3 is already down"]
+    );
+    scene.counters = all;
+    let watched = scene.next()["events"].take();
+    scene.rounds += 100;
+    scene.counters.remove(&3);
+    let paused = scene.next()["events"].take();
+    assert_eq!(
+        json!([first, watched, paused].map(|mut events| events[0]["is_undated"].take())),
+        json!([true, false, true])
+    );
+}
+
+/// A cache whose nodes have budgets of 16 bytes. Node 3 has the only copy of shard 0, and node 1 that of shard 1.
+fn cache() -> Scene {
+    let mut scene = Scene::new();
+    scene.monitor = Monitor::default();
+    scene.counters.clear();
+    scene.map.shards.clear();
+    scene.map.ranges = Map::even_ranges(2);
+    for node in 1..=3 {
+        scene.set(node, "node.cache", 1);
+        scene.set(node, "node.memory_budget_bytes", 16);
+    }
+    scene.map.shards.extend([only_copy(3, 1), only_copy(1, 1)]);
+    hold(&mut scene, 3, 0);
+    hold(&mut scene, 1, 1);
+    scene
+}
+
+fn only_copy(node: u64, epoch: u32) -> map::Shard {
+    map::Shard {
+        epoch,
+        term: 1,
+        leader: node,
+        replicas: vec![map::Replica { id: 1, node, core: 0 }],
+    }
+}
+
+fn hold(scene: &mut Scene, node: u64, shard: u16) {
+    for name in ["replica", "term", "leads", "votes", "voters", "index"] {
+        scene.set(node, &format!("shard.{shard}.{name}"), 1);
+    }
+    scene.set(node, &format!("shard.{shard}.budget_bytes"), 16);
+}
+
+#[test]
+fn a_shard_that_a_cache_has_lost_has_not_moved_and_takes_no_counts_with_it() {
+    let mut scene = cache();
+    for (node, counter, value) in [
+        (3, "shard.0.database.0.hits", 70),
+        (3, "shard.0.database.0.evictions", 40),
+        (1, "shard.1.database.0.evictions", 2),
+    ] {
+        scene.set(node, counter, value);
+    }
+    assert_eq!(scene.next()["budget_bytes"], 32);
+    scene.counters.remove(&3);
+    scene.map.shards[0] = only_copy(1, 2);
+    hold(&mut scene, 1, 0);
+    for (counter, value) in [
+        ("node.lost_shard.0.epoch", 2),
+        ("node.lost_shard.0.age_ms", 1_000),
+        ("node.lost_shard.0.entries", 15_831),
+        ("node.failure_misses", 10),
+        ("shard.1.hits", 30),
+        ("shard.1.database.0.hits", 30),
+        ("shard.0.database.0.evictions", 5),
+    ] {
+        scene.set(1, counter, value);
+    }
+    let lost = scene.next();
+    assert_eq!(
+        column(&lost["findings"], "summary"),
+        ["shard 0 was lost 1s ago, with about 16000 entries", "node 3 is down"]
+    );
+    assert!(column(&lost["findings"], "remedy")[1].starts_with("a cache heals by itself"));
+    let database = &lost["databases"][0];
+    assert_eq!(
+        json!([&database["hits"], &database["evictions"], &lost["failure_misses"]]),
+        json!([100, 47, 10])
+    );
+    assert_eq!(
+        json!([&lost["budget_bytes"], &lost["samples"][0]["hit_ratio"]]),
+        json!([16, 0.75])
+    );
+    scene.set(1, "node.lost_shard.0.age_ms", 300_000);
+    let later = scene.next();
+    assert_eq!(column(&later["findings"], "summary"), ["node 3 is down"]);
+    assert_eq!(
+        column(&later["events"], "text"),
+        [
+            "node 1 became leader of shard 0",
+            "node 3 is down",
+            "shard 0 was lost, with about 16000 entries"
+        ]
+    );
+}
+
+#[test]
+fn the_replicas_of_a_shard_count_an_eviction_once() {
+    let mut scene = Scene::new();
+    let mut evicted = |counts: [u64; 3]| {
+        for (node, count) in (1..).zip(counts) {
+            scene.set(node, "shard.0.database.0.evictions", count);
+        }
+        scene.next()["databases"][0]["evictions"].take()
+    };
+    assert_eq!(json!([[0; 3], [9, 9, 2], [9; 3]].map(&mut evicted)), json!([0, 9, 9]));
+}

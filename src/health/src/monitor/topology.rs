@@ -3,6 +3,7 @@
 //! A leader transfer leaves a shard without a leader for a moment, and a new voter is behind for a moment. Such conditions count only
 //! after [`GRACE`]. A lost majority and a dead replica count at once.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -24,6 +25,8 @@ pub(super) struct Topology {
     /// By number.
     pub(super) shards: Vec<Shard>,
     pub(super) controller: Option<Controller>,
+    /// What one replica of each shard may hold in all, on the nodes that answer.
+    pub(super) budget_bytes: u64,
 }
 
 /// A node's id. It is text in JSON, because it can pass 2^53.
@@ -81,6 +84,9 @@ pub(super) struct Shard {
     pub(super) state: ShardState,
     leader: Option<NodeId>,
     pub(super) term: u64,
+    /// It rises when the shard restarts after the loss of its replicas.
+    #[serde(skip)]
+    pub(super) epoch: u32,
     records: Option<u64>,
     pub(super) used_bytes: Option<u64>,
     pub(super) budget_bytes: Option<u64>,
@@ -157,10 +163,38 @@ impl Topology {
         });
         Self {
             nodes: nodes.collect(),
+            budget_bytes: total_budget(&now.survey, &shards),
             shards,
             controller,
         }
     }
+}
+
+/// Divides each node's budget among its voting replicas in proportion to theirs, and sums the smallest part of each shard.
+///
+/// The shards' own budgets do not add up to that: one that was never written has only a nominal budget, and some memory is not given out.
+fn total_budget(survey: &Survey, shards: &[Shard]) -> u64 {
+    let budgets = |shard: &Shard| -> Vec<(u64, u64)> {
+        let counter = |node, name| survey.of_group(node, Group::Shard(shard.id), name);
+        let nodes = shard.replicas.iter().map(|replica| replica.node.0);
+        let voters = nodes.filter(|node| counter(*node, "votes") != Some(0));
+        voters
+            .filter_map(|node| Some((node, counter(node, "budget_bytes")?)))
+            .collect()
+    };
+    let budgets: Vec<Vec<(u64, u64)>> = shards.iter().map(budgets).collect();
+    let mut sums: BTreeMap<u64, u64> = BTreeMap::new();
+    for (node, bytes) in budgets.iter().flatten() {
+        *sums.entry(*node).or_default() += bytes;
+    }
+    let part = |&(node, bytes): &(u64, u64)| {
+        let whole = survey.get(node, "node.memory_budget_bytes").unwrap_or(sums[&node]);
+        (u128::from(bytes) * u128::from(whole) / u128::from(sums[&node].max(1))) as u64
+    };
+    budgets
+        .iter()
+        .filter_map(|replicas| replicas.iter().map(part).min())
+        .sum()
 }
 
 impl Serialize for NodeId {
@@ -222,7 +256,7 @@ impl Node {
             leads: held.iter().filter(|(shard, _)| shard.leader == Some(id)).count(),
             lag: held.iter().filter_map(|(_, replica)| replica.lag).max(),
             used_bytes: sum("used_bytes"),
-            budget_bytes: sum("budget_bytes"),
+            budget_bytes: own("memory_budget_bytes").or_else(|| sum("budget_bytes")),
             clients: clients(),
             cpu: activity.and_then(|activity| activity.cpu),
             disk_available_bytes: own("disk_available_bytes"),
@@ -244,9 +278,16 @@ impl Shard {
     fn of(now: &Observation, id: usize, shard: &map::Shard, onsets: &mut Onsets) -> Self {
         let survey = &now.survey;
         let group = Group::Shard(id);
-        let listed: BTreeSet<u64> = shard.replicas.iter().map(|replica| replica.node).collect();
+        let mapped: BTreeSet<u64> = shard.replicas.iter().map(|replica| replica.node).collect();
         let record = now.records.as_ref().and_then(|records| records.shard(id as u16));
-        let planned = record.map_or_else(|| listed.clone(), |record| record.targets.iter().copied().collect());
+        let targets = record.map_or_else(|| mapped.clone(), |record| record.targets.iter().copied().collect());
+        let recorded_epoch = record.map_or(shard.epoch, |record| record.epoch);
+        // The replicas of an earlier epoch are lost, and nothing moves from them.
+        let (listed, planned) = match recorded_epoch.cmp(&shard.epoch) {
+            Ordering::Greater => (targets.clone(), targets),
+            Ordering::Equal => (mapped, targets),
+            Ordering::Less => (mapped.clone(), mapped),
+        };
         let health = survey.health(group, &listed | &planned, shard.leader);
         let is_moving = listed != planned;
         let counter = |node: u64, name| survey.of_group(node, group, name);
@@ -282,6 +323,7 @@ impl Shard {
             state: state(id, &health, planned.len(), is_moving, now.at, onsets),
             leader: health.leader.map(NodeId),
             term: figure("term").unwrap_or(shard.term),
+            epoch: recorded_epoch.max(shard.epoch),
             records: figure("records"),
             used_bytes: figure("used_bytes"),
             budget_bytes: figure("budget_bytes"),
