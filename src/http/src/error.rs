@@ -122,7 +122,8 @@ impl ApiError {
         if !self.is_denial() {
             return self;
         }
-        let advice = "an earlier attempt may have been executed, so repeat the request with the same Idempotency-Key";
+        let advice =
+            "if this is a repetition, an earlier attempt may have been executed, so keep the same Idempotency-Key";
         Self {
             message: format!("{}; {advice}", self.message),
             state: Outcome::NotSent,

@@ -82,6 +82,9 @@ impl Serialize for Line<'_> {
                 map.serialize_entry("version", &change.version.to_string())?;
                 let expiry_ms = change.expiry_ms();
                 map.serialize_entry("expires_at_ms", &expiry_ms)?;
+                if change.became_collection() {
+                    map.serialize_entry("became_collection", &true)?;
+                }
                 map.serialize_entry("shard", &change.shard)?;
                 map.serialize_entry("at", &format!("{}.{epoch}.{version}", change.shard))?;
             }

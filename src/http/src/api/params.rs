@@ -297,10 +297,12 @@ pub(super) fn version(name: &str, text: &str) -> Result<u64, ApiError> {
 }
 
 pub(super) fn check_ttl(ttl_ms: u64) -> Result<u64, ApiError> {
-    if (1..=MAX_TTL_MS).contains(&ttl_ms) {
-        return Ok(ttl_ms);
-    }
-    let message = format!("a time to live must be 1 to {MAX_TTL_MS} ms; leave it out for no expiry");
+    let bound = match ttl_ms {
+        0 => "at least 1 ms",
+        1..=MAX_TTL_MS => return Ok(ttl_ms),
+        _ => "at most 2^52 ms, which is over 140,000 years",
+    };
+    let message = format!("a time to live must be {bound}; leave it out for no expiry");
     Err(ApiError::invalid(message))
 }
 

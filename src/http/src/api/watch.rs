@@ -200,6 +200,8 @@ struct ChangeData<'a> {
     content: Content<'a>,
     version: String,
     expires_at_ms: Option<u64>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    became_collection: bool,
     shard: u16,
     at: String,
 }
@@ -303,6 +305,7 @@ impl Events {
                     },
                     version: change.version.to_string(),
                     expires_at_ms: change.expiry_ms(),
+                    became_collection: change.became_collection(),
                     shard: change.shard,
                     at: format!("{}.{epoch}.{version}", change.shard),
                 };

@@ -315,7 +315,7 @@ impl Access {
                     Some((name, _)) => format!("token/{name}"),
                     None if self.config.bootstrap_token == Some(hash) => BOOTSTRAP.to_owned(),
                     None if self.may_lack_tokens() => return Err(NO_POLICY_YET.to_owned()),
-                    None => return Err("unknown token".to_owned()),
+                    None => return Err("the token is revoked or mistyped, or is not of this cluster".to_owned()),
                 };
                 Ok(principal(name, Proof::Token(hash)))
             }
