@@ -69,7 +69,9 @@ export function largeOverview() {
     backup: null,
     nodes,
     shards,
+    budget_bytes: SHARDS * 2 ** 25,
     databases: [],
+    failure_misses: 0,
     samples: [],
     events: [],
   };

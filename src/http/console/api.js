@@ -9,6 +9,15 @@ const TOKEN = "generation.token";
 const TIMEOUT_MS = 30_000;
 const RECONNECT_MS = 1000;
 
+/** The longest path and query that a node takes. */
+const MAX_URL_BYTES = 65_534;
+const TOO_LONG =
+  "the key or prefix is too long for the console, which sends it in an address of at most 64 KiB, and a proxy may allow less; " +
+  "use the command line";
+
+/** A cache refuses them, so none is sent until an overview has shown a store. */
+let takesIdempotencyKeys = false;
+
 /** Items of a collection that are read at a time. */
 export const COLLECTION_PAGE = 100;
 
@@ -60,10 +69,11 @@ async function request(path, query, { isLong, isRead, ...options } = {}) {
   const token = sessionStorage.getItem(TOKEN);
   if (token !== null) headers.set("Authorization", `Bearer ${token}`);
   const signals = [options.signal, isLong ? null : AbortSignal.timeout(TIMEOUT_MS)].filter((signal) => signal != null);
+  // A relative address also works behind a proxy that adds a prefix.
+  const url = `../v1/${path}${pairs.length ? "?" : ""}${pairs.join("&")}`;
+  if (url.length > MAX_URL_BYTES) throw new ApiError(414, TOO_LONG);
   let response;
   try {
-    // A relative address also works behind a proxy that adds a prefix.
-    const url = `../v1/${path}${pairs.length ? "?" : ""}${pairs.join("&")}`;
     response = await fetch(url, {
       ...options,
       headers,
@@ -76,13 +86,20 @@ async function request(path, query, { isLong, isRead, ...options } = {}) {
     throw new ApiError(0, `the node at ${location.host} does not respond${doubt}`);
   }
   if (response.ok) return response;
-  const body = await response.json().catch(() => null);
-  const error = new ApiError(
-    response.status,
-    body?.error?.message ?? `the node answered with status ${response.status}`,
-  );
+  const error = await refusal(response);
   if (response.status === 401) window.dispatchEvent(new CustomEvent("unauthenticated", { detail: error }));
   throw error;
+}
+
+/** @param {Response} response */
+async function refusal(response) {
+  const { status } = response;
+  /** @type {{ message: string, state: string } | undefined} */
+  const error = (await response.json().catch(() => null))?.error;
+  if (!error) return new ApiError(status, status === 414 ? TOO_LONG : `the node answered with status ${status}`);
+  // Such a denial ends with advice for callers that repeat their idempotency keys. Each of the console's is new.
+  const hasAdvice = [401, 403].includes(status) && error.state === "not_sent";
+  return new ApiError(status, hasAdvice ? error.message.replace(/; [^;]*$/, "") : error.message);
 }
 
 /**
@@ -131,7 +148,10 @@ export async function whoami() {
  * @returns {Promise<Overview>}
  */
 export async function overview(afterMs, signal) {
-  return (await request("console/overview", { after: afterMs }, { signal })).json();
+  /** @type {Overview} */
+  const next = await (await request("console/overview", { after: afterMs }, { signal })).json();
+  takesIdempotencyKeys = next.durability !== "cache";
+  return next;
 }
 
 /**
@@ -277,12 +297,14 @@ export async function removePrefix(database, prefix, { isDryRun }) {
 }
 
 /**
- * The browser repeats a request whose connection broke. The idempotency key makes the repeat return the first outcome.
+ * The browser repeats a request whose connection broke. An idempotency key makes the repeat return the first outcome. Without one, the
+ * repeat of a write that was made fails its condition.
  * @param {string | null} version
  */
 function condition(version) {
-  const once = { "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-") };
-  return version === null ? { ...once, "If-None-Match": "*" } : { ...once, "If-Match": `"${version}"` };
+  const headers = new Headers(version === null ? { "If-None-Match": "*" } : { "If-Match": `"${version}"` });
+  if (takesIdempotencyKeys) headers.set("Idempotency-Key", crypto.getRandomValues(new Uint32Array(4)).join("-"));
+  return headers;
 }
 
 /**
@@ -329,13 +351,14 @@ export async function watch(database, prefix, signal, watcher) {
 }
 
 /**
- * @param {Omit<Change, "key" | "value"> & { error?: { message: string } }} line
+ * @param {Omit<Change, "key" | "value"> & { became_collection?: true, error?: { message: string } }} line
  * @param {Watcher} watcher
  */
 function dispatch(line, watcher) {
   const key = bytesOf(line, "key");
   if (line.error) throw new ApiError(503, line.error.message);
-  if (key) watcher.changed({ ...line, key, value: bytesOf(line, "value") });
+  const event = line.became_collection ? "create" : line.event;
+  if (key) watcher.changed({ ...line, event, key, value: bytesOf(line, "value") });
   else if (line.event === "started") watcher.started();
   else if (line.event === "compacted") watcher.missed(line.shard);
 }

@@ -91,6 +91,14 @@ export function unescape(line, { isPattern } = {}) {
 }
 
 /**
+ * The escaped prefix that all matches of a pattern have.
+ * @param {string} pattern
+ */
+export function prefixOfPattern(pattern) {
+  return /^(?:\\x[0-9a-fA-F]{2}|\\[tnr\\]|[^*?[\\])*/.exec(pattern)?.[0] ?? "";
+}
+
+/**
  * The start of `bytes` as one line.
  * @param {Bytes} bytes
  * @param {number} limit in bytes
@@ -154,16 +162,39 @@ export function hexDump(bytes) {
 }
 
 /**
+ * Why an edited value is not the JSON that it seems meant to be, or `null`. It seems so if the old value was an object or an array, or if
+ * there was none and the new one begins like these.
+ * @param {Bytes} old
+ * @param {Bytes} edited
+ */
+export function jsonMistake(old, edited) {
+  const [before, after] = [toText(old) ?? "", toText(edited) ?? ""];
+  const isMeant = old.length > 0 ? beginsAsJson(before) && jsonError(before) === null : beginsAsJson(after);
+  return isMeant ? jsonError(after) : null;
+}
+
+/** @param {string} text */
+export function beginsAsJson(text) {
+  return /^\s*[[{]/.test(text);
+}
+
+/** @param {string} text */
+function jsonError(text) {
+  try {
+    JSON.parse(text);
+    return null;
+  } catch (error) {
+    return /** @type {SyntaxError} */ (error).message;
+  }
+}
+
+/**
  * Indents JSON without converting it, so that long numbers and repeated names stay as they are stored.
  * @param {string} text
  * @returns {{ kind: "name" | "string" | "literal" | "syntax", text: string }[] | null} `null` unless it is JSON
  */
 export function jsonTokens(text) {
-  try {
-    JSON.parse(text);
-  } catch {
-    return null;
-  }
+  if (jsonError(text) !== null) return null;
   const tokens = text.match(/"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s{}[\],:]+/g) ?? [];
   let depth = 0;
   const newline = (/** @type {number} */ step) => `\n${"  ".repeat(Math.min((depth += step), MAX_INDENT))}`;

@@ -4,6 +4,7 @@ import * as api from "./api.js";
 import { h, patch } from "./dom.js";
 import { brand, shell } from "./shell.js";
 import { applyTheme } from "./theme.js";
+import { mayDiscard } from "./unsaved.js";
 import { failure, prose } from "./widgets.js";
 
 /** Present while somebody is signed in. @type {AbortController | null} */
@@ -27,7 +28,8 @@ async function signIn(token) {
   const identity = await api.whoami();
   session?.abort();
   session = new AbortController();
-  document.body.replaceChildren(shell(identity, session.signal, api.hasToken() ? () => signOut() : null));
+  const leave = async () => (await mayDiscard()) && signOut();
+  document.body.replaceChildren(shell(identity, session.signal, api.hasToken() ? leave : null));
   window.dispatchEvent(new HashChangeEvent("hashchange"));
 }
 

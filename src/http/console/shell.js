@@ -4,6 +4,7 @@ import * as api from "./api.js";
 import { h, href, patch, poll, sleep } from "./dom.js";
 import * as format from "./format.js";
 import { themeChoice } from "./theme.js";
+import { hasUnsaved, mayDiscard } from "./unsaved.js";
 import { databaseView } from "./views/database.js";
 import { diagnosticsView } from "./views/diagnostics.js";
 import { eventsView } from "./views/events.js";
@@ -51,6 +52,19 @@ export function shell(identity, signal, signOut) {
   /** @type {Overview | undefined} */
   let overview;
   let isStale = false;
+  let address = location.href;
+
+  /** Follows the address. While the user is asked about an unsaved edit, and if they keep it, the address stays that of the editor. */
+  async function navigate() {
+    if (hasUnsaved()) {
+      const wanted = location.href;
+      history.replaceState(null, "", address);
+      if (document.querySelector("dialog") || !(await mayDiscard()) || signal.aborted) return;
+      history.replaceState(null, "", wanted);
+    }
+    address = location.href;
+    route();
+  }
 
   function route() {
     const [, path, query] = /^#?\/?([^?]*)\??(.*)$/s.exec(location.hash) ?? [];
@@ -107,7 +121,7 @@ export function shell(identity, signal, signOut) {
     else if (overview) shown?.view.update?.(overview);
   }
 
-  window.addEventListener("hashchange", route, { signal });
+  window.addEventListener("hashchange", navigate, { signal });
   poll(PAUSE_MS, signal, refresh);
   const account = h(
     "p",

@@ -74,6 +74,8 @@ interface Sample {
 
 interface ClusterEvent {
   at_ms: number;
+  /** It happened at an unknown time before `at_ms`. */
+  is_undated: boolean;
   kind: "node" | "election" | "shard" | "move" | "backup";
   level: Level;
   text: string;
@@ -110,7 +112,11 @@ interface Overview {
   backup: { destination: string; running: boolean; last_good: { age_ms: number } | null } | null;
   nodes: ClusterNode[];
   shards: Shard[];
+  /** What one replica of each shard may hold in all, on the nodes that answer. */
+  budget_bytes: number;
   databases: Database[];
+  /** Reads of a cache that missed because their shard had failed. No database counts them. */
+  failure_misses: number;
   /** Without points if there are too few samples. */
   hit_curve: { points: { memory_percent: number; hit_ratio: number }[]; message: string } | null;
   /** Oldest first. */
@@ -214,7 +220,8 @@ type Lifetime = { keep_ttl?: boolean; ttl?: string | null; expires_at_ms?: numbe
 
 /** What a list shows of an entry. */
 interface Summary {
-  type?: CollectionType;
+  /** A watch does not tell the type of a new collection. */
+  type?: CollectionType | "collection";
   size: number | null;
   /** By the browser's clock. */
   expiresAt: number | null;
@@ -228,6 +235,7 @@ interface Scope {
 }
 
 interface Change {
+  /** That of the API, or `create` if the key has become a collection. */
   event: string;
   key: Bytes;
   value: Bytes | null;

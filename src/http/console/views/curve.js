@@ -40,9 +40,9 @@ export function hitCurve(signal) {
   fit(plot, canvas, signal);
 
   /** @param {Overview} overview */
-  function draw({ hit_curve: curve, shards }) {
+  function draw({ hit_curve: curve, budget_bytes: budgetBytes }) {
     const points = curve?.points ?? [];
-    budget = shards.reduce((total, shard) => total + (shard.budget_bytes ?? 0), 0);
+    budget = budgetBytes;
     const labels = new Map([
       [50, "Half"],
       [100, "Now"],

@@ -2,15 +2,27 @@
 // changes only what was edited.
 
 import * as api from "../api.js";
-import { escape, fromHex, fromText, preview, toEditableText, toHex, unescape } from "../bytes.js";
+import { escape, fromHex, fromText, jsonMistake, preview, toEditableText, toHex, unescape } from "../bytes.js";
 import { h, patch } from "../dom.js";
 import * as format from "../format.js";
-import { choice, failure, message } from "../widgets.js";
+import { protect } from "../unsaved.js";
+import { choice, confirm, failure, message } from "../widgets.js";
 
 export const MAX_EDITED_BYTES = 1 << 20;
 
 /** Bytes of the other writer's value in the notice of a conflict. */
 const MAX_CONFLICT_PREVIEW = 400;
+
+/**
+ * Whether a value may be saved. The user is asked if it seems to be broken JSON.
+ * @param {Bytes} old
+ * @param {Bytes} edited
+ */
+export async function checkJson(old, edited) {
+  const mistake = jsonMistake(old, edited);
+  if (mistake === null) return true;
+  return confirm("The value is not valid JSON", h("p", {}, format.sentence(mistake)), "Save anyway", "primary");
+}
 
 /**
  * @param {number} database
@@ -31,7 +43,11 @@ export function editor(database, name, base, signal, listener) {
   /** @type {"text" | "hex"} */
   let form = text === null ? "hex" : "text";
   let isSaving = false;
-  value.value = text ?? toHex(base?.value ?? new Uint8Array());
+  let isSaved = false;
+  /** The text that has passed the check of JSON. @type {string | undefined} */
+  let accepted;
+  const original = base?.value ?? new Uint8Array();
+  value.value = text ?? toHex(original);
 
   const bytes = () => (form === "hex" ? fromHex(value.value) : fromText(value.value));
   const showForms = () =>
@@ -48,6 +64,11 @@ export function editor(database, name, base, signal, listener) {
       ),
     );
 
+  function isChanged() {
+    const unchanged = form === "hex" ? toHex(original) : text;
+    return value.value !== unchanged || key.value !== name || ttl.value !== "" || pin.checked !== pin.defaultChecked;
+  }
+
   /** @param {"text" | "hex"} next */
   function convert(next) {
     try {
@@ -62,18 +83,22 @@ export function editor(database, name, base, signal, listener) {
   }
 
   /**
-   * What the user has left alone stays as the replaced entry has it. A key that is gone gets it back from the one that was opened.
+   * The form of a new key, or of one without an expiry, says “Never”, and is saved as it is. In any other, what the user has left alone
+   * stays as the replaced entry has it, and a key that is gone gets it back from the one that was opened.
    * @param {Entry | null} replaced
    * @returns {Lifetime}
    */
   function lifetime(replaced) {
-    const [typed, kept] = [ttl.value.trim(), replaced ?? base];
-    const isPinned = pin.checked === pin.defaultChecked ? (kept?.isPinned ?? false) : pin.checked;
-    if (typed) return { ttl: typed.toLowerCase() === "never" ? null : typed, pin: isPinned };
+    const typed = ttl.value.trim();
+    if (/^0+\s*[a-z]*$/i.test(typed))
+      throw new Error("a time to live must be longer than 0; for no expiry, enter “never”");
+    const kept = base?.expiresAt ? (replaced ?? base) : null;
+    const isPinned = kept && pin.checked === pin.defaultChecked ? kept.isPinned : pin.checked;
+    if (typed || !kept) return { ttl: /^(never)?$/i.test(typed) ? null : typed, pin: isPinned };
     if (replaced?.isPinned === isPinned) return { keep_ttl: true };
-    if (kept?.expiresAt && kept.expiresAt <= Date.now())
+    if (kept.expiresAt && kept.expiresAt <= Date.now())
       throw new Error("the key has expired meanwhile; enter a time to live, or “never”");
-    return { expires_at_ms: kept?.expiresAtMs, pin: isPinned };
+    return { expires_at_ms: kept.expiresAtMs, pin: isPinned };
   }
 
   /** @param {Entry | null} replaced */
@@ -82,8 +107,13 @@ export function editor(database, name, base, signal, listener) {
     isSaving = true;
     const target = unescape(base ? name : key.value);
     try {
-      await api.put(database, target, bytes(), replaced?.version ?? null, lifetime(replaced));
-      if (element.isConnected) listener.saved(escape(target));
+      const [edited, options] = [bytes(), lifetime(replaced)];
+      if (value.value === accepted || (await checkJson(original, edited))) {
+        accepted = value.value;
+        await api.put(database, target, edited, replaced?.version ?? null, options);
+        isSaved = true;
+        if (element.isConnected) listener.saved(escape(target));
+      }
     } catch (error) {
       patch(notice, api.hasStatus(error, 412) ? await conflict(target).catch(failure) : failure(error));
     }
@@ -159,6 +189,7 @@ export function editor(database, name, base, signal, listener) {
     ),
   );
   showForms();
+  protect(() => element.isConnected && !isSaved && isChanged());
 
   function focus() {
     (base ? value : key).focus();

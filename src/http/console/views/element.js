@@ -4,6 +4,7 @@ import * as api from "../api.js";
 import { fromHex, fromText, preview, toEditableText, toHex } from "../bytes.js";
 import { h } from "../dom.js";
 import { confirm, failure, message } from "../widgets.js";
+import { checkJson } from "./editor.js";
 
 /** Bytes of an element that the question before its deletion shows. */
 const MAX_PREVIEW = 400;
@@ -58,6 +59,9 @@ async function edited({ type, old }) {
   const input = h("textarea", { class: "mono", spellcheck: "false", rows: type === "zset" ? 1 : 8, autofocus: true });
   input.value = text ?? toHex(old);
   const field = h("label", {}, `${PARTS[type].label}${text === null ? " in hex" : ""}`, input);
-  if (!(await confirm("Edit this element", field, "Save", "primary"))) return null;
-  return text === null ? fromHex(input.value) : fromText(type === "zset" ? input.value.trim() : input.value);
+  while (await confirm("Edit this element", field, "Save", "primary")) {
+    const value = text === null ? fromHex(input.value) : fromText(type === "zset" ? input.value.trim() : input.value);
+    if (await checkJson(old, value)) return value;
+  }
+  return null;
 }

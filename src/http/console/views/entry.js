@@ -1,11 +1,12 @@
 // One entry: its value as text, JSON or hex, or the items of a collection, and the ways to the editor and to deletion.
 
 import * as api from "../api.js";
-import { head, hexDump, jsonTokens, toEditableText, toText, unescape } from "../bytes.js";
+import { beginsAsJson, head, hexDump, jsonTokens, toEditableText, toText, unescape } from "../bytes.js";
 import { coalesce, h, href, patch } from "../dom.js";
 import * as format from "../format.js";
 import { may } from "../grants.js";
-import { choice, confirm, empty, facts, failure, message } from "../widgets.js";
+import { mayDiscard } from "../unsaved.js";
+import { choice, confirm, empty, facts, failure, message, prose } from "../widgets.js";
 import { TYPE_NAMES, collectionBody } from "./collection.js";
 import { MAX_EDITED_BYTES, editor } from "./editor.js";
 import { changeElement, seen } from "./element.js";
@@ -15,6 +16,8 @@ import { changeElement, seen } from "./element.js";
 
 /** The most bytes that are shown in each form. A download has them all. */
 const MAX_SHOWN = { text: 256 << 10, json: 256 << 10, hex: 32 << 10 };
+
+const READ_ONLY = "Editing or deleting this key needs the permission `write`, which your roles do not give for it.";
 
 /** @type {[Form, string][]} */
 const FORMS = [
@@ -39,8 +42,13 @@ export function entryPanel(signal, identity, listener) {
   let entry;
   /** The user's choice. @type {Form | null} */
   let chosen = null;
-  /** @type {Child} */
+  /** The outcome of the user's last change. @type {Child} */
   let notice = null;
+  /** Why the last read has failed. @type {unknown} */
+  let readError;
+  /** The user has deleted the key, and it has not been seen since. */
+  let isDeleted = false;
+  let isReading = false;
   let reading = new AbortController();
   /** The page of a collection, and those that led to it. @type {{ offset: number, trail: number[] }} */
   let place = { offset: 0, trail: [] };
@@ -50,27 +58,42 @@ export function entryPanel(signal, identity, listener) {
    * @param {string | null} next
    */
   function open(nextDatabase, next) {
-    [database, key, entry, chosen, notice] = [nextDatabase, next, undefined, null, null];
+    [database, key, entry, chosen] = [nextDatabase, next, undefined, null];
     place = { offset: 0, trail: [] };
     closeEditor();
+    reload();
+  }
+
+  /** Drops what was said about the key, and reads it again. */
+  function reload() {
+    [notice, readError, isDeleted] = [null, undefined, false];
     render();
     read();
+  }
+
+  /** Repeats a read that an outage has failed. */
+  function retry() {
+    if (!isReading && api.hasStatus(readError, 0, 502, 503, 504)) read();
   }
 
   async function read() {
     reading.abort();
     reading = new AbortController();
     const mine = AbortSignal.any([signal, reading.signal]);
+    isReading = key !== null;
     if (key === null) return;
     try {
       const found = await api.get(database, unescape(key), mine, place.offset);
       if (mine.aborted) return;
-      entry = found;
+      [entry, readError] = [found, undefined];
+      isDeleted &&= found === null;
       listener.seen(key, found);
     } catch (error) {
-      if (!mine.aborted) notice = failure(error);
+      if (mine.aborted) return;
+      readError = error;
     }
-    if (!mine.aborted) render();
+    isReading = false;
+    render();
   }
 
   function closeEditor() {
@@ -103,18 +126,17 @@ export function entryPanel(signal, identity, listener) {
   async function remove(name, shown) {
     const home = database;
     if (!(await confirm("Delete this key?", h("p", { class: "mono" }, name), "Delete"))) return;
-    let outcome;
+    let outcome = null;
     try {
       await api.remove(home, unescape(name), shown.version);
       if (database === home) listener.seen(name, null);
-      outcome = message("ok", "The key was deleted.");
     } catch (error) {
       outcome = api.hasStatus(error, 412, 404)
         ? message("warning", "Not deleted: the key has changed since it was shown.")
         : failure(error);
     }
     if (database !== home || key !== name) return;
-    notice = outcome;
+    [notice, isDeleted] = [outcome, outcome === null];
     viewer.focus();
     await read();
   }
@@ -129,9 +151,10 @@ export function entryPanel(signal, identity, listener) {
     const [name, shown] = [key, entry];
     const isLarge = Boolean(shown && shown.value.length > MAX_EDITED_BYTES);
     const title = isLarge && `Values above ${format.bytes(MAX_EDITED_BYTES)} cannot be edited here`;
+    const mayWrite = may(identity, "write", database, unescape(name));
     const actions = shown && [
       !shown.collection && h("button", { type: "button", onclick: () => download(name, shown.value) }, "Download"),
-      ...(may(identity, "write", database, unescape(name))
+      ...(mayWrite
         ? [
             h("button", { type: "button", onclick: () => remove(name, shown) }, "Delete"),
             !shown.collection &&
@@ -139,11 +162,18 @@ export function entryPanel(signal, identity, listener) {
           ]
         : []),
     ];
-    const absent = shown === null ? `This key does not exist in database ${database}.` : !notice && "Loading…";
+    const absent = shown === null ? `This key does not exist in database ${database}.` : !readError && "Loading…";
     patch(
       viewer,
       h("header", {}, h("h2", {}, name), h("div", { class: "actions" }, actions)),
-      h("div", {}, notice instanceof Node && notice.cloneNode(true)),
+      h(
+        "div",
+        {},
+        notice instanceof Node && notice.cloneNode(true),
+        isDeleted && message("ok", "The key was deleted."),
+        Boolean(readError) && failure(readError),
+        Boolean(shown) && !mayWrite && message("notice", ...prose(READ_ONLY)),
+      ),
       shown?.collection ? items(name, shown, shown.collection) : shown ? details(shown) : absent && empty(absent),
     );
   }
@@ -208,7 +238,12 @@ export function entryPanel(signal, identity, listener) {
     ];
   }
 
-  return { element, open, refresh: coalesce(300, read), create: (/** @type {string} */ prefix) => edit(prefix, null) };
+  /** @param {string} prefix */
+  async function create(prefix) {
+    if (await mayDiscard()) edit(prefix, null);
+  }
+
+  return { element, open, reload, retry, refresh: coalesce(300, read), create };
 }
 
 /**
@@ -219,7 +254,7 @@ function bestForm(value) {
   const start = head(value, MAX_SHOWN.text);
   const text = toText(start);
   if (text === null || toEditableText(start.filter((byte) => byte !== 0x0d)) === null) return "hex";
-  return /^\s*[[{]/.test(text) && jsonTokens(text) ? "json" : "text";
+  return beginsAsJson(text) && jsonTokens(text) ? "json" : "text";
 }
 
 /**

@@ -1,4 +1,4 @@
-// What the serving node has seen change: elections, joins, failures, moves and backups.
+// What the serving node has seen change: elections, joins, failures, losses, moves and backups.
 
 import { h, href, patch } from "../dom.js";
 import * as format from "../format.js";
@@ -54,7 +54,11 @@ export function eventList(overview, events) {
       time(event.at_ms),
       icon(event.level),
       h("span", {}, format.capital(event.text)),
-      h("span", { class: "muted" }, `${format.duration(overview.taken_ms - event.at_ms)} ago`),
+      h(
+        "span",
+        { class: "muted" },
+        event.is_undated ? "began earlier" : `${format.duration(overview.taken_ms - event.at_ms)} ago`,
+      ),
     ),
   );
   return h("ol", { class: "events" }, items);

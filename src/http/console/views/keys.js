@@ -5,7 +5,8 @@ import { escape, unescape } from "../bytes.js";
 import { coalesce, h, patch } from "../dom.js";
 import * as format from "../format.js";
 import { may, prefixes } from "../grants.js";
-import { confirm, failure, icon, message } from "../widgets.js";
+import { mayDiscard } from "../unsaved.js";
+import { confirm, failure, icon, message, prose } from "../widgets.js";
 import { entryPanel } from "./entry.js";
 import { prefixForm, scopeHref } from "./prefix.js";
 import { keyTree } from "./tree.js";
@@ -22,12 +23,13 @@ export function keysView(signal, identity) {
     { type: "button", class: "primary", onclick: () => entry.create(scope.prefix) },
     "New key",
   );
-  const form = prefixForm({ view: "keys", identity, signal, action: "Search", again: reload }, liveLabel, create);
+  const readOnly = h("small", { class: "muted" }, prose("Read-only: editing needs the permission `write`"));
+  const form = prefixForm({ view: "keys", identity, signal, action: "Search", again }, liveLabel, readOnly, create);
   const tree = keyTree();
   const [title, notices, footer] = [h("h2"), h("div"), h("footer")];
   const nothing = h("p", { class: "empty" });
   const header = h("header", {}, title, h("div", { class: "toolbar" }, tree.tools));
-  const list = h("section", { class: "card keys" }, header, notices, tree.element, nothing, footer);
+  const list = h("section", { class: "card keys", onclick: reopen }, header, notices, tree.element, nothing, footer);
   const entry = entryPanel(signal, identity, { saved, seen });
   const renderSoon = coalesce(200, render);
 
@@ -49,6 +51,20 @@ export function keysView(signal, identity) {
   let outcome = null;
   let isLoading = false;
   let listing = new AbortController();
+
+  function again() {
+    reload();
+    entry.reload();
+  }
+
+  /**
+   * A click on the key that is selected changes no address, so it is opened again here.
+   * @param {MouseEvent} event
+   */
+  async function reopen({ target }) {
+    const isSelected = target instanceof Element && target.closest("a[aria-current]");
+    if (isSelected && (await mayDiscard())) entry.open(scope.database, selected);
+  }
 
   function reload() {
     listing.abort();
@@ -75,7 +91,8 @@ export function keysView(signal, identity) {
       missed: reload,
       changed({ event, key: bytes, value, expires_at_ms: expiresAt }) {
         const key = escape(bytes);
-        note(key, event === "put" ? { size: value?.length ?? null, expiresAt } : null);
+        if (event === "create") note(key, { type: "collection", size: null, expiresAt: null });
+        else note(key, event === "put" ? { size: value?.length ?? null, expiresAt } : null);
         if (key === selected) entry.refresh();
       },
     });
@@ -206,7 +223,8 @@ export function keysView(signal, identity) {
   function render() {
     const isFull = keys.size >= MAX_LISTED;
     const isPartial = cursor !== null || isFull;
-    title.textContent = format.plural(keys.size, "key") + (isLoading ? " so far" : isPartial ? ", and more" : "");
+    const extent = isLoading || errors.scan ? " so far" : isPartial ? ", and more" : "";
+    title.textContent = errors.scan && keys.size === 0 ? "The search failed" : format.plural(keys.size, "key") + extent;
     list.ariaLabel = title.textContent;
     patch(notices, [errors.scan, errors.watch].filter(Boolean).map(failure), outcome?.cloneNode(true));
     tree.show({ keys, selected, isPartial, keyHref: (key) => scopeHref("keys", scope, key), folderActions });
@@ -241,11 +259,15 @@ export function keysView(signal, identity) {
       }
       liveLabel.hidden = scope.match !== "" || prefixes(identity, "watch", scope.database).length === 0;
       create.hidden = prefixes(identity, "write", scope.database).length === 0;
+      readOnly.hidden = !create.hidden;
       outcome = null;
       tree.reset();
       reload();
     },
-    // Times to live count down.
-    update: renderSoon,
+    update() {
+      // Times to live count down.
+      renderSoon();
+      entry.retry();
+    },
   };
 }

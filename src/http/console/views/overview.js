@@ -164,8 +164,11 @@ function redundancy(shards) {
 }
 
 /** @param {Overview} overview */
-function healthPanel({ health, findings, shards }) {
-  const { level, title } = HEALTH[health];
+function healthPanel({ health, findings, shards, durability }) {
+  const { level } = HEALTH[health];
+  // A cache may have lost keys although every shard serves.
+  const isHurtCache = durability === "cache" && health === "degraded";
+  const title = isHurtCache ? "The cache serves requests, but needs attention" : HEALTH[health].title;
   const items = findings.map((finding) =>
     h(
       "li",
@@ -196,8 +199,9 @@ function healthPanel({ health, findings, shards }) {
 }
 
 /** @param {Overview} overview */
-function figureTiles({ nodes, shards, samples, durability, backup }) {
-  const sum = (/** @type {"records" | "used_bytes" | "budget_bytes"} */ field) =>
+function figureTiles(overview) {
+  const { nodes, shards, samples, durability, backup, budget_bytes: budget } = overview;
+  const sum = (/** @type {"records" | "used_bytes"} */ field) =>
     shards.reduce((total, shard) => total + (shard[field] ?? 0), 0);
   const inState = (/** @type {ShardState} */ state) => shards.filter((shard) => shard.state === state).length;
   const silent = nodes.filter((node) => node.state === "down" || node.state === "unreachable").length;
@@ -233,14 +237,31 @@ function figureTiles({ nodes, shards, samples, durability, backup }) {
       },
     ),
     tile("Operations", format.compact(rate), "per second"),
+    hitRatioTile(overview),
     tile("Keys", format.compact(sum("records")), `in ${format.plural(shards.length, "shard")}`, { view: "keys" }),
     tile(
       "Memory",
       format.bytes(sum("used_bytes")),
-      `${format.percent(sum("used_bytes") / (sum("budget_bytes") || 1))} of ${format.bytes(sum("budget_bytes"))}`,
+      `${format.percent(sum("used_bytes") / (budget || 1))} of ${format.bytes(budget)}`,
     ),
     tile("Durability", format.capital(durability), durabilityNote),
   ];
+}
+
+/**
+ * The hit ratio of the present reads, or without any, of all.
+ * @param {Overview} overview
+ */
+function hitRatioTile({ samples, databases, failure_misses: failureMisses }) {
+  const hits = databases.reduce((total, database) => total + database.hits, 0);
+  const reads = databases.reduce((total, database) => total + database.misses, hits + failureMisses);
+  const [present, overall] = [samples.at(-1)?.hit_ratio, reads > 0 ? hits / reads : null];
+  if (present != null) return tile("Hit ratio", format.percent(present), `${format.percent(overall)} of all reads`);
+  return tile(
+    "Hit ratio",
+    format.percent(overall),
+    reads > 0 ? `of all reads (${format.compact(reads)})` : "no reads yet",
+  );
 }
 
 /**

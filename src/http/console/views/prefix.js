@@ -1,4 +1,4 @@
-// The form that chooses a database and a prefix, for the watch, or also a pattern, for the browser.
+// The form that chooses a database and a prefix or a pattern, for the browser and the watch.
 
 import * as api from "../api.js";
 import { escape } from "../bytes.js";
@@ -28,15 +28,15 @@ export function scopeHref(view, { database, prefix, match }, key) {
  * @param {...Child} tools
  */
 export function prefixForm({ view, identity, signal, action, again }, ...tools) {
-  const takesPattern = view === "keys";
+  const isSearch = view === "keys";
   const allowed = (/** @type {number} */ database) =>
-    prefixes(identity, takesPattern ? "read" : "watch", database).map(escape);
+    prefixes(identity, isSearch ? "read" : "watch", database).map(escape);
   const usable = DATABASES.filter((database) => allowed(database).length > 0);
   const countable = usable.filter((database) => may(identity, "read", database, new Uint8Array()));
   const input = h("input", {
     class: "mono",
-    "aria-label": takesPattern ? "Key prefix or pattern" : "Key prefix",
-    placeholder: takesPattern ? "Prefix, or a pattern such as user:*:cart" : "Key prefix, such as user:",
+    "aria-label": isSearch ? "Key prefix or pattern" : "Key prefix",
+    placeholder: isSearch ? "Prefix, or a pattern such as user:*:cart" : "Key prefix, such as user:",
     spellcheck: "false",
     autocomplete: "off",
     autocapitalize: "off",
@@ -44,7 +44,11 @@ export function prefixForm({ view, identity, signal, action, again }, ...tools) 
   /** @type {HTMLSelectElement} */
   const select = h("select", {
     "aria-label": "Database",
-    onchange: () => (location.hash = scopeHref(view, { database: Number(select.value) })),
+    onchange() {
+      location.hash = scopeHref(view, { database: Number(select.value) });
+      // The address decides, and the user may yet refuse to leave an edit.
+      select.value = String(current.database);
+    },
   });
   const hint = h("div", { class: "muted" });
   /** @type {Scope} */
@@ -57,7 +61,7 @@ export function prefixForm({ view, identity, signal, action, again }, ...tools) 
     event.preventDefault();
     const { database } = current;
     const text = (input.value ||= fallback(database));
-    const isPattern = takesPattern && /[*?]/.test(text);
+    const isPattern = /[*?]/.test(text);
     if (text === (current.match || current.prefix)) again();
     else location.hash = scopeHref(view, isPattern ? { database, match: text } : { database, prefix: text });
   }
@@ -102,7 +106,7 @@ export function prefixForm({ view, identity, signal, action, again }, ...tools) 
      */
     take(parameters) {
       const database = DATABASES.find((number) => String(number) === parameters.get("database")) ?? usable[0] ?? 0;
-      const match = (takesPattern && parameters.get("match")) || "";
+      const match = parameters.get("match") ?? "";
       current = { database, match, prefix: match ? "" : parameters.get("prefix") || fallback(database) };
       input.value = current.match || current.prefix;
       render();

@@ -1,10 +1,11 @@
 // A live feed of the changes under a prefix.
 
 import * as api from "../api.js";
-import { escape, preview, unescape } from "../bytes.js";
+import { escape, prefixOfPattern, preview, unescape } from "../bytes.js";
 import { coalesce, h, patch } from "../dom.js";
 import * as format from "../format.js";
-import { badge, card, empty, failure, table, time } from "../widgets.js";
+import { prefixes } from "../grants.js";
+import { badge, card, empty, failure, message, prose, table, time } from "../widgets.js";
 import { prefixForm, scopeHref } from "./prefix.js";
 
 /** @import { Column } from "../widgets.js" */
@@ -16,7 +17,7 @@ const MAX_ROWS = 200;
 const PREVIEW = 160;
 
 /** @type {Record<string, Level>} */
-const LEVELS = { put: "notice", delete: "critical", missed: "warning" };
+const LEVELS = { put: "notice", create: "notice", delete: "critical", missed: "warning" };
 
 /** @type {Column<Row>[]} */
 const COLUMNS = [
@@ -30,7 +31,11 @@ const COLUMNS = [
         ? h("a", { href: scopeHref("keys", { database }, escape(key)) }, preview(key, PREVIEW))
         : "Changes to this shard were missed",
   },
-  { title: "Value", class: "mono fill", cell: (row) => preview(row.value, PREVIEW) },
+  {
+    title: "Value",
+    class: "mono fill",
+    cell: (row) => (row.event === "create" ? h("small", { class: "tag" }, "collection") : preview(row.value, PREVIEW)),
+  },
   { title: "Size", class: "number", cell: (row) => format.bytes(row.size) },
   { title: "Version", class: "number", cell: (row) => row.version },
   { title: "Shard", class: "number", cell: (row) => row.shard },
@@ -49,7 +54,7 @@ export function watchView(signal, identity) {
   let rows = [];
   /** What is displayed; it stands still during a pause. @type {Row[]} */
   let shown = [];
-  let [database, prefix, total, state] = [0, "", 0, "Connecting"];
+  let [database, prefix, match, total, state] = [0, "", "", 0, "Connecting"];
   /** @type {unknown} */
   let error;
   let watching = new AbortController();
@@ -74,6 +79,7 @@ export function watchView(signal, identity) {
     watching.abort();
     watching = new AbortController();
     [rows, shown, total] = [[], [], 0];
+    if (!mayWatch()) return enter("Stopped");
     enter("Connecting");
     api.watch(database, unescape(prefix), AbortSignal.any([signal, watching.signal]), {
       started: () => enter("Live"),
@@ -87,19 +93,32 @@ export function watchView(signal, identity) {
     });
   }
 
+  function mayWatch() {
+    return prefixes(identity, "watch", database).length > 0;
+  }
+
+  function hint() {
+    if (!mayWatch())
+      return prose(`Watching needs the permission \`watch\`, which your roles do not give in database ${database}.`);
+    if (!match || match === `${prefix}*`) return null;
+    const keys = prefix ? ["all keys that begin with ", h("code", {}, prefix)] : ["all keys"];
+    return ["A watch takes a prefix and no pattern, so it shows the changes of ", ...keys, "."];
+  }
+
   function render() {
     if (!pause.checked) shown = rows.toReversed();
     const title =
       format.plural(total, "change") + (total > MAX_ROWS ? `, of which the last ${MAX_ROWS} are shown` : "");
     const status =
       state === "Live" && !pause.checked ? badge("ok", state) : badge("neutral", state === "Live" ? "Paused" : state);
+    const note = hint();
     const waiting = state === "Live" && empty("Writes, deletions, evictions and expiries appear here as they happen.");
     patch(
       feed,
       card(
         title,
         status,
-        h("div", {}, Boolean(error) && failure(error)),
+        h("div", {}, note && message("notice", ...note), Boolean(error) && failure(error)),
         shown.length ? table(COLUMNS, shown) : waiting,
       ),
     );
@@ -108,7 +127,8 @@ export function watchView(signal, identity) {
   return {
     element: h("div", { class: "stack" }, form.element, feed),
     navigate(parameters) {
-      ({ database, prefix } = form.take(parameters));
+      ({ database, prefix, match } = form.take(parameters));
+      if (match) prefix = prefixOfPattern(match);
       form.count();
       start();
     },

@@ -34,6 +34,7 @@ const FILES: &[(&str, &[u8])] = embed![
     "main.js",
     "shell.js",
     "theme.js",
+    "unsaved.js",
     "vendor/uPlot.LICENSE",
     "vendor/uPlot.iife.min.js",
     "vendor/uPlot.min.css",
