@@ -35,9 +35,12 @@ async fn counter(client: &Client, name: &str) -> u64 {
 }
 
 async fn until(condition: impl AsyncFn() -> bool) {
-    timeout(WAIT_TIMEOUT, async { while !condition().await {} })
-        .await
-        .unwrap();
+    let waiting = async {
+        while !condition().await {
+            tokio::task::yield_now().await;
+        }
+    };
+    timeout(WAIT_TIMEOUT, waiting).await.unwrap();
 }
 
 #[test]
@@ -199,6 +202,7 @@ fn nothing_that_a_client_remembers_outlives_a_cluster_that_is_initialised_again(
             .await
             .unwrap()
             .exactly_once();
+        let live = client.live_map::<generation_client::cache::Utf8>("").start_lazy();
         // The same shards, fewer, and more.
         for shards in [4, 1, 3] {
             for _ in 0..20 {
@@ -214,6 +218,8 @@ fn nothing_that_a_client_remembers_outlives_a_cluster_that_is_initialised_again(
             let token = running.token().clone();
             let scan = client.keys().page_size(1);
             let cursor = scan.page(scan.first()).await.unwrap().next.unwrap();
+
+            until(async || live.contains_key("b")).await;
 
             site.stop(1);
             std::fs::remove_dir_all(site.path("data-1")).unwrap();
@@ -233,6 +239,7 @@ fn nothing_that_a_client_remembers_outlives_a_cluster_that_is_initialised_again(
             assert_eq!(client.get("config").await.unwrap().value().unwrap(), "new");
             assert_eq!(cached().await.value().unwrap(), "new");
             assert_eq!(client.map().await.unwrap().shards.len(), shards);
+            until(async || live.entries().iter().map(|(_, value)| value.as_str()).eq(["new"; 2])).await;
             assert_eq!(client.incr("a", 1).await.unwrap().counter, 1);
             let refusal = scan.page(cursor).await.unwrap_err().to_string();
             assert!(refusal.contains("start the scan again"), "{refusal}");

@@ -1,5 +1,6 @@
 //! Shards that are split in real clusters, under their clients and through failures.
 
+mod copies;
 mod quotas;
 mod watches;
 
