@@ -55,6 +55,10 @@ pub struct RegistrationGuide;
 #[doc = include_str!("../../docs/atomic.md")]
 pub struct AtomicGuide;
 
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/etcd.md")]
+pub struct EtcdGuide;
+
 /// The root of the workspace.
 pub fn workspace_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
