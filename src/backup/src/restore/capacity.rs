@@ -54,6 +54,8 @@ struct Loads {
     shards: Vec<Load>,
     /// The same by shard and database.
     parts: BTreeMap<(u16, u8), Load>,
+    /// By database: the bytes that are added to the cost of each entry.
+    surcharges: [u64; DATABASES as usize],
 }
 
 /// What a restore will write.
@@ -223,6 +225,7 @@ impl Demand {
         }
         self.check_pins(source, target)?;
         let mut freed = Loads::new(&self.map, client.placement())?;
+        freed.surcharges = self.databases.map(|database| database.surcharge());
         let mut shrinkage = Loads::new(&self.map, client.placement())?;
         let counters = Counters::take(client, &self.map).await;
         let parts = QuotaParts::new(&self.map, client.placement().founding());
@@ -428,6 +431,7 @@ impl Loads {
             table: slot_table(map)?,
             shards: vec![Load::default(); map.shards.len()],
             parts: BTreeMap::new(),
+            surcharges: Default::default(),
         })
     }
 
@@ -443,6 +447,7 @@ impl Loads {
     /// Adds an entry that costs `bytes`, and returns its shard.
     fn add(&mut self, database: u8, key: &[u8], bytes: u64) -> u16 {
         let shard = self.table.shard_of_slot(self.placement.slot_of(database, key));
+        let bytes = bytes + self.surcharges[usize::from(database)];
         self.shards[usize::from(shard)].add(bytes);
         self.parts.entry((shard, database)).or_default().add(bytes);
         shard
