@@ -77,6 +77,7 @@ function settings({ databases, findings }, number) {
         ["Placement", placement(found)],
         ["Leader", leader(found)],
         ["Policy", found.policy],
+        ["Ordered", found.ordered ? "yes" : "no"],
         ["Keys", format.count(found.keys)],
         ["Memory", h("span", {}, memory(found))],
       ])
