@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use generation_proto::{NoticeKind, Status};
+use generation_proto::{NoticeKind, Operation, Status};
 use generation_sim::NodeSetup;
 
 use crate::common::*;
@@ -22,7 +22,7 @@ fn an_expiry_is_reported_within_a_second_beside_counters_that_expire_all_the_tim
     for setup in [setup, replicated] {
         let (mut sim, lane) = one_node(1, &setup);
         eventually(&mut sim, |sim| {
-            (status(&put(sim, lane, b"up", b"")) == Status::Ok).then_some(())
+            (status(&call(sim, lane, Operation::Put { key: b"up", value: b"" })) == Status::Ok).then_some(())
         });
         // Every page has entries that expire in each of the next seconds.
         for batch in 0..1_000 {
