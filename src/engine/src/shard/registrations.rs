@@ -18,7 +18,7 @@ use std::collections::VecDeque;
 use generation_mutants::mutants::{Mutant, active};
 
 use super::undo::Stamp;
-use super::{MAX_EXPIRY_MS, Shard, valid_key};
+use super::{EntryRef, MAX_EXPIRY_MS, Shard, valid_key};
 use crate::arena::Ref;
 use crate::command::Outcome;
 use crate::entries::Pin;
@@ -58,10 +58,11 @@ impl Shard {
         shortest.is_some_and(|ttl_ms| now_ms >= self.time_ms + u64::from(ttl_ms) / HEARTBEAT_DIVISOR)
     }
 
-    /// Returns whether the entry with this key and version is a registration that gets a grace. A clock that is past its expiry does not
-    /// show that it will expire.
-    pub fn is_registered(&self, key: &[u8], version: Version) -> bool {
-        !self.registrations.is_empty() && self.registrations.contains((self.hash(key), version))
+    /// Returns whether a listing has to leave an entry out, because the clock `now_ms` is past its expiry. That never holds for a
+    /// registration, to which the next log entry may give a grace.
+    #[inline]
+    pub fn is_expired_by_clock(&self, key: &[u8], entry: &EntryRef<'_>, now_ms: u64) -> bool {
+        (1..=now_ms).contains(&entry.expires_at_ms) && !self.registrations.contains((self.hash(key), entry.version))
     }
 
     /// Applies a `Register` command.

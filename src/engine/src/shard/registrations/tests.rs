@@ -138,6 +138,9 @@ fn an_outage_renews_the_registrations_that_were_alive_before_it() {
         log(&mut machine, after_ms, &[]);
     }
     assert_eq!(expiry(&machine, b"alive"), Some(9_000), "a third is no outage");
+    let shard = machine.shard();
+    let is_left_out = |key: &[u8]| shard.is_expired_by_clock(key, &shard.peek(key).unwrap(), START_MS + 20_000);
+    assert!(!is_left_out(b"alive") && is_left_out(b"lock"));
     let expire = Command::Expire {
         hash: machine.shard().hash(b"alive"),
         version: Version::new(1, 1),

@@ -263,8 +263,7 @@ impl Executor<'_> {
             scan.prefix,
             (scan.limit as usize, limits.page_bytes, limits.page_work),
             |key, entry| {
-                // The next log entry may give a registration its grace.
-                if (1..=time.now_ms).contains(&entry.expires_at_ms) && !state.is_registered(key, entry.version) {
+                if state.is_expired_by_clock(key, &entry, time.now_ms) {
                     late = true;
                     return;
                 }

@@ -52,7 +52,7 @@ impl Executor<'_> {
         let mut count = 0;
         let mut late = false;
         let last = state.scan_ordered(keys, limits.page_work, |key, entry| {
-            if entry.expires_at_ms != 0 && entry.expires_at_ms <= time.now_ms {
+            if state.is_expired_by_clock(key, &entry, time.now_ms) {
                 late = true;
                 return ControlFlow::Continue(());
             }

@@ -42,8 +42,8 @@ fn find(state: &Shard, scan: &Scan<'_>, page_work: usize, now_ms: u64) -> (Delet
     let limit = scan.limit as usize;
     let mut count = 0;
     let mut is_late = false;
-    let next = state.scan(cursor, scan.prefix, limit, usize::MAX, limit, |_, entry| {
-        let is_due = (1..=now_ms).contains(&entry.expires_at_ms);
+    let next = state.scan(cursor, scan.prefix, limit, usize::MAX, limit, |key, entry| {
+        let is_due = state.is_expired_by_clock(key, &entry, now_ms);
         is_late |= is_due;
         count += u32::from(!is_due);
     });
