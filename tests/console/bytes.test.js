@@ -53,3 +53,21 @@ test("JSON is indented without changing its numbers, strings or names", () => {
   assert.equal(tokens.map((token) => token.text).join(""), lines.join("\n"));
   assert.equal(bytes.jsonTokens("{nope}"), null);
 });
+
+test("only a value that seems meant as JSON is checked", () => {
+  const isMistake = (pair) => bytes.jsonMistake(...pair.map(bytes.fromText)) !== null;
+  const pairs = [
+    ["", "{a}"],
+    ["[1]", "1,"],
+    ["[1]", "[2]"],
+    ["[INFO] up", "[INFO] down"],
+    ["", "text"],
+    ["12", "twelve"],
+  ];
+  assert.deepEqual(pairs.map(isMistake), [true, true, false, false, false, false]);
+});
+
+test("the prefix of a pattern ends before its first wildcard", () => {
+  const patterns = ["w:*", "a?c*", "*", "a[bc]*", String.raw`a\x2ab*`, String.raw`a\*b*`];
+  assert.deepEqual(patterns.map(bytes.prefixOfPattern), ["w:", "a", "", "a", String.raw`a\x2ab`, "a"]);
+});

@@ -1,65 +1,38 @@
-// The console in Chromium, against one real cluster of three nodes. The tests run in order, and the last ones kill nodes.
+// The console in Chromium, against one real store of three nodes. The tests run in order, and the last ones kill nodes.
 
 import assert from "node:assert/strict";
-import { once } from "node:events";
-import { readFile, readdir, stat, writeFile } from "node:fs/promises";
-import { createServer, get, request } from "node:http";
+import { readFile, readdir, stat } from "node:fs/promises";
+import { get } from "node:http";
 import { join } from "node:path";
-import { after, afterEach, before, describe, test } from "node:test";
+import { describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { PROXY_NAME, TIMEOUT_MS, launch, openPage } from "./browser.js";
-import { ROOT, startCluster, startProxy } from "./cluster.js";
+import { accessTests } from "./access.js";
+import { TIMEOUT_MS, openPage } from "./browser.js";
+import { ROOT } from "./cluster.js";
+import {
+  SCRIPT,
+  browser,
+  button,
+  cluster,
+  configure,
+  during,
+  origin,
+  page,
+  path,
+  put,
+  putAll,
+  read,
+  region,
+  see,
+  useCluster,
+  visit,
+} from "./fixture.js";
+import { keyTests, pageTests } from "./keys.js";
 import { largeOverview } from "./large.js";
 
-const SCRIPT = "<script>alert(1)</script><img src=x onerror=alert(2)>";
-
-let cluster, browser, origin, page, faults;
-
-const path = (key) => `/v1/kv?key=${encodeURIComponent(key)}`;
-const read = async (key) => (await cluster.fetch(path(key))).text();
-const button = (name, scope = page) => scope.getByRole("button", { name, exact: true });
-const region = (name) => page.getByRole("region", { name, exact: true });
-const see = (text, scope = page) => scope.getByText(text).first().waitFor();
-const value = () => page.getByRole("group", { name: "Value" });
-const visit = (view, parameters = {}) => page.goto(`${origin}/console/#/${view}?${new URLSearchParams(parameters)}`);
-
-async function put(key, body, query = "") {
-  const response = await cluster.fetch(path(key) + query, { method: "PUT", body });
-  assert.ok(response.ok, await response.text());
-}
-
-async function putAll(entries, database = 0) {
-  for (let at = 0; at < entries.length; at += 1000) {
-    const body = JSON.stringify({ operations: entries.slice(at, at + 1000).map((entry) => ({ op: "put", ...entry })) });
-    const response = await cluster.fetch(`/v1/batch?database=${database}&timeout=1m`, { method: "POST", body });
-    assert.ok((await response.json()).results.every((result) => result.found));
-  }
-}
-
-async function configure(node, change) {
-  const file = join(cluster.directory, `.generation/node-${node}.toml`);
-  await writeFile(file, change(await readFile(file, "utf8")));
-}
-
-/** Repeats `work` until `condition` is fulfilled. */
-async function during(condition, work) {
-  let isDone = false;
-  const done = condition.finally(() => (isDone = true));
-  done.catch(() => {});
-  while (!isDone) await Promise.all([work(), sleep(20)]);
-  return done;
-}
-
-describe("console", { timeout: 15 * TIMEOUT_MS }, () => {
-  before(async () => {
-    browser = await launch();
-    cluster = await startCluster("--nodes", "3");
-    origin = cluster.nodes[0].http;
-    ({ page, faults } = await openPage(browser, origin));
-  });
-  after(() => Promise.all([browser?.close(), cluster?.stop()]));
-  afterEach(() => assert.deepEqual(faults.splice(0), []));
+describe("a store", { timeout: 15 * TIMEOUT_MS }, () => {
+  useCluster("--nodes", "3");
 
   test("every file is embedded, and confined by the content security policy", async () => {
     const directory = join(ROOT, "src/http/console");
@@ -159,261 +132,9 @@ describe("console", { timeout: 15 * TIMEOUT_MS }, () => {
     assert.equal(await isDark(), false);
   });
 
-  test("markup in keys and values stays text, in the browser and in the watch", async () => {
-    await visit("watch", { prefix: "<" });
-    await see("Live");
-    await put(SCRIPT, SCRIPT);
-    await page.getByRole("link", { name: SCRIPT }).waitFor();
-    assert.equal(await page.getByRole("cell", { name: SCRIPT }).count(), 2);
-    assert.equal(await page.locator("main img, main script").count(), 0);
-    await page.getByRole("link", { name: SCRIPT }).click();
-    assert.equal(await value().textContent(), SCRIPT);
-    await page.locator(".key-list").getByRole("link", { name: SCRIPT }).waitFor();
-    assert.equal(await page.locator("main img, main script").count(), 0);
-  });
-
-  test("keys are listed by prefix, a page at a time", async () => {
-    await putAll(Array.from({ length: 2100 }, (_, n) => ({ key: `user:${n}`, value: "x" })));
-    await page.getByLabel("Key prefix").fill("user:");
-    await page.keyboard.press("Enter");
-    await region("2,000 keys, and more").waitFor();
-    await button("Load more").click();
-    await region("2,100 keys").waitFor();
-    await button("Show 200 more of 1,900").click();
-    await page.getByRole("link", { name: "user:399", exact: true }).waitFor();
-    await page.getByRole("link", { name: "user:0", exact: true }).focus();
-    await page.keyboard.press("ArrowDown");
-    await page.keyboard.press("Enter");
-    await region("Entry").getByRole("heading", { name: "user:1", exact: true }).waitFor();
-  });
-
-  test("another database has a tree with sizes and times to live, patterns, and deletion by prefix", async () => {
-    const entries = [
-      { key: "shop:cart:1", value: "x".repeat(2048), ttl_ms: 36_000_000 },
-      { key: "shop:cart:2", value: "x".repeat(1024) },
-      { key: "shop:name", value: "x" },
-      { key: "top", value: "other database" },
-    ];
-    await putAll(entries, 3);
-    await visit("keys", { database: 2 });
-    await see("Database 2 has no keys.");
-    await page.getByRole("link", { name: "Database 3 has 4 keys" }).click();
-    const row = (name) => page.locator(".key-row", { hasText: name });
-    await page.getByRole("button", { name: /^shop: ?3$/ }).press("ArrowRight");
-    await see("3 KiB", row("cart:"));
-    await row("cart:").getByRole("button", { expanded: false }).click();
-    await see("10 h", row("2 KiB"));
-    await button("List").click();
-    await button("Sort by Size").click();
-    assert.deepEqual(await page.locator(".key-list a").allTextContents(), [
-      "shop:cart:1",
-      "shop:cart:2",
-      "top",
-      "shop:name",
-    ]);
-    await button("Tree").click();
-
-    await page.getByLabel("Key prefix").fill("*:cart:?");
-    await page.keyboard.press("Enter");
-    await region("2 keys").waitFor();
-    assert.equal(await page.locator("[aria-label^=Delete]").count(), 0, "a prefix has more keys than the pattern");
-
-    await page.getByLabel("Database").selectOption("0");
-    await page.getByLabel("Database").selectOption("3");
-    await page.getByRole("link", { name: "top" }).click();
-    await see("other database", value());
-    await put("shop:kept", "in database 0");
-    await row("shop:").hover();
-    await button("Delete shop:").click();
-    await see("Delete 3 keys?");
-    await button("Delete", page.getByRole("dialog")).click();
-    await see("Deleted 3 keys.");
-    await region("1 key").waitFor();
-    assert.equal(await read("shop:kept"), "in database 0");
-  });
-
-  test("no view is wider than a phone", async () => {
-    await page.setViewportSize({ width: 375, height: 700 });
-    for (const [view, text] of [
-      ["overview", "Nodes up"],
-      ["nodes", "Node 3"],
-      ["watch", "Live"],
-      ["keys", "Version"],
-    ]) {
-      await visit(view, { key: "hot" });
-      await see(text);
-      await page.waitForFunction(() => document.documentElement.scrollWidth <= 375);
-    }
-    await page.setViewportSize({ width: 1440, height: 900 });
-  });
-
-  test("a value is shown as JSON, text or hex, and downloaded", async () => {
-    const json = '{"id":12345678901234567890}';
-    await put("doc", json);
-    await visit("keys", { key: "doc" });
-    await see("12345678901234567890", value());
-    assert.equal(await value().textContent(), '{\n  "id": 12345678901234567890\n}');
-    await button("Text").click();
-    assert.equal(await value().textContent(), json);
-    await button("Hex").click();
-    assert.match(await value().textContent(), /^00000000 {2}7b 22 69 64/);
-    const [download] = await Promise.all([page.waitForEvent("download"), button("Download").click()]);
-    assert.equal(await readFile(await download.path(), "utf8"), json);
-  });
-
-  test("collections are listed with their types, and shown a page at a time", async () => {
-    const entry = { id: "1-1", fields: [{ field: "f", value: SCRIPT }] };
-    const lines = [
-      { key: "typed:list", type: "list", items: Array.from({ length: 250 }, (_, n) => ({ value: `job ${n}` })) },
-      { key: "typed:zset", type: "zset", items: [{ member_b64: "/w==", score: "1.5" }] },
-      { key: "typed:stream", type: "stream", items: [entry, { record: "group", group: "workers", last_id: "0-0" }] },
-    ];
-    await writeFile(join(cluster.directory, "typed.ndjson"), lines.map((line) => JSON.stringify(line)).join("\n"));
-    await cluster.run("kv", "import", "typed.ndjson");
-    const cell = (name) => region("Entry").getByRole("cell", { name, exact: true }).waitFor();
-    await visit("keys", { prefix: "typed:", key: "typed:list" });
-    await page.locator(".key-list .tag").getByText("zset").waitFor();
-    await cell("job 99");
-    await button("Next").click();
-    await cell("job 100");
-    await button("Last").click();
-    await see("Items 201 to 250 of 250");
-    await button("Back").click();
-    await cell("job 100");
-    assert.equal(await button("Edit", region("Entry").locator("header")).count(), 0);
-    await page.getByRole("link", { name: "typed:zset" }).click();
-    await cell(String.raw`\xff`);
-    await cell("1.5");
-    await page.getByRole("link", { name: "typed:stream" }).click();
-    await cell(`f: ${SCRIPT}`);
-    await cell("workers");
-    assert.equal(await page.locator("main img, main script").count(), 0);
-    await visit("keys", { key: "doc" });
-    await cluster.run("kv", "delete", "--prefix", "typed:");
-  });
-
-  test("a key and a value of any bytes can be created, but not over an existing key", async () => {
-    const key = String.raw`../a b+%&#\xff`;
-    for (const outcome of [/^00000000 {2}00 ff 0d 0a/, "Not saved: this key already exists"]) {
-      await button("New key").click();
-      await page.getByLabel("Key", { exact: true }).fill(key);
-      await button("Hex").click();
-      await page.getByRole("textbox", { name: "Value" }).fill("00 ff 0d 0a");
-      await button("Save").click();
-      await see(outcome);
-    }
-    const stored = await cluster.fetch("/v1/kv?key=..%2Fa%20b%2B%25%26%23%FF");
-    assert.deepEqual([...new Uint8Array(await stored.arrayBuffer())], [0, 255, 13, 10]);
-  });
-
-  test("an edit never replaces an unseen change, and keeps the expiry", async () => {
-    await put("shared", "first", "&ttl=1h");
-    await visit("keys", { key: "shared" });
-    await see("first", value());
-    await button("Edit").click();
-    await page.getByRole("textbox", { name: "Value" }).fill("mine");
-    await put("shared", "theirs", "&ttl=1h");
-    await button("Save").click();
-    await see(/Not saved: the key has changed.*theirs/);
-    assert.equal(await read("shared"), "theirs");
-    await button("Overwrite").click();
-    await see("mine", value());
-    const stored = await cluster.fetch(path("shared"));
-    assert.equal(await stored.text(), "mine");
-    assert.ok(Number(stored.headers.get("Generation-Ttl-Ms")) > 3_000_000);
-  });
-
-  test("an edit changes only what was edited", async () => {
-    const body = JSON.stringify({ then: [{ op: "get", key: "lock" }] });
-    const stored = async () => (await (await cluster.fetch("/v1/txn", { method: "POST", body })).json()).results[0];
-    const edit = async (change) => {
-      await button("Edit").click();
-      await change();
-      await button("Save").click();
-      await button("Edit").waitFor();
-      const entry = await stored();
-      return [entry.value, entry.pinned, entry.expires_at_ms];
-    };
-    await put("lock", "old", "&ttl=1h&pin=true");
-    const first = (await stored()).expires_at_ms;
-    await visit("keys", { key: "lock" });
-    await region("Entry").getByText("Pinned", { exact: true }).waitFor();
-    assert.deepEqual(await edit(() => page.getByRole("textbox", { name: "Value" }).fill("new")), ["new", true, first]);
-    const [text, isPinned, second] = await edit(() => page.getByLabel("Time to live", { exact: true }).fill("2h"));
-    assert.deepEqual([text, isPinned, second > first], ["new", true, true]);
-    assert.deepEqual(await edit(() => page.getByLabel("Pinned").uncheck()), ["new", undefined, second]);
-    await visit("keys", { key: "shared" });
-    await see("mine", value());
-  });
-
-  test("the console works through nginx, also if a proxy changes the host", async () => {
-    const proxy = await startProxy(cluster);
-    // Unlike an address of loopback, a name is no secure origin, so the browser sends no Sec-Fetch-Site.
-    const renamer = createServer((incoming, outgoing) => {
-      const { method, url, headers } = incoming;
-      const options = { method, headers: { ...headers, host: "127.0.0.1" } };
-      const passed = request(`http://127.0.0.1:${proxy.port}${url}`, options, (response) =>
-        response.pipe(outgoing.writeHead(response.statusCode, response.headers)),
-      );
-      incoming.pipe(passed.on("error", () => outgoing.destroy()));
-    });
-    await once(renamer.listen(0, "127.0.0.1"), "listening");
-    try {
-      for (const front of [`http://127.0.0.1:${proxy.port}`, `http://${PROXY_NAME}:${renamer.address().port}`]) {
-        const behind = await openPage(browser, front);
-        await put("proxied", "old");
-        await behind.page.goto(`${front}/#token=${cluster.token}`);
-        await see("3 / 3", behind.page);
-        await behind.page.goto(`${front}/console/#/keys?prefix=proxied&key=proxied`);
-        await behind.page.getByLabel("Live", { exact: true }).check();
-        await see("old", behind.page);
-        await put("proxied", "watched");
-        await see("watched", behind.page);
-        await button("Edit", behind.page).click();
-        await behind.page.getByRole("textbox", { name: "Value" }).fill(front);
-        await button("Save", behind.page).click();
-        await button("Edit", behind.page).waitFor();
-        assert.equal(await read("proxied"), front);
-        // Browsers report that they ignore this header on such an origin.
-        assert.deepEqual(
-          behind.faults.filter((fault) => !fault.includes("Cross-Origin-Opener-Policy")),
-          [],
-        );
-        await behind.page.context().close();
-      }
-    } finally {
-      renamer.close().closeAllConnections();
-      await proxy.stop();
-    }
-  });
-
-  test("a deletion is confirmed, and never removes an unseen change", async () => {
-    await put("shared", "newer");
-    for (const [outcome, status] of [
-      ["Not deleted", 200],
-      ["The key was deleted", 404],
-    ]) {
-      await button("Delete").click();
-      await button("Delete", page.getByRole("dialog")).click();
-      await see(outcome);
-      assert.equal((await cluster.fetch(path("shared"))).status, status);
-    }
-  });
-
-  test("a live list and its entry follow the changes", async () => {
-    await put("live:a", "old");
-    await visit("keys", { prefix: "live:", key: "live:a" });
-    await see("old", value());
-    await page.getByLabel("Live", { exact: true }).check();
-    await region("1 key").waitFor();
-    await put("live:a", "new");
-    await put("live:b", "x");
-    await see("new", value());
-    await region("2 keys").waitFor();
-    await cluster.fetch(path("live:a"), { method: "DELETE" });
-    await see("This key does not exist");
-    await region("1 key").waitFor();
-  });
+  keyTests();
+  pageTests();
+  accessTests();
 
   test("hot keys, large values and slow requests are listed", async () => {
     await put("large", "x".repeat(300_000));
@@ -428,27 +149,6 @@ describe("console", { timeout: 15 * TIMEOUT_MS }, () => {
       await Promise.all([resumed, ...Array.from({ length: 10 }, (_, n) => put(`user:${n}`, "slow"))]);
       await sleep(1000);
     });
-  });
-
-  test("a token sees what its roles allow, until it is revoked", async () => {
-    await cluster.run("access", "role", "set", "reader", "--grant", "read:live:");
-    const { token } = JSON.parse(await cluster.run("access", "token", "create", "guest", "--role", "reader", "--json"));
-    const guest = await openPage(browser, origin);
-    await guest.page.goto(`${origin}/console/#token=${token}`);
-    await see("Nodes up", guest.page);
-    assert.ok(!guest.page.url().includes(token));
-    await guest.page.getByRole("link", { name: "Diagnostics" }).click();
-    await see("only administrators", guest.page);
-    await guest.page.getByRole("link", { name: "Keys", exact: true }).click();
-    await guest.page.getByRole("link", { name: "live:b" }).click();
-    await button("Download", guest.page).waitFor();
-    assert.equal(await guest.page.getByRole("button", { name: /Edit|Delete|New key/ }).count(), 0);
-    await guest.page.goto(`${origin}/console/#/keys?key=doc`);
-    await guest.page.getByRole("region", { name: "Entry" }).getByRole("alert").waitFor();
-    await cluster.run("access", "token", "revoke", "guest");
-    await guest.page.getByLabel("Access token").waitFor();
-    assert.deepEqual(guest.faults, []);
-    await guest.page.close();
   });
 
   test("the map holds 100 nodes and 1,024 shards, and works by keyboard", async () => {
@@ -521,7 +221,7 @@ describe("console", { timeout: 15 * TIMEOUT_MS }, () => {
     await see(/3 (is|are) up again/);
   });
 
-  test("a client certificate signs in without a token", async () => {
+  test("a client certificate signs in and writes without a token, and a browser without one is asked for a token", async () => {
     const secure = cluster.nodes[2].http.replace("http:", "https:");
     const [certPath, keyPath] = ["pem", "key"].map((type) =>
       join(cluster.directory, `.generation/certs/client.${type}`),
@@ -531,8 +231,23 @@ describe("console", { timeout: 15 * TIMEOUT_MS }, () => {
     await holder.page.goto(secure);
     await see("3 / 3", holder.page);
     assert.equal(await button("Sign out", holder.page).count(), 0);
+    await holder.page.goto(`${secure}/console/#/keys?prefix=certified`);
+    await button("New key", holder.page).click();
+    await holder.page.getByRole("textbox", { name: "Value" }).fill("by certificate");
+    await button("Save", holder.page).click();
+    await button("Edit", holder.page).waitFor();
+    assert.equal(await read("certified"), "by certificate");
     assert.deepEqual(holder.faults, []);
     await holder.page.context().close();
+
+    const stranger = await openPage(browser, secure, { ignoreHTTPSErrors: true });
+    await stranger.page.goto(secure);
+    await stranger.page.getByLabel("Access token").fill(cluster.token);
+    assert.equal(await stranger.page.getByRole("alert").count(), 0);
+    await button("Sign in", stranger.page).click();
+    await button("Sign out", stranger.page).waitFor();
+    assert.deepEqual(stranger.faults, []);
+    await stranger.page.context().close();
   });
 
   test("backups, joins and moves are events", async () => {
