@@ -350,8 +350,8 @@ fn a_step_of_a_deletion_by_prefix_moves_no_more_entries_than_one_write() {
 
 #[test]
 fn a_step_with_found_keys_deletes_those_with_the_prefix_however_far_apart_they_are() {
-    // With the second mask, hashes collide.
-    for mask in [u64::MAX, 0xffc << 52] {
+    // With the second mask, six keys share each hash. A step examines all of them, so it deletes fewer.
+    for (mask, steps) in [(u64::MAX, 2), (0xffc << 52, 8)] {
         let mut machine = machine(Policy::Lru, mask);
         fill(&mut machine, 0, 0..MANY);
         let mut counts = Vec::new();
@@ -379,7 +379,7 @@ fn a_step_with_found_keys_deletes_those_with_the_prefix_however_far_apart_they_a
             next = deleted.next;
         }
         machine.check();
-        assert!(counts.iter().sum::<u32>() == 256 && counts.len() <= 7, "{counts:?}");
+        assert_eq!((counts.iter().sum::<u32>(), counts.len()), (256, steps));
         assert_eq!(machine.shard().stats().records, u64::from(MANY - 256));
     }
 }
