@@ -24,7 +24,6 @@ use crate::command::Outcome;
 use crate::entries::Pin;
 use crate::registrations::{MAX_REGISTRATIONS, Name};
 use crate::store::Lifetime;
-use crate::version::Version;
 
 /// A gap is an outage for a registration if it is longer than its time to live divided by this.
 const OUTAGE_DIVISOR: u64 = 3;
