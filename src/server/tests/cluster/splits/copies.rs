@@ -61,7 +61,7 @@ async fn tagged(client: &Client, shard: u16) -> String {
 #[test]
 fn copies_stay_right_through_gaps_in_a_parent_and_in_a_child() {
     const KEYS: usize = 200;
-    let cluster = start("--nodes 1 --shards 1 --durability memory");
+    let cluster = start("--nodes 1 --shards 1");
     let api = Api::of(&cluster, 1);
     block_on(async {
         let client = connect(&cluster.config()).await.exactly_once();
