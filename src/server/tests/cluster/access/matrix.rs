@@ -528,8 +528,10 @@ fn http_allows_each_role_what_it_is_granted_until_it_is_revoked() {
             check(&format!("HTTP, with the token {token:?}"), who, |case| {
                 let line = case.http.as_ref()?;
                 let (status, rest) = https.call(line);
+                // Only a request that is permitted reaches the shard that refuses it so.
+                let is_refused_by_shard = rest.contains("wrong_type") || rest.contains("is not ordered");
                 assert!(
-                    [200, 201, 204, 403, 404].contains(&status) || rest.contains("wrong_type"),
+                    [200, 201, 204, 403, 404].contains(&status) || is_refused_by_shard,
                     "{who}: {line}: {status} {rest}"
                 );
                 assert!(!rest.contains("unknown_route"), "{line}");
