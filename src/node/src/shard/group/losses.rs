@@ -26,6 +26,9 @@ use generation_raft::shards::Shards;
 /// For how long the last loss of a shard is reported.
 const RETENTION: Duration = Duration::from_hours(24);
 
+/// For how long a recreated shard is left out of estimates. The shards of one node are recreated in several rounds.
+const REFILL: Duration = Duration::from_mins(1);
+
 /// The last loss of one shard.
 #[derive(Debug)]
 struct Loss {
@@ -107,8 +110,11 @@ impl Ledger {
         let mut held_entries = 0;
         let mut held_slots = 0;
         for (number, replica) in replicas.replicas() {
-            let is_intact = records.shard(number).is_some_and(|shard| !shard.is_forming());
-            if is_intact && recreated.iter().all(|shard| shard.number != number) {
+            let last = self.last.get(&number);
+            let is_refilling = last.is_some_and(|loss| now.saturating_duration_since(loss.at) < REFILL)
+                || recreated.iter().any(|shard| shard.number == number);
+            // A replica that does not vote is still receiving its entries.
+            if !is_refilling && replica.votes_for_good() {
                 held_entries += replica.machine().with(|machine| sharded_entries(machine.shard()));
                 held_slots += slots_of(number);
             }
