@@ -35,6 +35,7 @@ static ALLOCATOR: generation_allocator::Allocator = generation_allocator::Alloca
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
+    system::allow_more_files();
     let stop = Arc::new(AtomicBool::new(false));
     for signal in [signal_hook::consts::SIGINT, signal_hook::consts::SIGTERM] {
         // The first signal ends the run and prints what was measured; the second ends the program.

@@ -45,11 +45,10 @@ use std::time::Duration;
 
 use clap::Parser;
 use generation_bench::peers::generation_program;
-use generation_bench::{console, errln, out, outln};
+use generation_bench::{console, errln, out, outln, system};
 use generation_client::ClientConfig;
 use generation_cluster_load::LoadError;
 use generation_cluster_load::program::Program;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use cleanup::Cleanup;
 use hosts::Hosts;
@@ -164,7 +163,7 @@ fn perform(args: &Args) -> Result<bool, Failure> {
         out!("{}", hosts::file::EXAMPLE);
         return Ok(true);
     }
-    more_files();
+    system::allow_more_files();
     if let Some(timeout_s) = args.worker {
         hosts::worker::serve(Duration::from_secs(timeout_s), &catch_signals()?)
             .map_err(LoadError::system("cannot start the worker"))?;
@@ -296,17 +295,4 @@ fn publish(args: &Args, report: &impl Outcome, warnings: Vec<String>, stop: &Ato
         std::fs::write(path, page).map_err(LoadError::system(&path.display().to_string()))?;
     }
     Ok(verdict.passed)
-}
-
-/// Raises the limit on open files as far as it may be: each client has a socket.
-fn more_files() {
-    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    // Where that is refused, fewer clients connect, and the report says so.
-    let _ = setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: maximum,
-            maximum,
-        },
-    );
 }

@@ -7,8 +7,23 @@ mod memory;
 use std::fs;
 use std::path::Path;
 
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
 pub use environment::Environment;
 pub use memory::available_memory_bytes;
+
+/// Raises the limit on open files as far as it may be, because each connection has a socket.
+pub fn allow_more_files() {
+    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
+    // Where that is refused, the connection that finds no file says so.
+    let _ = setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    );
+}
 
 /// Processor time a server has used since its start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -136,9 +136,14 @@ impl<P: StreamProtocol> StreamTarget<P> {
         }
         self.flush()?;
         let mut answers = Vec::new();
-        let deadline = Instant::now() + CONNECT_TIMEOUT;
+        let mut deadline = Instant::now() + CONNECT_TIMEOUT;
         while answers.len() < self.connections.len() && Instant::now() < deadline {
+            let before = answers.len();
             self.poll(Duration::from_millis(100), &mut answers)?;
+            // A server that goes on answering may take any time for many connections.
+            if answers.len() > before {
+                deadline = Instant::now() + CONNECT_TIMEOUT;
+            }
         }
         let message = if answers
             .iter()

@@ -3,6 +3,7 @@
 use std::process::{Command, Output};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use generation_bench::compare::{count_keys, load_keys};
 use generation_bench::peers::{DevSettings, Durability, Server};
@@ -10,6 +11,7 @@ use generation_bench::report::Report;
 use generation_bench::result::{ClassResult, RunResult};
 use generation_bench::target::cluster::ClusterConnector;
 use generation_bench::target::generation::GenerationConnector;
+use generation_bench::target::{Connector as _, Request};
 use generation_bench::workload::WorkloadSpec;
 
 const HARNESS: &str = env!("CARGO_BIN_EXE_generation-bench");
@@ -179,6 +181,32 @@ fn every_target_replays_the_operations_of_a_trace() {
             (vec!["get", "put", "delete"], 1, 2)
         );
     }
+}
+
+/// The number is no multiple of the handshakes that are made at once.
+#[test]
+fn many_native_connections_are_opened_and_each_is_served() {
+    const CONNECTIONS: usize = 150;
+    let node = Node::start(&[]);
+    let connector = GenerationConnector {
+        config: node.path("client.toml"),
+        database: 0,
+    };
+    let mut target = connector.connect(CONNECTIONS).unwrap();
+    let request = Request::Get {
+        key: b"absent",
+        version: false,
+    };
+    for (connection, token) in (0..CONNECTIONS).zip(0..) {
+        target.submit(connection, token, &request).unwrap();
+    }
+    let mut completions = Vec::new();
+    while completions.len() < CONNECTIONS {
+        target.flush().unwrap();
+        target.poll(Duration::from_millis(100), &mut completions).unwrap();
+    }
+    completions.sort_by_key(|completion| completion.connection);
+    assert!(completions.iter().map(|done| done.connection).eq(0..CONNECTIONS));
 }
 
 #[test]

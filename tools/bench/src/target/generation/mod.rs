@@ -34,6 +34,9 @@ use leaders::Routes;
 use port::{GSO_BATCH_BYTES, Port, protocol_error};
 use reply::{Greeting, MAP_ID};
 
+/// The most handshakes under way at once. Each must end within [`CONNECT_TIMEOUT`], so it must not queue behind hundreds of others.
+const MAX_HANDSHAKES: usize = 32;
+
 /// Where a cluster is: its `client.toml`.
 #[derive(Clone, Debug)]
 pub struct GenerationConnector {
@@ -98,8 +101,10 @@ impl Cluster for GenerationConnector {
     fn connect_to(&self, place: Place, connections: usize) -> Result<Box<dyn Target>, TargetError> {
         let cluster = Credentials::read(&self.config)?;
         let mut target = GenerationTarget::empty(connections, self.database)?;
-        target.open(place.addr, place.core as u8, &cluster.crypto, connections)?;
-        target.fetch_map().map_err(|error| cluster.explain(error))?;
+        target
+            .open(place.addr, place.core as u8, &cluster.crypto, connections)
+            .and_then(|()| target.fetch_map())
+            .map_err(|error| cluster.explain(error))?;
         Ok(Box::new(target))
     }
 }
@@ -134,7 +139,6 @@ impl GenerationTarget {
         for place in routes.places() {
             target.open(place.addr, place.core as u8, crypto, connections)?;
         }
-        target.greet(false)?;
         target.routes = Some(routes).filter(|routes| routes.places().len() > 1);
         Ok(target)
     }
@@ -160,7 +164,7 @@ impl GenerationTarget {
         self.fetch_map()
     }
 
-    /// Greets all ports, asks the first for the map, and keeps the placement of the databases.
+    /// Asks the first port for the map, and keeps the placement of the databases.
     fn fetch_map(&mut self) -> Result<Map, TargetError> {
         let seed = self.ports[0].addr();
         let request = generation_proto::Request {
@@ -169,15 +173,19 @@ impl GenerationTarget {
             operation: Operation::Map,
         };
         self.ports[0].submit(&request);
-        let (map, placement) = self
-            .greet(true)?
-            .map
-            .ok_or_else(|| protocol_error(seed, "no cluster map was received".to_owned()))?;
+        let (map, placement) =
+            self.wait_until(|greeting| greeting.map.is_some())?
+                .map
+                .ok_or_else(|| TargetError::Unreachable {
+                    name: "generation".to_owned(),
+                    addr: seed,
+                    message: format!("no cluster map within {CONNECT_TIMEOUT:?}"),
+                })?;
         self.placement = placement;
         Ok(map)
     }
 
-    /// Ports of some connections to one place, not yet greeted.
+    /// Opens the ports of some connections to one place, and waits until the node has greeted them.
     fn open(
         &mut self,
         addr: SocketAddr,
@@ -185,36 +193,40 @@ impl GenerationTarget {
         crypto: &ClientCrypto,
         connections: usize,
     ) -> Result<(), TargetError> {
-        for connection in 0..connections {
-            let token = mio::Token(self.ports.len());
-            let port = Port::open(addr, core, crypto, connection, self.poll.registry(), token)?;
-            self.ports.push(port);
+        for first in (0..connections).step_by(MAX_HANDSHAKES) {
+            let batch = first..connections.min(first + MAX_HANDSHAKES);
+            let wanted = batch.len();
+            for connection in batch {
+                let token = mio::Token(self.ports.len());
+                let port = Port::open(addr, core, crypto, connection, self.poll.registry(), token)?;
+                self.ports.push(port);
+            }
+            let greeted = self.wait_until(|greeting| greeting.greeted >= wanted)?.greeted;
+            if greeted < wanted {
+                return Err(TargetError::Unreachable {
+                    name: "generation".to_owned(),
+                    addr,
+                    message: format!(
+                        "{} of {connections} connections answered, and {} others did not within {CONNECT_TIMEOUT:?}",
+                        first + greeted,
+                        wanted - greeted
+                    ),
+                });
+            }
         }
         Ok(())
     }
 
-    /// Waits until every port has been greeted, and for the map if it was asked for.
-    fn greet(&mut self, with_map: bool) -> Result<Greeting, TargetError> {
-        let wanted = self.ports.len();
+    /// Turns the ports until what the nodes say `is_enough`, or for [`CONNECT_TIMEOUT`], and returns what they said.
+    fn wait_until(&mut self, is_enough: impl Fn(&Greeting) -> bool) -> Result<Greeting, TargetError> {
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         let mut greeting = Greeting::default();
         let mut completions = Vec::new();
-        loop {
+        while !is_enough(&greeting) && Instant::now() < deadline {
             self.flush()?;
             self.turn(Duration::from_millis(5), &mut completions, &mut greeting)?;
-            if greeting.greeted >= wanted && (!with_map || greeting.map.is_some()) {
-                return Ok(greeting);
-            }
-            if Instant::now() > deadline {
-                let addr = self.ports[0].addr();
-                let message = format!("{} of {wanted} connections answered within 5 s", greeting.greeted);
-                return Err(TargetError::Unreachable {
-                    name: "generation".to_owned(),
-                    addr,
-                    message,
-                });
-            }
         }
+        Ok(greeting)
     }
 
     /// One turn of every port: receive, timers, events.
