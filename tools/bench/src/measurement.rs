@@ -27,6 +27,15 @@ pub fn merge_histogram(into: &mut Histogram<u64>, from: &Histogram<u64>) {
         .expect("invariant: all histograms have the bounds of new_histogram");
 }
 
+/// The fewest operations that show a quantile: ten of them lie beyond it. One is enough for the maximum.
+pub(crate) fn operations_needed(quantile: f64) -> f64 {
+    if quantile < 1.0 {
+        (10.0 / (1.0 - quantile)).round()
+    } else {
+        1.0
+    }
+}
+
 /// Times of operations, among which every failure ranks as slower than every success.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Distribution {
@@ -105,6 +114,11 @@ impl Distribution {
             merge_histogram(&mut all, ages);
         }
         all
+    }
+
+    /// Whether there are enough operations for a quantile, so that ten lie beyond it.
+    pub fn shows(&self, quantile: f64) -> bool {
+        self.count() as f64 >= operations_needed(quantile)
     }
 
     /// The time at a quantile by nearest rank, in microseconds. It is infinite if a failure has that rank, and 0 without operations.

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::BenchError;
 use crate::engine::{Mode, Progress, RunContext, RunSettings, run};
+use crate::measurement::operations_needed;
 use crate::result::{RunResult, Verdict};
 use crate::schedule::Arrival;
 use crate::system::Probe;
@@ -79,7 +80,7 @@ impl SweepSettings {
 
     /// The lowest rate whose runs of `seconds` have a `percentile` worth the name: ten operations beyond it.
     pub fn lowest(seconds: f64, percentile: f64) -> f64 {
-        ((1_000.0 / (100.0 - percentile)).round() / seconds).max(1.0)
+        (operations_needed(percentile / 100.0) / seconds).max(1.0)
     }
 }
 

@@ -1,8 +1,9 @@
-//! Limits that users put on a run's figures, such as `get.p99<=5ms`. A figure that was not measured meets none.
+//! Limits that users put on a run's figures, such as `get.p99<=5ms`. A figure that was not measured meets none, and neither does a
+//! percentile of too few operations.
 
 use std::cmp::Ordering;
 
-use crate::measurement::Distribution;
+use crate::measurement::{Distribution, operations_needed};
 use crate::report::table::time;
 use crate::result::{RunResult, ThresholdResult};
 use crate::target::Failure;
@@ -136,6 +137,17 @@ impl Threshold {
                 });
                 let times: Distribution = classes.map(|class| class.latency.distribution()).sum();
                 let us = times.quantile_us(*quantile);
+                if times.count() > 0 && !times.shows(*quantile) {
+                    return ThresholdResult {
+                        threshold: self.text.clone(),
+                        measured: format!(
+                            "{} operations are too few: this percentile needs {}, so raise the rate or the duration",
+                            times.count(),
+                            operations_needed(*quantile)
+                        ),
+                        met: false,
+                    };
+                }
                 (times.count() > 0).then(|| (us, time(us)))
             }
             Figure::FailedCount(kind) => result
@@ -176,7 +188,7 @@ mod tests {
         (result.completed, result.hits, result.misses, result.rate_per_s) = (99, 9, 1, 99.0);
         result.failures.insert("busy".to_owned(), 1);
         for text in [
-            "p99 <= 1us",
+            "p90 <= 1us",
             "GET.max<1.5ms",
             "failed<=1%",
             "failed<2",
@@ -188,7 +200,8 @@ mod tests {
             assert!(met(text, &result), "{text}");
         }
         for text in [
-            "p99<1us",
+            "p90<1us",
+            "max<1h",
             "p99.9<1h",
             "put.p50<1h",
             "cas.p50<1h",
@@ -199,6 +212,32 @@ mod tests {
             "hits>90%",
         ] {
             assert!(!met(text, &result), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_percentile_needs_ten_operations_beyond_it() {
+        for (text, needed) in [
+            ("p50<1s", 20),
+            ("get.p99<1s", 1_000),
+            ("p99.9<1s", 10_000),
+            ("max<1s", 1),
+        ] {
+            let check = |count| {
+                let mut gets = Distribution::default();
+                gets.record(1_000, count);
+                let mut result = RunResult::empty("x", &WorkloadSpec::default(), &RunSettings::default());
+                result.classes = vec![ClassResult::new(Class::Get, &gets, &gets)];
+                text.parse::<Threshold>().unwrap().check(&result)
+            };
+            assert!(check(needed).met, "{text}");
+            let short = check(needed - 1);
+            assert!(!short.met, "{text}");
+            assert_eq!(
+                short.measured.contains(&format!("needs {needed},")),
+                needed > 1,
+                "{short:?}"
+            );
         }
     }
 

@@ -173,7 +173,7 @@ fn every_target_replays_the_operations_of_a_trace() {
     let trace = "op,key,size,ttl\ndelete,a,,\nget,a,,\nset,a,70,3600\nget,a,,\ndelete,a,,\nget,a,,\n";
     std::fs::write(node.path("trace.csv"), trace).unwrap();
     for target in ["generation", "generation-client", &node.http(), &node.redis()] {
-        let options = "--closed --once --depth 4 --require failed<=0 --require delete.p50<1h";
+        let options = "--closed --once --depth 4 --require failed<=0 --require delete.max<1h";
         node.harness(&format!("run --target {target} --trace trace.csv {options}"), 0);
         let run = Report::read(&node.path("out.json")).unwrap().every_run()[0].clone();
         assert_eq!(
@@ -226,7 +226,7 @@ fn commands_are_loaded_weighted_and_reported_one_by_one() {
     for target in ["generation-client", &node.redis()] {
         let run = node.run_well(
             target,
-            &format!("--command '9:{read}' --command '{write}' --load-command '{write}' --require hget.p99<1h"),
+            &format!("--command '9:{read}' --command '{write}' --load-command '{write}' --require hget.p90<1h"),
         );
         assert_eq!(labels(&run), [read, write]);
         assert!((165..195).contains(&run.hits), "{}", run.hits);
@@ -259,7 +259,8 @@ fn a_sweep_applies_thresholds_to_its_highest_passing_step() {
     let sweep =
         "sweep --target generation --keys 9 --seconds 0.2 --warmup 0 --max-rate 200 --bound 1h --late-limit 100";
     let node = Node::start(&[]);
-    node.harness(&format!("{sweep} --require p50<1h"), 0);
+    node.harness(&format!("{sweep} --require max<1h"), 0);
+    node.harness(&format!("{sweep} --require p99.9<1h"), 3);
     node.harness(&format!("{sweep} --require rate>5000"), 3);
 }
 
