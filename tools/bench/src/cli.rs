@@ -11,6 +11,7 @@ use crate::compare::Row;
 use crate::engine::{Mode, Part, RunSettings};
 use crate::floor::MAX_WRITE_BYTES;
 use crate::peers::{Durability, Kind, Reads};
+use crate::report::diff::Limit;
 use crate::schedule::{Arrival, LatenessLimit};
 use crate::target::options::ReadLevel;
 use crate::threshold::Threshold;
@@ -28,6 +29,8 @@ const EXAMPLES: &str = "Examples:
   generation-bench run --trace web.trace.xz --trace-format u32be --refill --mix get --closed --once
   generation-bench sweep --target memcached --addr 127.0.0.1:11211 --bound 1ms
   generation-bench diff before.json after.json
+
+To learn how much memory a trace needs, without a server, use generation-cluster-load size.
 
 Exit codes: 0 ok, 1 the run is invalid or a comparison has failures, 2 usage, 3 a threshold was not met,
 5 a server was unreachable, did not start or was lost and did not come back.";
@@ -62,6 +65,14 @@ const SWEEP_EXAMPLES: &str = "Examples:
   generation-bench sweep --target redis --bound 1ms --seconds 3 --report knee.html
   generation-bench sweep --target generation --mix get --rate 100000 --precision 2
   generation-bench sweep --target redis --percentile 99 --bound 10ms --wait-for-replica";
+
+const DIFF_EXAMPLES: &str = "Examples:
+  The figures of two runs, side by side:
+    generation-bench diff before.json after.json
+  A check in CI, with at least three reports in each directory:
+    generation-bench diff before after --fail-if-worse p50=10% --fail-if-worse get.p99=25%
+
+A figure is better or worse only if both sides did the same work, and it differs by more than the noise of their repeated runs.";
 
 const RELAY_EXAMPLES: &str = "Example, with a network namespace for each host:
   generation-bench relay --round-trip 1ms 192.0.2.1 192.0.2.2 &
@@ -99,12 +110,17 @@ pub enum Command {
     Relay(RelayArgs),
     /// Measure the median round trip to a host and the median sync of a disk, and print them as JSON.
     Floor(FloorArgs),
-    /// Show what changed between two JSON reports.
+    /// Show what changed between two JSON reports, or two directories of repeated ones.
+    #[command(after_help = DIFF_EXAMPLES)]
     Diff {
-        /// The earlier report.
+        /// The earlier report, or a directory of them.
         before: PathBuf,
-        /// The later report.
+        /// The later report, or a directory of them.
         after: PathBuf,
+        /// Exit with 3 if a figure is worse beyond the noise and by more than this, or has no verdict: 10%, rate=5%, cpu=5% or
+        /// get.p99=20%. Repeatable
+        #[arg(long, value_name = "LIMIT")]
+        fail_if_worse: Vec<Limit>,
     },
     /// Print a JSON report as tables, or render it as HTML.
     Report {

@@ -17,7 +17,8 @@ use generation_bench::endpoint::{connector, loader};
 use generation_bench::engine::{Mode, Progress, RunContext, RunSettings, run};
 use generation_bench::peers::{DevSettings, Durability, Kind, Server, generation_program};
 use generation_bench::relay::Relay;
-use generation_bench::report::{FORMAT, Report, diff as differences, hdr_log, html, summary, table};
+use generation_bench::report::diff::{Diff, Limit, read_side};
+use generation_bench::report::{FORMAT, Report, hdr_log, html, summary, table};
 use generation_bench::result::{RunResult, Verdict};
 use generation_bench::scenario::{self, ScenarioSettings, Watch};
 use generation_bench::schedule::Arrival;
@@ -53,7 +54,11 @@ fn main() -> ExitCode {
         Some(Command::Sweep(args)) => sweep_rates(&args, &stop),
         Some(Command::Relay(args)) => relay(&args, &stop),
         Some(Command::Floor(args)) => measure_floor(&args),
-        Some(Command::Diff { before, after }) => diff(&before, &after),
+        Some(Command::Diff {
+            before,
+            after,
+            fail_if_worse,
+        }) => diff(&before, &after, &fail_if_worse),
         Some(Command::Report { json, html }) => show(&json, html.as_deref()),
         Some(Command::Summary { reports, chart }) => summarise(&reports, chart.as_deref()),
         Some(Command::Curves { reports, title }) => draw_curves(&reports, &title),
@@ -352,10 +357,19 @@ fn draw_curves(reports: &[PathBuf], title: &str) -> Result<ExitCode, BenchError>
     Ok(ExitCode::SUCCESS)
 }
 
-fn diff(before: &Path, after: &Path) -> Result<ExitCode, BenchError> {
-    let text = differences::diff(&Report::read(before)?, &Report::read(after)?).map_err(BenchError::Settings)?;
-    out!("{text}");
-    Ok(ExitCode::SUCCESS)
+fn diff(before: &Path, after: &Path, limits: &[Limit]) -> Result<ExitCode, BenchError> {
+    let diff = Diff::new(&read_side(before)?, &read_side(after)?).map_err(BenchError::Settings)?;
+    out!("{diff}");
+    let mut code = ExitCode::SUCCESS;
+    for limit in limits {
+        if let Some(breach) = diff.breach(limit) {
+            outln!("limit NOT MET: {limit} ({breach})");
+            code = ExitCode::from(THRESHOLD_MISSED);
+        } else {
+            outln!("limit met: {limit}");
+        }
+    }
+    Ok(code)
 }
 
 fn canonical(args: &CanonicalArgs, stop: &AtomicBool) -> Result<ExitCode, BenchError> {

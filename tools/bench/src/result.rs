@@ -101,6 +101,9 @@ pub struct RunResult {
     /// The sweep's verdict, if the run is a step of one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verdict: Option<Verdict>,
+    /// The bound that gave that verdict, as text. Reports of release 0.8 and earlier lack it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bound: Option<String>,
     /// Every operation, where the run was asked to keep them; not part of reports.
     #[serde(skip)]
     pub ended: Vec<Ended>,
@@ -147,6 +150,7 @@ impl RunResult {
             events: Vec::new(),
             findings: Vec::new(),
             verdict: None,
+            bound: None,
             ended: Vec::new(),
         }
     }
@@ -289,6 +293,11 @@ impl ClassResult {
     /// The name of the class, or the text of the command.
     pub fn label(&self) -> &str {
         self.command.as_ref().map_or(self.class.name(), CommandTemplate::text)
+    }
+
+    /// The name of the class, or the first word of the command.
+    pub fn name(&self) -> &str {
+        self.command.as_ref().map_or(self.class.name(), CommandTemplate::name)
     }
 
     pub(crate) fn new(class: Class, latency: &Distribution, service: &Distribution) -> Self {

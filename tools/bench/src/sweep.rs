@@ -200,6 +200,7 @@ pub fn sweep_with<E>(
             let mut result = measure(&settings)?;
             let verdict = sweep.judge(&result);
             result.verdict = Some(verdict);
+            result.bound = Some(format!("p{}<={}us", sweep.percentile, sweep.bound_us));
             made += 1;
             let over = result.error.is_some() || stop.load(Ordering::Relaxed);
             let repeats = is_repeated(verdict, result.lateness.late_share(), made);

@@ -7,7 +7,7 @@ use crate::measurement::{Distribution, operations_needed};
 use crate::report::table::time;
 use crate::result::{RunResult, ThresholdResult};
 use crate::target::Failure;
-use crate::workload::{Class, CommandTemplate, WorkloadSpec};
+use crate::workload::{Class, WorkloadSpec};
 
 #[derive(Clone, Debug, PartialEq)]
 enum Figure {
@@ -131,10 +131,8 @@ impl Threshold {
         };
         let measured = match &self.figure {
             Figure::Latency { operation, quantile } => {
-                let classes = result.classes.iter().filter(|class| {
-                    let name = class.command.as_ref().map_or(class.class.name(), CommandTemplate::name);
-                    operation.as_ref().is_none_or(|operation| operation == name)
-                });
+                let classes = result.classes.iter();
+                let classes = classes.filter(|class| operation.as_ref().is_none_or(|name| name == class.name()));
                 let times: Distribution = classes.map(|class| class.latency.distribution()).sum();
                 let us = times.quantile_us(*quantile);
                 if times.count() > 0 && !times.shows(*quantile) {

@@ -1,169 +1,177 @@
-//! Differences between two reports of the same kind.
+//! What has changed between two *sides*, each of which is one report or several repetitions of it.
+//!
+//! Runs are compared only with runs of the same subject. Differences in the work lead the text, and withhold the subject's verdicts. A figure
+//! is better or worse only beyond the noise of the repetitions.
 
-use std::fmt::Write as _;
+mod figure;
+mod limit;
+mod noise;
+mod subject;
+#[cfg(test)]
+mod tests;
+mod work;
 
-use super::Report;
-use super::table::{failures, short, time};
-use crate::compare::Metric;
-use crate::result::RunResult;
+use std::fmt;
+use std::path::Path;
 
-/// Compares `after` with `before`: a line for each figure, and what makes the two incomparable.
-pub fn diff(before: &Report, after: &Report) -> Result<String, String> {
-    let mut text = String::new();
-    match (before, after) {
-        (
-            Report::Runs {
-                environment: a,
-                runs: before,
-                ..
-            },
-            Report::Runs {
-                environment: b,
-                runs: after,
-                ..
-            },
-        ) => {
-            environments(&mut text, a, b);
-            if before.len() != after.len() {
-                let _ = writeln!(
-                    text,
-                    "note: the reports have {} and {} runs; extra runs are ignored",
-                    before.len(),
-                    after.len()
-                );
-            }
-            for (before, after) in before.iter().zip(after) {
-                runs(&mut text, before, after);
-            }
+use super::table::headline;
+use super::{Report, report_error};
+use crate::BenchError;
+use figure::{Figure, Judgement};
+pub use limit::Limit;
+use noise::MIN_RUNS;
+use subject::{Repetitions, Subject};
+use work::{SIDES, distinct};
+
+/// The most reports of a side.
+const MAX_REPORTS: usize = 200;
+
+/// Reads one side: a report, or those files of a directory that end in `.json`.
+pub fn read_side(path: &Path) -> Result<Vec<Report>, BenchError> {
+    if !path.is_dir() {
+        return Ok(vec![Report::read(path)?]);
+    }
+    let entries = path.read_dir().and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let entries = entries.map_err(|error| report_error(path, &error))?;
+    let mut files: Vec<_> = entries.iter().map(std::fs::DirEntry::path).collect();
+    files.retain(|file| file.extension().is_some_and(|extension| extension == "json"));
+    if !(1..=MAX_REPORTS).contains(&files.len()) {
+        let message = format!(
+            "expected 1 to {MAX_REPORTS} files that end in .json, but found {}",
+            files.len()
+        );
+        return Err(report_error(path, &message));
+    }
+    files.sort();
+    files.iter().map(|file| Report::read(file)).collect()
+}
+
+/// The figures of one subject.
+struct Section {
+    subject: String,
+    heading: String,
+    figures: Vec<Figure>,
+}
+
+/// The difference between two sides.
+pub struct Diff {
+    /// Differences in the work, each with the subjects that have it.
+    work: Vec<(String, Vec<String>)>,
+    notes: Vec<String>,
+    sections: Vec<Section>,
+}
+
+impl Diff {
+    /// Compares `after` with `before`.
+    ///
+    /// # Errors
+    /// The reports are of different commands, or a side has none.
+    pub fn new(before: &[Report], after: &[Report]) -> Result<Self, String> {
+        let sides = [before, after];
+        if before.is_empty() || after.is_empty() {
+            return Err("each side needs a report".to_owned());
         }
-        (Report::Comparison { comparison: a, .. }, Report::Comparison { comparison: b, .. }) => {
-            environments(&mut text, &a.environment, &b.environment);
-            for before in &a.rows {
-                let Some(after) = b.rows.iter().find(|row| row.row == before.row) else {
-                    let _ = writeln!(text, "{}: only in the first report", before.row);
-                    continue;
-                };
-                for (index, server) in a.servers.iter().enumerate() {
-                    let Some(other) = b.servers.iter().position(|name| name == server) else {
-                        continue;
-                    };
-                    let _ = writeln!(text, "{} {server}", before.row);
-                    for metric in Metric::ALL {
-                        let (Some(old), Some(new)) = (before.spread(index, metric), after.spread(other, metric)) else {
-                            continue;
-                        };
-                        // A change within the spread of the rounds of either report is none.
-                        let overlap = old.min <= new.max && new.min <= old.max;
-                        line(&mut text, metric.name(), old.median, new.median, metric, overlap);
-                    }
+        if let [one, other, ..] = distinct(before.iter().chain(after).map(subject::command_of))[..] {
+            return Err(format!("cannot compare a report of `{one}` with one of `{other}`"));
+        }
+        let environments = sides.map(|side| side.iter().map(Report::environment).collect());
+        let durability = work::durability(&environments);
+        let mut diff = Self {
+            work: durability.iter().map(|line| (line.clone(), Vec::new())).collect(),
+            notes: work::machines(&environments),
+            sections: Vec::new(),
+        };
+        let runs = sides.map(|side| side.iter().map(subject::runs_of).collect::<Vec<_>>());
+        for subject in distinct(runs.iter().flatten().flatten().map(|(subject, _)| subject)) {
+            match runs.each_ref().map(|side| Repetitions::of(subject, side)) {
+                [Some(before), Some(after)] => diff.add(subject, &[before, after], durability.is_empty()),
+                _ if matches!(subject, Subject::Step(_)) => {
+                    diff.notes
+                        .push("only rates that passed in every sweep are compared".to_owned());
+                }
+                [before, _] => {
+                    let side = SIDES[usize::from(before.is_some())];
+                    diff.add_difference(format!("not measured in a report {side}"), subject);
                 }
             }
         }
-        _ => return Err("cannot compare a run report with a comparison report".to_owned()),
+        if diff
+            .figures()
+            .any(|(_, figure)| figure.judgement == Judgement::TooFewRuns)
+        {
+            diff.notes.push(format!(
+                "the noise is unknown: for verdicts, pass two directories with at least {MIN_RUNS} reports each"
+            ));
+        }
+        diff.notes = distinct(diff.notes);
+        Ok(diff)
     }
-    Ok(text)
-}
 
-fn environments(text: &mut String, a: &crate::system::Environment, b: &crate::system::Environment) {
-    for (what, a, b) in [("CPU", &a.cpu, &b.cpu), ("kernel", &a.kernel, &b.kernel)] {
-        if a != b {
-            let _ = writeln!(text, "note: different {what}: {a} / {b}");
+    fn add(&mut self, subject: &Subject, sides: &[Repetitions<'_>; 2], is_same_durability: bool) {
+        let differences = work::differences(subject, sides);
+        let figures = Figure::all(subject, sides, is_same_durability && differences.is_empty());
+        for line in differences {
+            self.add_difference(line, subject);
         }
+        let remarks = work::remarks(sides).into_iter();
+        self.notes.extend(remarks.map(|line| match subject {
+            Subject::Only => line,
+            _ => format!("{subject}: {line}"),
+        }));
+        let [before, after] = sides.each_ref().map(|side| side.runs().count());
+        let work = sides[1].runs().next().map_or_default(headline);
+        self.sections.push(Section {
+            subject: subject.to_string(),
+            heading: format!("{subject}, {before} before and {after} after: {work}"),
+            figures,
+        });
     }
-    if a.cpus != b.cpus {
-        let _ = writeln!(text, "note: different CPU count: {} / {}", a.cpus, b.cpus);
-    }
-    for (server, before) in &a.durability {
-        if let Some(after) = b.durability.get(server).filter(|after| *after != before) {
-            let _ = writeln!(text, "note: different durability for {server}: {before} / {after}");
-        }
-    }
-    if a.optimised != b.optimised {
-        let _ = writeln!(text, "note: only one of them was measured by an optimised build");
-    }
-}
 
-fn runs(text: &mut String, before: &RunResult, after: &RunResult) {
-    let _ = writeln!(text, "{} / {}: {}", before.target, after.target, after.settings.mode);
-    if before.workload != after.workload {
-        let _ = writeln!(text, "note: the workloads differ");
-    }
-    if before.settings != after.settings || before.client != after.client {
-        let _ = writeln!(text, "note: the settings differ");
-    }
-    for (which, run) in [("first", before), ("second", after)] {
-        for line in failures(run).lines() {
-            let _ = writeln!(text, "the {which} run: {line}");
-        }
-        if !run.valid {
-            let reason = run.invalid.first().or(run.error.as_ref()).map_or("", String::as_str);
-            let _ = writeln!(text, "note: the {which} run is invalid: {reason}");
+    fn add_difference(&mut self, line: String, subject: &Subject) {
+        let name = (*subject != Subject::Only).then(|| subject.to_string());
+        match self.work.iter_mut().find(|(known, _)| *known == line) {
+            Some((_, subjects)) => subjects.extend(name),
+            None => self.work.push((line, name.into_iter().collect())),
         }
     }
-    for metric in [Metric::ServerCpu, Metric::Rate] {
-        if let (Some(old), Some(new)) = (metric.of(before), metric.of(after)) {
-            line(text, metric.name(), old, new, metric, false);
-        }
-    }
-    for class in &before.classes {
-        let Some(other) = after.classes.iter().find(|other| other.label() == class.label()) else {
-            continue;
-        };
-        let old = class.latency.distribution();
-        let new = other.latency.distribution();
-        for (name, quantile) in [("p50", 0.5), ("p99", 0.99), ("p99.9", 0.999), ("max", 1.0)] {
-            let old = old.quantile_us(quantile);
-            let new = new.quantile_us(quantile);
-            line(text, &format!("{} {name}", class.label()), old, new, Metric::P50, false);
-        }
-    }
-}
 
-fn line(text: &mut String, name: &str, old: f64, new: f64, metric: Metric, within_spread: bool) {
-    let show = |value| {
-        if metric == Metric::Rate {
-            short(value)
+    fn figures(&self) -> impl Iterator<Item = (&str, &Figure)> {
+        self.sections.iter().flat_map(|section| {
+            let figures = section.figures.iter();
+            figures.map(|figure| (section.subject.as_str(), figure))
+        })
+    }
+
+    /// Why a limit is not met, or `None` if it is. Sides that did different work meet none.
+    pub fn breach(&self, limit: &Limit) -> Option<String> {
+        if self.work.is_empty() {
+            limit.breach(self.figures())
         } else {
-            time(value)
+            Some("the sides did different work".to_owned())
         }
-    };
-    if old.is_infinite() || new.is_infinite() {
-        let _ = writeln!(text, "  {name:<16} {:>12} -> {:>12}", show(old), show(new));
-        return;
     }
-    let change = (new / old - 1.0) * 100.0;
-    let judgement = if within_spread {
-        "within the rounds' spread"
-    } else if change.abs() < 0.05 {
-        "same"
-    } else if (change > 0.0) == metric.higher_is_better() {
-        "better"
-    } else {
-        "worse"
-    };
-    let _ = writeln!(
-        text,
-        "  {name:<16} {:>12} -> {:>12}  {change:+7.1} %  {judgement}",
-        show(old),
-        show(new)
-    );
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn more_operations_are_better_and_more_time_is_worse() {
-        let mut text = String::new();
-        line(&mut text, "operations/s", 100.0, 110.0, Metric::Rate, false);
-        line(&mut text, "p50", 100.0, 110.0, Metric::P50, false);
-        line(&mut text, "p99", 100.0, 110.0, Metric::P99, true);
-        let lines: Vec<_> = text.lines().collect();
-        assert!(
-            lines[0].ends_with("+10.0 %  better") && lines[1].ends_with("worse"),
-            "{text}"
-        );
-        assert!(lines[2].ends_with("within the rounds' spread"), "{text}");
+impl fmt::Display for Diff {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !self.work.is_empty() {
+            writeln!(f, "DIFFERENT WORK:")?;
+        }
+        for (line, subjects) in &self.work {
+            match subjects[..] {
+                [] => writeln!(f, "  {line}")?,
+                _ => writeln!(f, "  {line} ({})", subjects.join(", "))?,
+            }
+        }
+        for note in &self.notes {
+            writeln!(f, "note: {note}")?;
+        }
+        for section in &self.sections {
+            writeln!(f, "{}", section.heading)?;
+            for figure in &section.figures {
+                writeln!(f, "  {figure}")?;
+            }
+        }
+        Ok(())
     }
 }

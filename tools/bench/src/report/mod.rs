@@ -53,6 +53,14 @@ impl Report {
         }
     }
 
+    /// Where it was measured.
+    pub fn environment(&self) -> &Environment {
+        match self {
+            Self::Runs { environment, .. } => environment,
+            Self::Comparison { comparison, .. } => &comparison.environment,
+        }
+    }
+
     /// Writes it as JSON.
     pub fn write(&self, path: &Path) -> Result<(), BenchError> {
         let text = serde_json::to_vec_pretty(self).map_err(|error| report_error(path, &error))?;

@@ -108,7 +108,9 @@ fn check_known_percentiles(generators: usize, threads: usize) {
     assert_eq!(text.matches("failed |").count(), 5, "the mean, and p99 to max: {text}");
     let page = html::render(&report).unwrap();
     assert!(page.find(lead).unwrap() < page.find("<h2>").unwrap());
-    assert_eq!(diff::diff(&report, &report).unwrap().matches("failed ->").count(), 3);
+    let side = [report];
+    let text = diff::Diff::new(&side, &side).unwrap().to_string();
+    assert_eq!(text.matches("failed ->").count(), 3, "{text}");
 }
 
 #[test]

@@ -265,6 +265,34 @@ fn a_sweep_applies_thresholds_to_its_highest_passing_step() {
 }
 
 #[test]
+fn diff_reads_directories_and_fails_on_a_limit_that_it_cannot_confirm() {
+    let node = Node::start(&[]);
+    for (side, options) in [("hits", "--mix get"), ("misses", "--mix get --no-load --database 1")] {
+        node.run("generation", options, 0);
+        std::fs::create_dir(node.path(side)).unwrap();
+        for name in ["1.json", "2.json", "3.json", "notes.txt"] {
+            std::fs::copy(node.path("out.json"), node.path(side).join(name)).unwrap();
+        }
+    }
+    for (arguments, code, wanted) in [
+        ("hits hits --fail-if-worse 0%", 0, "the run, 3 before and 3 after"),
+        ("hits/1.json hits/2.json", 0, "the noise is unknown"),
+        ("hits/1.json hits --fail-if-worse 50%", 3, "too few runs"),
+        ("hits misses --fail-if-worse 50%", 3, "hit ratio: 100.00 % -> 0.00 %"),
+        ("hits nothing", 2, "nothing"),
+    ] {
+        let mut command = Command::new(HARNESS);
+        command
+            .arg("diff")
+            .args(arguments.split(' '))
+            .current_dir(node.path(""));
+        let output = command.output().unwrap();
+        assert_eq!(output.status.code(), Some(code), "{arguments}: {output:?}");
+        assert!(format!("{output:?}").contains(wanted), "{arguments}: {output:?}");
+    }
+}
+
+#[test]
 fn curves_are_drawn_of_runs_at_fixed_rates_and_their_labels_stay_text() {
     let node = Node::start(&[]);
     let draw = || {
