@@ -84,6 +84,8 @@ fn measure(
         idle_cpu: [].into(),
         events: Vec::new(),
         probes: probes.shards,
+        unserved: probes.unserved,
+        left_stopped: Vec::new(),
         lost: is_certain.then_some(missing),
         terms: after.terms.saturating_sub(before.terms),
         leaders: [before.led, after.led],

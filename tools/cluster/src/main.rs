@@ -72,7 +72,7 @@ static ALLOCATOR: generation_allocator::Allocator = generation_allocator::Alloca
         generation-cluster-load --script storm.toml --hosts hosts.toml --data logs\n  \
         generation-cluster-load --attach client.toml           # load on a cluster that exists\n\n\
         Exit codes: 0 passed, 1 a threshold was not met, an acknowledged write or a host was lost, an event failed, a shard \
-        accepted no write or a scaling step found no rate, 2 usage, 5 the cluster failed to run."
+        accepted no write or did not recover, or a scaling step found no rate, 2 usage, 5 the cluster failed to run."
 )]
 struct Args {
     /// Script of the run (TOML) [default: five nodes under load, no events].

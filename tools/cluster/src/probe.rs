@@ -3,9 +3,11 @@
 //!
 //! A shard's time without service is the time between two acknowledgements that follow each other, whatever was written when. The
 //! [`coverage`] follows the shards through splits. The [`ledger`] chooses the keys, and says when writes are read back.
+//! After the load, [`recovery`] finds the shards that do not serve.
 
 mod coverage;
 mod ledger;
+pub(crate) mod recovery;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -96,6 +98,8 @@ impl ShardProbes {
 pub(crate) struct Probed {
     /// In the order of the shards' numbers.
     pub(crate) shards: Vec<ShardProbes>,
+    /// The shards that answered no write after the load.
+    pub(crate) unserved: Vec<u16>,
     /// The writes that have yet to be read back.
     pub(crate) ledgers: Vec<Ledger>,
 }
@@ -160,6 +164,8 @@ async fn probe(keyspace: &Keyspace, settings: &Probe, began: Instant, over: &Ato
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut under_way = FuturesUnordered::new();
     let mut reading = FuturesUnordered::new();
+    // Waiting for one shard's last probes is no outage of the others.
+    let mut end_s = 0.0;
     loop {
         let ended = over.load(Ordering::Relaxed);
         if ended && under_way.is_empty() && reading.is_empty() {
@@ -173,6 +179,7 @@ async fn probe(keyspace: &Keyspace, settings: &Probe, began: Instant, over: &Ato
                 let _ = settle(coverage.ledger(tag), read);
             }
             due = ticks.tick(), if !ended => {
+                end_s = now_s();
                 follow(&mut coverage, client, keyspace.database, now_s())?;
                 for sent in coverage.next_writes(due.into_std().saturating_duration_since(began).as_secs_f64()) {
                     let ledger = coverage.ledger(sent.tag);
@@ -184,7 +191,6 @@ async fn probe(keyspace: &Keyspace, settings: &Probe, began: Instant, over: &Ato
             }
         }
     }
-    let end_s = now_s();
     // A shard that was split off in the last moment gets a write too. Without a node that answers, the known map must do.
     let _ = client.map().await;
     follow(&mut coverage, client, keyspace.database, end_s)?;
@@ -194,9 +200,15 @@ async fn probe(keyspace: &Keyspace, settings: &Probe, began: Instant, over: &Ato
     while let Some((sent, result)) = under_way.next().await {
         record(&mut coverage, sent, result, now_s());
     }
+    let patience = recovery::patience(settings.timeout);
+    let unserved = recovery::unserved(client, coverage.spare_keys(), keyspace.ttl, patience).await;
     client.close().await;
     let (shards, ledgers) = coverage.finish(end_s, shortest_outage_ms(settings));
-    Ok(Probed { shards, ledgers })
+    Ok(Probed {
+        shards,
+        unserved,
+        ledgers,
+    })
 }
 
 fn write<'c>(
@@ -207,12 +219,13 @@ fn write<'c>(
 ) -> impl Future<Output = (Sent, Result<WriteReply, Error>)> + use<'c> {
     let key = ledger.key(sent.write);
     let value = ledger.value(sent.write);
-    async move {
-        let result = match ttl {
-            Some(ttl) => client.put(&key, &value).ttl(ttl).await,
-            None => client.put(&key, &value).await,
-        };
-        (sent, result)
+    async move { (sent, put(client, &key, &value, ttl).await) }
+}
+
+async fn put(client: &Client, key: &str, value: &str, ttl: Option<Duration>) -> Result<WriteReply, Error> {
+    match ttl {
+        Some(ttl) => client.put(key, value).ttl(ttl).await,
+        None => client.put(key, value).await,
     }
 }
 

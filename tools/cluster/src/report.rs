@@ -13,7 +13,7 @@ use crate::aside::Traffic;
 use crate::cluster::Startup;
 use crate::events::Happened;
 use crate::hosts::HostReport;
-use crate::probe::{Outage, ShardProbes, shortest_outage_ms};
+use crate::probe::{Outage, ShardProbes, recovery, shortest_outage_ms};
 use crate::script::Script;
 use crate::verdict::{Outcome, Verdict};
 
@@ -39,7 +39,7 @@ const BOUNDS_MS: [f64; 9] = [
 /// How a cluster was left.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct Settling {
-    /// Until it was whole, from the end of the load, in milliseconds.
+    /// Until it was whole after the load, in milliseconds. It includes the start of [`Report::left_stopped`].
     pub(crate) whole_ms: f64,
     /// Until leaders were even, from when it was whole; `None`: that was not waited for to the end.
     pub(crate) even_ms: Option<f64>,
@@ -66,6 +66,10 @@ pub(crate) struct Report {
     pub(crate) events: Vec<Happened>,
     /// What became of the probes.
     pub(crate) probes: Vec<ShardProbes>,
+    /// The shards that answered no write after the load, before any stopped node was started.
+    pub(crate) unserved: Vec<u16>,
+    /// The nodes that did not run when the load ended. The tool has started them since.
+    pub(crate) left_stopped: Vec<u64>,
     /// How many times without service were how long: upper bound in milliseconds (absent: none), and count.
     pub(crate) histogram: Vec<(Option<f64>, u64)>,
     /// How long the shards that a kill interrupted were without writes; `None`: there were none.
@@ -102,6 +106,8 @@ pub(crate) struct Measured {
     pub(crate) idle_cpu: BTreeMap<u64, f64>,
     pub(crate) events: Vec<Happened>,
     pub(crate) probes: Vec<ShardProbes>,
+    pub(crate) unserved: Vec<u16>,
+    pub(crate) left_stopped: Vec<u64>,
     pub(crate) lost: Option<u64>,
     pub(crate) leaders: [BTreeMap<u64, u64>; 2],
     pub(crate) terms: u64,
@@ -135,6 +141,8 @@ impl From<Measured> for Report {
             idle_cpu: measured.idle_cpu,
             events: measured.events,
             probes: measured.probes,
+            unserved: measured.unserved,
+            left_stopped: measured.left_stopped,
             histogram,
             lost: measured.lost,
             leaders: measured.leaders,
@@ -339,8 +347,15 @@ impl Report {
             row("new terms (elections and transfers)", self.terms.to_string()),
         ]);
         if let Some(settling) = &self.settling {
+            let healthy = match &self.left_stopped[..] {
+                [] => ms(settling.whole_ms),
+                nodes => format!(
+                    "not by itself; {} after this tool started the nodes {nodes:?}",
+                    ms(settling.whole_ms)
+                ),
+            };
             cluster.extend([
-                row("time to healthy after the load", ms(settling.whole_ms)),
+                row("time to healthy after the load", healthy),
                 row(
                     "time to balanced leaders",
                     settling.even_ms.map_or("timed out".to_owned(), ms),
@@ -366,7 +381,12 @@ impl Report {
                 Some(interrupted) => interrupted.to_string(),
                 None => format!("none of {} or more", ms(shortest_outage_ms(&self.script.probe))),
             };
-            cluster.push(row("write outage after a kill", outages));
+            let unended = if self.unserved.is_empty() {
+                ""
+            } else {
+                "; some outages had not ended"
+            };
+            cluster.push(row("write outage after a kill", outages + unended));
         }
         if !self.gossip_bytes.is_empty() {
             cluster.push(row(
@@ -521,12 +541,31 @@ impl Outcome for Report {
         if let silent @ 1.. = self.probes.iter().filter(|probes| probes.acknowledged == 0).count() {
             reasons.push(format!("{silent} shards accepted no write"));
         }
+        if !self.unserved.is_empty() {
+            reasons.push(format!(
+                "the shards {:?} did not recover: they accepted no write within {:?} after the load",
+                self.unserved,
+                recovery::patience(self.script.probe.timeout)
+            ));
+        }
         let error = self.load.as_ref().and_then(|load| load.error.as_ref());
         reasons.extend(error.map(|error| format!("the load ended early: {error}")));
         let missed = self.thresholds.iter().filter(|checked| !checked.met);
         reasons.extend(missed.map(|checked| format!("{} is not met ({})", checked.threshold, checked.measured)));
         reasons.extend(self.leftover.clone());
         reasons
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        // Without a settling, the start has failed, and the reasons say why.
+        let has_started = self.settling.is_some() && !self.left_stopped.is_empty();
+        let started = has_started.then(|| {
+            format!(
+                "the nodes {:?} did not run when the load ended, and this tool started them before it looked for lost writes",
+                self.left_stopped
+            )
+        });
+        started.into_iter().collect()
     }
 
     fn text(&self) -> String {

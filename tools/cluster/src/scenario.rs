@@ -43,8 +43,12 @@ pub(crate) fn run(
     } = under_load(script, hosts, &cluster.keyspace, spin, progress, stop, |timeline| {
         events = Player::new(&cluster, timeline).play();
     })?;
+    let left_stopped = cluster.nodes.stopped();
+    if !left_stopped.is_empty() {
+        progress.stage(format_args!("starting the nodes {left_stopped:?}, which do not run"));
+    }
     progress.stage("waiting until the cluster is whole and its leaders are even");
-    let settling = match settle(&cluster) {
+    let settling = match settle(&cluster, &left_stopped) {
         // The other hosts may still have every acknowledged write.
         Err(_) if !hosts.failures().is_empty() => None,
         // The event is the cause, and only the report names it.
@@ -71,6 +75,8 @@ pub(crate) fn run(
         idle_cpu,
         events,
         probes: probes.shards,
+        unserved: probes.unserved,
+        left_stopped,
         lost,
         terms: after.terms.saturating_sub(before.terms),
         leaders: [before.led, after.led],
@@ -82,9 +88,9 @@ pub(crate) fn run(
 }
 
 /// Starts the nodes that were left stopped, so that acknowledged writes are looked for on a whole cluster.
-fn settle(cluster: &Cluster<'_>) -> Result<Settling, LoadError> {
+fn settle(cluster: &Cluster<'_>, stopped: &[u64]) -> Result<Settling, LoadError> {
     let began = Instant::now();
-    cluster.nodes.start(&cluster.nodes.stopped())?;
+    cluster.nodes.start(stopped)?;
     cluster.wait_until_whole(WAIT_TIMEOUT)?;
     let whole_ms = began.elapsed().as_secs_f64() * 1e3;
     let even = observe::wait_until_even_among(cluster.client(), &cluster.nodes.ids(), EVEN)?;

@@ -14,7 +14,8 @@ pub(crate) struct Verdict {
 }
 
 impl Verdict {
-    pub(crate) fn of(outcome: &impl Outcome, is_interrupted: bool, warnings: Vec<String>) -> Self {
+    pub(crate) fn of(outcome: &impl Outcome, is_interrupted: bool, mut warnings: Vec<String>) -> Self {
+        warnings.extend(outcome.warnings());
         let mut reasons = outcome.failures();
         reasons.extend(is_interrupted.then(|| "the run was interrupted".to_owned()));
         Self {
@@ -52,6 +53,11 @@ impl std::fmt::Display for Verdict {
 pub(crate) trait Outcome: Serialize {
     /// The reasons why the run has failed.
     fn failures(&self) -> Vec<String>;
+
+    /// What limits the meaning of its figures, without failing it.
+    fn warnings(&self) -> Vec<String> {
+        Vec::new()
+    }
 
     /// The report for a terminal, without the verdict.
     fn text(&self) -> String;

@@ -8,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 
 use generation_cluster_load::files::free_addresses;
 use generation_cluster_load::observe::is_even;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 /// Twelve nodes in three zones, of which one joins and one leaves, with three replicas of each shard. One dies and comes back, then a
 /// quarter of them, which takes some shards their majority until they are back.
@@ -165,8 +165,10 @@ fn judge(script: &str, passes: bool) -> (String, Value, String) {
     let page = fs::read_to_string(directory.path().join("report.html")).unwrap();
     assert_eq!(report["verdict"]["passed"], passes);
     for shown in [&*text, &page] {
-        let is_warned = report["verdict"]["warnings"][0].is_string();
-        assert_eq!(shown.contains("the machine is too small"), is_warned, "{shown}");
+        for warning in ["the machine is too small", "this tool started them"] {
+            let is_warned = report["verdict"]["warnings"].to_string().contains(warning);
+            assert_eq!(shown.contains(warning), is_warned, "{shown}");
+        }
         let verdicts = ["PASSED", "FAILED", "Invalid run"].map(|word| shown.matches(word).count());
         assert_eq!(verdicts, [passes.into(), (!passes).into(), 0], "{shown}");
     }
@@ -320,6 +322,32 @@ fn a_kill_is_reported_although_no_outage_is_long_enough_for_the_probes() {
         row.is_some_and(|row| row.ends_with("none of 5000 ms or more")),
         "{text}"
     );
+    assert_eq!(report["left_stopped"], json!([2]));
+    assert!(text.contains("\nwarning: the nodes [2] did not run"), "{text}");
+}
+
+/// The kill ends the run, so hardly a probe fails.
+#[test]
+fn a_run_fails_if_shards_serve_again_only_because_the_tool_starts_their_nodes() {
+    let script = r#"
+        duration = "1s"
+        idle = "100ms"
+        require = []
+        cluster = { nodes = 3, shards = 2 }
+        load = { rate = 10, connections = 1 }
+        probe = { interval = "100ms", timeout = "2s" }
+        event = [{ at = "1s", kill = [1, 2] }]
+    "#;
+    let (text, report, _) = judge(script, false);
+    assert_eq!(report["unserved"], json!([0, 1]), "{text}");
+    assert_eq!(report["lost"], 0);
+    for wanted in [
+        "the shards [0, 1] did not recover",
+        "not by itself",
+        "started the nodes [1, 2]",
+    ] {
+        assert!(text.contains(wanted), "{text}");
+    }
 }
 
 #[test]

@@ -161,6 +161,15 @@ impl Coverage {
         due.filter_map(next).collect()
     }
 
+    /// A key of each shard that no probe uses.
+    pub(super) fn spare_keys(&self) -> Vec<(u16, String)> {
+        let key = |(shard, account): (&u16, &Account)| {
+            let tag = &self.tags[*account.tags.first()?];
+            Some((*shard, tag.ledger.prefix().to_owned()))
+        };
+        self.accounts.iter().filter_map(key).collect()
+    }
+
     pub(super) fn ledger(&mut self, tag: usize) -> &mut Ledger {
         &mut self.tags[tag].ledger
     }
