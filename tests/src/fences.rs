@@ -226,12 +226,14 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
             "generation-quic",
         ],
     ),
+    // The engine is for replaying a trace without a server.
     (
         "generation-cluster-load",
         &[
             "generation-allocator",
             "generation-bench",
             "generation-client",
+            "generation-engine",
             "generation-launch",
         ],
     ),

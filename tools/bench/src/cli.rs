@@ -287,6 +287,17 @@ pub struct WorkloadArgs {
     /// Replay a trace instead of generating keys, with any operations, sizes and TTLs that it has (.gz, .zst, .xz are decompressed)
     #[arg(long, value_name = "FILE")]
     pub trace: Option<PathBuf>,
+    /// How the trace is read.
+    #[command(flatten)]
+    pub reading: TraceArgs,
+    /// Random seed
+    #[arg(long, default_value_t = 42)]
+    pub seed: u64,
+}
+
+/// How a trace is read. The command must have an argument `trace`.
+#[derive(Clone, Debug, Args)]
+pub struct TraceArgs {
     /// Format of the trace, if it cannot be inferred from the file's name or first lines
     #[arg(long, value_name = "FORMAT", requires = "trace")]
     pub trace_format: Option<TraceFormat>,
@@ -302,9 +313,19 @@ pub struct WorkloadArgs {
     /// Read only the first N accesses of the trace
     #[arg(long, value_name = "N", requires = "trace", value_parser = clap::value_parser!(u64).range(1..))]
     pub trace_limit: Option<u64>,
-    /// Random seed
-    #[arg(long, default_value_t = 42)]
-    pub seed: u64,
+}
+
+impl TraceArgs {
+    /// The default workload, with a trace that has yet to be read.
+    pub fn workload(&self, trace: Option<PathBuf>) -> WorkloadSpec {
+        WorkloadSpec {
+            trace,
+            trace_format: self.trace_format,
+            trace_columns: self.trace_columns.clone(),
+            trace_limit: self.trace_limit,
+            ..WorkloadSpec::default()
+        }
+    }
 }
 
 /// Parses the values of an option. Clap would repeat a wrong one, with any secret in it.
@@ -348,13 +369,8 @@ impl WorkloadArgs {
             multiget_keys: self.multiget_keys,
             refill: self.refill,
             transactions: self.transactions,
-            trace: self.trace.clone(),
-            trace_format: self.trace_format,
-            trace_columns: self.trace_columns.clone(),
-            trace_limit: self.trace_limit,
-            trace_summary: None,
-            accesses: None,
             seed: self.seed,
+            ..self.reading.workload(self.trace.clone())
         })
     }
 }

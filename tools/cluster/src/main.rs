@@ -7,6 +7,8 @@
 //! report: text, JSON, page
 //! ```
 //!
+//! [`sizing`] stands apart: it replays a trace on the engine, in this process.
+//!
 //! The process that the user starts is the coordinator. A worker is a copy of it on a remote host, which lasts as long as its connection.
 
 #![forbid(unsafe_code)]
@@ -33,6 +35,7 @@ mod scale;
 mod scenario;
 mod script;
 mod shortage;
+mod sizing;
 mod threads;
 mod timeline;
 mod verdict;
@@ -55,6 +58,7 @@ use hosts::Hosts;
 use hosts::file::{HostsError, HostsFile};
 use progress::Progress;
 use script::{Script, ScriptError};
+use sizing::SizeArgs;
 use verdict::{Judged, Outcome, Verdict};
 
 #[global_allocator]
@@ -66,15 +70,19 @@ static ALLOCATOR: generation_allocator::Allocator = generation_allocator::Alloca
     name = "generation-cluster-load",
     version,
     max_term_width = 100,
+    args_conflicts_with_subcommands = true,
     after_help = "Examples:\n  \
         generation-cluster-load --print-script > storm.toml    # a documented script to start from\n  \
         generation-cluster-load --script storm.toml --html storm.html\n  \
         generation-cluster-load --script storm.toml --hosts hosts.toml --data logs\n  \
-        generation-cluster-load --attach client.toml           # load on a cluster that exists\n\n\
+        generation-cluster-load --attach client.toml           # load on a cluster that exists\n  \
+        generation-cluster-load size web.csv.zst --hits 90% --html size.html\n\n\
         Exit codes: 0 passed, 1 a threshold was not met, an acknowledged write or a host was lost, an event failed, a shard \
         accepted no write or did not recover, or a scaling step found no rate, 2 usage, 5 the cluster failed to run."
 )]
 struct Args {
+    #[command(subcommand)]
+    command: Option<Command>,
     /// Script of the run (TOML) [default: five nodes under load, no events].
     #[arg(long, value_name = "FILE")]
     script: Option<PathBuf>,
@@ -111,6 +119,12 @@ struct Args {
     /// Write the report as an HTML page.
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Command {
+    /// Find how much memory a cache needs for a trace, with the server's engine and without a server.
+    Size(SizeArgs),
 }
 
 /// Why there is no report.
@@ -155,6 +169,14 @@ fn main() -> ExitCode {
 
 /// Does what the command line asks for; whether the outcome is good.
 fn perform(args: &Args) -> Result<bool, Failure> {
+    if let Some(Command::Size(args)) = &args.command {
+        let sizing = Progress::during(|progress| sizing::run(args, progress));
+        let sizing = sizing.map_err(|error| Failure::Usage(error.to_string()))?;
+        out!("{}", sizing.text());
+        save(args.json.as_deref(), || json(&sizing))?;
+        save(args.html.as_deref(), || sizing.html())?;
+        return Ok(true);
+    }
     if args.print_script {
         out!("{}", script::DEFAULT);
         return Ok(true);
@@ -285,14 +307,20 @@ fn measure(
 fn publish(args: &Args, report: &impl Outcome, warnings: Vec<String>, stop: &AtomicBool) -> Result<bool, Failure> {
     let verdict = &Verdict::of(report, stop.load(Ordering::Relaxed), warnings);
     out!("{verdict}\n{}", report.text());
-    if let Some(path) = &args.json {
-        let json =
-            serde_json::to_vec_pretty(&Judged { verdict, report }).map_err(|error| Failure::Page(error.to_string()))?;
-        std::fs::write(path, json).map_err(LoadError::system(&path.display().to_string()))?;
-    }
-    if let Some(path) = &args.html {
-        let page = report.html(verdict).map_err(Failure::Page)?;
-        std::fs::write(path, page).map_err(LoadError::system(&path.display().to_string()))?;
-    }
+    save(args.json.as_deref(), || json(&Judged { verdict, report }))?;
+    save(args.html.as_deref(), || report.html(verdict))?;
     Ok(verdict.passed)
+}
+
+fn json(report: &impl serde::Serialize) -> Result<String, String> {
+    serde_json::to_string_pretty(report).map_err(|error| error.to_string())
+}
+
+/// Writes a report, if it was asked for.
+fn save(path: Option<&Path>, render: impl FnOnce() -> Result<String, String>) -> Result<(), Failure> {
+    if let Some(path) = path {
+        let text = render().map_err(Failure::Page)?;
+        std::fs::write(path, text).map_err(LoadError::system(&path.display().to_string()))?;
+    }
+    Ok(())
 }

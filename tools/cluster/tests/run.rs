@@ -336,7 +336,7 @@ fn a_run_fails_if_shards_serve_again_only_because_the_tool_starts_their_nodes() 
         cluster = { nodes = 3, shards = 2 }
         load = { rate = 10, connections = 1 }
         probe = { interval = "100ms", timeout = "2s" }
-        event = [{ at = "1s", kill = [1, 2] }]
+        event = [{ at = "900ms", kill = [1, 2] }]
     "#;
     let (text, report, _) = judge(script, false);
     assert_eq!(report["unserved"], json!([0, 1]), "{text}");
@@ -397,6 +397,46 @@ fn a_script_is_checked_before_anything_is_started() {
         assert_eq!(refused.status.code(), Some(2), "{refused:?}");
         let errors = String::from_utf8_lossy(&refused.stderr);
         assert!(errors.contains(wanted), "{errors}");
+    }
+}
+
+#[test]
+fn a_trace_is_sized_without_a_server() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name);
+    let accesses: Vec<_> = (0..400).map(|at| format!("user-{},1000", at % 40)).collect();
+    fs::write(path("loop.csv"), format!("key,size\n{}\n", accesses.join("\n"))).unwrap();
+    fs::write(path("writes.csv"), "op,key\nset,a\nset,a\n").unwrap();
+    let size = |words: &str| run(directory.path(), &words.split(' ').collect::<Vec<_>>());
+    let output = size("size loop.csv --budgets 1MiB,20KiB --hits 90% --json size.json --html size.html");
+    assert_eq!(output.status.code(), Some(0), "{output:?}");
+    let report: Value = serde_json::from_slice(&fs::read(path("size.json")).unwrap()).unwrap();
+    let bytes = 40 * generation_engine::cost(16, 1_000);
+    let wanted = json!({"bytes": bytes, "entries": 40, "reads": 400, "hits": 360});
+    assert_eq!(report["working_set"], wanted);
+    let lru = &report["curves"][0];
+    assert_eq!(
+        [0, 1].map(|at| lru["points"][at]["hit_ratio"].to_string()),
+        ["0.0", "0.9"]
+    );
+    assert_eq!(lru["needed_bytes"], bytes);
+    let page = fs::read_to_string(path("size.html")).unwrap();
+    assert!(page.contains("<svg") && page.contains("512 KiB"), "{page}");
+    for shown in [&*String::from_utf8_lossy(&output.stdout), &page] {
+        assert!(
+            shown.contains("hits with s3-fifo") && shown.contains("in 40 entries"),
+            "{shown}"
+        );
+    }
+    for (words, cause) in [
+        ("size none.csv", "none.csv"),
+        ("size writes.csv", "no reads"),
+        ("size loop.csv --budgets 0", "above 0"),
+        ("size loop.csv --hits 0.9", "such as 90%"),
+    ] {
+        let refused = size(words);
+        assert_eq!(refused.status.code(), Some(2), "{refused:?}");
+        assert!(String::from_utf8_lossy(&refused.stderr).contains(cause), "{refused:?}");
     }
 }
 

@@ -2,6 +2,7 @@
 //! figures as tables. Charts are inline SVG; nothing is loaded from anywhere, nothing runs.
 
 pub mod scaling;
+pub mod sizes;
 pub mod sweeps;
 
 use std::fmt::Write as _;

@@ -11,7 +11,7 @@ use crate::engine::Mode;
 use crate::result::{Finding, Latencies, RunResult, Unit};
 use crate::system::Environment;
 use crate::target::Failure;
-use crate::workload::TraceColumn;
+use crate::workload::{TraceColumn, WorkloadSpec};
 
 fn table(header: &[&str]) -> Table {
     let mut table = Table::new();
@@ -76,13 +76,12 @@ pub fn headline(result: &RunResult) -> String {
     )
 }
 
-/// How a run's trace was understood, and what limits the meaning of its hit ratio, a line each.
-pub fn trace_notes(result: &RunResult) -> String {
-    let workload = &result.workload;
+/// How a workload's trace was understood; empty without one.
+pub fn trace_layout(workload: &WorkloadSpec) -> String {
     let Some(trace) = &workload.trace_summary else {
         return String::new();
     };
-    let mut text = format!("trace: {} accesses to {} keys", trace.accesses, workload.keys);
+    let mut text = format!("{} accesses to {} keys", trace.accesses, workload.keys);
     if !trace.columns.is_empty() {
         let _ = write!(text, ", in the columns {}", TraceColumn::list(&trace.columns));
     }
@@ -92,12 +91,28 @@ pub fn trace_notes(result: &RunResult) -> String {
     if trace.comments > 0 {
         let _ = write!(text, ", without {} lines of comments", trace.comments);
     }
+    text
+}
+
+/// A sign that a workload's trace was misunderstood.
+pub fn trace_warning(workload: &WorkloadSpec) -> Option<&'static str> {
+    (workload.trace_summary.as_ref()?.accesses == workload.keys)
+        .then_some("no key occurs twice in the trace: check its columns, and name them with --trace-columns")
+}
+
+/// How a run's trace was understood, and what limits the meaning of its hit ratio, a line each.
+pub fn trace_notes(result: &RunResult) -> String {
+    let workload = &result.workload;
+    if workload.trace_summary.is_none() {
+        return String::new();
+    }
+    let mut text = format!("trace: {}", trace_layout(workload));
     if workload.traced_operations().is_some() {
         text += "; its operations replace --mix";
     }
     text.push('\n');
-    if trace.accesses == workload.keys {
-        text += "warning: no key occurs twice in the trace: check its columns, and name them with --trace-columns\n";
+    if let Some(warning) = trace_warning(workload) {
+        let _ = writeln!(text, "warning: {warning}");
     }
     if workload.depends_on_order() && matches!(result.settings.mode, Mode::Open { .. }) {
         text +=
