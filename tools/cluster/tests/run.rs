@@ -331,7 +331,7 @@ fn a_kill_is_reported_although_no_outage_is_long_enough_for_the_probes() {
 fn a_run_fails_if_shards_serve_again_only_because_the_tool_starts_their_nodes() {
     let script = r#"
         duration = "1s"
-        idle = "100ms"
+        idle = "1s"
         require = []
         cluster = { nodes = 3, shards = 2 }
         load = { rate = 10, connections = 1 }
