@@ -367,6 +367,9 @@ fn diff(before: &Path, after: &Path, limits: &[Limit]) -> Result<ExitCode, Bench
             code = ExitCode::from(THRESHOLD_MISSED);
         } else {
             outln!("limit met: {limit}");
+            if let Some(doubt) = diff.doubt(limit) {
+                outln!("warning: {doubt}");
+            }
         }
     }
     Ok(code)

@@ -142,6 +142,11 @@ impl Diff {
         })
     }
 
+    /// Why a limit that is met may be broken nevertheless.
+    pub fn doubt(&self, limit: &Limit) -> Option<String> {
+        limit.doubt(self.figures())
+    }
+
     /// Why a limit is not met, or `None` if it is. Sides that did different work meet none.
     pub fn breach(&self, limit: &Limit) -> Option<String> {
         if self.work.is_empty() {

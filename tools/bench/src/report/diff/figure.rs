@@ -55,7 +55,8 @@ pub(super) struct Figure {
     pub(super) operation: Option<String>,
     pub(super) judgement: Judgement,
     means: [f64; 2],
-    noise: Option<f64>,
+    /// The share by which the means can differ by chance.
+    pub(super) noise: Option<f64>,
 }
 
 impl Figure {

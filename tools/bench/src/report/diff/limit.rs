@@ -53,15 +53,29 @@ impl fmt::Display for Limit {
 }
 
 impl Limit {
+    fn names(&self, figure: &Figure) -> bool {
+        self.measure.is_none_or(|measure| measure == figure.measure)
+            && (self.operation.is_none() || self.operation == figure.operation)
+    }
+
+    /// A warning if a figure is so noisy that it could break the limit unnoticed.
+    pub(super) fn doubt<'a>(&self, figures: impl Iterator<Item = (&'a str, &'a Figure)>) -> Option<String> {
+        let unclear = figures.filter(|(_, figure)| self.names(figure) && figure.judgement == Judgement::WithinNoise);
+        let noises = unclear.filter_map(|(subject, figure)| Some((figure.noise?, subject, &figure.label)));
+        let (noise, subject, label) = noises.max_by(|a, b| a.0.total_cmp(&b.0))?;
+        (noise > self.share).then(|| {
+            format!(
+                "{label} of {subject} has a noise of {:.1} %, which can hide a change beyond the limit: add runs",
+                noise * 100.0
+            )
+        })
+    }
+
     /// Why the limit is not met by some figures, which come with the names of their subjects.
     ///
     /// A limit that names no operation passes over percentiles of too few operations, as long as some figure is left.
     pub(super) fn breach<'a>(&self, figures: impl Iterator<Item = (&'a str, &'a Figure)>) -> Option<String> {
-        let named = figures.filter(|(_, figure)| {
-            self.measure.is_none_or(|measure| measure == figure.measure)
-                && (self.operation.is_none() || self.operation == figure.operation)
-        });
-        let named: Vec<_> = named.collect();
+        let named: Vec<_> = figures.filter(|(_, figure)| self.names(figure)).collect();
         if named.is_empty() {
             return Some("the reports have no such figure".to_owned());
         }

@@ -122,6 +122,9 @@ fn a_limit_is_met_only_by_figures_with_a_verdict_that_are_not_worse_by_more() {
         assert!(!meets(&diff, limit), "{limit}: {diff}");
     }
     assert!(!meets(&Diff::new(&usual()[..1], &usual()[..1]).unwrap(), "99%"));
+    let unchanged = Diff::new(&usual(), &usual()).unwrap();
+    let is_doubted = |limit: &str| unchanged.doubt(&limit.parse().unwrap()).is_some();
+    assert_eq!(["p50=2%", "p50=20%"].map(is_doubted), [true, false], "{unchanged}");
     for malformed in ["10", "p98=1%", "max=1%", "get.rate=1%", "getp99=1%", "p99=-1%", "NaN%"] {
         assert!(malformed.parse::<Limit>().is_err(), "{malformed}");
     }
