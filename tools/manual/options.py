@@ -113,7 +113,9 @@ def describe(command: Command, inherited: set[Option], described: dict[Option, C
 
     if command.subcommands:
         yield "Commands: " + ", ".join(other.link(other.words[-1]) for other in command.subcommands)
-        common = [option for option in command.common_options() if option not in inherited]
+        # The options of an only command stay under that command.
+        shared = command.common_options() if len(command.subcommands) > 1 else []
+        common = [option for option in shared if option not in inherited]
         yield from describe_options(command, "options of all these commands", common, described)
         inherited = inherited | set(common)
     for heading, options in command.options.items():
