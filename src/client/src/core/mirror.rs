@@ -73,9 +73,11 @@ struct Slot<V> {
 }
 
 /// Entries were left out for lack of room.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 struct Overflow {
-    /// The round of the last one.
+    /// The key of the last one. The copy cannot become complete before that key has changed, or room has become free.
+    key: Bytes,
+    /// Its round.
     round: u64,
     /// The watched keys may have shrunk since the watch began.
     may_fit: bool,
@@ -167,11 +169,14 @@ impl<V> Mirror<V> {
         }
         let round = self.round;
         if slot.len_bytes <= self.max_bytes - self.len_bytes {
+            if self.overflow.as_ref().is_some_and(|overflow| overflow.key == key) {
+                self.note_shrinking();
+            }
             self.len_bytes += slot.len_bytes;
             self.entries.insert(key, Slot { round, ..slot });
         } else {
-            let may_fit = self.overflow.is_some_and(|overflow| overflow.may_fit);
-            self.overflow = Some(Overflow { round, may_fit });
+            let may_fit = self.overflow.as_ref().is_some_and(|overflow| overflow.may_fit);
+            self.overflow = Some(Overflow { key, round, may_fit });
         }
     }
 
@@ -234,12 +239,12 @@ impl<V> Mirror<V> {
 
     /// The limit, if entries are left out because of it.
     pub fn exceeded_limit(&self) -> Option<usize> {
-        self.overflow.map(|_| self.max_bytes)
+        self.overflow.as_ref().map(|_| self.max_bytes)
     }
 
     /// Whether a new watch may bring the entries that are left out.
     pub fn wants_new_watch(&self) -> bool {
-        self.first_round.is_none() && self.overflow.is_some_and(|overflow| overflow.may_fit)
+        self.first_round.is_none() && self.overflow.as_ref().is_some_and(|overflow| overflow.may_fit)
     }
 
     /// The error that ended the last watch, until another has listed every shard.

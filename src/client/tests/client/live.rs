@@ -75,6 +75,13 @@ async fn a_map_keeps_its_limit_and_is_complete_again_when_the_entries_fit() {
     client.delete("a").await.unwrap();
     woken_until(&mut map, LiveMap::is_complete).await;
     assert_eq!(text(&map), "b=2 c=3");
+
+    // The value that did not fit is corrected, and nothing else changes.
+    client.put("b", "too long").await.unwrap();
+    woken_until(&mut map, |map| !map.is_complete()).await;
+    client.put("b", "4").await.unwrap();
+    woken_until(&mut map, LiveMap::is_complete).await;
+    assert_eq!(text(&map), "b=4 c=3");
 }
 
 #[tokio::test]
