@@ -31,6 +31,10 @@ pub enum Condition {
 }
 
 impl Condition {
+    /// No entry has this version.
+    #[cfg(feature = "tokio")]
+    pub(crate) const NEVER: Self = Self::version(u64::MAX);
+
     /// The entry has this version; 0: it is absent.
     pub const fn version(version: u64) -> Self {
         Self::Version(Relation::Equal, version)

@@ -159,7 +159,7 @@ impl LockGuard {
     pub fn condition(&self) -> Condition {
         self.guard
             .as_ref()
-            .map_or_else(|| Condition::value([]), lease::LockGuard::condition)
+            .map_or(Condition::NEVER, lease::LockGuard::condition)
     }
 
     /// Whether the lock is still held, as far as this process can know. It sends no request.

@@ -109,6 +109,7 @@ impl LockGuard {
 
     /// A condition on the lock's [key](LockGuard::key) that holds from this acquisition until the lock is released, expires or is removed.
     /// It fences writes to keys of the lock's slot. The [token](LockGuard::token) cannot, because each renewal changes the entry's version.
+    /// The condition of a guard that is [lost](LockGuard::lost) never holds.
     ///
     /// ```no_run
     /// # async fn example(client: generation_client::Client) -> Result<(), generation_client::Error> {
@@ -121,7 +122,9 @@ impl LockGuard {
     /// # }
     /// ```
     pub fn condition(&self) -> Condition {
-        Condition::value(self.lease.as_ref().map_or(&[][..], |lease| &lease.value))
+        // A restore can bring back the entry of a lock that was lost.
+        let lease = self.lease.as_ref().filter(|_| self.validity.borrow().is_ok());
+        lease.map_or(Condition::NEVER, |lease| Condition::value(&lease.value))
     }
 
     /// Whether the lock is still held, as far as this process can know. It sends no request.

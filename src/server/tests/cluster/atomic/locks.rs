@@ -98,6 +98,19 @@ pub(super) async fn renewal(client: &Client) {
     let successor = client.lock("renewed").acquire().await.unwrap();
     assert!(!holds().await, "the same client and owner hold it again");
     successor.release().await.unwrap();
+
+    // The entry of a lost lock comes back, as it does with a restore.
+    let lock = client.lock("revived").ttl(Duration::from_secs(6));
+    let guard = lock.acquire().await.unwrap();
+    let entry = client.get("revived").await.unwrap();
+    client.delete("revived").await.unwrap();
+    soon(guard.lost()).await;
+    client.put("revived", entry.value().unwrap().to_vec()).await.unwrap();
+    let fenced = Transaction::new()
+        .when(guard.key(), guard.condition())
+        .then(Op::get("revived"));
+    assert!(!client.transaction(&fenced).await.unwrap().succeeded);
+    client.delete("revived").await.unwrap();
 }
 
 /// Locks leave streams for the client's other work, and those beyond its watches still change hands.
