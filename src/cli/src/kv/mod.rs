@@ -307,8 +307,8 @@ async fn execute(command: &KvCommand, connection: &Connection, json: bool, out: 
         KvCommand::Keys(args) => {
             let consistency = args.read.consistency()?;
             let range = args.order.range()?;
+            let prefix = &args.order.prefix(&args.prefix)?[..];
             let client = args.bulk.connect(connection).await?;
-            let prefix = args.prefix.bytes();
             let form = list::KeyForm {
                 json,
                 null: args.null,
@@ -327,8 +327,8 @@ async fn execute(command: &KvCommand, connection: &Connection, json: bool, out: 
         KvCommand::Entries(args) => {
             let consistency = args.read.consistency()?;
             let range = args.order.range()?;
+            let prefix = &args.order.prefix(&args.prefix)?[..];
             let client = args.bulk.connect(connection).await?;
-            let prefix = args.prefix.bytes();
             let printer = list::printer(&client, &consistency, json);
             let listed = if let Some(range) = range {
                 let scan = client.ordered_entries().prefix(prefix).consistency(consistency.clone());

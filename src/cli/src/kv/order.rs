@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use generation_client::OrderedScan;
 
-use super::KeyOptions;
+use super::{KeyOptions, Prefix};
 use crate::Failure;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -41,6 +41,11 @@ pub(super) struct Range {
 }
 
 impl Order {
+    /// The bytes of the listing's prefix, which is encoded like its other keys.
+    pub(super) fn prefix(&self, prefix: &Prefix) -> Result<Vec<u8>, Failure> {
+        self.keys.key(&prefix.prefix)
+    }
+
     /// The range, if any option asks for an order.
     pub(super) fn range(&self) -> Result<Option<Range>, Failure> {
         let key = |key: &Option<OsString>| key.as_ref().map_or(Ok(Vec::new()), |key| self.keys.key(key));

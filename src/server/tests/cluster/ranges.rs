@@ -174,6 +174,9 @@ fn from_the_command_line(cluster: &Cluster) {
         "kv keys --prefix k: --order desc --after k:050 --limit 3 --timeout 60s",
     );
     assert_eq!(keys_of(&rows), keys((47..50).rev()));
+    // The prefix is `k:04`.
+    let rows = json(cluster, "kv keys --key-b64 --prefix azowNA== --order asc --timeout 60s");
+    assert_eq!(keys_of(&rows), keys(40..50));
     let rows = json(cluster, "kv entries --start k:040 --end k:044 --timeout 60s");
     assert_eq!(keys_of(&rows), keys(40..44));
     assert_eq!(rows[2]["type"], "list");
