@@ -292,10 +292,11 @@ impl Item<'_> {
     }
 
     fn condition(&mut self) -> Result<Option<Test>, ApiError> {
-        let version = self
-            .if_version
-            .take()
-            .map(|version| params::version("`if_version`", &version));
+        // A get reports the version 0 for an absent key.
+        let version = self.if_version.take().map(|version| match &*version {
+            "0" => Ok(Test::Absent),
+            version => params::version("`if_version`", version).map(Test::version),
+        });
         let value = match (self.if_value.take(), self.if_value_b64.take()) {
             (None, None) => None,
             (text, encoded) => Some(binary("if_value", text, encoded)?),
@@ -303,7 +304,7 @@ impl Item<'_> {
         let conditions = [
             (self.if_absent == Some(true)).then_some(Test::Absent),
             (self.if_present == Some(true)).then_some(Test::Present),
-            version.transpose()?.map(Test::version),
+            version.transpose()?,
             value.map(Test::value),
         ];
         let mut given = conditions.into_iter().flatten();

@@ -83,6 +83,8 @@ pub(super) fn a_write_has_the_same_result_in_a_group_as_alone(nodes: &[Api]) {
         json!({"op": "put", "value": "", "pin": true, "expires_at_ms": FAR_MS}),
         json!({"op": "delete", "if_value": ""}),
         json!({"op": "get"}),
+        json!({"op": "incr", "if_version": "0"}),
+        json!({"op": "incr", "if_version": "0"}),
     ];
     // Keys differ in their names, places and versions, and in the times at which they were written.
     let outline = |result: &Value| {
@@ -107,6 +109,7 @@ pub(super) fn a_write_has_the_same_result_in_a_group_as_alone(nodes: &[Api]) {
     }
     let alone: Vec<_> = batch(&nodes[1], &[], &json!(on_one_key)).iter().map(outline).collect();
     assert_eq!([&alone[9]["value"], &alone[14]["value"]], ["0", "a\n\"é"]);
+    assert!(alone[21]["value"] == "1" && alone[22]["error"].is_array(), "{alone:?}");
     let grouped = for_each_key(&nodes[1], "same:", |_| operations.to_vec());
     for results in &grouped {
         assert_eq!(results.iter().map(outline).collect::<Vec<_>>(), alone);
