@@ -4,6 +4,7 @@
     benches/counts.py                       on a leader and a follower; fails above the ceilings
     benches/counts.py commands [NAME...]    on one node in memory and on Valkey; fails above three times Valkey's count,
                                             unless docs/design/command-costs.md explains the command
+    benches/counts.py bulk                  many elements, keys or patterns, and long strings; fails above the ceilings
     benches/counts.py native                an HSET of the Rust client; fails above 1.3 times one over RESP with TLS
     benches/counts.py lone                  a cache: idle, a new client, and lone requests; fails above the ceilings
     benches/counts.py client                the Rust client's side of each kind of call; fails above the ceilings
@@ -27,6 +28,7 @@ sys.path.extend(
     str(Path(__file__).resolve().parent / path) for path in ("instructions", "../tests/lib", "../tests/redis")
 )
 os.environ.setdefault("VALKEY_SERVER", shutil.which("valkey-server") or "valkey-server")
+from bulk_commands import count_bulk
 from callgrind import prepare, take_instructions
 from client_calls import count_client
 from command_sweep import sweep
@@ -113,6 +115,8 @@ def main() -> int:
             verdicts = replicated()
         case ["commands", *names]:
             verdicts = sweep([name.upper() for name in names])
+        case ["bulk"]:
+            verdicts = count_bulk()
         case ["native"]:
             verdicts = compare()
         case ["lone"]:

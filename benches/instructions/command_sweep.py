@@ -60,8 +60,9 @@ KINDS = {
 class Server:
     """A server under callgrind, with a hundred keys beside those of the samples."""
 
-    def __init__(self, pid: int, directory: Path, port: int) -> None:
-        self.pid, self.directory = pid, directory
+    def __init__(self, pid: int, directory: Path, addresses: dict[str, str]) -> None:
+        self.pid, self.directory, self.addresses = pid, directory, addresses
+        port = int(addresses["redis"].split(":")[1])
         self.wire = wire = Wire(socket.create_connection(("127.0.0.1", port)))
         self.words: dict[str, str | bytes] = {"$token": TOKEN, "$script": SCRIPT, "$library": LIBRARY}
         self.send(["AUTH $token", "FUNCTION LOAD $library", KINDS["hash"].replace("@", "other:0")])
@@ -89,14 +90,14 @@ class Server:
         return min(counts) / DEPTH
 
 
-def start_node(stack: ExitStack) -> Server:
+def start_node(stack: ExitStack, config: str = NODE) -> Server:
     place = Workspace()
     place.run("certs", "ca", "--cluster", "bench")
     place.run("certs", "node", "1")
-    (place.directory / "node.toml").write_text(NODE)
+    (place.directory / "node.toml").write_text(config)
     stack.callback(shutil.rmtree, place.directory)
     node = place.serve(stack, prepare(GENERATION, place.directory), "node.toml")
-    return Server(node.pid, place.directory, int(read_ready(node)["nodes"][0]["redis"].split(":")[1]))
+    return Server(node.pid, place.directory, read_ready(node)["nodes"][0])
 
 
 def start_valkey(stack: ExitStack) -> Server:
@@ -112,7 +113,7 @@ def start_valkey(stack: ExitStack) -> Server:
     valkey = stack.enter_context(subprocess.Popen(command, cwd=place.directory, env=env, stdout=subprocess.PIPE))
     stack.callback(valkey.kill)
     wait_until("Valkey", lambda: log.exists() and "Ready to accept" in log.read_text())
-    return Server(valkey.pid, place.directory, port)
+    return Server(valkey.pid, place.directory, {"redis": f"127.0.0.1:{port}"})
 
 
 def sweep(names: list[str]) -> list[bool]:

@@ -5,6 +5,7 @@ So the machine must be idle.
 """
 
 import json
+import shlex
 import subprocess
 import time
 from contextlib import ExitStack
@@ -37,6 +38,8 @@ ROWS = [
     Row("PUT 1x1", "--mix put --closed --connections 1 --depth 1", 30_000),
     Row("PUT 50x1", "--mix put --closed --connections 50 --depth 1", 24_000),
     Row("PUT 8x32", "--mix put --closed --connections 8 --depth 32", 5_800),
+    Row("INCR 8x32", "--command 'INCR n:__key__' --closed --connections 8 --depth 32", 13_500),
+    Row("HGET 8x32", "--command 'HGET h:__key__ field' --closed --connections 8 --depth 32", 12_800),
 ]
 
 
@@ -71,7 +74,7 @@ class Cluster(Workspace):
 
     def load(self, options: str, seconds: int) -> tuple[int, int]:
         """Runs the harness, and returns the instructions and the operations."""
-        command = [f"{GENERATION}-bench", "run", "--target", "generation-client", *options.split()]
+        command = [f"{GENERATION}-bench", "run", "--target", "generation-client", *shlex.split(options)]
         command += f"--config bench/client/client.toml --keys 128 --park --warmup 0 --seconds {seconds}".split()
         report = self.directory / "run.json"
         report.unlink(missing_ok=True)
