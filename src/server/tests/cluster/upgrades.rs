@@ -66,6 +66,18 @@ fn the_check_of_a_configuration_announces_a_raise_and_makes_none() {
     }
 }
 
+#[test]
+fn no_count_includes_the_entries_that_a_split_has_yet_to_prune() {
+    let mut fixture = Fixture::unpack("0.6.0/split-committed");
+    fixture.start(&[1, 2, 3]);
+    let counts = "DBSIZE\n".repeat(100);
+    wait_until("the end of the split", || {
+        let is_complete = fixture.logs().contains("split of shard 0 into 0 and 4 is complete");
+        assert_eq!(fixture.redis(&counts), ":50\n".repeat(100));
+        is_complete
+    });
+}
+
 /// The fixture must open with a majority of its nodes, and again with another majority that is killed during its first start. With all
 /// nodes it must then reach the newest format, pass `check`, and have equal replicas.
 fn assert_opens(name: &str, format: u8, copies: usize, check: fn(&mut Fixture)) {

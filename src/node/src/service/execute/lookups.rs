@@ -186,7 +186,7 @@ impl Executor<'_> {
         kind: PageKind,
         scan: &Scan<'_>,
     ) -> bool {
-        if !self.may_list((scan.shard, state), reader.origin) {
+        if !self.may_list((scan.shard, state), kind, reader.origin) {
             return false;
         }
         let encoded = match kind {

@@ -8,13 +8,14 @@ use generation_engine::Shard;
 use generation_engine::atomic::{Atomic, Request};
 use generation_engine::batch::Operation;
 use generation_engine::slots::Slots;
+use generation_engine::split::Pruning;
 use generation_env::types::origin::Origin;
 use generation_mutants::mutants::{Mutant, active};
 
 use super::Executor;
 use crate::service::batcher::{Batch, Reader};
 use crate::service::replies::Replies;
-use crate::shard::group::Refused;
+use crate::shard::group::{PageKind, Refused};
 use crate::shard::local::Member;
 
 impl Executor<'_> {
@@ -78,9 +79,11 @@ impl Executor<'_> {
     }
 
     /// Whether a state may be listed or counted: its slots are those of this node's map, so that the reply's epoch shows any split that has
-    /// taken some away. If not, the request has been refused.
-    pub(super) fn may_list(&mut self, (shard, state): (u16, &Shard), origin: Origin) -> bool {
-        let is_shown = self.is_shown(shard, state);
+    /// taken some away. A count also waits for the end of pruning, because it cannot leave out the entries that another shard owns. If not,
+    /// the request has been refused.
+    pub(super) fn may_list(&mut self, (shard, state): (u16, &Shard), kind: PageKind, origin: Origin) -> bool {
+        let is_pruning = matches!(state.ownership().pruning, Pruning::Due | Pruning::At(_));
+        let is_shown = self.is_shown(shard, state) && !(is_pruning && matches!(kind, PageKind::Count(_)));
         if !is_shown {
             self.replies.not_executed(shard, origin, Refused::Splitting);
         }
