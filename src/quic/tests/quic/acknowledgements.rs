@@ -87,6 +87,30 @@ fn an_acknowledgement_travels_with_the_next_request() {
 }
 
 #[test]
+fn held_acknowledgements_do_not_slow_a_large_reply() {
+    for pause in [millis(200), millis(2_000)] {
+        let mut talk = Talk::new(Limits::default());
+        // Later round trips are shorter than those of the handshake, as they are between real machines.
+        talk.net.delay = Duration::from_micros(400);
+        talk.net.jitter = Duration::from_micros(1);
+        let before = talk.net.sent;
+        for _ in 0..20 {
+            talk.request();
+            talk.reply(100);
+            talk.pause(pause);
+        }
+        // After a long pause the acknowledgement has a packet of its own.
+        let packets = if pause < millis(400) { 40 } else { 60 };
+        assert_eq!(talk.net.sent - before, packets);
+        talk.request();
+        let rtt = talk.net.nodes[NODE].driver.path(talk.server).unwrap().rtt;
+        let took = talk.reply(500_000);
+        assert!(took < millis(15), "it took {took:?}, with a round trip of {rtt:?}");
+        assert!(rtt < millis(2), "{rtt:?}");
+    }
+}
+
+#[test]
 fn a_node_acknowledges_an_unanswered_request_within_25_ms() {
     let mut talk = Talk::new(Limits::default());
     talk.request();

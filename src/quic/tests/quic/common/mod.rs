@@ -114,6 +114,8 @@ pub struct Net {
     pub now: Instant,
     pub nodes: Vec<Node>,
     pub loss_per_mille: u64,
+    /// The least time that a datagram takes.
+    pub delay: Duration,
     pub jitter: Duration,
     pub sent: u64,
     pub gso_batches: u64,
@@ -159,6 +161,7 @@ impl Net {
                 })
                 .collect(),
             loss_per_mille: 0,
+            delay: Duration::from_millis(1),
             jitter: Duration::ZERO,
             sent: 0,
             gso_batches: 0,
@@ -200,7 +203,7 @@ impl Net {
                     }
                     let to = (0..self.nodes.len()).find(|&node| address(node) == transmit.remote);
                     let Some(to) = to else { continue };
-                    let mut at = self.now + Duration::from_millis(1);
+                    let mut at = self.now + self.delay;
                     if !self.jitter.is_zero() {
                         at += Duration::from_nanos(self.dice.next() % self.jitter.as_nanos() as u64);
                     }
