@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use generation_proto::{Operation, Status};
 use generation_raft::runtime::{ambient, within};
-use generation_raft::types::{Place, ReplicaId};
+use generation_raft::types::{Membership, Payload, Place, ReplicaId};
 use generation_sim::{DiskImage, Host, Sim};
 use openraft::ChangeMembers;
 
@@ -71,6 +71,40 @@ fn a_new_leader_completes_the_change_that_its_predecessor_began() {
         sim.until(|sim| followers.iter().all(|node| is_joint(sim, *node)).then_some(()));
         cluster.kill(leader);
         cluster.within(Duration::from_secs(10), |cluster| !is_joint(&cluster.sim, followers[0]));
+    });
+}
+
+/// A leader that waits before a change may lose its leadership and regain it. The test appends what another leader would have left behind.
+#[test]
+fn a_change_is_given_up_if_the_members_have_changed_while_it_waited() {
+    let mut cluster = Cluster::new(1, setup(3));
+    cluster.fill("a", 1);
+    let [leader, other, wiped] = roles(&mut cluster);
+    cluster.kill(wiped);
+    let sim = &mut cluster.sim;
+    sim.replace_disk(wiped, DiskImage::default());
+    sim.start(wiped);
+    let learner = sim.until(|sim| replica_id(sim, wiped));
+    sim.until(|sim| sim.replicas(leader)[0].is_changing(0).then_some(()));
+    // The promotion's probe entry and the joint configuration are committed together.
+    sim.cut(&[Host::Node(other)], &[Host::Node(leader)]);
+    let replica = sim.replicas(leader)[0].replica(0).unwrap();
+    let members = replica.members();
+    assert!(members.all.contains_key(&learner) && !members.voters.contains(&learner));
+    let sets = vec![members.voters.clone(), BTreeSet::from([replica.config().id])];
+    let joint = Membership::new(sets, members.all.clone()).unwrap();
+    let appending = async move { drop(replica.raft().append_membership(joint, Payload::Blank, []).await) };
+    let appending = within(ambient(sim.env(leader, 0).handle()), appending);
+    sim.spawn(leader, appending);
+    sim.until(|sim| is_joint(sim, leader).then_some(()));
+    sim.run_for(Duration::from_millis(20));
+    sim.heal();
+    sim.until(|sim| (!sim.replicas(leader)[0].is_changing(0)).then_some(()));
+    let members = sim.replicas(leader)[0].replica(0).unwrap().members();
+    assert!(is_joint(sim, leader) && !members.voters.contains(&learner));
+    cluster.within(Duration::from_secs(20), |cluster| {
+        let replica = cluster.sim.replicas(wiped)[0].replica(0);
+        replica.is_some_and(|replica| replica.votes())
     });
 }
 
