@@ -17,6 +17,7 @@
 //!
 //! Not here: storing records, asking for them, observing nodes, changing a group's members.
 
+pub mod acceptance;
 pub mod admission;
 mod allowance;
 pub mod cache;

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use generation_access::Policy;
 use generation_engine::settings::{Key, SHARD_BYTES, Settings};
 use generation_mutants::mutants::{Mutant, active};
+use generation_placement::cluster::acceptance::Source;
 use generation_placement::cluster::declared::Files;
 use generation_placement::cluster::growth;
 use generation_placement::cluster::records::{
@@ -182,59 +183,19 @@ impl Bootstrapper {
 
     /// Adopts the records of the cluster that this node is joining.
     pub(super) async fn adopt(&self, body: &[u8]) -> Answer {
-        let info = self.group.describe();
         let records = Cluster::decode(body).map_err(|error| refused(error.to_string()))?;
-        let Some(config) = records.config() else {
-            return Err(refused("the metadata does not describe a cluster"));
+        let source = Source::Join {
+            node: &self.group.own.info,
+            is_cache: self.group.own.cache_lease.is_some(),
         };
-        if config.id != info.cluster_id || config.name != info.cluster {
-            return Err(refused(format!(
-                "the metadata is for cluster `{}` ({:032x}), but this node is configured for `{}` ({:032x}); \
-                 correct `cluster.id`, or join the other cluster",
-                config.name, config.id, info.cluster, info.cluster_id
-            )));
-        }
-        if config.shards != info.shards {
-            return Err(refused(format!(
-                "the cluster has {} shards, but this node is configured for {}; set `shards = {}`",
-                config.shards, info.shards, config.shards
-            )));
-        }
-        if config.is_cache() != self.group.own.cache_lease.is_some() {
-            return Err(refused(
-                "`durability = \"cache\"` must be set on all nodes of a cache, and on no node of another cluster",
-            ));
-        }
+        let verdict = self.group.records.judge(&records, source);
+        let accepted = verdict.map_err(|refusal| refused(refusal.to_string()))?;
+        // This stops the node, which the records of another cluster must not do.
         if self.group.agreement.refuses_records(&records) {
-            return Err(refused(format!(
-                "the cluster uses format {}: {UPGRADE_STEPS}",
-                config.format
-            )));
+            let format = records.config().map_or(0, |config| config.format);
+            return Err(refused(format!("the cluster uses format {format}: {UPGRADE_STEPS}")));
         }
-        match records.node(info.node) {
-            None => return Err(refused(format!("node {} is not a member of the cluster", info.node))),
-            Some(node) if node.directory != info.directory => {
-                return Err(refused(format!(
-                    "the cluster already has a node {} with a different data directory: two nodes have the same \
-                     id, or this one has lost its disk",
-                    info.node
-                )));
-            }
-            Some(_) => {}
-        }
-        let of_another_history = |(key, value, version): (&[u8], &[u8], u64)| {
-            let own = self.group.records.get();
-            let mut own = own.delta(version - 1).take_while(|(.., other)| *other == version);
-            own.any(|(own_key, own_value, _)| (own_key, own_value) != (key, value))
-        };
-        if records.delta(0).any(of_another_history) {
-            return Err(refused(
-                "this node belongs to a separately bootstrapped cluster with the same name and id; give it an \
-                 empty data directory",
-            ));
-        }
-        let taken = self.group.records.apply_delta(body);
-        taken.map_err(|error| refused(error.to_string()))?;
+        self.group.records.replace(accepted);
         self.group.persist_records().await;
         if self.group.records.persisted_version() < records.version() && !active(Mutant::JoinUnpersisted) {
             // After a restart it would have forgotten the cluster, which would still count on it.
@@ -258,11 +219,11 @@ impl Bootstrapper {
         self.group.load_applied_records();
         // Shards keep the settings that they have: this node's file may be the odd one.
         if let Some(recovered) = self.recovered_records(FORMERLY_STATIC, Settings::default())? {
+            self.take_recovered(&recovered)?;
             tracing::warn!(
                 epoch = recovered.epoch(),
                 "recovering the cluster from this node alone: all other nodes are removed, and the latest writes may be missing"
             );
-            self.group.records.replace(recovered);
         }
         drop(deciding);
         self.persist_recovered().await
@@ -271,13 +232,21 @@ impl Bootstrapper {
     /// Bootstraps a cluster from the replicas of a node that was standalone. They are the only ones, so nothing is lost.
     async fn bootstrap_from_replicas(&self, founding: Founding) -> Answer {
         if let Some(records) = self.recovered_records(founding, self.group.agreement.settings_of_replicas())? {
+            self.take_recovered(&records)?;
             tracing::info!(
                 cluster = self.group.own.info.cluster,
                 "cluster bootstrapped with this node's data"
             );
-            self.group.records.replace(records);
         }
         self.persist_recovered().await
+    }
+
+    fn take_recovered(&self, records: &Cluster) -> Result<(), (Status, String)> {
+        let taken = self
+            .group
+            .records
+            .offer(records, Source::Recovery(&self.group.own.info));
+        taken.map_err(|refusal| refused(refusal.to_string()))
     }
 
     async fn persist_recovered(&self) -> Answer {

@@ -10,6 +10,7 @@
 use generation_env::types::ids::PeerId;
 use generation_env::types::view::CONTROLLER;
 use generation_peers::Kind;
+use generation_placement::cluster::acceptance::Source;
 use generation_placement::cluster::{Cluster, departures};
 use generation_raft::joining::Standing;
 use generation_raft::runtime::CoreInstant;
@@ -60,12 +61,8 @@ impl Controller {
         let store = &self.group.records;
         if store.version() == 0
             && let Some(records) = self.puller.fetch_records(node).await
-            && records
-                .config()
-                .is_some_and(|config| config.id == self.group.own.info.cluster_id)
-            && store.version() == 0
+            && store.offer(&records, Source::OtherVoter(&self.group.own.info)).is_ok()
         {
-            store.replace(records);
             self.group.persist_records().await;
         }
         store.persisted_version() > 0

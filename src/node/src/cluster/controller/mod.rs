@@ -11,6 +11,7 @@
 //! - A node outside a cluster neither bootstraps nor joins one until an administrator asks it to. The exception is a [cache](rejoining).
 //! - A leader raises records of a format below 11 before it decides anything else.
 //! - Only a [recovery](founding) writes records outside the group's log.
+//! - Records that have not come through a node's own replica pass [one rule](generation_placement::cluster::acceptance).
 //! - Other nodes' reports are hints. Safety rests on records and Raft groups alone.
 //!
 //! Each type uses only those above it:
@@ -24,7 +25,7 @@
 //! | [`Survey`] | what nodes know of each other | `report`, `reporting`, `gossiping`, `silence`, `stalls`, `storage`, `memory` |
 //! | [`Splitting`] | begins and ends splits | `quotas` |
 //! | [`Planner`] | the changes that the leader decides on, or is asked for | `settings`, `databases`, `upgrade` |
-//! | [`Declaration`] | settings and an access policy that come from the nodes' files | `presence`, `starting` |
+//! | [`Declaration`] | settings and an access policy that come from the nodes' files | `presence`, `starting`, `discarding` |
 //! | [`Bootstrapper`] | bootstrap, join and recovery | |
 //! | [`Admin`] | requests of administrators and nodes | `access`, `sizing`, `addresses`, `refusal` |
 //! | [`Leasing`] | the leases under which the nodes of a cache serve | `exemption`, `rejoining`, `returning`, `lost_vote` |
@@ -36,6 +37,7 @@ mod addresses;
 mod admin;
 mod databases;
 mod declaration;
+mod discarding;
 mod enforcement;
 mod exemption;
 mod founding;
@@ -87,6 +89,7 @@ use self::addresses::Names;
 use self::admin::Admin;
 pub(crate) use self::admin::Question;
 use self::declaration::Declaration;
+use self::discarding::LossDetector;
 use self::enforcement::Enforcement;
 use self::founding::Bootstrapper;
 use self::group::{LocalNode, RecordGroup, shards_config};
@@ -111,7 +114,6 @@ use self::rollback::Rollback;
 use self::roster::Roster;
 use self::sizing::Resizer;
 use self::splits::Splitting;
-use self::starting::LossDetector;
 use self::survey::Survey;
 use crate::cluster::agreement::Agreement;
 use crate::cluster::quiescer::Quiescer;
@@ -263,10 +265,6 @@ impl Controller {
                 .shards
                 .spawn(async move { Box::pin(rejoining.rejoin()).await });
         }
-        let is_unfinished = controller.group.replica().is_some() && controller.group.records.get().config().is_none();
-        if is_unfinished && controller.admin.declaration.is_own() {
-            controller.admin.resizer.restart_empty("the bootstrap was interrupted");
-        }
         let running = Rc::clone(&controller);
         controller.group.shards.spawn(async move { running.run().await });
         Ok(controller)
@@ -325,6 +323,8 @@ impl Controller {
 
     async fn tick(self: &Rc<Self>) {
         let now = CoreInstant::now().get();
+        // First, so that a start judges the records that it has found on the disk.
+        self.detect_loss(now);
         self.group.load_applied_records();
         self.sync_names(now);
         let is_paired = |leasing: &Rc<Leasing>| leasing.was_paired_within(LEADER_SILENCE);
@@ -361,7 +361,6 @@ impl Controller {
         }
         self.update_own_record(now);
         self.propose_files(now);
-        self.detect_loss(now);
     }
 
     /// Fetches newer records from other nodes, if that is due.

@@ -9,6 +9,7 @@ use generation_env::types::peers::PeerNode;
 use generation_env::types::view::{CONTROLLER, Views};
 use generation_peers::{Kind, Peers};
 use generation_placement::cluster::Cluster;
+use generation_placement::cluster::acceptance::{Refusal, Source};
 use generation_raft::runtime::{CoreInstant, Runtime};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
@@ -199,12 +200,15 @@ impl Puller {
                 all_answered = false;
                 continue;
             };
-            let taken = store.apply_delta(&records);
-            match taken {
-                Ok(()) if store.version() > version => return,
-                // Only a member's empty answer ends the pull: a non-member may be as far behind as this node.
-                Ok(()) if members.contains(&node) && !is_behind => return,
-                Ok(()) => {}
+            let extended = store.get().with_delta(&records);
+            match extended.map(|(offered, _)| store.offer(&offered, Source::Member)) {
+                Ok(Ok(()) | Err(Refusal::NotNewer)) => {
+                    // Only a member's empty answer ends the pull: a non-member may be as far behind as this node.
+                    if store.version() > version || members.contains(&node) && !is_behind {
+                        return;
+                    }
+                }
+                Ok(Err(error)) => tracing::error!(node, %error, "refusing cluster metadata from a peer"),
                 Err(error) => tracing::error!(node, %error, "cannot decode cluster metadata from a peer"),
             }
         }

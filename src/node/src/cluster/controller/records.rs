@@ -1,6 +1,7 @@
 //! This node's copy of the cluster's records, and how much of it is on the disk.
 //!
 //! # Invariants
+//! - Records come from the local replica of the controller, or have passed [`accept`].
 //! - One write of the file is in progress at a time.
 //! - The cores get only records that are persisted, so a restart never takes a node back behind what it has acted on. The access
 //!   policy is the [exception](super::enforcement).
@@ -12,6 +13,7 @@ use std::time::Duration;
 use generation_engine::Cursor;
 use generation_env::disk::Disk;
 use generation_placement::cluster::Cluster;
+use generation_placement::cluster::acceptance::{Accepted, Refusal, Source, accept};
 use generation_raft::machine::StateMachine;
 use generation_raft::runtime::Runtime;
 use openraft_rt::AsyncRuntime as _;
@@ -73,14 +75,24 @@ impl RecordStore {
         (persisted > known && self.version() == persisted).then(|| self.get().clone())
     }
 
-    /// Adds encoded records from another node.
-    pub(super) fn apply_delta(&self, delta: &[u8]) -> Result<(), impl std::fmt::Display + use<>> {
-        self.cluster.borrow_mut().apply_delta(delta).map(drop)
+    /// The verdict on records from another source than the local replica.
+    pub(super) fn judge(&self, offered: &Cluster, source: Source<'_>) -> Result<Accepted, Refusal> {
+        accept(&self.get(), offered, source)
     }
 
-    /// Replaces the records in memory by newer ones.
-    pub(super) fn replace(&self, cluster: Cluster) {
-        self.cluster.replace(cluster);
+    /// Replaces the records in memory. They must not have changed since the verdict.
+    pub(super) fn replace(&self, accepted: Accepted) {
+        let records = accepted.into_records();
+        assert!(
+            records.version() >= self.version(),
+            "invariant: only `overwrite` takes records back"
+        );
+        self.cluster.replace(records);
+    }
+
+    /// Replaces the records in memory, unless the offered ones are refused.
+    pub(super) fn offer(&self, offered: &Cluster, source: Source<'_>) -> Result<(), Refusal> {
+        self.judge(offered, source).map(|accepted| self.replace(accepted))
     }
 
     /// Copies the newer records from the state machine of the controller's replica.
@@ -88,30 +100,8 @@ impl RecordStore {
         let Some(applied) = state.applied() else {
             return;
         };
-        if self.loaded_index.replace(applied.index) == applied.index {
-            return;
-        }
-        let mut cluster = self.cluster.borrow_mut();
-        let known = cluster.version();
-        let mut newer: Vec<(u64, Vec<u8>, Vec<u8>)> = Vec::new();
-        state.with(|machine| {
-            let visit = |key: &[u8], entry: generation_engine::EntryRef<'_>| {
-                let version = u64::from(entry.version);
-                if version > known {
-                    newer.push((version, key.to_vec(), entry.value.to_vec()));
-                }
-            };
-            let rest = machine
-                .shard()
-                .scan(Cursor::START, b"", usize::MAX, usize::MAX, usize::MAX, visit);
-            debug_assert!(rest.is_none(), "the records are read whole");
-        });
-        newer.sort_unstable();
-        for (version, key, value) in newer {
-            if let Err(error) = cluster.apply(&key, &value, version) {
-                tracing::error!(%error, "cannot decode a controller record");
-                return;
-            }
+        if self.loaded_index.replace(applied.index) != applied.index {
+            copy_applied(state, &mut self.cluster.borrow_mut());
         }
     }
 
@@ -127,11 +117,12 @@ impl RecordStore {
 
     /// Durably replaces the records by those of another history, whose version may be lower. If the disk fails, nothing changes and it
     /// returns `false`.
-    pub(super) async fn overwrite(&self, cluster: Cluster) -> bool {
+    pub(super) async fn overwrite(&self, accepted: Accepted) -> bool {
+        let cluster = accepted.into_records();
         self.wait_for_save().await;
         let is_saved = self.save(&cluster).await;
         if is_saved {
-            self.replace(cluster);
+            self.cluster.replace(cluster);
             self.loaded_index.set(0);
         }
         is_saved
@@ -158,6 +149,31 @@ impl RecordStore {
     }
 }
 
+/// Adds the newer records of a replica's state machine to `cluster`.
+pub(super) fn copy_applied(state: &StateMachine, cluster: &mut Cluster) {
+    let known = cluster.version();
+    let mut newer: Vec<(u64, Vec<u8>, Vec<u8>)> = Vec::new();
+    state.with(|machine| {
+        let visit = |key: &[u8], entry: generation_engine::EntryRef<'_>| {
+            let version = u64::from(entry.version);
+            if version > known {
+                newer.push((version, key.to_vec(), entry.value.to_vec()));
+            }
+        };
+        let rest = machine
+            .shard()
+            .scan(Cursor::START, b"", usize::MAX, usize::MAX, usize::MAX, visit);
+        debug_assert!(rest.is_none(), "the records are read whole");
+    });
+    newer.sort_unstable();
+    for (version, key, value) in newer {
+        if let Err(error) = cluster.apply(&key, &value, version) {
+            tracing::error!(%error, "cannot decode a controller record");
+            return;
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use generation_placement::cluster::name_key;
@@ -177,7 +193,7 @@ mod tests {
         let disk = MemoryDisk::default();
         let store = RecordStore::new(disk.handle(), at_version(1));
         assert!(!bench.run(store.persist()), "the file is up to date");
-        store.replace(at_version(5));
+        store.offer(&at_version(5), Source::Member).unwrap();
         disk.fail_at(Some("records"));
         assert!(!bench.run(store.persist()));
         assert!(store.persisted_after(0).is_none());
@@ -195,7 +211,8 @@ mod tests {
         let store = RecordStore::new(disk.handle(), at_version(5));
         for (failing, version) in [(Some("records"), 5), (None, 2)] {
             disk.fail_at(failing);
-            assert_eq!(bench.run(store.overwrite(at_version(2))), failing.is_none());
+            let older = accept(&Cluster::new(), &at_version(2), Source::Member).unwrap();
+            assert_eq!(bench.run(store.overwrite(older)), failing.is_none());
             assert_eq!((store.version(), store.persisted_version()), (version, version));
         }
     }

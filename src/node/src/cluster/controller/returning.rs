@@ -7,7 +7,8 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use generation_env::types::peers::PeerNode;
-use generation_placement::cluster::{Cluster, departures};
+use generation_placement::cluster::acceptance::Source;
+use generation_placement::cluster::departures;
 
 use super::Controller;
 
@@ -19,14 +20,11 @@ impl Controller {
         };
         let this = Rc::clone(self);
         self.group.shards.spawn(async move {
-            let own = this.group.own.info.node;
-            let store = &this.group.records;
-            let records = this.puller.fetch_from_stranger(stranger).await;
-            let is_newer = |records: &Cluster| records.node(own).is_some() && records.version() > store.version();
-            if let Some(records) = records.filter(is_newer)
-                && let Err(error) = store.apply_delta(&records.encode())
+            let group = &this.group;
+            if let Some(records) = this.puller.fetch_from_stranger(stranger).await
+                && let Err(refusal) = group.records.offer(&records, Source::Stranger(&group.own.info))
             {
-                tracing::error!(%error, "cannot decode cluster metadata from a peer");
+                tracing::debug!(%refusal, "refusing cluster metadata from an unlisted node");
             }
             this.stranger_pull.end();
         });

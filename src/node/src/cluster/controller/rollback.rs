@@ -14,13 +14,13 @@
 //!   found again, and a mark on disk resumes the third.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use generation_engine::{Cursor, EntryRef, Version};
+use generation_engine::Version;
 use generation_env::types::view::CONTROLLER;
 use generation_placement::cluster::Cluster;
-use generation_placement::cluster::records::{RecordKey, key_of};
+use generation_placement::cluster::acceptance::{Accepted, Source, accept};
 use generation_raft::joining::deferral;
 use generation_raft::machine::MachineConfig;
 use generation_raft::replica::Replica;
@@ -30,12 +30,10 @@ use openraft_rt::{AsyncRuntime as _, Instant as _};
 use super::TICK_INTERVAL;
 use super::group::{RecordGroup, state_of};
 use super::pulling::Puller;
+use super::records::copy_applied;
 
 /// How far the first id of a restarted group is above the log index of the newest record, to clear the ids that the lost group drew.
 const ID_MARGIN: u64 = 1 << 16;
-
-/// Value and version of each record, by key.
-type Records = BTreeMap<Vec<u8>, (Vec<u8>, u64)>;
 
 /// The state of the check.
 pub(crate) struct Rollback {
@@ -118,11 +116,12 @@ impl Rollback {
     }
 
     /// A node that proves the replica superseded, and its records.
-    async fn find_other_history(&self, replica: &Replica) -> Option<(u64, Cluster)> {
+    async fn find_other_history(&self, replica: &Replica) -> Option<(u64, Accepted)> {
         if let Some(node) = replica.sole_voter().witness()
             && let Some(records) = self.puller.fetch_records(node).await
+            && let Some(accepted) = self.accept_from_witness(&records)
         {
-            return Some((node, records));
+            return Some((node, accepted));
         }
         // Until then the state may lack entries of its own log.
         replica.alone()?;
@@ -131,9 +130,9 @@ impl Rollback {
             if is_new(node)
                 && self.group.peers.is_alive(node)
                 && let Some(records) = self.puller.fetch_records(node).await
-                && self.proves_rollback(replica, node, &records).await
+                && let Some(accepted) = self.compare(replica, node, &records).await
             {
-                return Some((node, records));
+                return Some((node, accepted));
             }
         }
         let stranger = self.group.peers.take_stranger()?;
@@ -149,34 +148,41 @@ impl Rollback {
             return None;
         }
         let records = self.puller.fetch_from_stranger(stranger).await?;
-        self.proves_rollback(replica, node, &records)
-            .await
-            .then_some((node, records))
+        Some((node, self.compare(replica, node, &records).await?))
     }
 
-    /// Whether `node`'s records, or its replica of the controller, prove a rollback. If not, the node counts as compared.
-    async fn proves_rollback(&self, replica: &Replica, node: u64, theirs: &Cluster) -> bool {
+    fn accept_from_witness(&self, theirs: &Cluster) -> Option<Accepted> {
+        self.group
+            .records
+            .judge(theirs, Source::Witness(&self.group.own.info))
+            .ok()
+    }
+
+    /// The records of `node`, if they or its replica of the controller prove a rollback. If not, the node counts as compared.
+    async fn compare(&self, replica: &Replica, node: u64, theirs: &Cluster) -> Option<Accepted> {
         if !replica.sole_voter().is_unproven() {
-            return false;
+            return None;
         }
-        let info = &self.group.own.info;
-        let is_same_cluster = theirs.config().is_some_and(|config| config.id == info.cluster_id)
-            && theirs
-                .node(info.node)
-                .is_some_and(|own| own.directory == info.directory);
-        if is_same_cluster && supersedes(theirs, node, &records_of(replica)) {
-            return true;
+        let mut own = Cluster::new();
+        copy_applied(replica.machine(), &mut own);
+        let source = Source::Comparison {
+            node: &self.group.own.info,
+            from: node,
+        };
+        if let Ok(accepted) = accept(&own, theirs, source) {
+            return Some(accepted);
         }
         // The group can gain voters without a change of the records.
         let is_member = self.group.views.with(|view| view.members.contains_key(&node));
         if !is_member || self.group.shards.is_cleared_by(CONTROLLER, replica, node).await {
             self.compared.borrow_mut().insert(node);
         }
-        replica.sole_voter().witness() == Some(node)
+        replica.sole_voter().witness().filter(|witness| *witness == node)?;
+        self.accept_from_witness(theirs)
     }
 
     /// Puts `records` in the place of this node's, durably. Returns `false` if the disk fails.
-    async fn replace_records(&self, records: Cluster) -> bool {
+    async fn replace_records(&self, records: Accepted) -> bool {
         if !self.group.records.overwrite(records).await {
             return false;
         }
@@ -209,9 +215,8 @@ impl Rollback {
             let Some(records) = self.puller.fetch_records(*node).await else {
                 return;
             };
-            if records.version() > self.group.records.version() {
-                self.group.records.replace(records);
-            }
+            // A node whose records are refused has none that the restarted group needs.
+            let _ = self.group.records.offer(&records, Source::Member);
         }
         self.group.persist_records().await;
         let version = self.group.records.version();
@@ -231,38 +236,4 @@ impl Rollback {
             tracing::error!(%error, "cannot restart the controller's group; retrying");
         }
     }
-}
-
-fn records_of(replica: &Replica) -> Records {
-    let mut records = Records::new();
-    replica.machine().with(|machine| {
-        let visit = |key: &[u8], entry: EntryRef<'_>| {
-            records.insert(key.to_vec(), (entry.value.to_vec(), entry.version.into()));
-        };
-        let rest = machine
-            .shard()
-            .scan(Cursor::START, b"", usize::MAX, usize::MAX, usize::MAX, visit);
-        debug_assert!(rest.is_none(), "the records are read whole");
-    });
-    records
-}
-
-/// Whether `theirs`, the records of `node`, are of a history that a sole voter with the records `own` has lost.
-fn supersedes(theirs: &Cluster, node: u64, own: &Records) -> bool {
-    // A recovery rewrites all records at higher versions, and abandons the old cluster on purpose.
-    let oldest = own.values().map(|(_, version)| *version).min();
-    let is_abandoned = oldest.is_some_and(|oldest| theirs.version() < oldest);
-    // Of two nodes that each take themselves for the whole controller, the one that was so earlier is the restored one.
-    let own_controller = own
-        .get(&key_of(RecordKey::Controller))
-        .map_or(0, |(_, version)| *version);
-    let is_restored = theirs
-        .controller()
-        .is_some_and(|controller| controller.targets == [node])
-        && theirs.version_of(RecordKey::Controller) < own_controller;
-    let is_unknown = |(key, value, version): (&[u8], &[u8], u64)| {
-        own.get(key)
-            .is_none_or(|(own, own_version)| *own_version < version || *own_version == version && own != value)
-    };
-    !is_abandoned && !is_restored && theirs.delta(0).any(is_unknown)
 }

@@ -2,7 +2,6 @@
 //!
 //! ```text
 //! first bootstrap node:  all are empty ─▶ restart with a new epoch ─▶ the same processes stay empty for a fence ─▶ bootstrap
-//! node with old records: no lease, and the controller is lost or another history exists ─▶ restart empty
 //! ```
 //!
 //! # Invariants
@@ -10,15 +9,11 @@
 //!   once, and the earlier controller, which only they may vote in, is lost. A silent node is waited for without a limit.
 //! - The two answers are a [fence] apart, so every lease of the earlier cache has ended.
 //! - All of them have the same files, so no outdated policy is chosen.
-//! - Discarding records is as safe as losing a directory. Its conditions only keep a node from doing so needlessly.
-
-use std::cell::Cell;
-use std::rc::Rc;
-use std::time::{Duration, Instant};
+//!
+//! Not here: how nodes with old records [become empty](super::discarding).
 
 use futures_util::future::join_all;
 use generation_mutants::mutants::{Mutant, active};
-use generation_placement::cluster::cache;
 use generation_placement::cluster::cache::fence;
 use generation_placement::cluster::declared::Files;
 use generation_proto::cluster::Sizing;
@@ -26,7 +21,6 @@ use generation_raft::runtime::CoreInstant;
 use openraft_rt::Instant as _;
 
 use super::presence::{Presence, State};
-use super::retry::Retry;
 use super::{Controller, PEER_TIMEOUT, Question};
 
 /// For how many seconds the epoch that a node has restarted with counts as new.
@@ -35,20 +29,10 @@ const EPOCH_LIFETIME_S: u32 = 60;
 /// The least count of nodes that a new cache is sized for.
 const EXPECTED_NODES: usize = 3;
 
-/// For how many leases a node has none before it considers discarding its records.
-const UNLEASED_LEASES: u32 = 3;
-
 /// The processes of the bootstrap nodes, and since when they are known to have been empty together.
 pub(super) struct Emptiness {
     processes: Vec<u128>,
     since: CoreInstant,
-}
-
-/// Watches whether a node's records are those of a cache that is lost.
-#[derive(Debug, Default)]
-pub(super) struct LossDetector {
-    unleased_since: Cell<Option<Instant>>,
-    asking: Retry,
 }
 
 impl Controller {
@@ -104,12 +88,11 @@ impl Controller {
             return Ok(());
         }
         let founder = &self.admin.founder;
+        self.loss.is_bootstrapping.set(true);
         let bootstrapped = founder
             .bootstrap_declared(&self.admin.declaration, &files, &policy)
             .await;
-        if bootstrapped.is_err() && self.group.replica().is_some() {
-            self.admin.resizer.restart_empty("the bootstrap has failed");
-        }
+        self.loss.is_bootstrapping.set(false);
         bootstrapped.map_err(|(_, message)| message)
     }
 
@@ -133,43 +116,5 @@ impl Controller {
             return Err(format!("node {node} of `cluster.bootstrap_nodes` {problem}"));
         }
         Ok(empty)
-    }
-
-    /// Restarts a node of a declared cache empty if its cache is lost.
-    pub(super) fn detect_loss(self: &Rc<Self>, now: Instant) {
-        let state = &self.loss;
-        let lease = cache::lease(&self.group.records.get());
-        let Some(lease) = lease.filter(|_| !self.group.is_leased() && self.admin.declaration.is_recorded()) else {
-            return state.unleased_since.set(None);
-        };
-        let since = state.unleased_since.get().unwrap_or(now);
-        state.unleased_since.set(Some(since));
-        if now < since + lease * UNLEASED_LEASES || !state.asking.begin(now) {
-            return;
-        }
-        let this = Rc::clone(self);
-        self.group.shards.spawn(async move {
-            if let Some(reason) = this.evidence_of_loss(now, lease).await
-                && !this.group.is_leased()
-            {
-                this.admin.resizer.restart_empty(reason);
-            }
-            this.loss.asking.end();
-        });
-    }
-
-    async fn evidence_of_loss(&self, now: Instant, lease: Duration) -> Option<&'static str> {
-        let conflict_at = self.group.peers.history_conflict_at();
-        if conflict_at.is_some_and(|at| now < at + lease * UNLEASED_LEASES) {
-            return Some("the cache was bootstrapped anew");
-        }
-        let members = self.group.views.with(|view| view.controller.clone());
-        let answers = join_all(members.iter().map(|node| self.presence_of(*node))).await;
-        let empty = answers
-            .iter()
-            .flatten()
-            .filter(|answer| answer.state == State::Empty)
-            .count();
-        (empty > 0 && 2 * empty >= members.len()).then_some("the controller's members have lost their directories")
     }
 }

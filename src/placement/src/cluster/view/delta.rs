@@ -97,6 +97,13 @@ impl Cluster {
 
     /// Takes in what [`Cluster::encode_delta`] wrote, all of it or, with an error, nothing; what was changed, by ascending version.
     pub fn apply_delta(&mut self, bytes: &[u8]) -> Result<Vec<RecordKey>, DeltaError> {
+        let (next, changed) = self.with_delta(bytes)?;
+        *self = next;
+        Ok(changed)
+    }
+
+    /// As [`Cluster::apply_delta`], but it returns the result and leaves these records as they are.
+    pub fn with_delta(&self, bytes: &[u8]) -> Result<(Self, Vec<RecordKey>), DeltaError> {
         let (since, records) = parse(bytes)?;
         if since > self.version {
             return Err(DeltaError::Gap {
@@ -111,8 +118,7 @@ impl Cluster {
                 changed.push(key);
             }
         }
-        *self = next;
-        Ok(changed)
+        Ok((next, changed))
     }
 }
 
