@@ -796,6 +796,7 @@ fn node_limits(config: &Config, cores: u16) -> NodeLimits {
         trace_ratio: config.monitoring.tracing(),
         balance_cores: config.balance_cores,
         leaders_follow_clients: config.cluster.leaders_follow_clients,
+        assume_predecessor_ended: config.cluster.assume_predecessor_ended,
         max_format: config.cluster.max_format,
         memory_bound: memory_bound(config, cores),
         memory_probe: Some(MemoryProbe {

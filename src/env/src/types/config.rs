@@ -73,6 +73,8 @@ pub struct NodeLimits {
     pub balance_cores: bool,
     /// Whether a shard is led by the node through which nearly all of its requests arrive.
     pub leaders_follow_clients: bool,
+    /// Whether a node of a cache may assume that the process which had its id before has ended.
+    pub assume_predecessor_ended: bool,
     /// The newest format to which this node lets its cluster switch; `None`: the newest of its release.
     pub max_format: Option<u8>,
     /// The format that the data directory has, or is raised to, at the start. A core's own files may have an older one.
@@ -158,6 +160,7 @@ impl Default for NodeLimits {
             dropped_log_lines: None,
             balance_cores: false,
             leaders_follow_clients: false,
+            assume_predecessor_ended: false,
             max_format: None,
             least_format: generation_proto::format::FIRST,
             forwarded: 16_384,

@@ -46,6 +46,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "heartbeat",
             "lease_reads",
             "leaders_follow_clients",
+            "assume_predecessor_ended",
             "max_format",
             "bootstrap_nodes",
             "settings",

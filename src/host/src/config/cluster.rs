@@ -56,6 +56,8 @@ pub struct Cluster {
     pub lease_reads: Option<bool>,
     /// Whether a shard is led by the node through which nearly all of its requests arrive.
     pub leaders_follow_clients: bool,
+    /// Whether a node of a cache may assume that the process which had its id before has ended.
+    pub assume_predecessor_ended: bool,
     /// The newest format to which this node lets its cluster switch; `None` = the newest of its release.
     pub max_format: Option<u8>,
     /// The nodes that bootstrap a cache when all of them are empty. With any, its settings and access policy come from the files.
@@ -109,6 +111,7 @@ impl Default for Cluster {
             heartbeat: Timing::default().heartbeat,
             lease_reads: None,
             leaders_follow_clients: true,
+            assume_predecessor_ended: false,
             max_format: None,
             bootstrap_nodes: Vec::new(),
             settings: Vec::new(),
@@ -181,6 +184,7 @@ impl Cluster {
             heartbeat,
             lease_reads: _,
             leaders_follow_clients: _,
+            assume_predecessor_ended: _,
             max_format,
             bootstrap_nodes: _,
             settings: _,
@@ -576,7 +580,7 @@ mod tests {
             ),
             (
                 "[cluster]\nadr = 1\n",
-                "node.toml:2: unknown key `adr` in [cluster]; valid keys are `id`, `zone`, `heartbeat`, `lease_reads`, `leaders_follow_clients`, `max_format`, `bootstrap_nodes`, `settings`, `epoch`, `nodes`",
+                "node.toml:2: unknown key `adr` in [cluster]; valid keys are `id`, `zone`, `heartbeat`, `lease_reads`, `leaders_follow_clients`, `assume_predecessor_ended`, `max_format`, `bootstrap_nodes`, `settings`, `epoch`, `nodes`",
             ),
             (
                 "addr = \"10.0.0.1:1\"\n",

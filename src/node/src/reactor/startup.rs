@@ -247,7 +247,7 @@ pub(super) async fn open_groups(
                 cores,
                 journal: u128::from_le_bytes(id).rotate_left(64),
                 ambient: Rc::clone(ambient),
-                disk: env.disk(),
+                env: env.clone(),
                 peers: peers.clone(),
                 transport: transport.clone(),
                 views: views.clone(),

@@ -170,6 +170,67 @@ fn a_spare_directory_joins_by_itself_unless_it_is_revoked() {
 }
 
 #[test]
+fn one_of_two_nodes_rejoins_from_a_new_address_only_once_its_predecessor_has_ended() {
+    let site = Site::in_directory(scratch_directory(), "prod/admin/client.toml");
+    let [first, addresses @ ..] = hosts::<4>();
+    site.run(&format!(
+        "setup --cluster prod --as-cache --no-redis --memory 64MiB --set cores=1 --set shards=2 --set pin=false \
+         --set data_dir=data --seed {first} --spare 1 {first}"
+    ));
+    let nodes = vec![serve(&site, 1)];
+    site.run("cluster init --wait 2m --timeout 1m");
+    let cache = Cache { nodes, site };
+    let site = &cache.site;
+    let start_empty = |machine: usize, assumes_end: bool| {
+        let mut command = site.command("serve --config prod/node-2/node.toml");
+        let address = &addresses[machine];
+        command.envs([("GENERATION_LISTEN", address), ("GENERATION_HTTP_LISTEN", address)]);
+        command.env("GENERATION_DATA_DIR", site.path(&format!("data-{machine}")));
+        command.env("GENERATION_CLUSTER_ASSUME_PREDECESSOR_ENDED", assumes_end.to_string());
+        site.launch(&mut command, &format!("machine-{machine}.log"))
+    };
+    let status = || serde_json::from_slice::<Value>(&site.output("status --json").stdout).unwrap_or_default();
+    let await_member_on = |machine: usize| {
+        wait_until("a shard and a vote on node 2", || {
+            let status = status();
+            let mut shards = status["shards"].as_array().into_iter().flatten();
+            status["nodes"][1]["addr"] == addresses[machine] && shards.any(|shard| shard["leader"] == 2)
+        });
+        eventually(site, "cluster rebalance --wait 1m --timeout 1m");
+    };
+    let mut paused = start_empty(0, false);
+    await_member_on(0);
+    cache.write_all("old");
+
+    // The other nodes cannot tell a paused process from one that is cut off, and serves on.
+    paused.signal(Signal::STOP);
+    let successor = start_empty(1, false);
+    wait_until("the successor's wait", || {
+        site.read("machine-1.log").contains("may still serve")
+    });
+    wait_until("node 2 to count as down", || {
+        status()["nodes"][1]["state"] == "unreachable"
+    });
+    let keys = (0..20).map(|key| format!("key-{key}")).collect::<Vec<_>>().join(" ");
+    wait_until("a failure miss", || {
+        let output = site.output(&format!("kv mget {keys} --json"));
+        String::from_utf8_lossy(&output.stdout).contains(r#""failure_miss":true"#)
+    });
+    assert_eq!(status()["nodes"][1]["addr"], addresses[0]);
+
+    paused.kill();
+    await_member_on(1);
+    assert!((1..KEYS).contains(&cache.count("old")));
+
+    // A machine that is gone is as silent.
+    successor.signal(Signal::STOP);
+    let _last = start_empty(2, true);
+    await_member_on(2);
+    cache.write_all("new");
+    assert_eq!(cache.count("new"), KEYS);
+}
+
+#[test]
 fn a_declared_cache_starts_again_without_its_directories_and_follows_its_policy_file() {
     let site = Site::in_directory(scratch_directory(), "prod/admin/client.toml");
     site.run("access role set reader --grant read --file policy.toml");

@@ -171,6 +171,14 @@ impl Gossiping {
             .unwrap_or(0)
     }
 
+    /// The generation of a node and the version of its records, if it has published anything.
+    pub(super) fn progress_of(&self, node: u64) -> Option<(u64, u64)> {
+        let by_node = self.by_node.borrow();
+        by_node
+            .get(&node)
+            .map(|announced| (announced.generation, announced.records))
+    }
+
     /// The nodes that have published their address.
     pub(super) fn contacts(&self) -> Vec<Contact> {
         let contact = |(node, announced): (&u64, &Announced)| {

@@ -5,7 +5,12 @@
 //!
 //! # Invariants
 //! - A member that has handed over its vote is not indispensable, so its records are never taken for the newest.
-//! - The node has the address or the DNS name of its predecessor. That process served without a lease, and must have ended.
+//! - The node's [predecessor](super::predecessor) has ended. It is looked for where the indispensable member's records have it.
+//! - A node that waits for that end has no peers. So it counts as down, reads of its shards are prompt misses, and a predecessor that was
+//!   only cut off can connect again.
+
+use std::net::SocketAddr;
+use std::time::Duration;
 
 use generation_env::types::ids::PeerId;
 use generation_env::types::view::CONTROLLER;
@@ -13,37 +18,70 @@ use generation_peers::Kind;
 use generation_placement::cluster::acceptance::Source;
 use generation_placement::cluster::{Cluster, departures};
 use generation_raft::joining::Standing;
-use generation_raft::runtime::CoreInstant;
-use openraft_rt::Instant as _;
+use generation_raft::runtime::{CoreInstant, Runtime};
+use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::{Controller, PEER_TIMEOUT};
 
 /// The most nodes that are asked. The targets come first, and the others matter only during a change of the members.
 const MOST_ASKED: usize = 5;
 
+/// Interval between two probes of a predecessor's port.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The controller needs this node's vote, but the process that had it may still run.
+#[derive(Debug, Clone, Copy, thiserror::Error)]
+#[error(
+    "the process that had this node's id at {addr} may still serve, because it is one of the controller's two members; this \
+     node joins once that port is closed. If that machine is gone, start this node with `cluster.assume_predecessor_ended = true`"
+)]
+pub(super) struct VoteInUse {
+    addr: SocketAddr,
+    /// The other member.
+    witness: u64,
+}
+
 impl Controller {
     /// Takes over the vote of this node's lost replica, if the controller needs it. `records` may be those of any node.
-    pub(super) async fn reclaim_vote(&self, records: &Cluster) {
+    pub(super) async fn reclaim_vote(&self, records: &Cluster) -> Result<(), VoteInUse> {
         let group = &self.group;
-        if !departures::are_followed(records) || group.replica().is_some() || !self.has_recorded_address(records) {
-            return;
+        let own = &group.own.info;
+        if !departures::are_followed(records) || group.replica().is_some() || records.node(own.node).is_none() {
+            return Ok(());
         }
         let targets = records.controller().map_or(&[][..], |controller| &controller.targets);
         let nodes = records.nodes().map(|node| node.id);
         let mut nodes: Vec<u64> = nodes.filter(|node| group.peers.is_alive(*node)).collect();
         nodes.sort_by_key(|node| !targets.contains(node));
-        for node in nodes.into_iter().take(MOST_ASKED) {
-            if self.is_needed_by(node).await && self.take_records_of(node).await {
-                return group.shards.resume_lost_voter(CONTROLLER, node);
+        for witness in nodes.into_iter().take(MOST_ASKED) {
+            if self.is_needed_by(witness).await
+                && let Some(newest) = self.puller.fetch_records(witness).await
+                && newest.node(own.node).is_some()
+            {
+                if let Some(addr) = self.predecessor.may_run_at(group, self.names.own(), &newest).await {
+                    return Err(VoteInUse { addr, witness });
+                }
+                if self.take_records(&newest).await {
+                    group.shards.resume_lost_voter(CONTROLLER, witness);
+                    break;
+                }
             }
         }
+        Ok(())
     }
 
-    fn has_recorded_address(&self, records: &Cluster) -> bool {
-        let own = &self.group.own.info;
-        let has_name = |name| self.names.own() == Some(name);
-        records.node(own.node).is_some_and(|node| node.addr == own.addr)
-            || records.name_of(own.node).is_some_and(has_name)
+    /// Drops all peers until the predecessor's port is closed, or until gossip says that the other member has restarted or has other
+    /// records. Only a node without records may call it.
+    pub(super) async fn await_predecessor(&self, VoteInUse { addr, witness }: VoteInUse) {
+        let gossiping = &self.survey.gossiping;
+        let before = gossiping.progress_of(witness);
+        self.group.peers.set_nodes(&[]);
+        while self.awaits_records()
+            && gossiping.progress_of(witness) == before
+            && !self.predecessor.has_exited(addr).await
+        {
+            Runtime::sleep(PROBE_INTERVAL).await;
+        }
     }
 
     /// Whether `node` is an indispensable member, and has no majority without a voter on this node.
@@ -56,13 +94,10 @@ impl Controller {
         reply.await.is_ok_and(Standing::needs_asker)
     }
 
-    /// Adopts the records of `node`, unless this node has some. Returns whether it has persisted records afterwards.
-    async fn take_records_of(&self, node: u64) -> bool {
+    /// Adopts the other member's records, unless this node has some. Returns whether it has persisted records afterwards.
+    async fn take_records(&self, records: &Cluster) -> bool {
         let store = &self.group.records;
-        if store.version() == 0
-            && let Some(records) = self.puller.fetch_records(node).await
-            && store.offer(&records, Source::OtherVoter(&self.group.own.info)).is_ok()
-        {
+        if store.offer(records, Source::OtherVoter(&self.group.own.info)).is_ok() {
             self.group.persist_records().await;
         }
         store.persisted_version() > 0

@@ -28,7 +28,7 @@
 //! | [`Declaration`] | settings and an access policy that come from the nodes' files | `presence`, `starting`, `discarding` |
 //! | [`Bootstrapper`] | bootstrap, join and recovery | |
 //! | [`Admin`] | requests of administrators and nodes | `access`, `sizing`, `addresses`, `refusal` |
-//! | [`Leasing`] | the leases under which the nodes of a cache serve | `exemption`, `rejoining`, `returning`, `lost_vote` |
+//! | [`Leasing`] | the leases under which the nodes of a cache serve | `exemption`, `rejoining`, `returning`, `lost_vote`, `predecessor` |
 //!
 //! Not here: what to change (`generation_placement::cluster`), and moving replicas to where the records put them (`raft::joining`).
 
@@ -49,6 +49,7 @@ mod memory;
 pub(crate) mod persisted;
 mod planning;
 mod policy_notices;
+mod predecessor;
 mod presence;
 mod pulling;
 mod quotas;
@@ -95,14 +96,14 @@ use self::founding::Bootstrapper;
 use self::group::{LocalNode, RecordGroup, shards_config};
 pub(crate) use self::leasing::Leasing;
 use self::planning::Planner;
+use self::predecessor::Predecessor;
 use self::pulling::Puller;
 use self::records::RecordStore;
 pub(crate) use self::refusal::Answer;
 pub(crate) use self::reporting::led_by;
-use generation_env::CoreId;
-use generation_env::disk::Disk;
 use generation_env::types::paths::CONTROLLER_DIRECTORY;
 use generation_env::types::view::Views;
+use generation_env::{CoreId, Env};
 use generation_peers::Peers;
 use generation_raft::joining::Placement;
 use generation_raft::replica::Replica;
@@ -149,6 +150,7 @@ pub(crate) struct Controller {
     names: Names,
     enforcement: Enforcement,
     loss: LossDetector,
+    predecessor: Predecessor,
 }
 
 impl std::fmt::Debug for Controller {
@@ -169,7 +171,7 @@ pub(crate) struct Opening<'a> {
     /// A random id for the journal, used if it is created now.
     pub(crate) journal: u128,
     pub(crate) ambient: Rc<dyn Ambient>,
-    pub(crate) disk: Disk,
+    pub(crate) env: Env,
     pub(crate) peers: Peers,
     pub(crate) transport: Transport,
     pub(crate) views: Views,
@@ -196,7 +198,7 @@ impl Controller {
             cores,
             journal,
             ambient,
-            disk,
+            env,
             peers,
             transport,
             views,
@@ -208,6 +210,7 @@ impl Controller {
             now,
             wake,
         } = opening;
+        let disk = env.disk();
         let own_disk = disk.below(CONTROLLER_DIRECTORY).await?;
         let shards = Shards::open(
             ambient,
@@ -241,7 +244,7 @@ impl Controller {
             deciding: LocalMutex::new(()),
             is_comparing: Cell::new(false),
         });
-        let controller = Rc::new(Self::new(group, puller, splitter, (config, has_replicas), now));
+        let controller = Rc::new(Self::new(group, puller, splitter, (config, has_replicas), env, now));
         if !controller.group.shards.resident().is_empty() && controller.group.records.get().controller().is_none() {
             // It crashed while bootstrapping a cluster.
             controller.group.become_sole_member();
@@ -275,6 +278,7 @@ impl Controller {
         puller: Rc<Puller>,
         splitter: Rc<Splitter>,
         (config, has_replicas): (&CoreConfig, bool),
+        env: Env,
         now: Instant,
     ) -> Self {
         let survey = Rc::new(Survey::new(group.clone(), puller.clone(), config, now));
@@ -311,6 +315,7 @@ impl Controller {
             names: Names::new(config.peers.addresses.clone()),
             enforcement: Enforcement::default(),
             loss: LossDetector::default(),
+            predecessor: Predecessor::new(env, config),
         }
     }
 
@@ -420,7 +425,9 @@ impl Controller {
         let this = Rc::clone(self);
         self.group.shards.spawn(async move {
             let records = this.group.records.get().clone();
-            this.reclaim_vote(&records).await;
+            if let Err(error) = this.reclaim_vote(&records).await {
+                tracing::warn!(%error, "cannot vote in the controller yet; retrying");
+            }
             if let Err((_, message)) = this
                 .admin
                 .ask_controller(Question::Cluster(Verb::Join), body.freeze())

@@ -23,12 +23,22 @@ use generation_raft::runtime::{CoreInstant, Runtime};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::gossiping::Contact;
+use super::lost_vote::VoteInUse;
 use super::presence::State;
 use super::{Controller, PEER_TIMEOUT, Question, TICK_INTERVAL};
 use crate::cluster::agreement::has_old_format;
 
 /// The most nodes that are asked for their records. Each node soon has the newest, so asking more would gain little.
 const MOST_ASKED: usize = 5;
+
+/// Why a node has not joined yet.
+#[derive(Debug, thiserror::Error)]
+enum Obstacle {
+    #[error(transparent)]
+    Predecessor(#[from] VoteInUse),
+    #[error("{0}")]
+    Other(String),
+}
 
 impl Controller {
     /// Runs until the node has records, from its cluster or from an administrator.
@@ -52,11 +62,19 @@ impl Controller {
                     self.connect(&members);
                     self.register(&records).await
                 }
-                None => Box::pin(self.try_bootstrap(&mut emptiness)).await,
+                None => Box::pin(self.try_bootstrap(&mut emptiness))
+                    .await
+                    .map_err(Obstacle::Other),
             };
-            if let Some(error) = outcome.err().filter(|error| *error != last_error) {
+            let error = outcome.as_ref().err().map(Obstacle::to_string);
+            if let Some(error) = error.filter(|error| *error != last_error) {
                 tracing::warn!(error, "cannot join or start the cache yet; retrying");
                 last_error = error;
+            }
+            if let Err(Obstacle::Predecessor(vote)) = outcome
+                && self.awaits_records()
+            {
+                self.await_predecessor(vote).await;
             }
             Runtime::sleep(TICK_INTERVAL).await;
         }
@@ -81,7 +99,7 @@ impl Controller {
         peers
     }
 
-    fn awaits_records(&self) -> bool {
+    pub(super) fn awaits_records(&self) -> bool {
         self.group.records.version() == 0 && !self.group.shards.journal().is_stopped()
     }
 
@@ -122,16 +140,16 @@ impl Controller {
     }
 
     /// Takes the next step towards membership that `records` call for.
-    async fn register(&self, records: &Cluster) -> Result<(), String> {
+    async fn register(&self, records: &Cluster) -> Result<(), Obstacle> {
         let info = self.group.describe();
-        let message = |(_, message)| message;
+        let message = |(_, message)| Obstacle::Other(message);
         self.admin.resizer.check().map_err(message)?;
         let in_use = records.config().map_or(0, |config| config.format);
         let newest = self.group.agreement.announced_format();
         if newest < in_use && records.node(info.node).is_none() {
-            return Err(format!(
+            return Err(Obstacle::Other(format!(
                 "the cache uses format {in_use}, and this node at most {newest}: upgrade it, or raise `cluster.max_format`"
-            ));
+            )));
         }
         if let Some((config, first)) = records.config().zip(records.shard(0)) {
             let sizing = Sizing {
@@ -170,17 +188,17 @@ impl Controller {
                 .await
             {
                 Ok(Some(Ok(_))) => return Ok(()),
-                Ok(Some(Err((generation_proto::Status::InvalidArgument, message)))) => return Err(message),
+                Ok(Some(Err((generation_proto::Status::InvalidArgument, message)))) => {
+                    return Err(Obstacle::Other(message));
+                }
                 _ => {}
             }
         }
-        self.reclaim_vote(records).await;
+        self.reclaim_vote(records).await?;
         if !self.awaits_records() {
             return Ok(());
         }
-        Err(
-            "the controller has no leader: a majority of its members must be up, with their data directories"
-                .to_owned(),
-        )
+        let message = "the controller has no leader: a majority of its members must be up, with their data directories";
+        Err(Obstacle::Other(message.to_owned()))
     }
 }
