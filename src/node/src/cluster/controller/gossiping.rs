@@ -161,11 +161,13 @@ impl Gossiping {
         changed
     }
 
-    /// The highest version of records that any node has published.
+    /// The highest version of records that a live node has published. A dead node cannot supply its records, and they may be those of an
+    /// earlier cache.
     pub(super) fn newest_records(&self) -> u64 {
         self.by_node
             .borrow()
             .values()
+            .filter(|announced| announced.alive)
             .map(|announced| announced.records)
             .max()
             .unwrap_or(0)
@@ -259,6 +261,20 @@ mod tests {
         again.publish(&[led(2, 9)], 2, 8 << 16);
         second.poll(false);
         assert_eq!(hints(&second), [(2, 9, on(0))]);
+    }
+
+    #[test]
+    fn the_version_of_a_dead_node_hides_no_other() {
+        let hub = GossipHub::default();
+        let [own, live, dead] = [1, 2, 3].map(|node| Gossiping::new(Some(Arc::new(hub.join(node, 1)))));
+        live.publish(&[], 1, 5);
+        dead.publish(&[], 1, 900);
+        let newest = [true, false, true].map(|is_alive| {
+            hub.set_alive(3, is_alive);
+            own.poll(false);
+            own.newest_records()
+        });
+        assert_eq!(newest, [900, 5, 900]);
     }
 
     #[test]

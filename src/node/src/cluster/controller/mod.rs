@@ -336,8 +336,10 @@ impl Controller {
         let has_leader = |replica: Replica| {
             replica.leads() || replica.silence() < LEADER_SILENCE || self.leasing.as_ref().is_some_and(is_paired)
         };
+        let announced = self.survey.newest_announced();
+        self.puller.note_announced(announced);
         // A leader that was replaced while suspended may still believe that it leads.
-        let is_behind = self.survey.newest_announced() > self.group.records.version();
+        let is_behind = announced > self.group.records.version();
         // A sole voter has all records, or else must not mix another history into its own.
         let is_planted = active(Mutant::MemberNeverPulls) && self.group.replica().is_some();
         if (is_behind || !self.group.replica().is_some_and(has_leader))

@@ -60,6 +60,12 @@ impl PullSchedule {
         self.unavailable.set(0);
     }
 
+    fn note_announced(&self, newest: u64) {
+        if newest < self.unavailable.get() {
+            self.reset();
+        }
+    }
+
     fn mark_unavailable(&self, version: u64) {
         self.unavailable.set(version);
     }
@@ -123,6 +129,11 @@ impl Puller {
     /// Forgets the unavailable version, after the records were replaced by another history.
     pub(super) fn reset(&self) {
         self.schedule.reset();
+    }
+
+    /// Forgets the unavailable version once it is above the `newest` announced one, because it would hide all announcements below it.
+    pub(super) fn note_announced(&self, newest: u64) {
+        self.schedule.note_announced(newest);
     }
 
     /// Fetches all records of a node.
@@ -265,5 +276,15 @@ mod tests {
         assert!(!pulls.is_behind(3, 9) && pulls.is_behind(3, 10));
         pulls.reset();
         assert!(pulls.is_behind(3, 9));
+    }
+
+    #[test]
+    fn an_unavailable_version_hides_lower_ones_only_while_it_is_announced() {
+        let pulls = PullSchedule::new(test_origin());
+        pulls.note_empty(900, 5, 5);
+        pulls.note_announced(900);
+        assert!(!pulls.is_behind(3, 900));
+        pulls.note_announced(5);
+        assert!(pulls.is_behind(3, 5));
     }
 }
