@@ -77,7 +77,7 @@ fn check(rows: &[Row<'_>]) {
 
 #[test]
 fn a_node_joins_only_a_cluster_that_matches_it_and_lists_it() {
-    let none = &Cluster::new();
+    let empty = &Cluster::new();
     let old = &store(ID);
     let new = &named(old, "a");
     let diverged = &named(old, "b");
@@ -89,8 +89,8 @@ fn a_node_joins_only_a_cluster_that_matches_it_and_lists_it() {
         change(&mut node);
         node
     };
-    let of_other_name = &changed(|node| node.cluster = "d".to_owned());
-    let five_shards = &changed(|node| node.shards = 5);
+    let renamed = &changed(|node| node.cluster = "d".to_owned());
+    let resized = &changed(|node| node.shards = 5);
     let wiped = &changed(|node| node.directory = 9);
     let join = |node| Source::Join { node, is_cache: false };
     let as_cache = Source::Join {
@@ -99,16 +99,16 @@ fn a_node_joins_only_a_cluster_that_matches_it_and_lists_it() {
     };
     let other_count = Refusal::OtherShardCount { own: 5, found: 2 };
     check(&[
-        (none, old, join(own), Ok(old)),
+        (empty, old, join(own), Ok(old)),
         (old, new, join(own), Ok(new)),
         (new, old, join(own), Ok(new)),
-        (none, none, join(own), Err(Refusal::NoCluster)),
-        (none, other, join(own), Err(foreign("c", ID, 8))),
-        (none, old, join(of_other_name), Err(foreign("d", ID, ID))),
-        (none, old, join(five_shards), Err(other_count)),
-        (none, old, as_cache, Err(Refusal::OtherDurability)),
-        (none, old, join(absent), Err(Refusal::NotListed(4))),
-        (none, old, join(wiped), Err(Refusal::OtherDirectory(1))),
+        (empty, empty, join(own), Err(Refusal::NoCluster)),
+        (empty, other, join(own), Err(foreign("c", ID, 8))),
+        (empty, old, join(renamed), Err(foreign("d", ID, ID))),
+        (empty, old, join(resized), Err(other_count)),
+        (empty, old, as_cache, Err(Refusal::OtherDurability)),
+        (empty, old, join(absent), Err(Refusal::NotListed(4))),
+        (empty, old, join(wiped), Err(Refusal::OtherDirectory(1))),
         (diverged, new, join(own), Err(Refusal::OtherHistory)),
     ]);
 }
@@ -117,7 +117,7 @@ fn a_node_joins_only_a_cluster_that_matches_it_and_lists_it() {
 fn records_move_forward_and_stay_in_their_cluster() {
     use Source::{Member, OtherVoter, Recovery, Stranger};
 
-    let none = &Cluster::new();
+    let empty = &Cluster::new();
     let old = &store(ID);
     let new = &named(old, "a");
     let other = &named(&store(8), "a");
@@ -129,23 +129,23 @@ fn records_move_forward_and_stay_in_their_cluster() {
         (old, new, Member, Ok(new)),
         (old, old, Member, Err(Refusal::NotNewer)),
         (new, old, Member, Err(Refusal::NotNewer)),
-        (old, none, Member, Err(Refusal::NoCluster)),
+        (old, empty, Member, Err(Refusal::NoCluster)),
         (old, other, Member, Err(foreign("c", ID, 8))),
         (old, new, Stranger(own), Ok(new)),
         (old, old, Stranger(own), Err(Refusal::NotNewer)),
         (old, new, Stranger(absent), Err(Refusal::NotListed(4))),
-        (old, none, Stranger(own), Err(Refusal::NoCluster)),
+        (old, empty, Stranger(own), Err(Refusal::NoCluster)),
         (old, other, Stranger(own), Err(foreign("c", ID, 8))),
-        (none, old, OtherVoter(own), Ok(old)),
+        (empty, old, OtherVoter(own), Ok(old)),
         (old, new, OtherVoter(own), Err(Refusal::NotEmpty)),
-        (none, none, OtherVoter(own), Err(Refusal::NoCluster)),
-        (none, other, OtherVoter(own), Err(foreign("c", ID, 8))),
+        (empty, empty, OtherVoter(own), Err(Refusal::NoCluster)),
+        (empty, other, OtherVoter(own), Err(foreign("c", ID, 8))),
         (old, recovered, Recovery(own), Ok(recovered)),
-        (none, recovered, Recovery(own), Ok(recovered)),
+        (empty, recovered, Recovery(own), Ok(recovered)),
         (recovered, recovered, Recovery(own), Err(Refusal::NotNewer)),
         (old, new, Recovery(own), Err(Refusal::NotAlone)),
         (old, recovered, Recovery(absent), Err(Refusal::NotListed(4))),
-        (old, none, Recovery(own), Err(Refusal::NoCluster)),
+        (old, empty, Recovery(own), Err(Refusal::NoCluster)),
         (old, other_recovered, Recovery(own), Err(foreign("c", ID, 8))),
     ]);
 }
@@ -154,7 +154,7 @@ fn records_move_forward_and_stay_in_their_cluster() {
 fn only_the_proof_of_a_restored_disk_takes_records_back() {
     use Source::Witness;
 
-    let none = &Cluster::new();
+    let empty = &Cluster::new();
     let old = &store(ID);
     let new = &named(old, "a");
     let diverged = &named(old, "b");
@@ -174,8 +174,8 @@ fn only_the_proof_of_a_restored_disk_takes_records_back() {
     let compare = |node| Source::Comparison { node, from: 2 };
     check(&[
         (new, old, Witness(own), Ok(old)),
-        (new, none, Witness(own), Err(Refusal::NoCluster)),
-        (none, other, Witness(own), Err(foreign("c", ID, 8))),
+        (new, empty, Witness(own), Err(Refusal::NoCluster)),
+        (empty, other, Witness(own), Err(foreign("c", ID, 8))),
         (old, new, compare(own), Ok(new)),
         (diverged, new, compare(own), Ok(new)),
         (far_diverged, new, compare(own), Ok(new)),
@@ -188,8 +188,8 @@ fn only_the_proof_of_a_restored_disk_takes_records_back() {
             compare(own),
             Err(Refusal::NotSuperseding),
         ),
-        (old, none, compare(own), Err(Refusal::NoCluster)),
-        (none, other, compare(own), Err(foreign("c", ID, 8))),
+        (old, empty, compare(own), Err(Refusal::NoCluster)),
+        (empty, other, compare(own), Err(foreign("c", ID, 8))),
         (old, new, compare(absent), Err(Refusal::NotListed(4))),
         (old, new, compare(wiped), Err(Refusal::OtherDirectory(1))),
     ]);
