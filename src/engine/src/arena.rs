@@ -551,6 +551,8 @@ impl Arena {
         // The first grows by small pages: most of it may never be used.
         if self.eager && self.touched > 0 {
             self.cells.allow_huge(number as usize);
+        } else {
+            self.cells.forbid_huge(number as usize);
         }
         number * UNITS_PER_CHUNK as u32
     }

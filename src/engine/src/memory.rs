@@ -1,11 +1,13 @@
 //! Memory for arrays that grow in place, in chunks of 2 MiB: aligned, zeroed, resident only where touched.
 //!
-//! A [`Region`] reserves addresses for what its array may become, and makes them usable from the first on, chunk by chunk. What
+//! A [`Region`] reserves addresses ahead of its array, and makes them usable from the first on, chunk by chunk. What
 //! is in it is reached by one comparison and one addition. A table of chunks takes three times as many instructions, and a lookup pays for
 //! each entry and each part of the index it touches, some twelve times.
 //!
-//! Few shards hold more than [`FEW_CHUNKS`], and a node may have thousands. One that grows beyond them although its budget was small moves to
-//! other addresses, once, without being copied.
+//! A node may have thousands of shards, and only 512 GiB of addresses, as on aarch64 with 39 bits. A region therefore starts with
+//! [`FIRST_CHUNKS`]. When it has filled its addresses, it moves to [`GROWTH`] times as many, without being copied.
+//!
+//! A chunk has small pages until it is [allowed](Region::allow_huge) a huge one, whatever the system's default is.
 //!
 //! Unsafe code here asks the system for addresses and for what is behind them, and makes references to positions that were compared with the
 //! end of what is usable.
@@ -29,8 +31,14 @@ pub(crate) use self::filling::Filling;
 /// The size of a chunk, and the alignment of every region: a huge page of the usual processors.
 pub(crate) const CHUNK_BYTES: usize = 2 << 20;
 
-/// Chunks that addresses are reserved for where no more are expected: 4 GiB. Moving as many takes some 15 ms.
-const FEW_CHUNKS: usize = if cfg!(miri) { 4 } else { 2048 };
+/// The chunks that a new region has addresses for: 8 MiB.
+const FIRST_CHUNKS: usize = 4;
+
+/// The factor by which a region's addresses grow.
+const GROWTH: usize = 8;
+
+/// Moving this much takes some 15 ms. A shard whose budget may fill it skips this step, and reserves the most at once.
+const LONG_MOVE_BYTES: usize = 4 << 30;
 
 /// An array's memory. Its bytes start out zero.
 pub(crate) struct Region {
@@ -38,12 +46,12 @@ pub(crate) struct Region {
     start: NonNull<u8>,
     /// Bytes that belong to the array. Another chunk behind them can be used too, so that what begins in the array ends in memory.
     len_bytes: usize,
-    /// Bytes that there are addresses for.
+    /// Bytes that there are addresses for, apart from that other chunk.
     reserved_bytes: usize,
     /// The most that it may become.
     most_bytes: usize,
-    /// Where the addresses begin that are reserved, and how many there are.
-    space: (NonNull<u8>, usize),
+    /// Whether its shard's budget may fill [`LONG_MOVE_BYTES`].
+    is_large: bool,
 }
 
 // SAFETY: a region owns its bytes alone, as a `Box<[u8]>` does, and reaches them through `&self` or `&mut self` only.
@@ -52,29 +60,14 @@ unsafe impl Send for Region {}
 impl Region {
     /// An empty one that may get so many chunks, for a shard with a budget of `budget_bytes`.
     pub(crate) fn new(budget_bytes: u64, most_chunks: usize) -> Self {
-        let few_bytes = (FEW_CHUNKS * CHUNK_BYTES) as u64;
-        // What a shard takes is above its budget by up to a fifth while sizes drift.
-        let few = most_chunks.min(FEW_CHUNKS);
-        let reserved = if budget_bytes > few_bytes / 4 * 3 {
-            most_chunks
-        } else {
-            few
-        };
-        Self::with_reserve(reserved, most_chunks)
-    }
-
-    fn with_reserve(chunks: usize, most_chunks: usize) -> Self {
-        let reserved_bytes = chunks * CHUNK_BYTES;
-        let space_bytes = reserved_bytes + 2 * CHUNK_BYTES;
-        let space = system::reserve(space_bytes);
-        // SAFETY: less than a chunk further on, in a space that has two more than are used.
-        let start = unsafe { space.add(space.align_offset(CHUNK_BYTES)) };
+        let reserved_bytes = most_chunks.min(FIRST_CHUNKS) * CHUNK_BYTES;
         Self {
-            start,
+            start: system::reserve(reserved_bytes + CHUNK_BYTES),
             len_bytes: 0,
             reserved_bytes,
             most_bytes: most_chunks * CHUNK_BYTES,
-            space: (space, space_bytes),
+            // What a shard takes is above its budget by up to a fifth while sizes drift.
+            is_large: budget_bytes > LONG_MOVE_BYTES as u64 / 4 * 3,
         }
     }
 
@@ -96,17 +89,24 @@ impl Region {
         true
     }
 
-    /// Moves to where there are addresses for all that this may become.
+    /// Moves to where there are more addresses.
     #[cold]
     fn relocate(&mut self) {
-        let most_chunks = self.most_bytes / CHUNK_BYTES;
-        let mut larger = Self::with_reserve(most_chunks, most_chunks);
-        for chunk in 0..self.chunks() {
-            // SAFETY: both are chunks of regions that nobody refers to: one is new, the other about to be dropped.
-            unsafe { system::take(self.chunk(chunk), larger.chunk(chunk)) };
+        let reserved_bytes = self.next_reserved_bytes();
+        let start = system::reserve(reserved_bytes + CHUNK_BYTES);
+        // SAFETY: the region has filled its addresses, so all are usable, and `&mut self` is the only way to them. The new ones are more.
+        unsafe { system::relocate(self.start, start, self.reserved_bytes + CHUNK_BYTES) };
+        self.start = start;
+        self.reserved_bytes = reserved_bytes;
+    }
+
+    fn next_reserved_bytes(&self) -> usize {
+        let next_bytes = self.reserved_bytes * GROWTH;
+        if self.is_large && next_bytes >= LONG_MOVE_BYTES {
+            self.most_bytes
+        } else {
+            next_bytes.min(self.most_bytes)
         }
-        larger.len_bytes = self.len_bytes;
-        *self = larger;
     }
 
     /// How many chunks it has.
@@ -117,12 +117,17 @@ impl Region {
     /// Gives all chunks but the first so many back.
     pub(crate) fn truncate(&mut self, chunks: usize) {
         while self.chunks() > chunks {
-            self.clear(self.chunks() - 1);
+            let last = self.chunks() - 1;
+            self.clear(last);
+            self.forbid_huge(last);
             self.len_bytes -= CHUNK_BYTES;
         }
     }
 
     /// Gives the memory of a chunk back: it is zero again, and takes none until it is touched.
+    ///
+    /// It stays allowed a huge page, because a chunk that differs from its neighbours takes two of the process's 65,530 mappings.
+    /// Whoever uses it again decides anew.
     pub(crate) fn clear(&mut self, chunk: usize) {
         // SAFETY: the chunk is this region's, and `&mut self` says that nobody refers to what is in it.
         unsafe { system::clear(self.chunk(chunk)) };
@@ -180,6 +185,12 @@ impl Region {
         unsafe { system::allow_huge(self.chunk(chunk)) };
     }
 
+    /// Undoes [`Region::allow_huge`] for a chunk that was cleared.
+    pub(crate) fn forbid_huge(&self, chunk: usize) {
+        // SAFETY: the chunk is this region's.
+        unsafe { system::forbid_huge(self.chunk(chunk), CHUNK_BYTES) };
+    }
+
     /// Names a chunk for [`PlainChunk::collapse`].
     pub(crate) fn plain_chunk(&self, chunk: usize) -> PlainChunk {
         PlainChunk(self.chunk(chunk).addr().get())
@@ -201,9 +212,8 @@ impl PlainChunk {
 
 impl Drop for Region {
     fn drop(&mut self) {
-        let (start, len_bytes) = self.space;
         // SAFETY: these addresses are this region's own, and nobody refers to them any more.
-        unsafe { system::release(start, len_bytes) };
+        unsafe { system::release(self.start, self.reserved_bytes + CHUNK_BYTES) };
     }
 }
 
@@ -254,19 +264,39 @@ mod tests {
 
     #[test]
     fn moves_to_more_addresses_with_all_it_holds() {
-        let mut region = Region::with_reserve(2, 4);
-        for chunk in 0..4u8 {
+        const CHUNKS: u8 = FIRST_CHUNKS as u8 + 2;
+        let mut region = Region::new(0, CHUNKS.into());
+        for chunk in 0..CHUNKS {
             assert!(region.add_chunk());
             region
                 .get_mut::<[u8; 8]>(usize::from(chunk) * CHUNK_BYTES + 64)
                 .fill(chunk + 1);
         }
         assert!(!region.add_chunk());
-        for chunk in 0..4u8 {
+        for chunk in 0..CHUNKS {
             let start = usize::from(chunk) * CHUNK_BYTES;
             assert_eq!(region.get::<[u8; 8]>(start + 64), &[chunk + 1; 8]);
             assert_eq!(region.get::<[u8; 64]>(start), &[0; 64]);
         }
+        region.clear(0);
+        assert_eq!(region.get::<u64>(64), &0);
+    }
+
+    #[test]
+    #[cfg(all(target_os = "linux", not(miri)))]
+    fn addresses_follow_the_use_and_a_large_budget_avoids_the_long_move() {
+        let steps_mib = |budget_bytes| {
+            let mut region = Region::new(budget_bytes, 16 << 10);
+            let mut steps_mib = vec![region.reserved_bytes >> 20];
+            while region.reserved_bytes < LONG_MOVE_BYTES {
+                assert!(region.add_chunk());
+                steps_mib.push(region.reserved_bytes >> 20);
+            }
+            steps_mib.dedup();
+            steps_mib
+        };
+        assert_eq!(steps_mib(3 << 30), [8, 64, 512, 4 << 10]);
+        assert_eq!(steps_mib(4 << 30), [8, 64, 512, 32 << 10]);
     }
 
     #[test]

@@ -31,9 +31,12 @@ const OPERATIONS: [(u8, &str); 8] = [
     (opcode::UnlinkAt::CODE, "UNLINKAT"),
 ];
 
-/// Addresses that a shard reserves, with no memory behind them. One of more than 4 GiB reserves more, which no limit that is above this for all
-/// shards is likely to forbid.
-const ADDRESSES_PER_SHARD_BYTES: u64 = 9 << 30;
+/// Addresses that a shard reserves, with no memory behind them: some when it is empty, and a multiple of its budget when it is full.
+const EMPTY_SHARD_ADDRESS_BYTES: u64 = 32 << 20;
+const ADDRESSES_PER_BUDGET_BYTE: u64 = 16;
+
+/// No more is required for a shard. One with a budget above 3 GiB reserves more, but only once it holds 512 MiB.
+const MOST_SHARD_ADDRESS_BYTES: u64 = 9 << 30;
 
 /// What the machine lacks.
 #[derive(Debug, thiserror::Error)]
@@ -83,7 +86,7 @@ pub enum PreflightError {
     },
     /// Too few addresses may be used.
     #[error(
-        "{shards} shards reserve {need} of virtual address space, but this process is limited to {have}; lift \
+        "{shards} shards may reserve {need} of virtual address space, but this process is limited to {have}; lift \
          the limit with `ulimit -v unlimited`, or LimitAS=infinity in the systemd unit, and limit memory with \
          `memory.budget` instead",
         need = ByteSize::b(*.need_bytes).display().iec(),
@@ -175,7 +178,9 @@ pub fn check(config: &Config, cores: u16) -> Result<(), PreflightError> {
             total_bytes,
         });
     }
-    let need_bytes = ADDRESSES_PER_SHARD_BYTES * u64::from(config.shards);
+    let shards = u64::from(config.shards);
+    let need_bytes = EMPTY_SHARD_ADDRESS_BYTES * shards + ADDRESSES_PER_BUDGET_BYTE * budget_bytes;
+    let need_bytes = need_bytes.min(MOST_SHARD_ADDRESS_BYTES * shards);
     if let Some(have_bytes) = getrlimit(Resource::As).current
         && have_bytes < need_bytes
     {

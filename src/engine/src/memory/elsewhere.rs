@@ -28,10 +28,13 @@ pub(super) unsafe fn release(start: NonNull<u8>, len_bytes: usize) {
 pub(super) unsafe fn make_usable(_: NonNull<u8>, _: usize) {}
 
 /// # Safety
-/// Both are the caller's, and nothing refers to them.
-pub(super) unsafe fn take(from: NonNull<u8>, to: NonNull<u8>) {
+/// Both came from [`reserve`], the first with this length and the second with no less, and nothing refers to them.
+pub(super) unsafe fn relocate(from: NonNull<u8>, to: NonNull<u8>, len_bytes: usize) {
     // SAFETY: promised by the caller.
-    unsafe { to.copy_from_nonoverlapping(from, CHUNK_BYTES) };
+    unsafe {
+        to.copy_from_nonoverlapping(from, len_bytes);
+        release(from, len_bytes);
+    }
 }
 
 /// # Safety
@@ -44,6 +47,10 @@ pub(super) unsafe fn clear(chunk: NonNull<u8>) {
 /// # Safety
 /// None needed here.
 pub(super) unsafe fn allow_huge(_: NonNull<u8>) {}
+
+/// # Safety
+/// None needed here.
+pub(super) unsafe fn forbid_huge(_: NonNull<u8>, _: usize) {}
 
 pub(super) const fn collapse(_: usize) {}
 

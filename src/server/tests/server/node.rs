@@ -682,6 +682,28 @@ fn too_few_addresses_are_named_with_their_remedy() {
     assert!(message.contains("4.0 GiB") && message.contains("LimitAS="), "{message}");
 }
 
+/// aarch64 with 39 bits has 512 GiB of addresses. A sixteenth of them serve a sixteenth of the most shards.
+#[test]
+fn many_shards_fit_in_few_addresses() {
+    let deployment = Deployment::new();
+    deployment.configure("durability = \"memory\"");
+    let path = deployment.path().join("node.toml");
+    let text = std::fs::read_to_string(&path).unwrap();
+    std::fs::write(&path, text.replace("shards = 4", "shards = 256")).unwrap();
+    let mut command = Command::new("sh");
+    command.args([
+        "-c",
+        &format!(
+            "ulimit -v {} && exec {BINARY} serve --config node.toml --json",
+            32 << 20
+        ),
+    ]);
+    let mut server = Process::start(command.current_dir(deployment.path()));
+    server.ready();
+    let put = kv(deployment.path(), &["put", "x", "1", "--config", "client.toml"]);
+    assert_eq!(put.status.code(), Some(0), "{put:?}");
+}
+
 /// Runs `serve`, set to io_uring, where `io_uring_setup` fails with `errno`.
 fn serve_without_io_uring(deployment: &Deployment, errno: i32) -> String {
     let mut serve = deployment.serve();
