@@ -8,9 +8,10 @@ use std::io;
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU16, Ordering};
 
-use generation_env::disk::Blocks;
+use generation_env::disk::{BLOCK_BYTES, Blocks};
 use io_uring::types::BufRingEntry;
 use io_uring::{IoUring, cqueue};
+use rustix::param::page_size;
 
 /// The id of the buffer group in its ring.
 pub(super) const GROUP: u16 = 0;
@@ -20,6 +21,7 @@ pub(super) const BUFFER_BYTES: usize = 2 << 10;
 const BUFFERS: u16 = 1_024;
 
 const QUEUE_BYTES: usize = BUFFERS as usize * size_of::<BufRingEntry>();
+const TOTAL_BYTES: usize = QUEUE_BYTES + BUFFERS as usize * BUFFER_BYTES;
 
 /// A buffer that the kernel has filled. It must be [given back](ProvidedBuffers::give_back).
 #[derive(Debug)]
@@ -54,9 +56,8 @@ impl ProvidedBuffers {
     /// Fails before Linux 5.19.
     pub(super) fn register(ring: &IoUring) -> io::Result<Self> {
         let mut memory = Blocks::default();
-        memory.resize(QUEUE_BYTES + usize::from(BUFFERS) * BUFFER_BYTES);
-        let start = NonNull::from(&mut *memory).cast::<u8>();
-        // SAFETY: the queue is zeroed, aligned to a block, and on the heap, where it stays for as long as the ring receives.
+        let start = NonNull::from(page_aligned(&mut memory, page_size())).cast::<u8>();
+        // SAFETY: the queue is zeroed, aligned to a page, and on the heap, where it stays for as long as the ring receives.
         unsafe {
             let queue = start.as_ptr() as u64;
             ring.submitter()
@@ -94,5 +95,28 @@ impl ProvidedBuffers {
     fn buffer(&self, id: u16) -> *const u8 {
         let offset = QUEUE_BYTES + usize::from(id) * BUFFER_BYTES;
         self.start.as_ptr().wrapping_add(offset)
+    }
+}
+
+/// Makes room for the queue and the buffers. The kernel refuses a queue that does not begin a page, which may be longer than a block.
+fn page_aligned(memory: &mut Blocks, page_bytes: usize) -> &mut [u8] {
+    memory.resize(TOTAL_BYTES + page_bytes.saturating_sub(BLOCK_BYTES));
+    let skipped = memory.as_ptr().align_offset(page_bytes);
+    &mut memory[skipped..][..TOTAL_BYTES]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_queue_begins_a_page_of_any_size() {
+        for page_bytes in [4 << 10, 16 << 10, 64 << 10] {
+            // They are held together, so that their addresses differ.
+            for memory in &mut <[Blocks; 4]>::default() {
+                let bytes = page_aligned(memory, page_bytes);
+                assert_eq!((bytes.as_ptr().addr() % page_bytes, bytes.len()), (0, TOTAL_BYTES));
+            }
+        }
     }
 }
