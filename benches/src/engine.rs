@@ -59,6 +59,15 @@ pub fn use_huge_pages() {
             continue;
         };
         let [start, end] = [start, end].map(|address| usize::from_str_radix(address, 16).expect("an address"));
+        // The allocator and the engine forbid huge pages, which would make collapsing fail.
+        // SAFETY: the range is mapped, and this advice leaves its contents as they are.
+        unsafe {
+            libc::madvise(
+                std::ptr::with_exposed_provenance_mut(start),
+                end - start,
+                libc::MADV_HUGEPAGE,
+            )
+        };
         // One by one: a page that cannot be had, as where nothing was touched yet, ends the call.
         for page in (start.next_multiple_of(HUGE_PAGE)..end).step_by(HUGE_PAGE) {
             let page = std::ptr::with_exposed_provenance_mut(page);

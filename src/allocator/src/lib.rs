@@ -4,17 +4,33 @@
 //! machine's speed.
 //!
 //! A process that links this crate has no huge pages in its heap. The first write to one stalls its thread for up to milliseconds, which
-//! a load generator would report as the server's latency.
+//! a load generator would report as the server's latency. Where the kernel's setting is `always`, that holds for the first GiB of the
+//! heap, and for as much as was [reserved](reserve).
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
-use std::ffi::c_long;
+use std::ffi::{c_int, c_long, c_void};
+use std::fs::File;
+use std::io::Read as _;
 use std::ptr::{null_mut, without_provenance_mut};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use mimalloc::{MiMalloc, sys};
 
 /// A page is sparse if at most this share of its blocks is taken, in percent.
 const SPARSE_PERCENT: usize = 88;
+
+/// The heap's addresses are reserved in multiples of this, as mimalloc would do.
+const ARENA_BYTES: usize = 1 << 30;
+
+const MADV_NOHUGEPAGE: c_int = 15;
+
+unsafe extern "C" {
+    fn madvise(start: *mut c_void, len_bytes: usize, advice: c_int) -> c_int;
+}
+
+/// The most that [`reserve`] was asked for.
+static RESERVED_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
     // Without a destructor or lazy initialisation, so that using it allocates nothing and works for a thread's whole life.
@@ -46,6 +62,38 @@ extern "C" fn forgo_huge_pages() {
     // SAFETY: it may be called again, and the process has one thread.
     unsafe { sys::mi_process_init() };
     set_option(sys::mi_option_allow_thp, 0);
+    reserve(ARENA_BYTES);
+}
+
+/// Reserves addresses for a heap of this size in all, and forbids huge pages there. It takes no memory, and does not allocate.
+///
+/// mimalloc does not tell which arenas it adds by itself, so the kernel may give those huge pages unasked. That is also all that
+/// happens if the addresses are refused.
+pub fn reserve(heap_bytes: usize) {
+    let heap_bytes = heap_bytes.next_multiple_of(ARENA_BYTES);
+    let added_bytes = heap_bytes.saturating_sub(RESERVED_BYTES.fetch_max(heap_bytes, Ordering::Relaxed));
+    if added_bytes == 0 {
+        return;
+    }
+    let mut arena = null_mut();
+    // SAFETY: it takes any size, on any thread, and writes only the id.
+    let error = unsafe { sys::mi_reserve_os_memory_ex(added_bytes, overcommits(), false, false, &raw mut arena) };
+    if error != 0 {
+        return;
+    }
+    let mut len_bytes = 0;
+    // SAFETY: the arena exists as long as the process, and this advice changes no byte.
+    unsafe {
+        let start = sys::mi_arena_area(arena, &raw mut len_bytes);
+        madvise(start, len_bytes, MADV_NOHUGEPAGE);
+    }
+}
+
+/// Whether addresses can be made writable without counting against the machine's memory. mimalloc then makes an arena so at once.
+fn overcommits() -> bool {
+    let mut policy = [0];
+    let read = File::open("/proc/sys/vm/overcommit_memory").and_then(|mut file| file.read_exact(&mut policy));
+    read.is_err() || policy != *b"2"
 }
 
 fn set_option(option: sys::mi_option_t, value: c_long) {
@@ -165,14 +213,25 @@ mod tests {
     }
 
     #[test]
-    fn the_heap_asks_for_no_huge_pages_and_the_process_may() {
-        let layout = Layout::array::<u8>(8 << 20).unwrap();
-        // SAFETY: the layout has a size.
-        let block = unsafe { Allocator.alloc(layout) };
-        let flags = field_of_mapping(block.addr(), "VmFlags:");
-        // SAFETY: it was allocated with this layout.
-        unsafe { Allocator.dealloc(block, layout) };
-        assert!(!flags.contains(" hg"), "{flags}");
+    fn the_heap_gets_no_huge_pages_and_the_process_may() {
+        let has_huge_pages = std::path::Path::new("/sys/kernel/mm/transparent_hugepage").exists();
+        let layout = Layout::array::<u8>(24 << 20).unwrap();
+        let mut blocks = Vec::new();
+        // The blocks are not written. The second round's exceed the first arena.
+        for (heap_bytes, count) in [(0, 2), (4 * ARENA_BYTES, 48)] {
+            reserve(heap_bytes);
+            for _ in 0..count {
+                // SAFETY: the layout has a size.
+                let block = unsafe { Allocator.alloc(layout) };
+                let flags = field_of_mapping(block.addr(), "VmFlags:");
+                assert_eq!(flags.contains(" nh"), has_huge_pages, "block {}: {flags}", blocks.len());
+                blocks.push(block);
+            }
+        }
+        for block in blocks {
+            // SAFETY: it was allocated with this layout.
+            unsafe { Allocator.dealloc(block, layout) };
+        }
 
         let setting_of = |process: u32| {
             let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap();

@@ -13,6 +13,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use generation_engine::PlainChunk;
+use rustix::process::{Resource, getrlimit};
 
 /// The time between two purges. It is mimalloc's own default.
 const PURGE_INTERVAL: Duration = Duration::from_secs(1);
@@ -58,6 +59,13 @@ pub(crate) fn start() {
         Some(sender)
     });
     note_activity();
+}
+
+/// Keeps huge pages out of a heap of up to this size. Under a limit on addresses, those are left to the shards instead.
+pub(crate) fn reserve_heap(limit_bytes: u64) {
+    if getrlimit(Resource::As).current.is_none() {
+        generation_allocator::reserve(limit_bytes as usize);
+    }
 }
 
 /// Keeps the periodic purges going. It makes a system call only if they have ended.

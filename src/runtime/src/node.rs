@@ -373,7 +373,9 @@ impl Node {
         let written = config;
         let restart = Restart::new(config, cores);
         let config = &effective(written, layout, node_id(&certificates.identity()), &directory)?;
-        crate::net::buffers::start(&memory_bound(config, cores));
+        let bound = memory_bound(config, cores);
+        crate::net::buffers::start(&bound);
+        crate::memory_thread::reserve_heap(bound.total_bytes());
         let port = port::open(config.listen, cores, config.socket_buffer_bytes(cores))?;
         let address = port.address;
         let identity = directory.identity()?;
