@@ -21,7 +21,8 @@
 //! # Invariants
 //! - **One replica at a time.** A shard's targets change by one node, and only after its leader has reported that the shard is settled and
 //!   no membership change is in progress. There are two exceptions, both only while the voters are still unchanged. If the node that was to
-//!   join is lost, another node takes its place. If the lost node that was to be replaced recovers, it keeps its replica.
+//!   join is lost or leaves, the move is called off, and another node takes its place only if the replica cannot stay where it is. If the
+//!   lost node that was to be replaced recovers, it keeps its replica.
 //! - **A majority is never lost.** A majority of the old targets and a majority of the new targets are alive.
 //! - **Failures are confirmed.** Nothing changes unless a majority of nodes is alive. A dead node's replica is replaced only after
 //!   [`Config::replace_after_ms`], and only if the shard's own leader cannot reach the node either. A live node's replicas are replaced

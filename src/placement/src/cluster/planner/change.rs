@@ -50,11 +50,11 @@ pub(super) struct Change {
 }
 
 impl Change {
-    /// Ends the replacement of the replica on `recovered` by one on `successor`.
-    pub(super) fn cancel(targets: &[u64], successor: u64, recovered: u64) -> Self {
+    /// Ends the replacement of the replica on `holder` by one on `successor`.
+    pub(super) fn cancel(targets: &[u64], successor: u64, holder: u64, cause: Cause) -> Self {
         Self {
             is_cancellation: true,
-            ..Self::replace(targets, successor, recovered, Cause::Balance)
+            ..Self::replace(targets, successor, holder, cause)
         }
     }
 

@@ -37,7 +37,7 @@ enum Stage<'a> {
     Indexing,
     /// Sorts the shards into settled ones and those under way.
     Sorting(Range<u16>),
-    /// Cancels the moves whose lost node has recovered, and finds other nodes for those that cannot be completed.
+    /// Cancels the moves whose lost node has recovered, and calls off or redirects those that cannot be completed.
     Redirecting,
     /// Finds what the settled shards need.
     Assessing(Range<u16>),
@@ -224,8 +224,30 @@ impl<'a> Replicas<'a> {
                 plan.progress.waiting += 1;
             }
             Err(reason) => plan.stuck(group.key, reason),
-            Ok(change) => self.retarget(led, &change, plan),
+            Ok(change) => match self.without_eviction(need, led, &change, allowance) {
+                None => self.retarget(led, &change, plan),
+                Some(other) if other.joining.is_some_and(|node| self.budget.allows(leader, node)) => {
+                    self.retarget(led, &other, plan);
+                    self.rules.forget_successors();
+                }
+                Some(_) => plan.progress.waiting += 1,
+            },
         }
+    }
+
+    /// Another move of a leaving node's only copy, if `change` would evict and that would not.
+    ///
+    /// Successors are chosen by their numbers of targets. A node with few may be full all the same: its shards may be larger, or one may
+    /// still be on its way out. With more copies, the node with room may be the only one that can take another shard's replica.
+    fn without_eviction(&self, need: Need, led: Led<'_>, change: &Change, allowance: &Allowance) -> Option<Change> {
+        let fits = |node: u64| self.rules.fits(&self.budget, node, led.report);
+        let is_only_copy = matches!(need, Need::Leaving(_)) && led.shard.targets.len() == 1;
+        if !is_only_copy || led.report.bytes == 0 || change.joining.is_none_or(fits) {
+            return None;
+        }
+        allowance.spend(3 * self.rules.layout.member_count());
+        let group = Group::of(led.shard);
+        self.rules.change(&group, led.report, need, |node, _| fits(node)).ok()
     }
 
     fn begin_balancing(&mut self, allowance: &Allowance) {
@@ -261,7 +283,7 @@ impl<'a> Replicas<'a> {
 
     /// Changes a shard's targets, and counts the replica that is then on its way.
     fn retarget(&mut self, Led { shard, leader, report }: Led<'_>, change: &Change, plan: &mut Plan) {
-        if let Some(node) = change.joining {
+        if let Some(node) = change.joining.filter(|_| !change.is_cancellation) {
             self.budget.take(Some(leader), node, report.bytes);
         }
         let stays = |home: &u64| change.targets.contains(home);

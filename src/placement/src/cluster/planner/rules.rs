@@ -122,11 +122,14 @@ impl<'a> Rules<'a> {
     /// A change and its cause, for the event log.
     pub(super) fn describe(&self, change: &Change, group: &Group<'_>) -> String {
         let what = match (change.joining, change.parting) {
-            (Some(recovered), Some(parting)) if change.is_cancellation => {
+            (Some(holder), Some(parting)) if change.is_cancellation && change.cause == Cause::Balance => {
                 return format!(
-                    "{}: keep node {recovered} instead of node {parting}: it has recovered",
+                    "{}: keep node {holder} instead of node {parting}: it has recovered",
                     group.key
                 );
+            }
+            (Some(holder), Some(parting)) if change.is_cancellation => {
+                format!("keep node {holder}, calling off the move to node {parting}")
             }
             (Some(joining), Some(parting)) => format!("add node {joining}, replacing node {parting}"),
             (Some(joining), None) => format!("add node {joining}"),
@@ -194,7 +197,18 @@ impl<'a> Rules<'a> {
         self.usable.binary_search(&id).is_ok()
     }
 
-    /// Whether a replica of a shard with these targets and this report fits a node beside what is on its way there.
+    /// Whether a replica of a shard with this report fits a node without an eviction, beside what is on its way there.
+    pub(super) fn fits(&self, budget: &Budget, id: u64, report: &GroupSeen) -> bool {
+        self.seen.nodes.get(&id).is_some_and(|node| {
+            let taken = node
+                .used_bytes
+                .saturating_add(budget.bytes(id))
+                .saturating_add(report.bytes);
+            node.limit_bytes == 0 || taken <= node.limit_bytes
+        })
+    }
+
+    /// Whether a replica of a shard with these targets and this report [fits](Self::fits) a node, or room may be made for it.
     ///
     /// A cache is always full, so under a policy that evicts, room is made. That is not done for a node so small that the shard would
     /// lose much by it, unless an operator is removing one of the shard's nodes. Nor is it done where the entries that cannot be evicted
@@ -203,11 +217,7 @@ impl<'a> Rules<'a> {
         let Some(node) = self.seen.nodes.get(&id) else {
             return false;
         };
-        let taken = node
-            .used_bytes
-            .saturating_add(budget.bytes(id))
-            .saturating_add(report.bytes);
-        if node.limit_bytes == 0 || taken <= node.limit_bytes {
+        if self.fits(budget, id, report) {
             return true;
         }
         let is_acceptable = |target: &u64| {
@@ -414,6 +424,11 @@ impl<'a> Rules<'a> {
         matches!(self.succession, Succession::Chosen(_))
     }
 
+    /// Has the successors chosen again, because a replica has gone to another node than its own.
+    pub(super) fn forget_successors(&mut self) {
+        self.succession = Succession::Unasked;
+    }
+
     /// The node that is to take a shard's replica from one that is `leaving`.
     fn successor(&self, group: &Group<'_>, leaving: u64) -> Option<u64> {
         match (group.key, &self.succession) {
@@ -460,13 +475,13 @@ impl<'a> Rules<'a> {
         let (&[successor], &[node]) = (&joining[..], &parting[..]) else {
             return None;
         };
-        let change = Change::cancel(group.targets, successor, node);
+        let change = Change::cancel(group.targets, successor, node, Cause::Balance);
         let has_recovered = self.is_usable(node) && !self.is_leaving(node) && !self.is_absent(report, node);
         let keeps_zones = self.layout.excess(&change.targets) <= self.layout.excess(group.targets);
         (has_recovered && keeps_zones && self.has_majority(&change.targets)).then_some(change)
     }
 
-    /// For a group that is under way: another change where the node that is to join is lost, or why it waits.
+    /// For a group that is under way: another change where the node that is to join is lost or leaves, or why it waits.
     pub(super) fn redirect(
         &self,
         group: &Group<'_>,
@@ -494,13 +509,17 @@ impl<'a> Rules<'a> {
             let may_take = |other: u64| is_free(other) && may_take(other, paced);
             self.layout.best(group.number, &rest, may_take)
         };
-        let change = match (best(true), parting.first()) {
-            (Some(joining), _) => Change::replace(group.targets, node, joining, self.cause_of(node)),
+        let can_stay = |id: u64| self.seen.is_alive(id) && !self.is_leaving(id) && !self.is_absent(report, id);
+        let cause = self.cause_of(node);
+        let change = match parting.first().copied() {
+            // Any other node may have to evict for it. What made the move worthwhile is judged again once the group has settled.
+            Some(holder) if can_stay(holder) => Change::cancel(group.targets, node, holder, cause),
+            _ if let Some(joining) = best(true) => Change::replace(group.targets, node, joining, cause),
             // Somebody can, when others are through.
-            (None, _) if best(false).is_some() => return Some(Err(Reason::Waiting { node })),
+            _ if best(false).is_some() => return Some(Err(Reason::Waiting { node })),
             // Nobody else can: back to what is there.
-            (None, Some(stays)) => Change::replace(group.targets, node, *stays, self.cause_of(node)),
-            (None, None) => Change::remove(group.targets, node, self.cause_of(node)),
+            Some(holder) => Change::cancel(group.targets, node, holder, cause),
+            None => Change::remove(group.targets, node, cause),
         };
         let voters: Vec<u64> = report.voters.iter().copied().collect();
         Some(self.check(

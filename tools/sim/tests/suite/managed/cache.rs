@@ -7,6 +7,7 @@ mod members;
 mod outages;
 mod precopy;
 mod recreation;
+mod scaling;
 mod unlogged;
 
 use generation_engine::Policy;

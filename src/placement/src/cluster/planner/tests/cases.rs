@@ -243,20 +243,20 @@ fn no_replica_is_replaced_while_its_group_waits_for_another_hung_disk() {
 }
 
 #[test]
-fn a_replica_on_its_way_to_a_disk_that_stays_unwritable_goes_elsewhere() {
+fn a_replica_on_its_way_to_a_disk_that_stays_unwritable_stays_where_it_is() {
     let mut world = World::of(3, &[""], 4, 3);
     world.settle();
     let node = world.join("", 1);
     world.reconcile();
     let for_ms = world.cluster.config().unwrap().replace_after_ms;
-    let is_redirected = |storage| {
+    let is_called_off = |storage| {
         let steps = steps_with(&world, &[(node, storage)]);
         steps
             .iter()
-            .any(|step| step.contains(&format!("replacing node {node}")))
+            .any(|step| step.contains(&format!("calling off the move to node {node}")))
     };
-    assert!(is_redirected(Storage::Full { for_ms }) && is_redirected(Storage::Broken { for_ms }));
-    assert!(!is_redirected(Storage::Full { for_ms: for_ms - 1 }));
+    assert!(is_called_off(Storage::Full { for_ms }) && is_called_off(Storage::Broken { for_ms }));
+    assert!(!is_called_off(Storage::Full { for_ms: for_ms - 1 }));
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Placement and removal by the nodes' memory budgets.
 
-use super::world::World;
+use super::world::{REPLICA_BYTES, World};
 use crate::cluster::memory::{budget_of, record};
 use crate::cluster::preflight::{Refusal, Removal, decommission, node_budget_setting, removal, set_config};
 use crate::cluster::records::{NodeState, RecordKey};
@@ -160,6 +160,70 @@ fn no_node_takes_more_replicas_in_a_removal_than_it_must() {
             }
             assert_eq!(held(&world)[leaving as usize - 1], 0);
         }
+    }
+}
+
+/// Three equal nodes with six shards, of which each has room for its own only, and three new nodes to which shards are on their way.
+fn scaling_out(copies: u8) -> (World, Vec<Vec<u64>>) {
+    let mut world = World::of(3, &[""], 6, copies);
+    set(&mut world, "policy", "lru");
+    world.settle();
+    world.limit_bytes = 2 * u64::from(copies) * REPLICA_BYTES + REPLICA_BYTES / 2;
+    let before = targets(&world);
+    for _ in 0..3 {
+        world.join("", 1);
+    }
+    world.reconcile();
+    assert_ne!(targets(&world), before);
+    (world, before)
+}
+
+fn targets(world: &World) -> Vec<Vec<u64>> {
+    world.cluster.shards().map(|shard| shard.targets.clone()).collect()
+}
+
+#[test]
+fn a_move_whose_target_leaves_or_is_lost_is_called_off() {
+    for (copies, is_lost) in [(1, false), (1, true), (3, false), (3, true)] {
+        let (mut world, before) = scaling_out(copies);
+        let moved: Vec<u16> = (0..6)
+            .filter(|shard| world.targets(RecordKey::Shard(*shard)).contains(&4))
+            .collect();
+        assert_ne!(moved, []);
+        if is_lost {
+            world.kill(4);
+            world.pass(world.config().replace_after_ms);
+        } else {
+            world.set_state(4, NodeState::Leaving);
+        }
+        world.reconcile();
+        for shard in moved.into_iter().map(usize::from) {
+            assert_eq!(
+                targets(&world)[shard],
+                before[shard],
+                "{copies} copies, lost: {is_lost}"
+            );
+        }
+    }
+}
+
+#[test]
+fn an_only_copy_that_has_arrived_on_a_leaving_node_returns_to_where_it_fits() {
+    for leaving in 4..=6 {
+        let (mut world, before) = scaling_out(1);
+        let arrived = targets(&world).iter().position(|nodes| nodes == &[leaving]).unwrap();
+        world.converge(RecordKey::Shard(arrived as u16));
+        // The other old nodes have as few targets as its own, but still hold the shards that are on their way out.
+        for other in 4..=6 {
+            let state = if other == leaving {
+                NodeState::Leaving
+            } else {
+                NodeState::Draining
+            };
+            world.set_state(other, state);
+        }
+        world.reconcile();
+        assert_eq!(targets(&world)[arrived], before[arrived], "node {leaving}");
     }
 }
 

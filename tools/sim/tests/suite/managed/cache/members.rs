@@ -5,7 +5,7 @@ use generation_proto::cluster::{Survivor, encode_setting};
 use super::*;
 
 /// The time within which a planned stop ends.
-const STOPPED: Duration = Duration::from_secs(15);
+pub(super) const STOPPED: Duration = Duration::from_secs(15);
 
 /// A cache of `count` nodes whose shards are spread, and whose controller is complete.
 fn cache_of(seed: u64, count: usize, cores: u16, copies: u8) -> (Sim, Vec<Lane>) {
