@@ -27,7 +27,7 @@ pub const AUTOMATIC_SHARDS_PER_CORE: u32 = 2;
 /// The same for a cache, which starts with two for each core. With five, it uses all of a fourth and a fifth node of one core.
 const CACHE_SHARDS_PER_CORE: u32 = 5;
 
-/// Beyond [`FEW_SHARDS`], a cluster gets no more shards by itself than leave each this budget: two values of the largest size.
+/// Beyond [`FEW_SHARDS`], a cluster gets no more shards by itself than leave each this much memory: two values of the largest size.
 pub const SMALL_SHARD_BYTES: u64 = 16 << 20;
 
 /// The count of shards that a cluster may get however little memory it has.
@@ -97,11 +97,11 @@ impl Capacity {
     }
 }
 
-/// The nodes that count for automatic splits: those that keep replicas and are up.
+/// The nodes that count for automatic splits: those that keep replicas, are up, and are not stopping.
 pub fn lasting_nodes<'c>(cluster: &'c Cluster, seen: &Observed) -> impl Iterator<Item = &'c Node> {
     cluster
         .nodes()
-        .filter(|node| node.state.keeps_replicas() && seen.is_whole(node.id))
+        .filter(|node| node.state.keeps_replicas() && seen.is_whole(node.id) && !seen.is_stopping(node.id))
 }
 
 /// The splits that a cluster with `auto_split` needs, if any.
@@ -137,7 +137,7 @@ fn automatic_for(cluster: &Cluster, seen: &Observed, counts: impl Fn(u64) -> boo
     let most = most_automatic_shards(cluster, nodes.iter().copied());
     let founding = cluster.config()?.shards;
     let capacity = Capacity::of_nodes(cluster, &nodes)?;
-    let most = u64::from(most).min((capacity.ideal_bytes / SMALL_SHARD_BYTES).max(FEW_SHARDS));
+    let most = u64::from(most).min((with_loans(&capacity, &nodes, seen) / SMALL_SHARD_BYTES).max(FEW_SHARDS));
     // Each half of an advised count has equal shards too.
     let halves = std::iter::successors(capacity.advised.map(|(goal, _)| goal), |goal| {
         (*goal > founding).then_some(goal / 2)
@@ -147,6 +147,14 @@ fn automatic_for(cluster: &Cluster, seen: &Observed, counts: impl Fn(u64) -> boo
         .find(|goal| u64::from(*goal) <= most);
     let large = || oversized(cluster, seen, LARGE_SHARD_BYTES).map(|shard| Wanted::Shard { shard, count });
     goal.map(Wanted::Count).or_else(large)
+}
+
+/// The ideal capacity with the memory that the `nodes` of a cache lend to their entries. On a small node that is several times its budget.
+fn with_loans(capacity: &Capacity, nodes: &[&Node], seen: &Observed) -> u64 {
+    let limits = nodes.iter().filter_map(|node| seen.nodes.get(&node.id));
+    let limit_bytes = limits.map(|node| node.limit_bytes).fold(0, u64::saturating_add);
+    let bytes = u128::from(capacity.ideal_bytes) * u128::from(limit_bytes) / u128::from(capacity.budget_bytes.max(1));
+    (bytes as u64).max(capacity.ideal_bytes)
 }
 
 /// A shard that is larger than `limit_bytes` because the data is, and not because a few of its slots are, which no split would divide.

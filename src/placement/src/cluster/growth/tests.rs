@@ -292,6 +292,28 @@ fn a_cache_of_six_shards_splits_to_use_a_fourth_and_a_fifth_node_of_one_core() {
 }
 
 #[test]
+fn the_memory_that_a_cache_lends_counts_for_the_size_of_its_shards() {
+    // The budget and the loan of a limit of 256 MiB.
+    let mut world = World::of(9, &[""], 6, 1);
+    world.set_config(|config| config.cache_lease_ms = Some(2_000));
+    world.set_files((1..=9).map(|node| (node, 42 << 20)));
+    world.settle();
+    let mut seen = world.observe();
+    assert_eq!(automatic(&world.cluster, &seen), Some(Wanted::Count(12)));
+    seen.nodes.values_mut().for_each(|node| node.limit_bytes += 170 << 20);
+    assert_eq!(automatic(&world.cluster, &seen), Some(Wanted::Count(24)));
+}
+
+#[test]
+fn no_shard_is_split_for_a_node_that_is_stopping() {
+    let world = world(6, 3, "lru");
+    let mut seen = world.observe();
+    assert_eq!(automatic(&world.cluster, &seen), Some(Wanted::Count(6)));
+    seen.nodes.iter_mut().for_each(|(id, node)| node.is_stopping = *id > 3);
+    assert_eq!(automatic(&world.cluster, &seen), None);
+}
+
+#[test]
 fn automatic_splits_count_only_the_nodes_that_stay_and_work() {
     let mut world = world(6, 3, "lru");
     assert_eq!(automatic(&world.cluster, &world.observe()), Some(Wanted::Count(6)));
