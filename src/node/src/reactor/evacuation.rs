@@ -3,6 +3,9 @@
 //! The node announces its stop, and the planner moves them. All cores wait for each other, because each serves clients of every
 //! shard, and core 0 renews the lease. A core gives up when no other node can take a shard, when those nodes or the controller have been
 //! missing for [`GRACE`], and after [`NodeLimits::evacuation`](generation_env::types::config::NodeLimits::evacuation).
+//!
+//! A vote cannot move if all bootstrap nodes of a declared cache stop. Moves need the controller, so its members then stay until the shards
+//! have left all stopping nodes.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +13,7 @@ use generation_env::CoreId;
 use generation_env::types::config::CoreConfig;
 use generation_env::types::mesh::MeshMessage;
 use generation_mutants::mutants::{Mutant, active};
-use generation_placement::cluster::{cache, departures};
+use generation_placement::cluster::{cache, declared, departures};
 
 use crate::service::Service;
 use crate::shard::group::GroupContext;
@@ -81,11 +84,17 @@ impl Evacuation {
         is_late || self.is_done_here && self.waiting_cores == 0
     }
 
-    /// Whether waiting cannot move the shards.
+    /// Whether waiting cannot move the shards, or the vote if only that is left.
     fn cannot_finish(&mut self, now: Instant, context: &GroupContext) -> bool {
         let successors = successors(context);
         let has_controller = !context.has_lost_lease() && context.reaches_controller();
-        if has_controller && successors.iter().any(|node| context.transport.is_alive(*node)) {
+        let alive = || {
+            successors
+                .iter()
+                .copied()
+                .filter(|node| context.transport.is_alive(*node))
+        };
+        if has_controller && alive().next().is_some() && !waits_in_vain(now, context, alive()) {
             self.blocked_since = None;
             return false;
         }
@@ -106,6 +115,21 @@ fn successors(context: &GroupContext) -> Vec<u64> {
         .filter(|(node, member)| **node != context.node && member.may_lead && !fitness.stopping.contains(node));
     let others = others.map(|(node, _)| *node);
     others.filter(|node| !context.transport.has_exited(*node)).collect()
+}
+
+/// Whether this core waits only to hand over a vote that none of the live `successors` may take.
+fn waits_in_vain(now: Instant, context: &GroupContext, mut successors: impl Iterator<Item = u64>) -> bool {
+    if context.shards.count() > 0 || !holds_vote(context) {
+        return false;
+    }
+    let view = context.views.get();
+    let (Some(cluster), Some(controller)) = (&view.cluster, &context.controller) else {
+        return false;
+    };
+    let fitness = context.leadership.fitness();
+    let is_stopping =
+        |node: u64| node == context.node || (fitness.stopping.contains(&node) && context.transport.is_alive(node));
+    !successors.any(declared::may_vote(cluster)) && !controller.survey.has_shard_on(now, is_stopping)
 }
 
 fn is_empty(context: &GroupContext) -> bool {

@@ -103,6 +103,15 @@ impl Survey {
         self.is_stopping.set(true);
     }
 
+    /// Whether one of these nodes is a voter of a shard, by the recent reports of the shards' leaders.
+    pub(crate) fn has_shard_on(&self, now: Instant, is_meant: impl Fn(u64) -> bool) -> bool {
+        let has_voter = |led: &Led| led.shard != CONTROLLER && led.voters.iter().copied().any(&is_meant);
+        let mut is_found = self.reporter.led().iter().any(has_voter);
+        self.reports
+            .for_each_recent(now, |_, report| is_found |= report.led.iter().any(has_voter));
+        is_found
+    }
+
     /// Stores another node's report.
     pub(crate) fn receive_report(&self, from: u64, payload: Bytes, at: Instant) {
         if let Some(report) = Report::decode(payload) {

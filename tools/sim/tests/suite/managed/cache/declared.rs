@@ -8,6 +8,7 @@ use generation_proto::access::Verb as AccessVerb;
 use generation_proto::cluster::{Survivor, encode_setting};
 
 use super::joining::gossiping;
+use super::members::{STOPPED, reconnect, stop_all};
 use super::*;
 
 /// Longer than any wait of a node that could start the cache.
@@ -220,6 +221,18 @@ fn files_apply_once_all_nodes_have_them_but_a_revocation_at_once() {
     assert_eq!(enforced(&mut sim, outdated).policy, strict);
     let lane = admin(&mut sim, outdated);
     assert_eq!(stat(&mut sim, lane, "node.files_differ"), 1);
+}
+
+#[test]
+fn all_bootstrap_nodes_stop_once_their_shards_have_moved_although_their_votes_cannot() {
+    let (mut sim, mut lanes) = declared_cache(8, 6);
+    reconnect(&mut sim, &mut lanes);
+    write_all(&mut sim, &lanes, 0);
+    let took = stop_all(&mut sim, &[0, 1, 2]);
+    assert!(took < STOPPED, "{took:?}");
+    (0..3).for_each(|node| sim.start(node));
+    let lanes = started(&mut sim, 6);
+    assert_all(&mut sim, &lanes, 0);
 }
 
 #[test]
