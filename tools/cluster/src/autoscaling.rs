@@ -1,4 +1,4 @@
-//! The events `autoscale` and `replace`: a cache changes its machines as under an autoscaler, which only starts and signals processes.
+//! The events `autoscale`, `replace` and `take_back`: a cache changes its machines as under an autoscaler, which only starts and signals processes.
 //!
 //! Each event writes the load's number of entries first, and fails if one is missing or different afterwards. The probes and the cache-aside
 //! traffic judge outages and stale reads.
@@ -41,10 +41,28 @@ pub(crate) fn replace(cluster: &Cluster<'_>, at_once: u64) -> Result<String, Loa
     })
 }
 
+/// Starts new nodes, and stops them as soon as a shard is on its way to one.
+pub(crate) fn take_back(cluster: &Cluster<'_>, count: u64) -> Result<String, LoadError> {
+    keeping_entries(cluster, || {
+        let ids = launch(cluster, count)?;
+        if !observe::wait_for_replica_among(cluster.client(), &ids, SHARED)? {
+            return Err(LoadError::Client(format!("{ids:?} are given no shard")));
+        }
+        stop(cluster, &ids)?;
+        Ok(format!("took back {ids:?}"))
+    })
+}
+
 fn start(cluster: &Cluster<'_>, count: u64) -> Result<(), LoadError> {
+    launch(cluster, count)?;
+    wait_until_shared(cluster)
+}
+
+/// Starts new nodes, and returns their ids.
+fn launch(cluster: &Cluster<'_>, count: u64) -> Result<Vec<u64>, LoadError> {
     let ids: Vec<u64> = cluster.nodes.enrol(count).iter().map(|plan| plan.id).collect();
     cluster.nodes.start(&ids)?;
-    wait_until_shared(cluster)
+    Ok(ids)
 }
 
 fn stop(cluster: &Cluster<'_>, ids: &[u64]) -> Result<(), LoadError> {

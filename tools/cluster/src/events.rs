@@ -109,6 +109,7 @@ impl<'a> Player<'a> {
             Action::Grow(count) => growth::grow(self.cluster, || self.join(*count).map(drop)),
             Action::Autoscale(count) => autoscaling::scale(self.cluster, *count),
             Action::Replace(at_once) => autoscaling::replace(self.cluster, *at_once),
+            Action::TakeBack(count) => autoscaling::take_back(self.cluster, *count),
             Action::Drain(ids) => self.each("drain", ids, &[]),
             Action::Resume(ids) => self.each("resume", ids, &[]),
             Action::Decommission(ids) => {

@@ -176,6 +176,25 @@ fn wait_for_leaders(
     Ok(None)
 }
 
+/// Waits until the map has a replica on one of these `nodes`, which may still be on its way. Returns whether it came to that.
+pub fn wait_for_replica_among(config: &Path, nodes: &[u64], timeout: Duration) -> Result<bool, LoadError> {
+    let began = Instant::now();
+    block_on(async {
+        let client = connect_patiently(config, PATIENT_ANSWER).await?;
+        let has_replica = |map: Map| {
+            let mut replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
+            replicas.any(|replica| nodes.contains(&replica.node))
+        };
+        let mut is_found = false;
+        while !is_found && began.elapsed() < timeout {
+            tokio::time::sleep(STEP).await;
+            is_found = client.map().await.is_ok_and(has_replica);
+        }
+        client.close().await;
+        Ok(is_found)
+    })
+}
+
 /// Bytes of gossip that each node has sent since its start, of those that say so.
 pub fn gossip_bytes(config: &Path) -> Result<BTreeMap<u64, u64>, LoadError> {
     block_on(async {

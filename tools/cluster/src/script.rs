@@ -310,6 +310,8 @@ pub(crate) enum Action {
     Autoscale(u64),
     /// Every node of a cache is replaced by a new one, so many at a time.
     Replace(u64),
+    /// So many new nodes of a cache are started, and stopped while their first shards are on the way.
+    TakeBack(u64),
     /// These nodes hand their leaderships over and get no others.
     Drain(Vec<u64>),
     /// These nodes lead again.
@@ -360,6 +362,7 @@ impl std::fmt::Display for Action {
             Self::Grow(nodes) => write!(f, "grow a full cluster by {nodes}"),
             Self::Autoscale(nodes) => write!(f, "scale to {nodes} nodes"),
             Self::Replace(nodes) => write!(f, "replace all nodes, {nodes} at a time"),
+            Self::TakeBack(nodes) => write!(f, "start {nodes} nodes, and take them back"),
             Self::Drain(nodes) => write!(f, "drain {nodes:?}"),
             Self::Resume(nodes) => write!(f, "resume {nodes:?}"),
             Self::Decommission(nodes) => write!(f, "decommission {nodes:?}"),
@@ -391,6 +394,7 @@ struct Table {
     grow: Option<u64>,
     autoscale: Option<u64>,
     replace: Option<u64>,
+    take_back: Option<u64>,
     drain: Option<Vec<u64>>,
     resume: Option<Vec<u64>>,
     decommission: Option<Vec<u64>>,
@@ -453,6 +457,7 @@ impl<'de> Deserialize<'de> for Event {
             table.grow.map(Action::Grow),
             table.autoscale.map(Action::Autoscale),
             table.replace.map(Action::Replace),
+            table.take_back.map(Action::TakeBack),
             table.drain.map(Action::Drain),
             table.resume.map(Action::Resume),
             table.decommission.map(Action::Decommission),
@@ -474,7 +479,7 @@ impl<'de> Deserialize<'de> for Event {
             (Some(action), None) => Ok(Self { at: table.at, action }),
             _ => Err(wrong(
                 "an event needs `at` and exactly one of `kill`, `kill_percent`, `kill_zone`, `start`, `add`, `drain`, `resume`, `decommission`, `wait`, \
-                 `grow`, `autoscale`, `replace`, `split`, `rolling_restart`, `freeze`, `freeze_zone`, `reconnect`, `read_hot`, `overload`, `cut_link`, `lossy_link`"
+                 `grow`, `autoscale`, `replace`, `take_back`, `split`, `rolling_restart`, `freeze`, `freeze_zone`, `reconnect`, `read_hot`, `overload`, `cut_link`, `lossy_link`"
                     .into(),
             )),
         }
@@ -539,6 +544,7 @@ impl Script {
                 Action::Add(nodes) | Action::Grow(nodes) => (*nodes, 0),
                 Action::Autoscale(nodes) => (nodes.saturating_sub(members), members.saturating_sub(*nodes)),
                 Action::Replace(_) => (members, members),
+                Action::TakeBack(nodes) => (*nodes, *nodes),
                 Action::Decommission(nodes) => (0, nodes.len() as u64),
                 _ => (0, 0),
             };
@@ -668,9 +674,13 @@ impl Script {
                         self.cluster.shards
                     ));
                 }
-                Action::Add(0) | Action::Grow(0) => return event("must add at least one node".into()),
+                Action::Add(0) | Action::Grow(0) | Action::TakeBack(0) => {
+                    return event("must add at least one node".into());
+                }
                 Action::Autoscale(0) | Action::Replace(0) => return event("needs at least one node".into()),
-                Action::Autoscale(_) | Action::Replace(_) if self.cluster.durability != "cache" => {
+                Action::Autoscale(_) | Action::Replace(_) | Action::TakeBack(_)
+                    if self.cluster.durability != "cache" =>
+                {
                     return event("needs cluster.durability = \"cache\"".into());
                 }
                 Action::Grow(_) if self.cluster.auto_split == "off" => {
@@ -775,6 +785,7 @@ mod tests {
         );
         parse(include_str!("../failover.toml")).unwrap();
         parse(include_str!("../cache.toml")).unwrap();
+        parse(include_str!("../take-back.toml")).unwrap();
         parse(include_str!("../grow.toml")).unwrap();
     }
 
@@ -803,6 +814,7 @@ mod tests {
                 "grow a full cluster by 6",
                 "scale to 2 nodes",
                 "replace all nodes, 2 at a time",
+                "start 2 nodes, and take them back",
                 "drain [1]",
                 "resume [1]",
                 "decommission [1]",

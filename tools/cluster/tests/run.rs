@@ -566,3 +566,10 @@ fn a_cache_follows_an_autoscaler_without_an_outage_or_a_loss() {
         "{text}"
     );
 }
+
+#[test]
+#[ignore = "tests/run autoscale"]
+fn a_full_cache_loses_nothing_when_an_autoscaler_takes_a_scale_out_back() {
+    let (text, ..) = judge(include_str!("../take-back.toml"), true);
+    assert!(text.contains("took back [4, 5, 6]: 0 of"), "{text}");
+}
