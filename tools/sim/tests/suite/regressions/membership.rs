@@ -85,10 +85,15 @@ fn a_change_is_given_up_if_the_members_have_changed_while_it_waited() {
     sim.replace_disk(wiped, DiskImage::default());
     sim.start(wiped);
     let learner = sim.until(|sim| replica_id(sim, wiped));
-    sim.until(|sim| sim.replicas(leader)[0].is_changing(0).then_some(()));
-    // The promotion's probe entry and the joint configuration are committed together.
-    sim.cut(&[Host::Node(other)], &[Host::Node(leader)]);
+    // The promotion's probe entry and the joint configuration wait behind this write, so they are committed together.
+    sim.set_disk_weather(other, |disk| disk.is_hung = true);
     let replica = sim.replicas(leader)[0].replica(0).unwrap();
+    let writer = replica.clone();
+    let writing = async move { drop(writer.raft().write_blank().await) };
+    let writing = within(ambient(sim.env(leader, 0).handle()), writing);
+    sim.spawn(leader, writing);
+    sim.until(|sim| sim.replicas(leader)[0].is_changing(0).then_some(()));
+    sim.run_for(Duration::from_millis(20));
     let members = replica.members();
     assert!(members.all.contains_key(&learner) && !members.voters.contains(&learner));
     let sets = vec![members.voters.clone(), BTreeSet::from([replica.config().id])];
@@ -98,7 +103,7 @@ fn a_change_is_given_up_if_the_members_have_changed_while_it_waited() {
     sim.spawn(leader, appending);
     sim.until(|sim| is_joint(sim, leader).then_some(()));
     sim.run_for(Duration::from_millis(20));
-    sim.heal();
+    sim.set_disk_weather(other, |disk| disk.is_hung = false);
     sim.until(|sim| (!sim.replicas(leader)[0].is_changing(0)).then_some(()));
     let members = sim.replicas(leader)[0].replica(0).unwrap().members();
     assert!(is_joint(sim, leader) && !members.voters.contains(&learner));
