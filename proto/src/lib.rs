@@ -12,6 +12,8 @@
 #![forbid(unsafe_code)]
 
 pub mod access;
+#[doc(hidden)]
+pub mod arbiter;
 mod assembler;
 pub mod backup;
 pub mod close_code;
