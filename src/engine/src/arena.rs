@@ -9,12 +9,15 @@
 //! pages unless it is being emptied; a page without a live cell does not exist; free blocks of a chunk never include the four
 //! quarters of a larger block.
 
+mod sides;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::iter::StepBy;
 use std::ops::Range;
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
+pub(crate) use self::sides::Side;
 use crate::classes::{self, GRANULE_BYTES, UNIT_BYTES};
 use crate::entry::{self, Cell, Header};
 use crate::memory::{CHUNK_BYTES, PlainChunk, Region};
@@ -59,9 +62,15 @@ const MOST_SPARES: usize = 32;
 /// Free blocks that are left alone in any case, in units.
 const EVACUATE_FROM_UNITS: u64 = 32;
 
-/// The share of the live bytes, as a divisor, that may be free cells, and again free blocks. The second applies while memory is short.
-const HOLE_SHARE: u64 = 25;
-const TIGHT_HOLE_SHARE: u64 = 128;
+/// How tightly cells are packed. Its value is the share of the live bytes, as a divisor, that may be free cells, and again free blocks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Packing {
+    Usual = 25,
+    /// While memory is short.
+    Tight = 128,
+    /// While entries change [sides](sides), which a full node has to do without evicting.
+    Tightest = 512,
+}
 
 /// Of so many of the emptiest chunks one is emptied, if the pages of any find places elsewhere.
 const CANDIDATES: usize = 8;
@@ -99,6 +108,7 @@ struct Extent {
     touched: u16,
     /// Units in pages.
     used: u16,
+    side: Side,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -129,10 +139,24 @@ pub(crate) struct Arena {
     extents: Vec<Extent>,
     /// The earliest expiry time that was noted since it was last taken; [`NEVER`] if none was.
     earliest_noted: u32,
-    /// Units touched, over all chunks.
-    touched: u64,
     /// Numbers of chunks given back.
     vacant: BTreeSet<u32>,
+    /// Chunks touched all over that no huge page has been asked for.
+    plain: VecDeque<u32>,
+    /// Nobody waits: new chunks get a huge page with their first byte.
+    eager: bool,
+    /// The pool that cells are taken from and given back to.
+    pool: Pool,
+    /// The pool of the other [side](sides), if there are two.
+    other: Option<Box<Pool>>,
+}
+
+/// The free space in the chunks of one side.
+#[derive(Debug)]
+struct Pool {
+    side: Side,
+    /// Units touched, over all its chunks.
+    touched: u64,
     /// Free blocks by order, by their first unit.
     free: [BTreeSet<u32>; ORDERS],
     classes: [Class; classes::CLASSES],
@@ -145,14 +169,30 @@ pub(crate) struct Arena {
     evacuating: Option<u32>,
     /// After a search for something to empty found nothing, how many writes to let pass before the next.
     writes_until_search: u32,
-    /// See [`Arena::tighten`].
-    is_tightening: bool,
-    /// Chunks touched all over that no huge page has been asked for.
-    plain: VecDeque<u32>,
-    /// Nobody waits: new chunks get a huge page with their first byte.
-    eager: bool,
     /// Cells given back last that still count as taken: where an entry goes to make room, one of its size mostly comes.
     spares: Vec<Ref>,
+}
+
+impl Pool {
+    fn new(side: Side) -> Self {
+        Self {
+            side,
+            touched: 0,
+            free: Default::default(),
+            classes: [Class {
+                first: NO_PAGE,
+                last: NO_PAGE,
+                pages: 0,
+                live: 0,
+            }; classes::CLASSES],
+            page_bytes: 0,
+            live_bytes: 0,
+            emptying: None,
+            evacuating: None,
+            writes_until_search: 0,
+            spares: Vec::with_capacity(MOST_SPARES),
+        }
+    }
 }
 
 impl Arena {
@@ -167,24 +207,11 @@ impl Arena {
             ),
             extents: Vec::new(),
             earliest_noted: NEVER,
-            touched: 0,
             vacant: BTreeSet::new(),
-            free: Default::default(),
-            classes: [Class {
-                first: NO_PAGE,
-                last: NO_PAGE,
-                pages: 0,
-                live: 0,
-            }; classes::CLASSES],
-            page_bytes: 0,
-            live_bytes: 0,
-            emptying: None,
-            evacuating: None,
-            writes_until_search: 0,
-            is_tightening: false,
             plain: VecDeque::new(),
             eager: false,
-            spares: Vec::with_capacity(MOST_SPARES),
+            pool: Pool::new(Side::Kept),
+            other: None,
         }
     }
 
@@ -247,13 +274,13 @@ impl Arena {
 
     /// Takes a free cell of this class. Its bytes are whatever they were, but marked as taken only by what the caller writes.
     pub(crate) fn allocate(&mut self, class: u8) -> Ref {
-        if let Some(spare) = self.spares.pop() {
+        if let Some(spare) = self.pool.spares.pop() {
             if self.class(spare) == class {
                 return spare;
             }
             self.free_cell(spare);
         }
-        let mut page = self.classes[class as usize].first;
+        let mut page = self.pool.classes[class as usize].first;
         if page == NO_PAGE {
             page = self.new_page(class);
             self.push_partial(class, page);
@@ -274,17 +301,20 @@ impl Arena {
         if at.live as usize == classes::cells(class) {
             self.unlink_partial(class, page);
         }
-        self.classes[class as usize].live += 1;
-        self.live_bytes += classes::stride(class) as u64;
+        self.pool.classes[class as usize].live += 1;
+        self.pool.live_bytes += classes::stride(class) as u64;
         cell
     }
 
     /// Gives a cell back.
     pub(crate) fn release(&mut self, cell: Ref) {
+        if self.side_of(cell) == Side::Given {
+            return self.release_given(cell);
+        }
         // What is being emptied is to have no cells that count as taken.
-        if self.spares.len() < MOST_SPARES && self.emptying.is_none() && self.evacuating.is_none() {
+        if self.pool.spares.len() < MOST_SPARES && self.pool.emptying.is_none() && self.pool.evacuating.is_none() {
             entry::set_free(self.cell_mut(cell), 0);
-            self.spares.push(cell);
+            self.pool.spares.push(cell);
         } else {
             self.free_cell(cell);
         }
@@ -292,7 +322,7 @@ impl Arena {
 
     /// Gives the cells back that wait for another entry.
     fn settle(&mut self) {
-        while let Some(spare) = self.spares.pop() {
+        while let Some(spare) = self.pool.spares.pop() {
             self.free_cell(spare);
         }
     }
@@ -305,12 +335,12 @@ impl Arena {
         let at = self.page_mut(page);
         at.free = cell - page * GRANULES_PER_UNIT;
         at.live -= 1;
-        self.classes[class as usize].live -= 1;
-        self.live_bytes -= classes::stride(class) as u64;
-        let emptying = self.emptying.is_some_and(|emptying| emptying.page == page);
+        self.pool.classes[class as usize].live -= 1;
+        self.pool.live_bytes -= classes::stride(class) as u64;
+        let emptying = self.pool.emptying.is_some_and(|emptying| emptying.page == page);
         if live == 1 {
             if emptying {
-                self.emptying = None;
+                self.pool.emptying = None;
             } else if !was_full {
                 self.unlink_partial(class, page);
             }
@@ -323,25 +353,23 @@ impl Arena {
     /// Whether memory was found well packed a moment ago. Counts the times it is asked: every so often it says no, so that somebody looks.
     #[inline]
     pub(crate) fn is_packed(&mut self) -> bool {
-        let is_packed = self.emptying.is_none() && self.writes_until_search > 0;
-        self.writes_until_search -= u32::from(is_packed);
+        let is_packed = self.pool.emptying.is_none() && self.pool.writes_until_search > 0;
+        self.pool.writes_until_search -= u32::from(is_packed);
         is_packed
     }
 
     /// The cell whose entry should move next, if memory is spread too thinly; `None` if all is well, or nothing is found within
     /// the work of one call (then another call goes on). The caller moves the entry to a cell of the same class and releases this one.
-    /// If it `is_tight`, fewer holes are left.
-    pub(crate) fn next_to_move(&mut self, is_tight: bool) -> Option<Ref> {
-        if self.emptying.is_none() {
-            self.choose(is_tight || self.is_tightening);
-            self.is_tightening &= self.emptying.is_some();
+    pub(crate) fn next_to_move(&mut self, packing: Packing) -> Option<Ref> {
+        if self.pool.emptying.is_none() {
+            self.choose(packing);
         }
-        let Emptying { page, cell } = self.emptying?;
+        let Emptying { page, cell } = self.pool.emptying?;
         let Page { fresh, class, .. } = *self.page(page);
         for cell in (cell..page * GRANULES_PER_UNIT + fresh).step_by(granules(class) as usize) {
             if self.is_live(cell) {
                 let next = cell + granules(class);
-                self.emptying = Some(Emptying { page, cell: next });
+                self.pool.emptying = Some(Emptying { page, cell: next });
                 return Some(cell);
             }
         }
@@ -410,11 +438,6 @@ impl Arena {
         self.page(page).live
     }
 
-    /// Makes packing tight until it finds nothing to do. The entries that a split takes away need their memory elsewhere.
-    pub(crate) const fn tighten(&mut self) {
-        self.is_tightening = true;
-    }
-
     /// Whether the cell holds something.
     #[inline]
     pub(crate) fn is_live(&self, cell: Ref) -> bool {
@@ -424,7 +447,8 @@ impl Arena {
     /// Memory resident for cells, and for the records of pages.
     pub(crate) fn resident_bytes(&self) -> u64 {
         let of_pages = self.owners.len() * (size_of::<Page>() + 1);
-        self.touched * UNIT_BYTES as u64 + of_pages as u64
+        let touched = self.pool.touched + self.other.as_ref().map_or(0, |other| other.touched);
+        touched * UNIT_BYTES as u64 + of_pages as u64
     }
 
     #[inline]
@@ -447,7 +471,7 @@ impl Arena {
         extent.used += units;
         let touched = unit as u16 + units;
         if touched > extent.touched {
-            self.touched += u64::from(touched - extent.touched);
+            self.pool.touched += u64::from(touched - extent.touched);
             extent.touched = touched;
             if usize::from(touched) == UNITS_PER_CHUNK {
                 self.cells.allow_huge(number);
@@ -465,8 +489,8 @@ impl Arena {
             earliest: NEVER,
             unused: [0; 3],
         };
-        self.page_bytes += classes::page_bytes(order) as u64;
-        self.classes[class as usize].pages += 1;
+        self.pool.page_bytes += classes::page_bytes(order) as u64;
+        self.pool.classes[class as usize].pages += 1;
         block
     }
 
@@ -478,12 +502,12 @@ impl Arena {
         let extent = &mut self.extents[number];
         extent.used -= units(class) as u16;
         let empty = extent.used == 0;
-        self.page_bytes -= classes::page_bytes(order) as u64;
-        self.classes[class as usize].pages -= 1;
-        if self.evacuating == Some(number as u32) {
+        self.pool.page_bytes -= classes::page_bytes(order) as u64;
+        self.pool.classes[class as usize].pages -= 1;
+        if self.pool.evacuating == Some(number as u32) {
             // Its free blocks are already out of reach, and so is this one.
             if empty {
-                self.evacuating = None;
+                self.pool.evacuating = None;
                 self.drop_chunk(number);
             }
         } else {
@@ -493,11 +517,11 @@ impl Arena {
 
     /// Takes a free block, the lowest there is of the smallest order that will do.
     fn take_block(&mut self, order: usize) -> u32 {
-        let found = (order..ORDERS).find(|&order| !self.free[order].is_empty());
+        let found = (order..ORDERS).find(|&order| !self.pool.free[order].is_empty());
         let (mut held, block) = match found {
             Some(held) => (
                 held,
-                self.free[held]
+                self.pool.free[held]
                     .pop_first()
                     .expect("invariant: just seen to hold a block"),
             ),
@@ -506,7 +530,7 @@ impl Arena {
         while held > order {
             held -= 1;
             for quarter in 1..4 {
-                self.free[held].insert(block + (quarter << (2 * held)));
+                self.pool.free[held].insert(block + (quarter << (2 * held)));
             }
         }
         block
@@ -519,37 +543,41 @@ impl Arena {
             let mut others = (0..4)
                 .map(|quarter| first + (quarter << (2 * order)))
                 .filter(|&other| other != block);
-            if !others.all(|other| self.free[order].contains(&other)) {
+            if !others.all(|other| self.pool.free[order].contains(&other)) {
                 break;
             }
             for quarter in 0..4 {
-                self.free[order].remove(&(first + (quarter << (2 * order))));
+                self.pool.free[order].remove(&(first + (quarter << (2 * order))));
             }
             block = first;
             order += 1;
         }
-        if order == ORDERS - 1 && self.free[order].len() >= SPARE_CHUNKS {
+        if order == ORDERS - 1 && self.pool.free[order].len() >= SPARE_CHUNKS {
             self.drop_chunk(chunk_of(block));
         } else {
-            self.free[order].insert(block);
+            self.pool.free[order].insert(block);
         }
     }
 
+    /// Adds a chunk behind all others, and returns its number.
+    fn add_chunk(&mut self) -> u32 {
+        assert!(self.cells.add_chunk(), "a shard addresses 32 GiB");
+        self.extents.push(Extent::default());
+        self.owners.resize(self.cells.chunks() * UNITS_PER_CHUNK, NO_CLASS);
+        while self.pages.chunks() * CHUNK_BYTES < self.owners.len() * size_of::<Page>() {
+            assert!(
+                self.pages.add_chunk(),
+                "invariant: there is a record for each page that can be named"
+            );
+        }
+        self.cells.chunks() as u32 - 1
+    }
+
     fn new_chunk(&mut self) -> u32 {
-        let number = self.vacant.pop_first().unwrap_or_else(|| {
-            assert!(self.cells.add_chunk(), "a shard addresses 32 GiB");
-            self.extents.push(Extent::default());
-            self.owners.resize(self.cells.chunks() * UNITS_PER_CHUNK, NO_CLASS);
-            while self.pages.chunks() * CHUNK_BYTES < self.owners.len() * size_of::<Page>() {
-                assert!(
-                    self.pages.add_chunk(),
-                    "invariant: there is a record for each page that can be named"
-                );
-            }
-            self.cells.chunks() as u32 - 1
-        });
+        let number = self.vacant.pop_first().unwrap_or_else(|| self.add_chunk());
+        self.extents[number as usize].side = self.pool.side;
         // The first grows by small pages: most of it may never be used.
-        if self.eager && self.touched > 0 {
+        if self.eager && self.pool.touched > 0 {
             self.cells.allow_huge(number as usize);
         } else {
             self.cells.forbid_huge(number as usize);
@@ -559,37 +587,39 @@ impl Arena {
 
     fn drop_chunk(&mut self, number: usize) {
         self.cells.clear(number);
-        self.touched -= u64::from(std::mem::take(&mut self.extents[number]).touched);
+        self.pool.touched -= u64::from(std::mem::take(&mut self.extents[number]).touched);
         self.vacant.insert(number as u32);
     }
 
     /// Looks for a page worth emptying: one of the class with the most free cells, or one of the chunk with the fewest pages.
-    fn choose(&mut self, is_tight: bool) {
+    fn choose(&mut self, packing: Packing) {
+        let is_tight = packing != Packing::Usual;
+        let hole_share = packing as u64;
         self.settle();
         // Only an empty chunk returns memory, so that comes first when memory is short.
-        if is_tight && self.evacuating.is_none() {
-            while let Some(spare) = self.free[ORDERS - 1].pop_first() {
+        if is_tight && self.pool.evacuating.is_none() {
+            while let Some(spare) = self.pool.free[ORDERS - 1].pop_first() {
                 self.drop_chunk(chunk_of(spare));
             }
-            self.choose_chunk(TIGHT_HOLE_SHARE);
+            self.choose_chunk(hole_share);
         }
         // Small shards get a little more.
-        let allowed = self.live_bytes / if is_tight { TIGHT_HOLE_SHARE } else { HOLE_SHARE } + (128 << 10);
-        if !(is_tight && self.evacuating.is_some())
-            && self.page_bytes - self.live_bytes > allowed
+        let allowed = self.pool.live_bytes / hole_share + (128 << 10);
+        if !(is_tight && self.pool.evacuating.is_some())
+            && self.pool.page_bytes - self.pool.live_bytes > allowed
             && let Some(page) = self.sparse_page()
         {
             self.start_emptying(page);
             return;
         }
-        if !is_tight && self.evacuating.is_none() {
-            self.choose_chunk(HOLE_SHARE);
+        if !is_tight && self.pool.evacuating.is_none() {
+            self.choose_chunk(hole_share);
         }
-        if let Some(number) = self.evacuating {
+        if let Some(number) = self.pool.evacuating {
             let first = self.page_from(number * UNITS_PER_CHUNK as u32);
             self.start_emptying(first.expect("invariant: it holds a page").page);
         } else {
-            self.writes_until_search = 256;
+            self.pool.writes_until_search = 256;
         }
     }
 
@@ -599,14 +629,14 @@ impl Arena {
             self.unlink_partial(class, page);
         }
         let cell = page * GRANULES_PER_UNIT;
-        self.emptying = Some(Emptying { page, cell });
+        self.pool.emptying = Some(Emptying { page, cell });
     }
 
     /// The emptiest of some pages of the class that has the most bytes in free cells, if its other pages can take its entries.
     fn sparse_page(&self) -> Option<u32> {
         let free_cells = |class: u8, of: &Class| u64::from(of.pages) * classes::cells(class) as u64 - of.live;
         let (class, of) = (0u8..)
-            .zip(&self.classes)
+            .zip(&self.pool.classes)
             .filter(|&(class, of)| free_cells(class, of) >= classes::cells(class) as u64)
             .max_by_key(|&(class, of)| free_cells(class, of) * classes::stride(class) as u64)?;
         let mut best: Option<(u32, u32)> = None;
@@ -630,15 +660,15 @@ impl Arena {
 
     /// Starts emptying the emptiest chunk for whose pages enough blocks are free in the others.
     fn choose_chunk(&mut self, hole_share: u64) {
-        let held = self.touched;
-        let used = self.page_bytes / UNIT_BYTES as u64;
+        let held = self.pool.touched;
+        let used = self.pool.page_bytes / UNIT_BYTES as u64;
         if held - used <= used / hole_share + EVACUATE_FROM_UNITS {
             return;
         }
         let mut chunks: Vec<_> = (0u32..)
             .zip(&self.extents)
-            .map(|(number, &Extent { used, touched })| (used, touched, number))
-            .filter(|&(used, ..)| used > 0)
+            .filter(|(_, extent)| extent.used > 0 && extent.side == self.pool.side)
+            .map(|(number, extent)| (extent.used, extent.touched, number))
             .collect();
         if chunks.len() > CANDIDATES {
             chunks.select_nth_unstable(CANDIDATES);
@@ -656,13 +686,13 @@ impl Arena {
         });
         let Some((.., number)) = chosen else { return };
         let range = range_of(number);
-        for free in &mut self.free {
+        for free in &mut self.pool.free {
             let blocks: Vec<u32> = free.range(range.clone()).copied().collect();
             for block in blocks {
                 free.remove(&block);
             }
         }
-        self.evacuating = Some(number);
+        self.pool.evacuating = Some(number);
     }
 
     /// Whether there is a free block outside of a chunk, which is `range`, for each page in it. Where what is free lies scattered, a new chunk
@@ -676,7 +706,7 @@ impl Arena {
         }
         let mut spare = 0;
         (0..ORDERS).rev().all(|order| {
-            let free = &self.free[order];
+            let free = &self.pool.free[order];
             // A block that is not taken is four of the next order.
             spare = spare * 4 + free.len() - free.range(range.clone()).count();
             let is_room = pages[order] <= spare;
@@ -686,27 +716,27 @@ impl Arena {
     }
 
     fn push_partial(&mut self, class: u8, page: u32) {
-        let first = self.classes[class as usize].first;
+        let first = self.pool.classes[class as usize].first;
         let at = self.page_mut(page);
         at.previous = NO_PAGE;
         at.next = first;
         if first == NO_PAGE {
-            self.classes[class as usize].last = page;
+            self.pool.classes[class as usize].last = page;
         } else {
             self.page_mut(first).previous = page;
         }
-        self.classes[class as usize].first = page;
+        self.pool.classes[class as usize].first = page;
     }
 
     fn unlink_partial(&mut self, class: u8, page: u32) {
         let Page { previous, next, .. } = *self.page(page);
         if previous == NO_PAGE {
-            self.classes[class as usize].first = next;
+            self.pool.classes[class as usize].first = next;
         } else {
             self.page_mut(previous).next = next;
         }
         if next == NO_PAGE {
-            self.classes[class as usize].last = previous;
+            self.pool.classes[class as usize].last = previous;
         } else {
             self.page_mut(next).previous = previous;
         }
@@ -714,6 +744,11 @@ impl Arena {
 
     /// Panics on a broken invariant; returns the number of live cells.
     pub(crate) fn check(&self) -> u64 {
+        let pools = std::iter::once(&self.pool).chain(self.other.as_deref());
+        pools.map(|pool| self.check_pool(pool)).sum()
+    }
+
+    fn check_pool(&self, pool: &Pool) -> u64 {
         let mut live_cells = 0;
         let mut live_bytes = 0;
         let mut page_bytes = 0;
@@ -721,9 +756,12 @@ impl Arena {
         let mut at = 0;
         while let Some(Cells { page, used, .. }) = self.page_from(at) {
             at = page + 1;
+            if self.extents[chunk_of(page)].side != pool.side {
+                continue;
+            }
             let held = self.page(page);
             let fresh = used.len();
-            let live = used.filter(|cell| self.is_live(*cell) || self.spares.contains(cell));
+            let live = used.filter(|cell| self.is_live(*cell) || pool.spares.contains(cell));
             let live = live.count();
             assert_eq!(live, held.live as usize, "a page's live cells are miscounted");
             assert!(live > 0, "an empty page was kept");
@@ -745,11 +783,11 @@ impl Arena {
         }
         assert_eq!(
             (live_bytes, page_bytes),
-            (self.live_bytes, self.page_bytes),
+            (pool.live_bytes, pool.page_bytes),
             "bytes are miscounted"
         );
         for (class, &(pages, live)) in (0u8..).zip(&found) {
-            let of = &self.classes[class as usize];
+            let of = &pool.classes[class as usize];
             assert_eq!((pages, live), (of.pages, of.live), "class {class} is miscounted");
             let mut page = of.first;
             let mut previous = NO_PAGE;
@@ -770,7 +808,7 @@ impl Arena {
                 page = at.next;
             }
             assert_eq!(of.last, previous, "the list of partial pages ends elsewhere");
-            let emptying = self.emptying.map_or(0, |emptying| {
+            let emptying = pool.emptying.map_or(0, |emptying| {
                 let at = self.page(emptying.page);
                 if at.class == class {
                     classes::cells(class) as u64 - u64::from(at.live)
@@ -781,20 +819,23 @@ impl Arena {
             let free = u64::from(pages) * classes::cells(class) as u64 - live;
             assert_eq!(partial + emptying, free, "a page with room is not listed");
         }
-        self.check_blocks();
-        let spares = self.spares.iter().filter(|spare| !self.is_live(**spare)).count();
+        self.check_blocks(pool);
+        let spares = pool.spares.iter().filter(|spare| !self.is_live(**spare)).count();
         assert_eq!(
             spares,
-            self.spares.len(),
+            pool.spares.len(),
             "a cell that waits for another entry holds one"
         );
         live_cells - spares as u64
     }
 
-    fn check_blocks(&self) {
-        let touched = self.extents.iter().map(|extent| u64::from(extent.touched)).sum::<u64>();
-        assert_eq!(touched, self.touched, "touched units are miscounted");
-        for number in 0..self.cells.chunks() {
+    fn check_blocks(&self, pool: &Pool) {
+        let chunks = || (0..self.cells.chunks()).filter(|number| self.extents[*number].side == pool.side);
+        let touched = chunks()
+            .map(|number| u64::from(self.extents[number].touched))
+            .sum::<u64>();
+        assert_eq!(touched, pool.touched, "touched units are miscounted");
+        for number in chunks() {
             let first = number * UNITS_PER_CHUNK;
             let owners = &self.owners[first..first + UNITS_PER_CHUNK];
             if self.vacant.contains(&(number as u32)) {
@@ -831,13 +872,13 @@ impl Arena {
                 unit += units;
             }
             assert_eq!(used, self.extents[number].used, "a chunk's units are miscounted");
-            for (order, free) in self.free.iter().enumerate() {
+            for (order, free) in pool.free.iter().enumerate() {
                 for &block in free.range(first as u32..(first + UNITS_PER_CHUNK) as u32) {
                     claim(split(block).1, order);
                 }
             }
             let all = owned.iter().all(|&owned| owned);
-            assert!(all || self.evacuating == Some(number as u32), "a block was lost");
+            assert!(all || pool.evacuating == Some(number as u32), "a block was lost");
         }
     }
 }

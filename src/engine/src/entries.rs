@@ -1,11 +1,12 @@
 //! The entries themselves: cells of the arena, and extents for what is too large for a cell.
 
-use crate::arena::{Arena, Ref};
+use crate::arena::{Arena, Ref, Side};
 use crate::classes;
 use crate::collection::pages::{FLAT_BYTES, Pages, Text};
 use crate::collection::{Elements, Scrap, Size, Tree};
 use crate::config::cost;
 use crate::cpu;
+use crate::digest;
 use crate::entry::{self, Cell, Form, Header};
 use crate::hash::KeyHasher;
 use crate::index;
@@ -72,6 +73,12 @@ impl<'a> View<'a> {
         }
         cost(key_len, self.value.len())
     }
+}
+
+/// Returns the digest of an entry, given the hash of its key.
+pub(crate) fn view_digest(hash: u64, view: &View<'_>) -> u128 {
+    let lifetime = digest::lifetime(view.expires_at_ms, view.is_pinned());
+    digest::hashed(hash, view.value.digest(), view.version.get(), lifetime)
 }
 
 /// The page-wise lower bounds of expiry times are in units of 2^10 ms from the epoch, rounded down; they last until 2109, and
@@ -306,6 +313,12 @@ impl Entries {
         entry::has_form(cell, Form::Tree).then(|| entry::extent(cell).0 as usize)
     }
 
+    /// The number of an entry's extent, if it has one.
+    pub(crate) fn extent_number(&self, entry: Ref) -> Option<usize> {
+        let cell = self.arena.cell(entry);
+        entry::header(cell).in_extent().then(|| entry::extent(cell).0 as usize)
+    }
+
     /// Key and value of an entry that has an extent.
     fn extent(&self, cell: &Cell) -> (&[u8], Text<'_>) {
         let (number, key_len) = entry::extent(cell);
@@ -416,8 +429,7 @@ impl Entries {
 
     /// Gives an entry other pages; `false` if it has none.
     fn exchange_pages(&mut self, entry: Ref, pages: &Pages) -> bool {
-        let cell = self.arena.cell(entry);
-        let number = entry::header(cell).in_extent().then(|| entry::extent(cell).0 as usize);
+        let number = self.extent_number(entry);
         let Some(held) = number.and_then(|number| self.extents[number].as_mut()?.pages.as_deref_mut()) else {
             return false;
         };
@@ -459,20 +471,57 @@ impl Entries {
         true
     }
 
-    /// Copies an entry into a fresh cell of the same class; the old one stays until it is released with
+    /// Copies an entry into a fresh cell of the same class on a side; the old one stays until it is released with
     /// [`Entries::release_moved`].
-    pub(crate) fn duplicate(&mut self, entry: Ref) -> Ref {
-        let class = self.arena.class(entry);
-        let to = self.arena.allocate(class);
+    pub(crate) fn duplicate(&mut self, entry: Ref, side: Side) -> Ref {
+        let to = self.copy_cell(entry, side);
+        if self.has_expiring_fields {
+            self.note_fields(to);
+        }
+        to
+    }
+
+    /// Moves an entry that has just been [created](Entries::create) to the given side.
+    #[cold]
+    pub(crate) fn give_new(&mut self, entry: Ref) -> Ref {
+        let to = self.copy_cell(entry, Side::Given);
+        self.release_moved(entry);
+        to
+    }
+
+    fn copy_cell(&mut self, entry: Ref, side: Side) -> Ref {
+        let to = self.arena.allocate_on(side, self.arena.class(entry));
         self.arena.copy(entry, to);
         let expires_at_ms = entry::expires_at_ms(self.arena.cell(to));
         if expires_at_ms != 0 {
             self.arena.note_expiry(to, coarse(expires_at_ms));
         }
-        if self.has_expiring_fields {
-            self.note_fields(to);
-        }
         to
+    }
+
+    /// Moves the entries of the given side to `child`, which must be new. `is_given` marks the numbers of their extents.
+    pub(crate) fn give_side_to(&mut self, child: &mut Self, is_given: &[bool]) {
+        self.arena.give_side_to(&mut child.arena);
+        child.hasher = self.hasher.clone();
+        child.has_expiring_fields = self.has_expiring_fields;
+        child.has_met_expiry = self.has_expiring_fields;
+        for (number, &is_given) in is_given.iter().enumerate() {
+            let extent = is_given.then(|| self.extents[number].take()).flatten();
+            if let Some(extent) = &extent {
+                self.extent_bytes -= extent.len_bytes();
+                child.extent_bytes += extent.len_bytes();
+            }
+            child.extents.push(extent);
+            let vacant = if is_given { &mut *self } else { &mut *child };
+            vacant.vacant_extents.push(number as u32);
+            if is_given && let Some(tree) = self.trees.get_mut(number).and_then(Option::take) {
+                let cost = Size::of_tree(&tree).cost(0);
+                self.tree_bytes -= cost;
+                child.tree_bytes += cost;
+                child.trees.resize(number, None);
+                child.trees.push(Some(tree));
+            }
+        }
     }
 
     /// Releases a cell whose entry lives on elsewhere.

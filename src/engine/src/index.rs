@@ -4,6 +4,8 @@
 //! So walking a database costs only its own size, and a table can be [detached](Index::detach) as a whole. The tables
 //! share the heap because each region of memory reserves gigabytes of addresses.
 //!
+//! Before a split, the entries that will go have an index of their [own](sides). Every method covers both, except those that guess.
+//!
 //! The tables hold no hashes: whoever asks for a split or a walk provides them ([`Entries`]).
 //!
 //! Invariants ([`Index::check`]): every segment belongs to one table, detached or not; a database that is not
@@ -11,14 +13,15 @@
 
 mod heap;
 mod scanned;
+mod sides;
 mod table;
 
 use self::heap::SegmentHeap;
 pub(crate) use self::scanned::Group;
 use self::scanned::Scanned;
 pub(crate) use self::table::Entries;
-use self::table::Table;
-use crate::arena::Ref;
+use self::table::{SPARSE, Table};
+use crate::arena::{Ref, Side};
 use crate::config::DATABASES;
 use crate::cpu;
 use crate::memory::PlainChunk;
@@ -31,6 +34,8 @@ pub(crate) struct Index {
     /// The databases whose tables have segments, a bit for each.
     populated: u16,
     scanned: Scanned,
+    /// The index of the given side, if there are two. Its databases are populated here too.
+    given: Option<Box<Self>>,
 }
 
 /// The table that a database had.
@@ -39,6 +44,8 @@ pub(crate) struct Detached {
     table: Table,
     /// The first hash whose segment has not been [drained](Index::drain). `None`: all have.
     next: Option<u64>,
+    /// The table of the given side, which is drained last.
+    given: Option<Box<Self>>,
 }
 
 impl Index {
@@ -49,6 +56,7 @@ impl Index {
             tables: std::array::from_fn(|database| Table::new(database as u8)),
             populated: 0,
             scanned: Scanned::default(),
+            given: None,
         }
     }
 
@@ -74,8 +82,12 @@ impl Index {
     /// The first entry under this hash's tag that `accept` accepts. The tag is 8 bits: most that are offered to `accept` are
     /// right, not all.
     #[inline]
-    pub(crate) fn find(&self, database: u8, hash: u64, accept: impl FnMut(Ref) -> bool) -> Option<Ref> {
-        self.tables[place(database)].find(&self.heap, hash, accept)
+    pub(crate) fn find(&self, database: u8, hash: u64, mut accept: impl FnMut(Ref) -> bool) -> Option<Ref> {
+        let found = self.tables[place(database)].find(&self.heap, hash, &mut accept);
+        if found.is_some() || self.given.is_none() {
+            return found;
+        }
+        self.find_given(database, hash, accept)
     }
 
     /// The bucket that a search for `hash` begins with.
@@ -118,22 +130,35 @@ impl Index {
         &mut self,
         database: u8,
         hash: u64,
+        mut accept: impl FnMut(Ref) -> bool,
+        entries: &impl Entries,
+    ) -> Option<Ref> {
+        let removed = self.remove_here(database, hash, &mut accept, entries);
+        removed.or_else(|| self.remove_given(database, hash, accept, entries))
+    }
+
+    #[inline]
+    fn remove_here(
+        &mut self,
+        database: u8,
+        hash: u64,
         accept: impl FnMut(Ref) -> bool,
         entries: &impl Entries,
     ) -> Option<Ref> {
         self.scanned.note_change(database, hash);
         let table = &mut self.tables[place(database)];
         let (removed, is_sparse) = table.remove(&mut self.heap, hash, accept)?;
-        if is_sparse && table.join(&mut self.heap, hash, entries) {
+        if is_sparse && table.join(&mut self.heap, hash, SPARSE, entries) {
             self.pack();
         }
         Some(removed)
     }
 
-    /// The entry has moved.
-    pub(crate) fn replace(&mut self, database: u8, hash: u64, old: Ref, new: Ref) {
+    /// The entry has moved within its side.
+    pub(crate) fn replace(&mut self, side: Side, database: u8, hash: u64, old: Ref, new: Ref) {
         self.scanned.note_change(database, hash);
-        self.tables[place(database)].replace(&mut self.heap, hash, old, new);
+        let index = self.side_mut(side);
+        index.tables[place(database)].replace(&mut index.heap, hash, old, new);
     }
 
     /// [`Index::unsorted_from`], in ascending order.
@@ -144,17 +169,21 @@ impl Index {
     }
 
     /// Some entries of these databases, a bit for each, from `hash` on, as (hash, entry); and the last hash that they
-    /// cover. They are at most a segment of each database.
+    /// cover. They are at most a segment of each database on each side.
     pub(crate) fn unsorted_from(&self, databases: u16, hash: u64, entries: &impl Entries) -> (Vec<(u64, Ref)>, u64) {
         let tables = || {
-            let wanted = self.populated_from(0).filter(|database| databases >> database & 1 == 1);
-            wanted.map(|database| &self.tables[place(database)])
+            self.sides().flat_map(move |index| {
+                let wanted = index
+                    .populated_from(0)
+                    .filter(move |database| databases >> database & 1 == 1);
+                wanted.map(move |database| (&index.tables[place(database)], &index.heap))
+            })
         };
-        let last = tables().map(|table| table.last_beside(&self.heap, hash)).min();
+        let last = tables().map(|(table, heap)| table.last_beside(heap, hash)).min();
         let last = last.unwrap_or(u64::MAX);
         let mut group = Vec::new();
-        for table in tables() {
-            group.extend(table.within(&self.heap, hash..=last, entries));
+        for (table, heap) in tables() {
+            group.extend(table.within(heap, hash..=last, entries));
         }
         (group, last)
     }
@@ -174,7 +203,7 @@ impl Index {
         entries: &impl Entries,
         is_wanted: impl Fn(Ref) -> bool,
     ) -> Option<(usize, u64)> {
-        if self.scanned.covers(database, hash) {
+        if self.scanned.covers(database, hash) || self.given.is_some() {
             return None;
         }
         let table = &self.tables[place(database)];
@@ -189,49 +218,70 @@ impl Index {
         Detached {
             table: std::mem::replace(&mut self.tables[place(database)], Table::new(database)),
             next: Some(0),
+            given: self.given.as_mut().map(|given| Box::new(given.detach(database))),
         }
     }
 
     /// Gives a database without entries the table that it had, which has not been drained.
-    pub(crate) fn attach(&mut self, database: u8, Detached { table, next }: Detached) {
+    pub(crate) fn attach(&mut self, database: u8, Detached { table, next, given }: Detached) {
         assert_eq!(next, Some(0), "invariant: a table that returns is whole");
         let mut interim = self.detach(database);
         let mut left = Vec::new();
         while self.drain(&mut interim, &mut left) {}
         assert!(left.is_empty(), "invariant: later writes are taken back first");
+        if let Some(given) = given {
+            self.side_mut(Side::Given).attach(database, *given);
+        }
         self.tables[place(database)] = table;
         self.populated |= 1 << database;
     }
 
     /// The entries of the segment that is [drained](Index::drain) next, with their hashes.
-    pub(crate) fn next_drained(&self, Detached { table, next }: &Detached, entries: &impl Entries) -> Vec<(u64, Ref)> {
-        let within = |hash| table.within(&self.heap, hash..=table.last_beside(&self.heap, hash), entries);
-        next.map_or_default(within)
+    pub(crate) fn next_drained(&self, detached: &Detached, entries: &impl Entries) -> Vec<(u64, Ref)> {
+        let table = &detached.table;
+        match (detached.next, self.given.as_ref().zip(detached.given.as_ref())) {
+            (Some(hash), _) => table.within(&self.heap, hash..=table.last_beside(&self.heap, hash), entries),
+            (None, Some((index, given))) => index.next_drained(given, entries),
+            (None, None) => Vec::new(),
+        }
     }
 
     /// Frees one segment of a detached table, and appends its entries to `out`. Returns whether there are more.
     pub(crate) fn drain(&mut self, detached: &mut Detached, out: &mut Vec<Ref>) -> bool {
-        if let Some(hash) = detached.next {
-            detached.next = detached.table.drain(&mut self.heap, hash, out).checked_add(1);
-        }
-        detached.next.is_some()
+        let Some(hash) = detached.next else {
+            let given = detached.given.as_mut();
+            return given.is_some_and(|given| self.side_mut(Side::Given).drain(given, out));
+        };
+        detached.next = detached.table.drain(&mut self.heap, hash, out).checked_add(1);
+        detached.next.is_some() || detached.given.is_some()
     }
 
-    /// An entry of a detached table has moved, or with `None` is gone.
-    pub(crate) fn replace_detached(&mut self, detached: &mut Detached, hash: u64, old: Ref, new: Option<Ref>) {
+    /// An entry of a detached table has moved within its side, or with `None` is gone.
+    pub(crate) fn replace_detached(
+        &mut self,
+        side: Side,
+        detached: &mut Detached,
+        hash: u64,
+        old: Ref,
+        new: Option<Ref>,
+    ) {
+        let heap = &mut self.side_mut(side).heap;
+        let table = match (side, &mut detached.given) {
+            (Side::Given, Some(given)) => &mut given.table,
+            _ => &mut detached.table,
+        };
         if let Some(new) = new {
-            return detached.table.replace(&mut self.heap, hash, old, new);
+            return table.replace(heap, hash, old, new);
         }
-        let removed = detached.table.remove(&mut self.heap, hash, |found| found == old);
+        let removed = table.remove(heap, hash, |found| found == old);
         assert!(removed.is_some(), "invariant: an entry that is removed is in its table");
     }
 
     /// Moves the last segment into a gap, so that a heap that has shrunk gives its chunks back. Returns whether it has.
     pub(crate) fn pack(&mut self) -> bool {
-        let Some((last, database)) = self.heap.movable() else {
-            return false;
-        };
-        self.tables[place(database)].relocate(&mut self.heap, last)
+        let movable = self.heap.movable();
+        movable.is_some_and(|(last, database)| self.tables[place(database)].relocate(&mut self.heap, last))
+            || self.given.as_mut().is_some_and(|given| given.pack())
     }
 
     /// Takes a chunk that is in use all over, and for which no huge page has been asked.
@@ -240,7 +290,9 @@ impl Index {
     }
 
     pub(crate) fn resident_bytes(&self) -> u64 {
-        (self.heap.resident_bytes() + self.tables.iter().map(Table::resident_bytes).sum::<usize>()) as u64
+        let of_side =
+            |index: &Self| index.heap.resident_bytes() + index.tables.iter().map(Table::resident_bytes).sum::<usize>();
+        self.sides().map(of_side).sum::<usize>() as u64
     }
 
     #[inline]
@@ -249,7 +301,7 @@ impl Index {
     }
 
     /// Panics on a broken invariant; returns the number of entries, with those of all `detached` tables.
-    pub(crate) fn check<'a>(&self, detached: impl Iterator<Item = &'a Detached>, entries: &impl Entries) -> u64 {
+    pub(crate) fn check(&self, detached: &[&Detached], entries: &impl Entries) -> u64 {
         let mut seen = std::collections::BTreeSet::new();
         let mut count = 0;
         for (database, table) in self.tables.iter().enumerate() {
@@ -260,11 +312,12 @@ impl Index {
                 "a table with segments is not populated"
             );
         }
-        for Detached { table, next } in detached {
+        for Detached { table, next, .. } in detached {
             count += next.map_or(0, |next| table.check(&self.heap, next, &mut seen, entries));
         }
         assert_eq!(seen.len(), self.heap.used(), "a segment was lost");
-        count
+        let of_given = Vec::from_iter(detached.iter().filter_map(|detached| detached.given.as_deref()));
+        count + self.given.as_ref().map_or(0, |given| given.check(&of_given, entries))
     }
 }
 

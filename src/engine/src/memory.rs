@@ -133,6 +133,13 @@ impl Region {
         unsafe { system::clear(self.chunk(chunk)) };
     }
 
+    /// Moves the contents of a chunk to the chunk of the same number in another region. Here it is zero afterwards.
+    pub(crate) fn give_chunk(&mut self, chunk: usize, to: &mut Self) {
+        assert!(chunk < self.chunks().min(to.chunks()), "invariant: both have the chunk");
+        // SAFETY: each chunk is its region's, and the two unique references say that nobody refers to what is in them.
+        unsafe { system::take(self.chunk(chunk), to.chunk(chunk)) };
+    }
+
     /// What begins at this offset in bytes.
     ///
     /// # Panics
@@ -297,6 +304,20 @@ mod tests {
         };
         assert_eq!(steps_mib(3 << 30), [8, 64, 512, 4 << 10]);
         assert_eq!(steps_mib(4 << 30), [8, 64, 512, 32 << 10]);
+    }
+
+    #[test]
+    fn a_chunk_goes_to_another_region_and_both_stay_usable() {
+        let [mut from, mut to] = [(); 2].map(|()| Region::new(0, 2));
+        assert!(from.add_chunk() && from.add_chunk() && to.add_chunk() && to.add_chunk());
+        for offset in [0, CHUNK_BYTES] {
+            *from.get_mut::<u8>(offset) = 7;
+        }
+        from.give_chunk(1, &mut to);
+        let firsts = |region: &Region| [0, CHUNK_BYTES].map(|offset| *region.get::<u8>(offset));
+        assert_eq!([firsts(&from), firsts(&to)], [[7, 0], [0, 7]]);
+        *from.get_mut::<u8>(CHUNK_BYTES) = 9;
+        assert_eq!([firsts(&from), firsts(&to)], [[7, 9], [0, 7]]);
     }
 
     #[test]

@@ -92,7 +92,7 @@ use crate::collection::pages::{FLAT_BYTES, Text};
 use crate::command::{Command, Condition, Outcome, Victim};
 use crate::config::{self, DATABASES, MAX_COUNTER_LEN, MAX_KEY_BYTES, MAX_VALUE_BYTES, Policy, SLACK, ShardConfig};
 use crate::digest::{self, Digests};
-use crate::entries::{Pin, View};
+use crate::entries::{Pin, View, view_digest};
 use crate::entry::Form;
 use crate::hash::KeyHasher;
 use crate::memory::PlainChunk;
@@ -257,8 +257,6 @@ pub struct Shard {
     has_page_edits: bool,
     /// State for the databases that replicate a Redis server.
     follower: following::Follower,
-    /// The new shard that is being prepared for a split, if any.
-    child: Option<Box<Self>>,
 }
 
 /// Number of rounds in which [`Shard::make_room`] offers victims for the exact needs of its commands. After that it
@@ -316,7 +314,6 @@ impl Shard {
             credits: unit::Credits::default(),
             has_page_edits: false,
             follower: following::Follower::default(),
-            child: None,
         };
         shard.follow_rules();
         shard
@@ -532,7 +529,7 @@ impl Shard {
     /// freed in steps. The log index, time and state hash remain, so the shard must not be read, written or snapshotted
     /// afterwards.
     pub fn drop_entries(&mut self) -> DroppedEntries {
-        (self.readers, self.child) = (Readers::default(), None);
+        self.readers = Readers::default();
         DroppedEntries::new(std::mem::replace(&mut self.store, Self::new(self.config).store))
     }
 
@@ -1499,12 +1496,6 @@ impl Shard {
             Err(current)
         }
     }
-}
-
-/// Returns the digest of an entry, given the hash of its key.
-fn view_digest(hash: u64, view: &View<'_>) -> u128 {
-    let lifetime = digest::lifetime(view.expires_at_ms, view.is_pinned());
-    digest::hashed(hash, view.value.digest(), view.version.get(), lifetime)
 }
 
 /// Parses a counter in exactly the form that `i64::to_string` writes: no plus sign, no leading zero and no space.

@@ -42,15 +42,14 @@
 mod ages;
 mod coldest;
 mod collections;
-mod departed;
 mod dropped;
 mod expired;
 mod flushed;
-mod mirror;
 mod order;
 mod ordered;
 mod own;
 mod packing;
+mod partition;
 mod precopy;
 mod removals;
 mod sweep;
@@ -63,18 +62,18 @@ pub(crate) use self::collections::FIELDS_PER_STEP;
 pub use self::dropped::DroppedEntries;
 use self::expired::ExpiredSearch;
 use self::flushed::Flushed;
-use self::mirror::Mirror;
-pub(crate) use self::mirror::{Changed, Selection};
 pub use self::order::OrderPage;
 use self::order::Walks;
 use self::ordered::KeyIndexes;
 pub(crate) use self::ordered::KeySpan;
 use self::own::OwnLists;
+use self::partition::Partition;
+pub(crate) use self::partition::{Goal, Selection};
 use self::removals::Removals;
 use self::sweep::Sweep;
 pub use self::sweep::SweepBudget;
 pub(crate) use self::victims::Shortage;
-use crate::arena::{Cells, NIL, Ref};
+use crate::arena::{Cells, NIL, Ref, Side};
 use crate::census::Census;
 use crate::collection::Elements;
 use crate::collection::pages::Text;
@@ -184,7 +183,7 @@ pub(crate) struct Store {
     pub(crate) database: u8,
     /// The database of the last evicted entry. An eviction in the log names no database, so this one is searched first.
     victims_database: u8,
-    /// Entries that a flush or a split has removed, and whose memory is not freed yet.
+    /// Entries that a flush has removed, and whose memory is not freed yet.
     flushed: Flushed,
     /// Versions of recently removed entries, for `WATCH`.
     pub(crate) removals: Removals,
@@ -219,10 +218,10 @@ pub(crate) struct Store {
     ages: Ages,
     /// Transfers of the eviction order to or from other replicas.
     walks: Walks,
-    /// The copy of some entries to the child of a split, while one is in progress.
-    mirror: Option<Box<Mirror>>,
+    /// The separation of the entries that a split will give away, while one is prepared.
+    partition: Option<Box<Partition>>,
     /// Whether an entry that leaves its place in a list needs extra bookkeeping: for per-database lists, `ages`,
-    /// `walks`, `mirror` or `ordered`.
+    /// `walks`, `partition` or `ordered`.
     is_tracking: bool,
     /// Mask of the databases for which [`Store::touch`] cannot take LRU's fast path.
     tracked: u16,
@@ -272,7 +271,7 @@ impl Store {
             rounding: 0,
             ages: Ages::default(),
             walks: Walks::default(),
-            mirror: None,
+            partition: None,
             is_tracking: false,
             tracked: 0,
             expired: ExpiredSearch::default(),
@@ -292,7 +291,6 @@ impl Store {
     pub(crate) fn set_policy(&mut self, policy: Policy) {
         self.forget_offers();
         self.walks.clear();
-        self.mirror = None;
         self.ages = Ages::default();
         self.update_tracking();
         for first in std::iter::once(FIRST).chain((0..DATABASES).map(own_queues)) {
@@ -301,6 +299,7 @@ impl Store {
             all.append_older(&mut self.entries, small);
             (self.lists[first], self.lists[first + 1]) = (all, List::EMPTY);
             (self.kept[first], self.kept[first + 1]) = (all.oldest, NIL);
+            self.merge_given(first);
         }
         for [small, main] in self.own.bytes.as_chunks_mut().0 {
             *small += std::mem::take(main);
@@ -452,7 +451,7 @@ impl Store {
     pub(crate) fn with_hash(&self, hash: u64) -> Vec<(u64, Ref)> {
         let mut found = Vec::new();
         self.index.find(self.database, hash, |entry| {
-            if self.entries.hash(entry) == hash && !self.is_departed(entry) && !found.contains(&(hash, entry)) {
+            if self.entries.hash(entry) == hash && !found.contains(&(hash, entry)) {
                 found.push((hash, entry));
             }
             false
@@ -525,13 +524,11 @@ impl Store {
         self.find_anywhere(hash, |entry| self.entries.hash(entry) == hash)
     }
 
-    /// Searches all databases for an entry under `hash` that `accept` approves. Ignores entries that a split has given
-    /// away.
+    /// Searches all databases for an entry under `hash` that `accept` approves.
     #[inline]
     fn find_anywhere(&self, hash: u64, accept: impl Fn(Ref) -> bool) -> Option<Ref> {
         let mut databases = self.index.populated_from(self.victims_database);
-        let found = databases.find_map(|database| self.index.find(database, hash, &accept));
-        found.filter(|entry| !self.is_departed(*entry))
+        databases.find_map(|database| self.index.find(database, hash, &accept))
     }
 
     /// Returns the database that is searched first for an entry of which only the hash is known.
@@ -827,6 +824,7 @@ impl Store {
             self.census.remove(self.entries.database(entry), flags, old_cost);
         }
         if cost != old_cost {
+            self.recount_listed(entry, |store| store.list_of(entry), Some(old_cost), Some(cost));
             let list = (!self.is_offered(entry)).then(|| self.list_of(entry));
             let account = list.map_or(GIVEN_UP, |list| list.min(PINS));
             self.bytes[account] = self.bytes[account] - old_cost + cost;
@@ -858,6 +856,7 @@ impl Store {
             self.keep(entry);
         }
         self.replay_write(hash, entry);
+        self.recount_given(entry);
         entry
     }
 
@@ -891,6 +890,7 @@ impl Store {
         self.add_to_census(entry);
         self.keep(entry);
         self.replay_write(hash, entry);
+        self.recount_given(entry);
         entry
     }
 
@@ -932,9 +932,6 @@ impl Store {
     pub(crate) fn evict(&mut self, hash: u64, version: Version, last: impl FnOnce(&View<'_>)) -> Option<u8> {
         if self.own.is_governed() && !self.may_evict(self.find_version(hash, version)?) {
             return None;
-        }
-        if self.has_departed() {
-            self.find_version(hash, version)?;
         }
         let entries = &self.entries;
         let is_it = |entry| entries.header(entry).version.get() == version.get();
@@ -1078,7 +1075,6 @@ impl Store {
         if self.kept[list] == entry {
             self.kept[list] = header.newer.get();
         } else {
-            self.note_change(entry, Changed::Displaced);
             self.lists[list].unlink(&mut self.entries, entry);
             self.lists[list].insert_below(&mut self.entries, self.kept[list], entry);
         }
@@ -1123,8 +1119,7 @@ impl Store {
     /// Returns the next *group* of entries in hash order from `hash` on, for a mask of `databases`. A group is a run of
     /// entries that lie together in the index.
     ///
-    /// The result has each entry with its hash, and the last hash that the group covers. Entries that a split has given
-    /// away are omitted.
+    /// The result has each entry with its hash, and the last hash that the group covers.
     pub(crate) fn group_from(&self, databases: u16, hash: u64) -> (Vec<(u64, Ref)>, u64) {
         let (mut group, last) = self.unsorted_from(databases, hash);
         group.sort_unstable();
@@ -1133,15 +1128,11 @@ impl Store {
 
     /// [`Store::group_from`], with the entries of the group in no order.
     pub(crate) fn unsorted_from(&self, databases: u16, hash: u64) -> (Vec<(u64, Ref)>, u64) {
-        let (mut group, last) = self.index.unsorted_from(databases, hash, &self.entries);
-        if self.has_departed() {
-            group.retain(|(_, entry)| !self.is_departed(*entry));
-        }
-        (group, last)
+        self.index.unsorted_from(databases, hash, &self.entries)
     }
 
     /// Returns a group like [`Store::group_from`], for a scan of the selected database. The group may start before
-    /// `hash`, and may include entries that a split has given away.
+    /// `hash`.
     ///
     /// If none of its keys has `prefix`, the group may be returned empty, which saves hashing and sorting it. The third
     /// result is the number of entries that were left out.
@@ -1239,10 +1230,10 @@ impl Store {
         }
     }
 
-    /// Notifies the mirror and the snapshot that an entry is about to be written or removed.
+    /// Notifies the partition and the snapshot that an entry is about to be written or removed.
     #[inline]
     fn before_change(&mut self, entry: Ref) {
-        self.note_change(entry, Changed::Written);
+        self.uncount_given(entry);
         self.preserve(entry);
     }
 
@@ -1329,11 +1320,17 @@ impl Store {
         let header = *self.entries.header(old);
         let key = (self.entries.database(old), key);
         let new = self.entries.create(key, value, version, expires_at_ms, header.flags());
+        let side = self.entries.arena.side_of(old);
+        let new = if side == Side::Given {
+            self.entries.give_new(new)
+        } else {
+            new
+        };
         let links = self.entries.header_mut(new);
         links.newer = header.newer;
         links.older = header.older;
         self.moved(old, new);
-        self.index.replace(key.0, hash, old, new);
+        self.index.replace(side, key.0, hash, old, new);
         if self.ordered.mask != 0 {
             self.replace_in_order(old, Some(new));
         }
@@ -1389,7 +1386,7 @@ impl Store {
         if self.is_tracking {
             self.ages.replace(list, old, new);
             self.walks.replace(list, old, new);
-            self.move_walk(list, old, new);
+            self.follow_in_runs(list, old, new);
         }
         if self.own.is_moving() || self.own.has_volatile() {
             self.relist(new, list);
@@ -1424,8 +1421,8 @@ impl Store {
         let account = if header.has(OFFERED) { GIVEN_UP } else { list.min(PINS) };
         let cost = self.entries.cost_by(&header, entry);
         if self.is_tracking {
+            self.recount_listed(entry, |_| list, Some(cost), None);
             if account == GIVEN_UP {
-                self.leave_place(list, entry);
                 self.ordered.offered_bytes -= self.surcharge_of(entry);
             } else {
                 self.vacate(list, entry, cost);
@@ -1452,6 +1449,7 @@ impl Store {
         }
         self.bytes[account] += cost;
         self.records[account] += 1;
+        self.recount_listed(entry, |store| store.list_of(entry), None, Some(cost));
     }
 
     /// S3-FIFO: moves an entry to the new end of the main queue instead of evicting it, and sets its use count.
@@ -1470,7 +1468,7 @@ impl Store {
     pub(crate) fn check(&self) {
         let live = self.entries.check();
         assert_eq!(
-            self.index.check(self.flushed.tables(), &self.entries),
+            self.index.check(&self.flushed.tables(), &self.entries),
             live,
             "index and cells hold different numbers of entries"
         );
@@ -1533,5 +1531,6 @@ impl Store {
         self.check_tracking();
         self.check_ordered(offered_surcharge);
         self.check_precopy();
+        self.check_partition();
     }
 }

@@ -466,8 +466,8 @@ mutants! {
     WithdrawalIgnored = "withdrawal-ignored",
     /// A leadership moves without a hold of the Redis clients' writes.
     MoveUnheld = "move-unheld",
-    /// A key that changes while the child of a split is prepared keeps its old value there.
-    ChangeNotCopied = "change-not-copied",
+    /// A key that changes while the child of a split is prepared counts there with its old value.
+    ChangeNotCounted = "change-not-counted",
     /// A key that changes after a pre-copy has sent it is not sent again.
     ChangeNotResent = "change-not-resent",
     /// The receiver of a pre-copy is not told of the entries that have gone.

@@ -369,10 +369,7 @@ impl StateMachine {
     /// Publishes what it holds, and says whether it must go on even if the node has no room.
     pub(crate) fn review_claim(&self, is_exempt: bool) {
         if let Some(reservation) = self.0.reservation.get() {
-            // During a division the state lacks the entries that have gone to the child.
-            if !self.is_dividing() {
-                reservation.publish(self.with(|machine| holding_of(machine)));
-            }
+            reservation.publish(self.with(|machine| holding_of(machine)));
             reservation.exempt(is_exempt || self.0.has_ended());
         }
     }

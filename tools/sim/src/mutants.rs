@@ -83,7 +83,7 @@ fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
         Mutant::ProtectedEvicted | Mutant::QuotaIgnored | Mutant::AcknowledgedIgnored => &["databases-fixed"],
         Mutant::OrderMissesInserts => &["splits-ranges"],
         Mutant::OccupiedClosed => &["databases-managed"],
-        Mutant::ChangeNotCopied
+        Mutant::ChangeNotCounted
         | Mutant::RangeUnchecked
         | Mutant::ChildSessionsDropped
         | Mutant::ChildIndexRestarts

@@ -15,7 +15,7 @@ use crate::arena::Ref;
 use crate::segment;
 
 /// Two neighbours with together at most this many entries are joined.
-const SPARSE: usize = segment::FULL / 3;
+pub(super) const SPARSE: usize = segment::FULL / 3;
 
 /// The directory may have this many pointers per segment before splitting is given up as useless: the entries that will
 /// not part have equal hashes, as far as the directory can tell. A good hash function never comes near.
@@ -251,9 +251,9 @@ impl Table {
         true
     }
 
-    /// Joins the segment of `hash`, which is sparse, with its neighbour, if that is sparse too. Returns whether it has.
+    /// Joins the segment of `hash` with its neighbour, if they have at most `most` entries together. Returns whether it has.
     #[cold]
-    pub(super) fn join(&mut self, heap: &mut SegmentHeap, hash: u64, entries: &impl Entries) -> bool {
+    pub(super) fn join(&mut self, heap: &mut SegmentHeap, hash: u64, most: usize, entries: &impl Entries) -> bool {
         let number = self.locate(hash);
         let own = heap.infos[number as usize];
         if own.depth == 0 {
@@ -261,7 +261,7 @@ impl Table {
         }
         let buddy = self.locate(hash ^ 1 << (64 - own.depth));
         let of_buddy = heap.infos[buddy as usize];
-        if of_buddy.depth != own.depth || usize::from(own.entries + of_buddy.entries) > SPARSE {
+        if of_buddy.depth != own.depth || usize::from(own.entries + of_buddy.entries) > most {
             return false;
         }
         let mut all = hashed(heap, buddy, entries);
@@ -301,9 +301,20 @@ impl Table {
         if self.directory.len() * 2 > self.segments * MAX_POINTERS_PER_SEGMENT {
             return false;
         }
+        self.deepen();
+        true
+    }
+
+    fn deepen(&mut self) {
         self.directory = self.directory.iter().flat_map(|&number| [number, number]).collect();
         self.shift -= 1;
-        true
+    }
+
+    /// Makes the directory as deep as that of a table whose entries it is about to get. In hash order they would look like equal hashes.
+    pub(super) fn deepen_like(&mut self, other: &Self) {
+        while self.shift > other.shift {
+            self.deepen();
+        }
     }
 
     /// Halves the directory while it is much too large for its segments.

@@ -36,10 +36,10 @@ impl Machine {
         self.may_split(division.attempt)
     }
 
-    /// Does a bounded part of the work of a division that it [accepts](Self::accepts). That must be the next log entry, and nothing may
-    /// be read until it is applied.
+    /// Does a bounded part of the work of a division that it [accepts](Self::accepts). That must be the next log entry. It abandons the
+    /// snapshot in progress, as the division does.
     pub fn advance_division(&mut self, division: &Division<'_>) -> Progress {
-        self.shard.take_for_child(division.given)
+        self.shard.complete_child(division.given)
     }
 
     /// Takes the first state of the child that the last division has made. It is at [`CHILD_INDEX`].
@@ -49,7 +49,6 @@ impl Machine {
 
     /// Gives a state that a group restarts from the slots that the cluster's records name, whatever split it was in.
     pub fn adopt_slots(&mut self, slots: Slots) {
-        self.shard.free_departed();
         self.shard.set_ownership(Ownership {
             slots: Some(slots),
             pruning: Pruning::At(0),

@@ -38,6 +38,16 @@ pub(super) unsafe fn relocate(from: NonNull<u8>, to: NonNull<u8>, len_bytes: usi
 }
 
 /// # Safety
+/// Both are the caller's, and nothing refers to them.
+pub(super) unsafe fn take(from: NonNull<u8>, to: NonNull<u8>) {
+    // SAFETY: promised by the caller.
+    unsafe {
+        to.copy_from_nonoverlapping(from, CHUNK_BYTES);
+        clear(from);
+    }
+}
+
+/// # Safety
 /// It is the caller's, and nothing refers to it.
 pub(super) unsafe fn clear(chunk: NonNull<u8>) {
     // SAFETY: promised by the caller.

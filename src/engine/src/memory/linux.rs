@@ -80,6 +80,24 @@ pub(super) unsafe fn relocate(from: NonNull<u8>, to: NonNull<u8>, len_bytes: usi
     }
 }
 
+/// Moves what is in a chunk to another, without copying it where the kernel can. The first stays usable, and is zero.
+///
+/// # Safety
+/// Both are the caller's and usable, and nothing refers to them.
+pub(super) unsafe fn take(from: NonNull<u8>, to: NonNull<u8>) {
+    // Without the last flag, another thread could get the old addresses. Where it is refused, the chunk is copied.
+    let flags = libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED | libc::MREMAP_DONTUNMAP;
+    let target = to.as_ptr().cast::<libc::c_void>();
+    // SAFETY: promised by the caller. If a failure has unmapped the target, `make_usable` aborts.
+    unsafe {
+        if libc::mremap(from.as_ptr().cast(), CHUNK_BYTES, CHUNK_BYTES, flags, target) == MAP_FAILED {
+            make_usable(to, CHUNK_BYTES);
+            to.copy_from_nonoverlapping(from, CHUNK_BYTES);
+            clear(from);
+        }
+    }
+}
+
 /// Gives the memory of a chunk back; it is usable as before, and zero.
 ///
 /// # Safety
@@ -259,7 +277,11 @@ mod tests {
             let mode = u64::from(libc::SECCOMP_MODE_FILTER);
             assert_eq!(libc::prctl(libc::PR_SET_SECCOMP, mode, &raw const program), 0);
         }
-        let region = filled(40);
+        let mut region = filled(40);
         assert!((0..region.chunks()).all(|chunk| region.get::<u8>(chunk * CHUNK_BYTES) == &1));
+        let mut other = Region::new(0, 1);
+        assert!(other.add_chunk());
+        region.give_chunk(0, &mut other);
+        assert_eq!([region.get::<u8>(0), other.get(0)], [&0, &1]);
     }
 }

@@ -62,10 +62,10 @@ impl Shard {
         digest::shard(self.digests.total().wrapping_add(beside), self.time_ms)
     }
 
-    /// Returns whether an entry with this key is a leftover, which only waits to be pruned or freed.
+    /// Returns whether an entry with this key is a leftover, which only waits to be pruned.
     #[inline]
     pub(crate) fn is_leftover(&self, database: u8, key: &[u8]) -> bool {
-        (self.ownership.pruning != Pruning::Done || self.store.has_departed()) && !self.owns(database, key)
+        self.ownership.pruning != Pruning::Done && !self.owns(database, key)
     }
 
     /// Applies one step of pruning, and calls `removed` with the database and key of each removed entry.

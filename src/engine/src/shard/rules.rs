@@ -166,12 +166,8 @@ impl Shard {
         rule.is_closed = is_empty && (rule.is_closed || rule.database.is_changing);
         let current = &mut self.rules.each[usize::from(number)];
         if rule.database.revision >= current.database.revision && rule != *current {
-            let has_moved = rule.database.home() != current.database.home();
             let gains_index = rule.database.is_ordered && !current.database.is_ordered;
             *current = rule;
-            if has_moved {
-                self.free_departed();
-            }
             self.follow_rules();
             // As after a cut of the budget, writes go on while the excess is evicted.
             if gains_index && self.evicts() {

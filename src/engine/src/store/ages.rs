@@ -96,6 +96,28 @@ impl Ages {
         }
     }
 
+    /// Keeps the boundaries at their places in a list whose entries `before` have been reordered to `after`.
+    pub(super) fn reorder(&mut self, list: usize, before: &[Ref], after: &[Ref]) {
+        for entry in self.lists.get_mut(list).into_iter().flat_map(|list| &mut list.entries) {
+            if let Some(place) = before.iter().position(|other| other == entry) {
+                *entry = after[place];
+            }
+        }
+    }
+
+    /// Returns the ages of lists that have only the entries for which `stays` holds.
+    pub(super) fn of_some(&self, stays: impl Fn(Ref) -> bool) -> Self {
+        let of_list = |list: &Boundaries| {
+            let all = list.entries.iter().copied().zip(list.ticks.iter().copied());
+            let (entries, ticks) = all.filter(|(entry, _)| stays(*entry)).unzip();
+            Boundaries { entries, ticks }
+        };
+        Self {
+            lists: self.lists.iter().map(of_list).collect(),
+            ..*self
+        }
+    }
+
     /// Returns every boundary with the number of its list.
     pub(super) fn boundaries(&self) -> impl Iterator<Item = (usize, Ref)> {
         let lists = self.lists.iter().enumerate();

@@ -66,8 +66,7 @@ impl Store {
     pub(crate) fn find_marked(&self, hash: u64) -> Option<Ref> {
         let oldest = Cell::new(None);
         self.find_anywhere(hash, |entry| {
-            let is_marked = || self.first_field_expiry_ms(entry).is_some() && !self.is_departed(entry);
-            if self.entries.hash(entry) == hash && is_marked() {
+            if self.entries.hash(entry) == hash && self.first_field_expiry_ms(entry).is_some() {
                 let version = self.version(entry);
                 oldest.set(Some(oldest.get().map_or(version, |known| version.min(known))));
             }

@@ -20,8 +20,8 @@
 
 use generation_mutants::mutants::{Mutant, active};
 
-use super::departed::Departed;
 use super::ordered::KeyIndex;
+use super::partition::FlushedCounts;
 use super::{LISTS, OWN, PINS, Store};
 use crate::arena::{NIL, Ref};
 use crate::census::{KeyCount, Usage};
@@ -46,22 +46,22 @@ struct Flush {
     key_index: Option<Box<KeyIndex>>,
     /// The database's former counts, for undoing the flush.
     counts: (KeyCount, Usage),
+    /// The part of them that was on the given side, if the store is partitioned.
+    given_counts: Option<FlushedCounts>,
     /// Whether the snapshot in progress began before the flush, and so must include its entries.
     is_in_snapshot: bool,
 }
 
-/// All entries that a flush or a split has removed and that are not freed yet.
+/// All entries that a flush has removed and that are not freed yet.
 #[derive(Debug, Default)]
 pub(super) struct Flushed {
     /// The flushes, oldest first.
     flushes: Vec<Flush>,
-    /// The entries that a split has given away, if any are left.
-    pub(super) departed: Option<Box<Departed>>,
-    /// Total cost of the flushed and departed entries.
+    /// Total cost of the flushed entries.
     pub(super) bytes: u64,
-    /// Number of flushed and departed entries.
+    /// Number of flushed entries.
     pub(super) records: u64,
-    /// Total cost of the store's entries before the first pending flush or split. [`Store::keep_pace`] frees entries to
+    /// Total cost of the store's entries before the first pending flush. [`Store::keep_pace`] frees entries to
     /// stay below it.
     level_bytes: u64,
     /// Index of the last log entry that is known to be committed. Flushes up to it are final.
@@ -71,30 +71,24 @@ pub(super) struct Flushed {
 }
 
 impl Flushed {
-    /// Returns the mask of the databases that may have flushed or departed entries.
+    /// Returns the mask of the databases that may have flushed entries.
     pub(super) fn databases(&self) -> u16 {
-        let departed = if self.departed.is_some() { u16::MAX } else { 0 };
-        self.flushes
-            .iter()
-            .fold(departed, |mask, flush| mask | 1 << flush.database)
+        self.flushes.iter().fold(0, |mask, flush| mask | 1 << flush.database)
     }
 
-    pub(super) fn tables(&self) -> impl Iterator<Item = &Detached> {
-        self.flushes.iter().map(|flush| &flush.table)
+    pub(super) fn tables(&self) -> Vec<&Detached> {
+        self.flushes.iter().map(|flush| &flush.table).collect()
     }
 
-    /// Excludes all entries that are flushed or departed so far from the snapshot that is beginning.
+    /// Excludes all entries that are flushed so far from the snapshot that is beginning.
     pub(super) fn exclude_from_snapshot(&mut self) {
         self.flushes.iter_mut().for_each(|flush| flush.is_in_snapshot = false);
-        self.departed
-            .iter_mut()
-            .for_each(|departed| departed.is_in_snapshot = false);
     }
 
-    /// Adds newly flushed or departed entries to the totals. `listed_bytes` is the cost of everything in the store's
+    /// Adds newly flushed entries to the totals. `listed_bytes` is the cost of everything in the store's
     /// lists.
-    pub(super) fn count(&mut self, listed_bytes: u64, (bytes, records): (u64, u64)) {
-        if self.flushes.is_empty() && self.departed.is_none() {
+    fn count(&mut self, listed_bytes: u64, (bytes, records): (u64, u64)) {
+        if self.flushes.is_empty() {
             self.level_bytes = listed_bytes;
         }
         (self.bytes, self.records) = (self.bytes + bytes, self.records + records);
@@ -112,9 +106,9 @@ impl Store {
         self.forget_offers();
         self.removals.note_any(self.database, version);
         self.curve.flush(self.database);
-        self.mirror = None;
         let database = self.database;
         let counts = self.census.take(database);
+        let given_counts = self.flush_given(database);
         let key_index = self.exchange_index(database, None);
         let flushed = &mut self.flushed;
         flushed.count(self.bytes.iter().sum(), (counts.1.bytes, counts.0.keys));
@@ -124,6 +118,7 @@ impl Store {
             table: self.index.detach(database),
             key_index,
             counts,
+            given_counts,
             is_in_snapshot: self.snapshot.is_some() && !active(Mutant::FlushTearsSnapshot),
         });
     }
@@ -135,26 +130,27 @@ impl Store {
         self.flushed.bytes -= flush.counts.1.bytes;
         self.flushed.records -= flush.counts.0.keys;
         self.census.put_back(flush.database, flush.counts);
+        self.unflush_given(flush.database, flush.given_counts);
         self.index.attach(flush.database, flush.table);
         self.exchange_index(flush.database, flush.key_index);
     }
 
-    /// Returns whether a flush or a split has left entries to free or index segments to compact.
+    /// Returns whether a flush has left entries to free or index segments to compact.
     #[inline]
     pub(crate) const fn has_flushed(&self) -> bool {
         self.has_deleted_entries() || self.flushed.is_packing
     }
 
-    /// Returns whether any flushed or departed entry may be left.
+    /// Returns whether any flushed entry may be left.
     #[inline]
     pub(crate) const fn has_deleted_entries(&self) -> bool {
-        !self.flushed.flushes.is_empty() || self.has_departed()
+        !self.flushed.flushes.is_empty()
     }
 
-    /// Returns whether entries are left that a split, or a flush up to log index `final_index`, has removed.
+    /// Returns whether entries are left that a flush up to log index `final_index` has removed.
     pub(super) fn has_final_deletions(&self, final_index: u64) -> bool {
         let is_final = |flush: &Flush| flush.version.index() <= final_index;
-        self.has_departed() || self.flushed.flushes.iter().any(is_final)
+        self.flushed.flushes.iter().any(is_final)
     }
 
     /// Marks the flushes up to log index `final_index` as final, and frees entries in steps of `step_work`. It takes at
@@ -181,7 +177,7 @@ impl Store {
         self.free_step(true, max_work);
     }
 
-    /// Does one step of freeing: flushed entries first, then departed ones, then gaps in the index. Unless `may_copy`
+    /// Does one step of freeing: flushed entries first, then gaps in the index. Unless `may_copy`
     /// is set, it skips entries that the snapshot still needs. Returns the work done.
     fn free_step(&mut self, may_copy: bool, max_work: usize) -> usize {
         let is_kept =
@@ -190,14 +186,6 @@ impl Store {
         let Some(place) = (0..self.flushed.flushes.len())
             .rfind(|&place| self.flushed.is_final(place) && !is_kept(self.flushed.flushes[place].is_in_snapshot))
         else {
-            if self
-                .flushed
-                .departed
-                .as_ref()
-                .is_some_and(|departed| !is_kept(departed.is_in_snapshot))
-            {
-                return self.free_departed();
-            }
             let moved = (0..PACKED_PER_STEP).take_while(|_| self.index.pack()).count();
             self.flushed.is_packing &= moved == PACKED_PER_STEP;
             return moved;
@@ -213,7 +201,8 @@ impl Store {
             }
             let table = &mut self.flushed.flushes[place].table;
             let held_bytes = self.entries.resident_bytes();
-            self.index.replace_detached(table, hash, entry, None);
+            let side = self.entries.arena.side_of(entry);
+            self.index.replace_detached(side, table, hash, entry, None);
             self.release_flushed(entry);
             // Freeing the last entry in a chunk of the arena returns the whole chunk to the system, which counts as
             // more work.
@@ -238,34 +227,29 @@ impl Store {
         self.flushed.flushes.iter().position(has)
     }
 
-    /// Returns whether an entry is flushed or departed.
+    /// Returns whether an entry is flushed.
     #[inline]
     pub(super) fn is_flushed(&self, entry: Ref) -> bool {
-        self.flush_of(entry).is_some() || self.is_departed(entry)
+        self.flush_of(entry).is_some()
     }
 
-    /// Returns whether an entry was flushed or had departed before the snapshot in progress began.
+    /// Returns whether an entry was flushed before the snapshot in progress began.
     #[inline]
     pub(super) fn was_flushed_before_snapshot(&self, entry: Ref) -> bool {
-        let departed = self.flushed.departed.as_ref();
         self.flush_of(entry)
             .is_some_and(|place| !self.flushed.flushes[place].is_in_snapshot)
-            || (departed.is_some_and(|departed| !departed.is_in_snapshot) && self.is_departed(entry))
     }
 
-    /// Frees an entry immediately if a split or a final flush has removed it. Returns whether it did.
+    /// Frees an entry immediately if a final flush has removed it. Returns whether it did.
     pub(super) fn free_if_flushed(&mut self, entry: Ref) -> bool {
-        if self.is_departed(entry) && self.flush_of(entry).is_none() {
-            self.release_departed(self.entries.hash(entry), entry);
-            return true;
-        }
         let Some(place) = self.flush_of(entry).filter(|&place| self.flushed.is_final(place)) else {
             return false;
         };
         self.ordered.discard(self.flushed.flushes[place].key_index.take());
         let table = &mut self.flushed.flushes[place].table;
         let hash = self.entries.hash(entry);
-        self.index.replace_detached(table, hash, entry, None);
+        let side = self.entries.arena.side_of(entry);
+        self.index.replace_detached(side, table, hash, entry, None);
         self.release_flushed(entry);
         true
     }
@@ -274,14 +258,16 @@ impl Store {
     /// `old` to cell `new`.
     pub(super) fn reindex(&mut self, old: Ref, new: Ref) {
         let hash = self.entries.hash(old);
+        let side = self.entries.arena.side_of(old);
         if let Some(place) = self.flush_of(old) {
             let flush = &mut self.flushed.flushes[place];
-            self.index.replace_detached(&mut flush.table, hash, old, Some(new));
+            self.index
+                .replace_detached(side, &mut flush.table, hash, old, Some(new));
             if let Some(key_index) = &mut flush.key_index {
                 key_index.replace(&self.entries, old, Some(new));
             }
         } else {
-            self.index.replace(self.entries.database(old), hash, old, new);
+            self.index.replace(side, self.entries.database(old), hash, old, new);
             self.replace_in_order(old, Some(new));
         }
     }
@@ -314,10 +300,10 @@ impl Store {
         }
     }
 
-    /// Frees a flushed or departed entry that has been removed from its hash table.
+    /// Frees a flushed entry that has been removed from its hash table.
     pub(super) fn release_flushed(&mut self, entry: Ref) {
         self.preserve(entry);
-        self.count_freed(entry);
+        self.uncount_flushed(entry);
         let header = self.delist(entry);
         self.flushed.bytes -= self.entries.cost_by(&header, entry);
         self.flushed.records -= 1;

@@ -12,7 +12,7 @@
 //!   [`IDLE_MS`].
 
 use super::ages::Ages;
-use super::{BATCH, Changed, LEVELS, LISTS, PINS, Store};
+use super::{BATCH, LEVELS, LISTS, PINS, Store};
 use crate::arena::{NIL, Ref};
 use crate::config::Policy;
 use crate::entry::MAIN;
@@ -192,7 +192,7 @@ impl Store {
                 if self.kept[list] == newer {
                     self.kept[list] = entry;
                 }
-                self.note_change(entry, Changed::Displaced);
+                self.clear_runs(list);
             }
         }
         self.count_in(entry);

@@ -2,13 +2,14 @@
 //!
 //! An index is local state. A database that becomes ordered while it has entries gets an empty [tree](KeyTree), and a cursor then goes
 //! through the hash index in bounded steps and adds what the tree lacks. Writes maintain the tree from the start, so it is *complete* when
-//! the cursor reaches the end. A store that is loaded from a snapshot, or copied for a split, fills its trees as the entries arrive.
+//! the cursor reaches the end. A store that is loaded from a snapshot fills its trees as the entries arrive. In a
+//! [partitioned](super::partition) store each side has a tree, and reads merge the two.
 //!
 //! The *charge* for an index is [`ORDER_BYTES`] for each entry of the database, however much of it this replica has built. The lists and
 //! the census count plain costs, and the charge is added where their totals are read. So a change of the setting visits no entry.
 //!
 //! # Invariants
-//! - A tree has only entries that are in its database's hash table, and a complete one has all that have not [departed](super::departed).
+//! - A tree has only entries that are in its database's hash table, and a complete one has all of them.
 //! - A [flush](super::flushed) takes the tree along with the hash table. That tree follows moves of cells until the first of its entries
 //!   is freed, so that the flush can be undone.
 
@@ -18,7 +19,7 @@ use std::ops::{ControlFlow, Range};
 use generation_mutants::mutants::{Mutant, active};
 
 use super::Store;
-use crate::arena::Ref;
+use crate::arena::{Ref, Side};
 use crate::census::Usage;
 use crate::config::{DATABASES, ORDER_BYTES};
 use crate::entries::Entries;
@@ -32,10 +33,14 @@ const TAGS_PER_WORK: usize = 32;
 /// Number of entries whose cells are prefetched together.
 const PREFETCHED: usize = 16;
 
+/// Number of entries that are taken from a tree at a time, while two are merged.
+const MERGED: usize = 64;
+
 /// The index of one database.
 #[derive(Debug)]
 pub(super) struct KeyIndex {
-    tree: KeyTree,
+    /// The tree of each side.
+    trees: [KeyTree; 2],
     /// The hash from which on entries may be missing, or `None` if the tree is complete.
     unbuilt: Option<u64>,
 }
@@ -43,7 +48,24 @@ pub(super) struct KeyIndex {
 impl KeyIndex {
     /// Follows an entry to the cell `new`, or removes it if that is `None`.
     pub(super) fn replace(&mut self, entries: &Entries, old: Ref, new: Option<Ref>) {
-        self.tree.replace(old, new, compare_with(entries, old));
+        let side = entries.arena.side_of(old);
+        let crossed = new.filter(|new| entries.arena.side_of(*new) != side);
+        let stayed = new.filter(|_| crossed.is_none());
+        self.trees[side as usize].replace(old, stayed, compare_with(entries, old));
+        if let Some(new) = crossed {
+            self.insert(entries, entries.hash(new), new);
+        }
+    }
+
+    fn insert(&mut self, entries: &Entries, hash: u64, entry: Ref) {
+        let tree = &mut self.trees[entries.arena.side_of(entry) as usize];
+        tree.insert(Slot::new(hash, entry), compare_with(entries, entry));
+    }
+
+    /// Returns the trees, without that of a given side which is empty.
+    fn into_trees(self) -> impl Iterator<Item = KeyTree> {
+        let [kept, given] = self.trees;
+        std::iter::once(kept).chain(Some(given).filter(|tree| tree.len() > 0))
     }
 }
 
@@ -65,7 +87,21 @@ pub(super) struct KeyIndexes {
 impl KeyIndexes {
     /// Leaves an index to be freed in steps.
     pub(super) fn discard(&mut self, index: Option<Box<KeyIndex>>) {
-        self.discarded.extend(index.map(|index| index.tree));
+        self.discarded
+            .extend(index.into_iter().flat_map(|index| index.into_trees()));
+    }
+
+    /// Makes the trees of the given side the indexes of `child`.
+    pub(super) fn give_side_to(&mut self, child: &mut Self) {
+        for (index, of_child) in self.each.iter_mut().zip(&mut child.each) {
+            *of_child = index.as_mut().map(|index| {
+                let tree = std::mem::take(&mut index.trees[Side::Given as usize]);
+                Box::new(KeyIndex {
+                    trees: [tree, KeyTree::default()],
+                    unbuilt: index.unbuilt,
+                })
+            });
+        }
     }
 
     /// Frees up to `most` nodes of discarded trees, and returns whether there were any.
@@ -80,14 +116,18 @@ impl KeyIndexes {
 
     /// Discards all indexes, and frees like [`KeyIndexes::free`].
     pub(super) fn dismantle(&mut self, most: usize) -> bool {
-        let trees = self.each.iter_mut().filter_map(|index| Some(index.take()?.tree));
+        let trees = self
+            .each
+            .iter_mut()
+            .filter_map(Option::take)
+            .flat_map(|index| index.into_trees());
         self.discarded.extend(trees);
         self.free(most)
     }
 
     /// Returns an upper bound of the memory that the trees take.
     pub(super) fn resident_bytes(&self) -> u64 {
-        let trees = self.each.iter().flatten().map(|index| &index.tree);
+        let trees = self.each.iter().flatten().flat_map(|index| &index.trees);
         trees.chain(&self.discarded).map(KeyTree::len).sum::<usize>() as u64 * ORDER_BYTES
     }
 }
@@ -96,20 +136,60 @@ impl KeyIndexes {
 #[derive(Debug)]
 pub(crate) struct KeySpan<'a> {
     entries: &'a Entries,
+    /// Its part in the tree of each side.
+    parts: [Part<'a>; 2],
+}
+
+/// Consecutive entries of a tree.
+#[derive(Debug)]
+struct Part<'a> {
     tree: &'a KeyTree,
     ranks: Range<usize>,
 }
 
+impl Part<'_> {
+    /// Returns the entries in the order of their keys, or in the reverse order.
+    fn iter(&self, entries: &Entries, is_descending: bool) -> impl Iterator<Item = Ref> {
+        let Range { start, end } = self.ranks;
+        (0..self.ranks.len()).step_by(MERGED).flat_map(move |passed| {
+            let count = MERGED.min(end - start - passed);
+            let first = if is_descending {
+                end - passed - count
+            } else {
+                start + passed
+            };
+            let mut found = Vec::with_capacity(count);
+            let _: ControlFlow<()> = self.tree.visit(first..first + count, false, &mut |slots| {
+                found.extend(
+                    slots
+                        .iter()
+                        .map(|slot| slot.entry)
+                        .inspect(|entry| entries.prefetch(*entry)),
+                );
+                ControlFlow::Continue(())
+            });
+            if is_descending {
+                found.reverse();
+            }
+            found
+        })
+    }
+}
+
 impl KeySpan<'_> {
-    /// Returns the number of entries, including expired and departed ones.
+    /// Returns the number of entries, including expired ones.
     pub(crate) fn len(&self) -> usize {
-        self.ranks.len()
+        self.parts.iter().map(|part| part.ranks.len()).sum()
     }
 
     /// Passes the entries to `visit` in the order of their keys, or in the reverse order.
     pub(crate) fn visit<B>(&self, is_descending: bool, mut visit: impl FnMut(Ref) -> ControlFlow<B>) -> ControlFlow<B> {
+        let [kept, given] = &self.parts;
+        if !given.ranks.is_empty() {
+            return self.merged(is_descending).try_for_each(visit);
+        }
         let prefetch = |slots: &&[Slot]| slots.iter().for_each(|slot| self.entries.prefetch(slot.entry));
-        self.tree.visit(self.ranks.clone(), is_descending, &mut |slots| {
+        kept.tree.visit(kept.ranks.clone(), is_descending, &mut |slots| {
             let each = |slot: &Slot| visit(slot.entry);
             if is_descending {
                 let chunks = slots.rchunks(PREFETCHED).inspect(prefetch);
@@ -117,6 +197,19 @@ impl KeySpan<'_> {
             } else {
                 slots.chunks(PREFETCHED).inspect(prefetch).flatten().try_for_each(each)
             }
+        })
+    }
+
+    fn merged(&self, is_descending: bool) -> impl Iterator<Item = Ref> {
+        let entries = self.entries;
+        let [mut kept, mut given] = self
+            .parts
+            .each_ref()
+            .map(|part| part.iter(entries, is_descending).peekable());
+        std::iter::from_fn(move || {
+            let rival = given.peek().map(|entry| entries.key(*entry));
+            let is_first = |entry: &Ref| rival.is_none_or(|rival| (entries.key(*entry) < rival) != is_descending);
+            kept.next_if(is_first).or_else(|| given.next())
         })
     }
 
@@ -129,7 +222,8 @@ impl KeySpan<'_> {
     /// database.
     pub(crate) fn is_sparse(&self, wanted: usize) -> bool {
         let wanted = wanted.min(self.len()) as u128;
-        2 * (self.work() as u128 + wanted) * self.len() as u128 <= wanted * self.tree.len() as u128
+        let all: usize = self.parts.iter().map(|part| part.tree.len()).sum();
+        2 * (self.work() as u128 + wanted) * self.len() as u128 <= wanted * all as u128
     }
 
     /// Returns a group like [`Store::group_around`] that has only entries of the span, and usually a little more than `wanted`.
@@ -139,10 +233,12 @@ impl KeySpan<'_> {
         let width = u16::try_from((wanted << u16::BITS) / self.len().max(1)).unwrap_or(u16::MAX);
         let mut last = first.saturating_add(width);
         let mut found: Vec<Slot> = Vec::new();
-        let _: ControlFlow<()> = self.tree.visit(self.ranks.clone(), false, &mut |slots| {
-            found.extend(slots.iter().filter(|slot| slot.tag.wrapping_sub(first) <= last - first));
-            ControlFlow::Continue(())
-        });
+        for part in &self.parts {
+            let _: ControlFlow<()> = part.tree.visit(part.ranks.clone(), false, &mut |slots| {
+                found.extend(slots.iter().filter(|slot| slot.tag.wrapping_sub(first) <= last - first));
+                ControlFlow::Continue(())
+            });
+        }
         // The hashes are not spread evenly after a deletion in hash order has removed the lower ones.
         if found.len() > 2 * wanted {
             last = found.select_nth_unstable_by_key(wanted, |slot| slot.tag).1.tag;
@@ -227,15 +323,17 @@ impl Store {
         is_within_end: impl Fn(&[u8]) -> bool,
     ) -> Option<KeySpan<'_>> {
         let index = self.ordered.each[usize::from(self.database)].as_deref();
-        let tree = &index.filter(|index| index.unbuilt.is_none())?.tree;
+        let trees = &index.filter(|index| index.unbuilt.is_none())?.trees;
         let entries = &self.entries;
-        let start = tree.rank(|entry| is_before(entries.key(entry)));
-        let end = tree.rank(|entry| is_within_end(entries.key(entry)));
-        Some(KeySpan {
-            entries,
-            tree,
-            ranks: start..end,
-        })
+        let parts = trees.each_ref().map(|tree| {
+            let start = tree.rank(|entry| is_before(entries.key(entry)));
+            let end = tree.rank(|entry| is_within_end(entries.key(entry)));
+            Part {
+                tree,
+                ranks: start..end,
+            }
+        });
+        Some(KeySpan { entries, parts })
     }
 
     /// Returns whether an index is incomplete, or a former one is not freed yet.
@@ -271,8 +369,7 @@ impl Store {
         }
         if let Some(index) = &mut self.ordered.each[usize::from(database)] {
             for (hash, entry) in group {
-                let compare = compare_with(&self.entries, entry);
-                index.tree.insert(Slot::new(hash, entry), compare);
+                index.insert(&self.entries, hash, entry);
             }
             index.unbuilt = unbuilt;
         }
@@ -293,8 +390,7 @@ impl Store {
         };
         self.ordered.charged_bytes += ORDER_BYTES;
         if !(active(Mutant::OrderMissesInserts) && index.unbuilt.is_none() && hash & 1 == 1) {
-            let compare = compare_with(&self.entries, entry);
-            index.tree.insert(Slot::new(hash, entry), compare);
+            index.insert(&self.entries, hash, entry);
         }
     }
 
@@ -317,7 +413,7 @@ impl Store {
     pub(super) fn exchange_index(&mut self, database: u8, known: Option<Box<KeyIndex>>) -> Option<Box<KeyIndex>> {
         let has_entries = self.census.databases[usize::from(database)].keys > 0;
         let empty = || KeyIndex {
-            tree: KeyTree::default(),
+            trees: Default::default(),
             unbuilt: has_entries.then_some(0),
         };
         let index = if self.surcharge(database) == 0 {
@@ -349,20 +445,27 @@ impl Store {
         for (database, index) in (0..).zip(&self.ordered.each) {
             assert_eq!(index.is_some(), self.surcharge(database) > 0, "an index has no setting");
             let Some(index) = index else { continue };
-            index.tree.check();
-            let mut previous: &[u8] = &[];
             let mut owned = 0;
-            let _: ControlFlow<()> = index.tree.visit(0..index.tree.len(), false, &mut |slots| {
-                for &Slot { entry, tag } in slots {
-                    let key = self.key(entry);
-                    let hash = self.hash_in(database, key);
-                    assert!(std::mem::replace(&mut previous, key) < key, "keys are out of order");
-                    assert_eq!(self.find_in(database, hash, key), Some(entry), "a reference is stale");
-                    assert_eq!(u64::from(tag), hash >> TAG_SHIFT, "a tag is wrong");
-                    owned += u64::from(!self.is_departed(entry));
-                }
-                ControlFlow::Continue(())
-            });
+            for (side, tree) in Side::BOTH.into_iter().zip(&index.trees) {
+                tree.check();
+                owned += tree.len() as u64;
+                let mut previous: &[u8] = &[];
+                let _: ControlFlow<()> = tree.visit(0..tree.len(), false, &mut |slots| {
+                    for &Slot { entry, tag } in slots {
+                        let key = self.key(entry);
+                        let hash = self.hash_in(database, key);
+                        assert!(std::mem::replace(&mut previous, key) < key, "keys are out of order");
+                        assert_eq!(self.find_in(database, hash, key), Some(entry), "a reference is stale");
+                        assert_eq!(u64::from(tag), hash >> TAG_SHIFT, "a tag is wrong");
+                        assert_eq!(
+                            self.entries.arena.side_of(entry),
+                            side,
+                            "an entry is in the tree of the other side"
+                        );
+                    }
+                    ControlFlow::Continue(())
+                });
+            }
             let is_whole = owned == self.census.databases[usize::from(database)].keys;
             let may_lack = index.unbuilt.is_some() || active(Mutant::OrderMissesInserts);
             assert!(is_whole || may_lack, "a complete index lacks entries");

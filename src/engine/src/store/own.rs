@@ -14,7 +14,7 @@
 use generation_mutants::mutants::{Mutant, active};
 
 use super::ages::Ages;
-use super::{Changed, FIRST, GIVEN_UP, LEVELS, LISTS, OWN, PINS, Store, own_queues};
+use super::{FIRST, GIVEN_UP, LEVELS, LISTS, OWN, PINS, Store, own_queues};
 use crate::arena::{Cells, NIL, Ref};
 use crate::config::{DATABASES, Policy};
 use crate::entry::{self, EXPIRES, MAIN, OFFERED, PINNED};
@@ -172,7 +172,6 @@ impl Store {
             self.lists[list].insert_below(&mut self.entries, self.kept[list], entry);
             self.kept[list] = entry;
             self.count_in(entry);
-            self.note_change(entry, Changed::Displaced);
         } else {
             self.enlist(entry);
         }
@@ -223,7 +222,7 @@ impl Store {
 
     /// Moves a kept entry to the new end of its list.
     pub(super) fn make_newest(&mut self, entry: Ref, list: usize) {
-        // Only ages and walks point at entries, and while either exists all databases are tracked.
+        // Only ages, walks and runs point at entries, and while any exists all databases are tracked.
         if self.tracked == u16::MAX {
             self.vacate(list, entry, 0);
         }
@@ -253,7 +252,7 @@ impl Store {
         };
         self.ages.replace(list, entry, older);
         self.walks.replace(list, entry, header.newer.get());
-        self.leave_place(list, entry);
+        self.leave_runs(list, entry);
     }
 
     /// Advances the clock of the lists' ages by one use. Call it when an entry arrives at the new end of a list.
@@ -272,9 +271,9 @@ impl Store {
     }
 
     /// Recomputes `is_tracking` and `tracked`. Call it after the layout, the evictable or the ordered databases have changed, and
-    /// after a walk or a mirror has begun or ended.
+    /// after a walk or a partition has begun or ended.
     pub(super) fn update_tracking(&mut self) {
-        let is_walked = !self.walks.is_empty() || self.mirror.is_some();
+        let is_walked = !self.walks.is_empty() || self.partition.is_some();
         self.is_tracking = self.own.any != 0 || is_walked || self.ordered.mask != 0;
         let follows_all = self.own.needs_ages() || is_walked;
         self.tracked = if follows_all { u16::MAX } else { self.own.any as u16 };

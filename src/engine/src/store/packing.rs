@@ -4,6 +4,8 @@
 //! also moves trees and long values out of the heap's sparse pages.
 
 use super::Store;
+use crate::arena::{Packing, Ref, Side};
+use crate::index::Entries as _;
 use crate::progress::Progress;
 use crate::repack::Repack;
 
@@ -34,7 +36,12 @@ impl Store {
     /// Continues a round of repacking until `step` is spent. It first finishes the packing that writes would otherwise
     /// do. All references are stale afterwards.
     pub(crate) fn repack(&mut self, step: &mut Repack) -> Progress {
-        while self.move_entry(step.is_tight()) {
+        let packing = if step.is_tight() {
+            Packing::Tight
+        } else {
+            Packing::Usual
+        };
+        while self.move_entry(packing) {
             step.note_move(MOVE_BYTES);
             if step.is_spent() {
                 return Progress::More;
@@ -46,31 +53,43 @@ impl Store {
     #[cold]
     fn pack(&mut self) {
         for _ in 0..MOVES_PER_WRITE {
-            if !self.move_entry(false) {
+            if !self.move_entry(Packing::Usual) {
                 return;
             }
         }
     }
 
     /// Moves one entry out of a sparse page, or frees it if it is flushed. Returns `false` if the arena suggests none.
-    fn move_entry(&mut self, is_tight: bool) -> bool {
-        let Some(from) = self.entries.arena.next_to_move(is_tight) else {
+    fn move_entry(&mut self, packing: Packing) -> bool {
+        let Some(from) = self.entries.arena.next_to_move(packing) else {
             return false;
         };
-        if self.free_if_flushed(from) {
-            return true;
+        if !self.free_if_flushed(from) {
+            self.relocate(from, Side::Kept);
         }
+        true
+    }
+
+    /// Moves an entry to a new cell on a side, and returns that cell.
+    pub(super) fn relocate(&mut self, from: Ref, side: Side) -> Ref {
         let is_precopying = self.is_precopying();
         if !is_precopying {
             self.preserve(from);
         }
-        let to = self.entries.duplicate(from);
+        let to = self.entries.duplicate(from, side);
         if is_precopying {
             self.follow_move(from, to);
         }
-        self.reindex(from, to);
+        if side == self.entries.arena.side_of(from) {
+            self.reindex(from, to);
+        } else {
+            let hash = self.entries.hash(from);
+            self.index
+                .cross(self.entries.database(from), hash, [from, to], side, &self.entries);
+            self.replace_in_order(from, Some(to));
+        }
         self.moved(from, to);
         self.entries.release_moved(from);
-        true
+        to
     }
 }

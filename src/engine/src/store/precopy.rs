@@ -12,7 +12,7 @@
 //! - Once the queued removals have been applied, the receiver holds exactly the sent entries. They may be uncommitted,
 //!   because a rollback is a change like any other.
 //! - A removal follows the last part of its entry, and precedes every later entry.
-//! - A flushed or departed entry is removed at the receiver when it is freed here, so the cut waits for that.
+//! - A flushed entry is removed at the receiver when it is freed here, so the cut waits for that.
 //! - A pre-copy whose removals exceed [`MAX_REMOVAL_BYTES`] is abandoned.
 
 use generation_mutants::mutants::{Mutant, active};

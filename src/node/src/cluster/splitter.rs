@@ -1,7 +1,7 @@
 //! One core's part in splits. Each replica of a parent divides its own copy, so no entry crosses the network.
 //!
 //! ```text
-//! records: preparing   every replica of the parent   copies the child's entries, as far as its node has memory for that
+//! records: preparing   every replica of the parent   separates the child's entries from the others, while it serves
 //! records: pending     the parent's leader           logs `Divide` once all voters are prepared
 //!                      every replica of the parent   applies it, and hands the seed to the child's core, which starts a voter
 //! controller ── Status ──▶ the parent                Committed: it publishes the child · Cancelled: it drops the attempt
@@ -77,8 +77,6 @@ pub(crate) struct Parts {
     pub(crate) core_of: Box<dyn Fn(u16) -> CoreId>,
     /// Sends to another core. Returns whether there was room.
     pub(crate) send: Box<dyn Fn(CoreId, MeshMessage) -> bool>,
-    /// Whether the node has memory for copies of entries.
-    pub(crate) has_spare_memory: Box<dyn Fn() -> bool>,
     /// Has the reactor look at a shard's waiting requests.
     pub(crate) wake: Box<dyn Fn(u16)>,
 }

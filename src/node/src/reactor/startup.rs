@@ -233,7 +233,6 @@ pub(super) async fn open_groups(
         machine: Box::new(move |shard| machine_config(&made_with.0, &made_with.1, shard)),
         core_of: Box::new(move |shard| owners.core(shard)),
         send: Box::new(move |to, message| mesh.mesh_send(to, message).is_ok()),
-        has_spare_memory: spare_memory(config),
         wake: Box::new(move |shard| marked_ready.mark(shard)),
     };
     let splitter = Splitter::new(parts, assignment.count());
@@ -377,21 +376,6 @@ async fn read_back(
     let settled = stream::iter(settling).buffer_unordered(SETTLING).try_collect().await;
     shards.defer_snapshots(false);
     settled
-}
-
-/// A function that says whether the node has memory which neither its entries nor its clients need at present.
-fn spare_memory(config: &CoreConfig) -> Box<dyn Fn() -> bool> {
-    let limits = config.node_limits.clone();
-    Box::new(move || {
-        let spare_until = || {
-            limits
-                .memory_bound
-                .spare_until_bytes(limits.claims.budget_bytes(), limits.pool_signals.reserve())
-        };
-        limits
-            .memory_probe
-            .is_none_or(|probe| (probe.resident_bytes)() < spare_until())
-    })
 }
 
 /// A shard's initial configuration.

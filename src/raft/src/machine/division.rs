@@ -143,21 +143,21 @@ pub(super) fn division_of(entry: &Entry) -> Option<Division<'_>> {
 
 impl StateMachine {
     /// Takes a step in preparing a child: see [`generation_engine::Shard::prepare_child`]. `None`: not at present.
-    pub fn prepare_child(&self, given: Slots, may_grow: bool) -> Option<Progress> {
+    pub fn prepare_child(&self, given: Slots) -> Option<Progress> {
         let state = &mut *self.0.state.borrow_mut();
         let is_busy = state.is_emptied || state.lineage.is_held() || state.lineage.holds_parent();
         let shard = state.machine.shard_mut();
         let applies = state.life == Life::Applies;
         let has_slots = shard.ownership().is_settled() && shard.ownership().has(given.first);
-        (applies && has_slots && !is_busy).then(|| shard.prepare_child(given, may_grow))
+        (applies && has_slots && !is_busy).then(|| shard.prepare_child(given))
     }
 
-    /// Frees the child that was prepared, unless the shard is being divided.
-    pub async fn abandon_child(&self) {
-        let is_dividing = self.is_dividing();
-        if let Some(entries) = self.with(|machine| (!is_dividing).then(|| machine.shard_mut().abandon_child())?) {
-            memory::free(entries, || ()).await;
+    /// Takes a step in undoing the preparation of a child, unless the shard is being divided.
+    pub fn abandon_child(&self) -> Progress {
+        if self.is_dividing() {
+            return Progress::Done;
         }
+        self.with(|machine| machine.shard_mut().abandon_child())
     }
 
     /// Remembers how far splits had come, if the applied state has the replica `id` as a member. Call it before a snapshot replaces that.
@@ -221,7 +221,7 @@ impl StateMachine {
         completed.map(|(file, _)| file)
     }
 
-    /// Applies an entry that is a division. What was not prepared is moved in steps, with a turn for other tasks after each.
+    /// Applies an entry that is a division. What was not prepared is done in steps, with a turn for other tasks after each.
     pub(super) async fn apply_division(&self, entry: &Entry, wants_replies: bool) -> io::Result<Replies> {
         while self.advance_division(entry) == Progress::More {
             self.0.note_progress();
@@ -246,14 +246,17 @@ impl StateMachine {
     fn advance_division(&self, entry: &Entry) -> Progress {
         let state = &mut *self.0.state.borrow_mut();
         state.rewind();
-        let is_due = |division: &Division<'_>| state.life == Life::Applies && state.machine.accepts(division);
-        let Some(division) = division_of(entry).filter(is_due) else {
+        let Some(division) = division_of(entry).filter(|division| state.machine.accepts(division)) else {
             return Progress::Done;
         };
+        state.abandon_image();
+        if state.life != Life::Applies {
+            return Progress::Done;
+        }
         let progress = state.machine.advance_division(&division);
         if progress == Progress::More && state.lineage.dividing.is_none() {
             state.lineage.dividing = Some(entry.clone());
-            state.suspend();
+            state.is_emptied = true;
         }
         progress
     }
@@ -295,12 +298,11 @@ impl StateMachine {
 }
 
 impl State {
-    /// Keeps readers away, and gives up the snapshot under way, which would have to copy every entry that is moved.
-    fn suspend(&mut self) {
+    /// Gives up the snapshot under way, which would lose the child's entries.
+    fn abandon_image(&mut self) {
         self.machine.shard_mut().snapshot_abandon();
         self.machine.sessions_mut().image_abandon();
         self.generation += 1;
-        self.is_emptied = true;
     }
 }
 

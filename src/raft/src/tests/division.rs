@@ -7,7 +7,7 @@ use generation_engine::split::{Division, Split};
 use super::*;
 use crate::testing::replicas::start_roomy;
 
-/// The division has taken some entries out of the parent by then, and a read would miss them.
+/// The division is committed by then, so the replica may no longer own the key of a read.
 #[test]
 fn it_does_not_read_alone_until_the_division_is_applied() {
     let bench = Bench::new();

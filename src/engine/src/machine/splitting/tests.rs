@@ -6,12 +6,14 @@ use super::*;
 use crate::atomic::{Atomic, DeletePrefix};
 use crate::batch::BatchWriter;
 use crate::command::{Command, Condition};
-use crate::databases::{Database, Rule};
+use crate::databases::{Database, Retention, Rule};
 use crate::session::SessionLimits;
 use crate::slots::slot_of;
 use crate::snapshot_file::payload::{decode_entry, encode_entry};
 use crate::tests::splits::{KEYS, LOWER, Log, UPPER, incr, key_in, put};
 use crate::{Outcome, Policy, Shard, ShardConfig, SnapshotHead, Victim};
+
+mod bounds;
 
 fn division(attempt: Attempt, kept: Slots, given: Slots) -> Division<'static> {
     Division {
@@ -32,7 +34,7 @@ fn divide(parent: &mut Log) -> Machine {
 }
 
 fn prepare(machine: &mut Machine) {
-    while machine.shard_mut().prepare_child(UPPER, true) == Progress::More {}
+    while machine.shard_mut().prepare_child(UPPER) == Progress::More {}
 }
 
 /// Applies an entry through the encoding of the log, and returns the last reply.
@@ -107,14 +109,16 @@ fn the_child_knows_the_sessions_and_its_versions_follow_the_parents() {
 }
 
 #[test]
-fn a_key_that_is_deleted_after_it_was_copied_is_not_in_the_child() {
+fn a_key_that_is_deleted_after_it_was_prepared_is_not_in_the_child() {
     let mut parent = Log::filled();
     let key = key_in(UPPER);
     prepare(&mut parent.machine);
     let key = key.as_bytes();
     let condition = Condition::None;
     parent.apply(Command::Delete { key, condition }.into());
-    assert!(divide(&mut parent).shard().peek(key).is_none());
+    let child = divide(&mut parent);
+    assert!(child.shard().peek(key).is_none());
+    child.check();
 }
 
 #[test]
@@ -197,6 +201,13 @@ fn a_cancelled_attempt_divides_nothing() {
     assert!(parent.machine.take_child().is_none() && parent.has(&key_in(UPPER)));
 }
 
+/// Begins a snapshot, after walking an abandoned one to its end.
+fn begin_snapshot(machine: &mut Machine) -> SnapshotHead {
+    let shard = machine.shard_mut();
+    while shard.snapshot_slice(4_096, |_| panic!("a snapshot was not abandoned")) == Progress::More {}
+    shard.snapshot_begin().unwrap()
+}
+
 /// Ends the snapshot under way, and requires it to be the state that its head describes.
 fn finish_snapshot(machine: &mut Machine, (head, mut bytes): (SnapshotHead, Vec<u8>)) {
     let shard = machine.shard_mut();
@@ -212,7 +223,12 @@ fn finish_snapshot(machine: &mut Machine, (head, mut bytes): (SnapshotHead, Vec<
 
 /// The operations of a log entry of one of six kinds.
 fn entry<'a>(leader: &mut Machine, (kind, database): (u8, u8), keys: &'a [[u8; 4]]) -> Vec<Operation<'a>> {
-    let value = &[7; 300][..keys.len() % 300];
+    static LONG: [u8; 9_000] = [7; 9_000];
+    let value = &LONG[..if keys.len() < 100 {
+        8_100 + 9 * keys.len()
+    } else {
+        keys.len() % 300
+    }];
     let condition = Condition::None;
     let command = |key: &'a [u8; 4]| match kind {
         0 | 1 => Command::Put {
@@ -255,14 +271,48 @@ fn entry<'a>(leader: &mut Machine, (kind, database): (u8, u8), keys: &'a [[u8; 4
     }
 }
 
+/// Settings that give a database lists of its own or an index of keys, or take them away.
+fn rule(revision: usize, choice: usize) -> Rule {
+    let database = Database {
+        revision: revision as u64,
+        quota_bytes: (choice as u64 % 2) << 30,
+        is_ordered: !choice.is_multiple_of(3),
+        retention: if choice.is_multiple_of(5) {
+            Retention::Volatile
+        } else {
+            Retention::Default
+        },
+        ..Database::default()
+    };
+    Rule {
+        database,
+        shards: 1,
+        is_closed: false,
+    }
+}
+
+/// Changes the order of eviction without a log entry, in one of three ways.
+fn reorder(shard: &mut Shard, size: usize) {
+    match size % 3 {
+        0 => _ = shard.propose_expired(u64::MAX >> 20, size, &mut Vec::new()),
+        1 => shard.change_policy([Policy::Lru, Policy::S3Fifo][size % 2]),
+        _ => {
+            let mut page = shard.export_order(0, usize::MAX).unwrap();
+            page.entries.reverse();
+            page.entries.truncate(size);
+            shard.import_order(&page, true);
+        }
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { max_shrink_iters: 64, ..ProptestConfig::with_cases(40) })]
 
-    /// The leader prepares, reads, takes entries back, frees and takes snapshots. The follower only applies the log.
+    /// The leader prepares, abandons, reads, takes entries back, frees and takes snapshots. The follower only applies the log.
     #[test]
     fn replicas_make_the_same_children_however_they_have_prepared_them(
         is_lru: bool,
-        steps in prop::collection::vec((0..16_u8, 0..3_u8, 0..1_500_usize), 30..90),
+        steps in prop::collection::vec((0..20_u8, 0..3_u8, 0..1_500_usize), 30..90),
     ) {
         let policy = if is_lru { Policy::Lru } else { Policy::S3Fifo };
         let config = ShardConfig { policy, ..ShardConfig::default() };
@@ -284,6 +334,7 @@ proptest! {
                 }
                 0..=5 => entry(&mut leader, (kind, database), keys),
                 6 | 7 => entry(&mut leader, (0, database), keys),
+                14 => vec![Operation::SetDatabase(database, rule(step + 1, size))],
                 _ => Vec::new(),
             };
             match kind {
@@ -295,7 +346,7 @@ proptest! {
                     leader.open_entry(1);
                     leader.apply_operations(&undone, |_, _| (), None);
                     leader.close_entry();
-                    leader.shard_mut().prepare_child(given, true);
+                    leader.shard_mut().prepare_child(given);
                     leader.rewind();
                 }
                 9 => {
@@ -311,18 +362,23 @@ proptest! {
                 11 => if let Some(begun) = snapshot.take() {
                     finish_snapshot(&mut leader, begun);
                 } else {
-                    let head = leader.shard_mut().snapshot_begin().unwrap();
+                    let head = begin_snapshot(&mut leader);
                     let mut bytes = Vec::new();
                     let progress = leader.shard_mut().snapshot_slice(1, |entry| encode_entry(&entry, &mut bytes));
                     snapshot = (progress == Progress::More).then_some((head, bytes));
                 },
-                _ => for _ in 0..=size % 5 {
-                    leader.shard_mut().prepare_child(given, kind != 12);
+                12 => (0..=size % 9).for_each(|_| _ = leader.shard_mut().abandon_child()),
+                13 => reorder(leader.shard_mut(), size),
+                _ => for _ in 0..=size % 12 {
+                    leader.shard_mut().prepare_child(if kind == 15 { LOWER } else { given });
                 },
             }
             if let Some(expected) = follower.take_child() {
-                let child = leader.take_child().unwrap();
+                let mut child = leader.take_child().unwrap();
                 child.check();
+                snapshot = None;
+                let head = begin_snapshot(&mut child);
+                finish_snapshot(&mut child, (head, Vec::new()));
                 prop_assert_eq!(child.state_hash(), expected.state_hash());
                 for machine in [&mut leader, &mut follower] {
                     apply(machine, &[Operation::Split(Split::Prune)]);
@@ -342,5 +398,5 @@ proptest! {
 
 generation_mutants::planted! {
     the_child_knows_the_sessions_and_its_versions_follow_the_parents: ChildSessionsDropped | ChildIndexRestarts,
-    a_key_that_is_deleted_after_it_was_copied_is_not_in_the_child: ChangeNotCopied,
+    a_key_that_is_deleted_after_it_was_prepared_is_not_in_the_child: ChangeNotCounted,
 }

@@ -248,7 +248,7 @@ impl World {
             19 => self.reload(),
             20 if self.leader.shard().was_split() => {}
             20 if size < 200 => self.split(),
-            20 => _ = self.leader.shard_mut().prepare_child(UPPER, true),
+            20 => (0..size % 8).for_each(|_| _ = self.leader.shard_mut().prepare_child(UPPER)),
             _ => _ = self.leader.shard_mut().advance_indexes(size),
         }
         let ends = [(); 2].map(|()| (self.below(3), key(self.below(2_400))));

@@ -18,6 +18,18 @@ use crate::{
 /// The slot of the keys of lists, all of which have the hash tag `{06S}`.
 const SCOPE: Scope = Scope { slot: 0, databases: 1 };
 
+/// A split that gives the lists away.
+const DIVISION: Division<'static> = Division {
+    attempt: 1,
+    child: 1,
+    kept: Slots {
+        first: 8_000,
+        end: 16_384,
+    },
+    given: Slots { first: 0, end: 8_000 },
+    voters: &[],
+};
+
 /// A sender and its receiver.
 struct Transfer {
     sender: Machine,
@@ -261,24 +273,8 @@ fn disturb(transfer: &mut Transfer, (kind, database, size): (u8, u8, usize)) {
             let policy = [Policy::Lru, Policy::S3Fifo][size % 2];
             sender.shard_mut().change_policy(policy);
         }
-        17 if !is_locked && !sender.shard().was_split() => {
-            let [kept, given] = [(0, 12_000), (12_000, 16_384)].map(|(first, end)| Slots { first, end });
-            let division = Division {
-                attempt: 1,
-                child: 1,
-                kept,
-                given,
-                voters: &[],
-            };
-            commit(sender);
-            while size % 2 == 0 && transfer.sender.shard_mut().prepare_child(given, true) == Progress::More {
-                transfer.send(1);
-            }
-            let sender = &mut transfer.sender;
-            control(sender, &Operation::Split(Split::Divide(division)));
-            assert!(sender.take_child().is_some());
-            control(sender, &Operation::Split(Split::Prune));
-        }
+        17 | 18 => (0..size % 8).for_each(|_| _ = sender.shard_mut().prepare_child(DIVISION.given)),
+        19 => _ = sender.shard_mut().abandon_child(),
         _ => drop(transfer.send(size)),
     }
 }
@@ -289,7 +285,7 @@ proptest! {
     #[test]
     fn the_receiver_ends_with_the_state_at_the_cut(
         is_lru: bool,
-        steps in prop::collection::vec((0..26_u8, 0..3_u8, 0..1_000_usize), 10..80),
+        steps in prop::collection::vec((0..28_u8, 0..3_u8, 0..1_000_usize), 10..80),
     ) {
         let mut transfer = Transfer::begin(filled(if is_lru { Policy::Lru } else { Policy::S3Fifo }));
         for step in steps {
@@ -297,11 +293,16 @@ proptest! {
             transfer.sender.shard().store.check_precopy();
         }
         let mut round = 0;
-        transfer.finish(|sender| {
+        let (mut sender, _) = transfer.finish(|sender| {
             round += 1;
             each_key(sender, (0, 100 * round..100 * round + 50), if round % 2 == 0 { put } else { delete }, 7);
             commit(sender);
         });
+        if !sender.shard().has_lock() {
+            control(&mut sender, &Operation::Split(Split::Divide(DIVISION)));
+            sender.take_child().unwrap().check();
+            sender.check();
+        }
     }
 }
 

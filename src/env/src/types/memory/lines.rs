@@ -10,8 +10,6 @@
 //! Each part may hold its least limit however empty the pool is, and all of those together exceed a small reserve. So at the critical line
 //! a cache evicts even for buffers, because passing the limit would end the process and lose every entry.
 
-use super::MemoryBound;
-
 const MIB: u64 = 1 << 20;
 
 /// The full reserve is this much for the node and for each core, and a 64th of the limit.
@@ -113,16 +111,5 @@ impl Lines {
     /// the sent part of a reply, and what the allocator has yet to return.
     pub(super) fn without_buffers(&self, resident_bytes: u64, buffer_bytes: u64) -> u64 {
         resident_bytes.saturating_sub(buffer_bytes + buffer_bytes.min(self.headroom_bytes()))
-    }
-}
-
-impl MemoryBound {
-    /// The resident size up to which background work may take memory for a while, with the budget in force. It leaves buffers to
-    /// clients, and stays below the line at which a cache evicts.
-    pub fn spare_until_bytes(&self, budget_bytes: u64, reserve: Reserve) -> u64 {
-        // The budget of a cache includes its loan.
-        let limit = self.limit_bytes(if self.lends { self.budget_bytes } else { budget_bytes });
-        let lines = Lines::new(limit, self.footprint.cores, reserve);
-        lines.target + (lines.cut - lines.target) / 4 * 3
     }
 }

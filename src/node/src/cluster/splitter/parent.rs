@@ -17,13 +17,13 @@ use openraft_rt::AsyncRuntime as _;
 use super::message::{Ask, PREPARED, Reply, SeedStatus};
 use super::{PAUSE, Replica, Splitter};
 
-/// The least rest after a step of preparing. Otherwise the rest is as long as the step, which leaves half of the core to requests.
+/// The least rest after a step of preparing.
 const LEAST_REST: Duration = Duration::from_micros(100);
 
 /// The interval at which a prepared child follows its parent's changes.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The time after a split in which the parent frees and packs the memory of the entries that it has given away.
+/// The time after a split in which the two shards start, and return the memory that it has taken.
 const RETURN_TIME: Duration = Duration::from_secs(5);
 
 /// Steps of weighing for one reply. Each takes some hundred entries.
@@ -41,20 +41,12 @@ impl Splitter {
                 self.hand_on(replica).await;
             }
             let began = CoreInstant::precise();
-            let may_grow = (self.parts.has_spare_memory)();
-            let progress = machine.prepare_child(given, may_grow);
-            let is_prepared = progress.is_some_and(|progress| progress == Progress::Done || !may_grow);
-            if is_prepared && self.prepared.borrow_mut().insert(shard, given) != Some(given) {
-                if !may_grow {
-                    tracing::info!(
-                        shard,
-                        "no memory to copy more for a split: the shard will pause while the rest is moved"
-                    );
-                }
+            let progress = machine.prepare_child(given);
+            if progress == Some(Progress::Done) && self.prepared.borrow_mut().insert(shard, given) != Some(given) {
                 pass(failpoints::SPLIT_PREPARED);
             }
-            if progress == Some(Progress::More) && may_grow {
-                Runtime::sleep((CoreInstant::precise() - began).max(LEAST_REST)).await;
+            if progress == Some(Progress::More) {
+                rest_after(began).await;
             } else {
                 // The division may be the next entry.
                 let next = machine.applied().map_or(0, |applied| applied.index) + 1;
@@ -68,8 +60,12 @@ impl Splitter {
         }
         self.prepared.borrow_mut().remove(&shard);
         // A replica that lags may have the division ahead of it, although the split is published.
-        if !self.lacks_published_split(shard, replica) {
-            machine.abandon_child().await;
+        while !replica.has_ended() && self.given_by(shard).is_none() && !self.lacks_published_split(shard, replica) {
+            let began = CoreInstant::precise();
+            if machine.abandon_child() == Progress::Done {
+                break;
+            }
+            rest_after(began).await;
         }
         if let Some(rearrangement) = rearrangement {
             self.parts.shards.spawn(async move {
@@ -225,6 +221,11 @@ impl Splitter {
             (false, false) => SeedStatus::Never,
         }
     }
+}
+
+/// Rests for as long as a step has taken, which leaves half of the core to requests.
+async fn rest_after(began: CoreInstant) {
+    Runtime::sleep((CoreInstant::precise() - began).max(LEAST_REST)).await;
 }
 
 /// Whether a replica has to stay on its core, because it is about to make the seed of a child or that child is not saved yet.

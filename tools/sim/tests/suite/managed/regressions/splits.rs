@@ -4,7 +4,6 @@ use generation_engine::slots::slot_of;
 use generation_env::types::failpoints::{
     COPY_WHOLE, REPLICA_GIVEN, SPLIT_COMMITTED, SPLIT_PREPARED, SPLIT_SAVED, SPLIT_STARTED,
 };
-use generation_env::types::memory::{MemoryBound, MemoryProbe, Reserve};
 use generation_placement::cluster::growth::REQUEST_SETTING;
 use generation_placement::cluster::splits::Splits;
 use generation_proto::reply::{Page, Stat};
@@ -41,25 +40,6 @@ fn strike_at(sim: &mut Sim, node: usize, point: &str, strike: Strike) {
         skip: 0,
         strike,
     });
-}
-
-fn large_bound() -> MemoryBound {
-    MemoryBound {
-        configured_bytes: Some(1 << 30),
-        ..MemoryBound::default()
-    }
-}
-
-/// It leaves a node with [`large_bound`] no memory to prepare a child.
-fn full_probe() -> MemoryProbe {
-    MemoryProbe {
-        program_bytes: || 0,
-        socket_bytes: || 0,
-        resident_bytes: || large_bound().spare_until_bytes(0, Reserve::Full),
-        release: || (),
-        retain: || (),
-        unmap_program: || (),
-    }
 }
 
 /// Waits until the node's own replicas of both shards hold the keys of [`write_all`].
@@ -111,7 +91,7 @@ fn a_split_sends_no_entries() {
 
 #[test]
 fn a_key_that_is_deleted_while_the_child_is_prepared_stays_deleted() {
-    guards_against(Mutant::ChangeNotCopied, || {
+    guards_against(Mutant::ChangeNotCounted, || {
         let (mut sim, lanes) = filled(3, 3);
         let leader = map_of(&mut sim, lanes[0]).shards[0].leader as usize - 1;
         // The division waits for this follower.
@@ -131,6 +111,9 @@ fn a_key_that_is_deleted_while_the_child_is_prepared_stays_deleted() {
         await_split(&mut sim, lanes[leader]);
         for key in &keys {
             assert_eq!(read(&mut sim, &lanes, leader, key.as_bytes()), None);
+        }
+        for (_, replica) in sim.replicas(leader)[0].replicas() {
+            replica.machine().with(|machine| machine.shard().check());
         }
     });
 }
@@ -201,9 +184,7 @@ fn a_sole_replica_loses_nothing_if_it_moves_between_cores_around_its_split() {
 /// A cache lends by what its replicas claim, so a gap in the claims would evict as much.
 #[test]
 fn the_entries_of_a_child_stay_claimed_until_it_starts() {
-    let mut setup = NodeSetup { shards: 1, ..setup(2) };
-    setup.node_limits.memory_bound = large_bound();
-    setup.node_limits.memory_probe = Some(full_probe());
+    let setup = NodeSetup { shards: 1, ..setup(2) };
     let (mut sim, lanes) = cluster_of(&setup, 53, 1, 1);
     write_all(&mut sim, &lanes, 0);
     sim.run_for(Duration::from_secs(2));
@@ -321,8 +302,6 @@ fn a_full_cluster_splits_without_an_eviction() {
     guards_against(Mutant::ChildUnreserved, || {
         let mut setup = NodeSetup { shards: 1, ..setup(1) };
         setup.shard.budget_bytes = BUDGET;
-        setup.node_limits.memory_bound = large_bound();
-        setup.node_limits.memory_probe = Some(full_probe());
         let (mut sim, lanes) = cluster_of(&setup, 53, 3, 3);
         let keys: Vec<String> = (0..12_000).map(|number| format!("key-{number}")).collect();
         let leader = map_of(&mut sim, lanes[0]).shards[0].leader as usize - 1;
