@@ -13,6 +13,7 @@
 //! - The parameters of a client that does not know the extension are unchanged.
 //!
 //! QUIC's probe timeout includes the peer's delay, so the node would retransmit a lost packet later. [`crate::ack_requests`] prevents that.
+//! [`crate::min_rtt`] keeps the delay out of the estimate of the round trip.
 
 use std::any::Any;
 use std::sync::Arc;

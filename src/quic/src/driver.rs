@@ -21,6 +21,7 @@ use crate::congestion::{FlightSignals, SHORT_PACKET_BYTES};
 use crate::error::{CloseReason, ConnectError, Misrouted, StreamError};
 use crate::gso::{GsoBatches, Transmit};
 use crate::handshakes::{Attempt, Backlog, Handshake, Handshakes, Origin};
+use crate::min_rtt::{Awaited, MinRtt};
 use crate::steer;
 use crate::timers::Timers;
 use crate::tls::{ClientCrypto, ServerCrypto};
@@ -108,7 +109,7 @@ pub struct ConnectTarget {
 pub struct Path {
     /// Smoothed round trip (RFC 9002, section 5.3).
     pub rtt: Duration,
-    /// Shortest round trip.
+    /// Shortest round trip. It is zero on the node's side of a client's connection.
     pub min_rtt: Duration,
     /// Bytes that congestion control allows in flight.
     pub congestion_window_bytes: u64,
@@ -172,6 +173,7 @@ struct Record {
     has_new_data: bool,
     /// Set if the other side is a client, which delays its acknowledgements.
     ack_requests: Option<AckRequests>,
+    min_rtt: MinRtt,
 }
 
 impl Record {
@@ -264,6 +266,7 @@ pub struct Driver {
     connections: usize,
     handshakes: Handshakes,
     backlog: Backlog,
+    awaited: Awaited,
     generation: u32,
     refusing: bool,
     stats: DriverStats,
@@ -319,6 +322,7 @@ impl Driver {
             connections: 0,
             handshakes: Handshakes::default(),
             backlog: Backlog::default(),
+            awaited: Awaited::default(),
             generation: 0,
             refusing: false,
             stats: DriverStats::default(),
@@ -366,21 +370,22 @@ impl Driver {
         self.stats.datagrams_received += 1;
         let mut buffer = std::mem::take(&mut self.scratch);
         buffer.clear();
-        match self.endpoint.handle(
-            now,
-            remote,
-            local_ip,
-            EcnCodepoint::from_bits(ecn),
-            payload,
-            &mut buffer,
-        ) {
+        let ecn = EcnCodepoint::from_bits(ecn);
+        let routed = if self.awaited.contains(&remote) {
+            self.route_backdated(now, remote, local_ip, ecn, payload, &mut buffer)
+        } else {
+            self.endpoint.handle(now, remote, local_ip, ecn, payload, &mut buffer)
+        };
+        match routed {
             Some(DatagramEvent::ConnectionEvent(handle, event)) => {
                 if let Some(record) = self.records.get_mut(handle.0).and_then(Option::as_mut) {
-                    if self.signals.empties_flight(|| record.connection.handle_event(event))
-                        && let Some(requests) = &mut record.ack_requests
-                    {
+                    let is_flight_empty = self.signals.empties_flight(|| record.connection.handle_event(event));
+                    if is_flight_empty && let Some(requests) = &mut record.ack_requests {
                         requests.note_acknowledged();
                     }
+                    record
+                        .min_rtt
+                        .note_received(&record.connection, now, is_flight_empty, &mut self.awaited);
                     self.touch(handle.0 as u32);
                 }
             }
@@ -799,6 +804,9 @@ impl Driver {
             }
             if let Some(transmit) = transmit {
                 buffer.truncate(transmit.size);
+                if record.connected {
+                    record.min_rtt.note_sent(&record.connection, now, &mut self.awaited);
+                }
                 if is_done {
                     record.dirty = false;
                     self.rearm(index);
@@ -820,6 +828,30 @@ impl Driver {
             }
         }
         self.batches.next(buffer)
+    }
+
+    /// Routes a datagram, with an earlier time if its connection [needs that](crate::min_rtt).
+    #[cold]
+    fn route_backdated(
+        &mut self,
+        now: Instant,
+        remote: SocketAddr,
+        local_ip: Option<IpAddr>,
+        ecn: Option<EcnCodepoint>,
+        payload: BytesMut,
+        buffer: &mut Vec<u8>,
+    ) -> Option<DatagramEvent> {
+        let routed = self
+            .endpoint
+            .handle(now, remote, local_ip, ecn, payload.clone(), buffer);
+        // Finding a datagram's connection changes nothing in the endpoint.
+        if let Some(DatagramEvent::ConnectionEvent(handle, _)) = &routed
+            && let Some(Some(record)) = self.records.get(handle.0)
+            && let Some(earlier) = record.min_rtt.backdate(now)
+        {
+            return self.endpoint.handle(earlier, remote, local_ip, ecn, payload, buffer);
+        }
+        routed
     }
 
     /// One event of one connection, or `None` when it has no more.
@@ -982,6 +1014,11 @@ impl Driver {
             closing: None,
             drained: false,
             has_new_data: false,
+            min_rtt: if ack_requests.is_some() {
+                MinRtt::Measured
+            } else {
+                MinRtt::Kept
+            },
             ack_requests,
         }));
         self.touch(index);
@@ -1042,6 +1079,7 @@ impl Driver {
             return;
         };
         self.handshakes.end(&mut record.handshake);
+        record.min_rtt.end(&mut self.awaited);
         self.connections -= 1;
         self.timers.disarm(index);
         let answer = self

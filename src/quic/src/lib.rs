@@ -29,6 +29,7 @@ mod driver;
 mod error;
 mod gso;
 mod handshakes;
+mod min_rtt;
 pub mod steer;
 mod timers;
 mod tls;
