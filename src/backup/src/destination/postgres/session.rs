@@ -22,10 +22,11 @@ use crate::destination::common::{blocking, corrupt, with_causes};
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Starts a transaction. The settings are local to it, so they do not leak through a connection pooler. A `COPY` lasts as long as a
-/// rate limit makes it, and a commit must be durable.
+/// rate limit makes it, and a commit must be durable. `transaction_timeout` exists from PostgreSQL 17.
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED;
     SET LOCAL statement_timeout = 0;
     SET LOCAL idle_in_transaction_session_timeout = 0;
+    SELECT set_config('transaction_timeout', '0', true) WHERE current_setting('transaction_timeout', true) IS NOT NULL;
     SET LOCAL lock_timeout = '60s';
     SELECT set_config('synchronous_commit', 'local', true) WHERE current_setting('synchronous_commit') = 'off'";
 
