@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use futures_util::future::join_all;
-use generation_client::{Client, ClientBuilder, ClientConfig, Transport, WatchEvent, WatchStream};
+use generation_client::{Client, ClientBuilder, ClientConfig, Resolve, Resolving, Transport, WatchEvent, WatchStream};
 use generation_testkit::ports::free_ports;
 use tokio::net::UdpSocket;
 use tokio::time::{sleep, timeout};
@@ -70,6 +70,29 @@ async fn beside<T: Send + 'static>(mut value: T, work: impl FnOnce(&mut T) + Sen
         value
     });
     working.await.unwrap()
+}
+
+#[test]
+fn a_proxy_that_routes_by_name_passes_a_tunnel() {
+    struct Proxy(SocketAddr);
+
+    impl Resolve for Proxy {
+        fn resolve<'r>(&'r self, _seed: &'r str) -> Resolving<'r> {
+            Box::pin(std::future::ready(Ok(vec![self.0])))
+        }
+    }
+
+    let cluster = Cluster::start(&["--nodes", "1"]);
+    let proxy = Forwarder::for_host(http_port(&cluster, 1), "up.example.test");
+    let builder = builder(&cluster.config(), &[])
+        .seeds(["down.example.test:443", "up.example.test:443"])
+        .resolver(Proxy(proxy.addr))
+        .transport(Transport::Tcp);
+    block_on(async {
+        let client = builder.connect().await.unwrap();
+        client.put("key", "value").await.unwrap();
+        assert_eq!(client.detours().over_tcp, [(1, proxy.addr)].into());
+    });
 }
 
 #[test]

@@ -1,11 +1,14 @@
 //! Seeds that lead to a node at another address than the map's, as a container's published port does.
 //!
 //! Such an address is tried beside the node's own. The node's certificate shows whether it has led to the right one.
+//! The seeds' host names are kept too, because a proxy at such an address may route tunnels by them.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use rustls::pki_types::DnsName;
 
 /// Delay between attempts at successive addresses: a healthy first one is preferred, and a silent one causes little delay.
 pub(crate) const STAGGER: Duration = Duration::from_millis(150);
@@ -22,6 +25,8 @@ struct State {
     by_node: BTreeMap<u64, SocketAddr>,
     /// The addresses of the seeds that the map does not have.
     unlisted: Vec<SocketAddr>,
+    /// The host name and the addresses of each seed that has a name.
+    named: BTreeMap<String, (DnsName<'static>, Vec<SocketAddr>)>,
 }
 
 impl SeedRoutes {
@@ -43,6 +48,23 @@ impl SeedRoutes {
 
     pub(crate) fn set_unlisted(&self, addresses: Vec<SocketAddr>) {
         self.lock().unlisted = addresses;
+    }
+
+    /// Notes where `seed`, as it was configured, has been found.
+    pub(crate) fn set_resolved(&self, seed: &str, addresses: &[SocketAddr]) {
+        let host = seed.rsplit_once(':').map_or(seed, |(host, _)| host);
+        // An IP address is no valid name.
+        if let Ok(host) = DnsName::try_from(host.to_owned()) {
+            self.lock().named.insert(seed.to_owned(), (host, addresses.to_vec()));
+        }
+    }
+
+    /// The host names under which to open a tunnel at `addr`: those of its seeds, or else one `None`.
+    pub(super) fn hosts(&self, addr: SocketAddr) -> Vec<Option<DnsName<'static>>> {
+        let state = self.lock();
+        let seeds = state.named.values().filter(|(_, addresses)| addresses.contains(&addr));
+        let hosts: Vec<_> = seeds.map(|(host, _)| Some(host.clone())).collect();
+        if hosts.is_empty() { vec![None] } else { hosts }
     }
 
     /// The addresses of the seeds that the map does not have.

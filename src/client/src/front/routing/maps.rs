@@ -230,7 +230,7 @@ pub(super) async fn refresh_periodically(inner: Weak<Inner>, interval: Duration)
         // The jitter keeps clients that started together from all asking at the same time.
         sleep(jittered(interval, random)).await;
         let Some(inner) = inner.upgrade() else { break };
-        inner.seeds.resolve().await;
+        inner.seeds.resolve(&inner.connections).await;
         if let Err(error) = inner.refresh(None).await {
             tracing::debug!(%error, "no node returned a cluster map");
         }

@@ -149,7 +149,7 @@ impl Seeds {
         self.answered.store(node, Ordering::Relaxed);
         if self.all.len() > 1 && manager.seed_routes.of(node).is_some() {
             // The other seeds may be the published ports of the other nodes.
-            let _ = timeout(STAGGER, self.resolve()).await;
+            let _ = timeout(STAGGER, self.resolve(manager)).await;
             let known = self.all.iter().flat_map(|seed| seed.known().clone());
             manager.seed_routes.set_unlisted(
                 known
@@ -201,16 +201,16 @@ impl Seeds {
     }
 
     /// Looks where the seeds are now, for when they are needed and the resolver does not answer.
-    pub(crate) async fn resolve(&self) {
+    pub(crate) async fn resolve(&self, manager: &ConnectionManager) {
         // `locate` notes what it finds.
-        let located = join_all(self.all.iter().map(|seed| self.locate(seed))).await;
+        let located = join_all(self.all.iter().map(|seed| self.locate(manager, seed))).await;
         for error in located.into_iter().filter_map(Result::err) {
             tracing::debug!(%error, "cannot resolve a seed");
         }
     }
 
     async fn map_from(&self, manager: &Arc<ConnectionManager>, seed: &Seed) -> Result<Sent, ConnectError> {
-        let attempts = self.locate(seed).await?.into_iter().map(|addr| async move {
+        let attempts = self.locate(manager, seed).await?.into_iter().map(|addr| async move {
             let map = async {
                 let connection = manager.get(Key::of_seed(addr), Instant::now() + self.wait).await?;
                 let sent = self.map_through(manager, &connection).await?;
@@ -233,12 +233,13 @@ impl Seeds {
     }
 
     /// Where the seed is now, or, when that cannot be found out, where it was.
-    async fn locate(&self, seed: &Seed) -> Result<Vec<SocketAddr>, ConnectError> {
+    async fn locate(&self, manager: &ConnectionManager, seed: &Seed) -> Result<Vec<SocketAddr>, ConnectError> {
         let reason = match timeout(self.wait, self.resolver.0.resolve(&seed.name)).await {
             Ok(Ok(mut addresses)) if !addresses.is_empty() => {
                 let mut known = HashSet::new();
                 addresses.retain(|addr| known.insert(*addr));
                 seed.known().clone_from(&addresses);
+                manager.seed_routes.set_resolved(&seed.name, &addresses);
                 return Ok(addresses);
             }
             Ok(Ok(_)) => "no addresses found".to_owned(),

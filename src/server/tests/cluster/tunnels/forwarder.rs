@@ -22,6 +22,15 @@ struct Shared {
 
 impl Forwarder {
     pub(super) fn to(node: SocketAddr) -> Self {
+        Self::start(node, None)
+    }
+
+    /// Forwards only the connections whose TLS handshake names `host`, as a proxy that routes by name does.
+    pub(super) fn for_host(node: SocketAddr, host: &'static str) -> Self {
+        Self::start(node, Some(host))
+    }
+
+    fn start(node: SocketAddr, host: Option<&'static str>) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", generation_testkit::ports::free_port())).unwrap();
         let addr = listener.local_addr().unwrap();
         let shared = Arc::<Shared>::default();
@@ -31,6 +40,7 @@ impl Forwarder {
                 .incoming()
                 .flatten()
                 .take_while(|_| !state.is_dropped.load(SeqCst))
+                .filter(|client| host.is_none_or(|host| names(client, host)))
             {
                 let Ok(server) = TcpStream::connect(node) else { continue };
                 state.accepted.lock().unwrap().push(client.try_clone().unwrap());
@@ -72,6 +82,13 @@ impl Drop for Forwarder {
         self.cut();
         drop(TcpStream::connect(self.addr));
     }
+}
+
+/// Whether a client's first message has `host`.
+fn names(client: &TcpStream, host: &str) -> bool {
+    let mut hello = [0; 4_096];
+    let len = client.peek(&mut hello).unwrap_or(0);
+    hello[..len].windows(host.len()).any(|bytes| bytes == host.as_bytes())
 }
 
 /// Copies until `from` ends, and returns the error of reading it. What `to` does not take is discarded.

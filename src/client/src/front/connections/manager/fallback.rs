@@ -21,6 +21,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::{Either, join_all, select, select_ok};
 use futures_util::stream::FuturesUnordered;
 use quinn::VarInt;
+use rustls::pki_types::DnsName;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::{Connected, ConnectionManager, Key, Link, Path};
@@ -211,17 +212,21 @@ impl ConnectionManager {
         addresses
     }
 
-    /// Connects to the first relay that accepts the client. The next address is tried after a moment, or when one has failed.
+    /// Connects to the first relay that accepts the client. The next address or name is tried after a moment, or when one has failed.
     async fn open_stream(&self, addresses: Vec<SocketAddr>, repeats: bool) -> Attempt<Stream> {
-        let open = |addr| async move {
+        let open = |(addr, host): (SocketAddr, Option<DnsName<'static>>)| async move {
             loop {
-                match Stream::open(addr, &self.identity, self.revocations()).await {
+                match Stream::open(addr, host.clone(), &self.identity, self.revocations()).await {
                     Err(None) if repeats => sleep(FALLBACK_DELAY).await,
                     result => return result,
                 }
             }
         };
-        let mut left = addresses.into_iter();
+        let mut targets = Vec::new();
+        for addr in addresses {
+            targets.extend(self.seed_routes.hosts(addr).into_iter().map(|host| (addr, host)));
+        }
+        let mut left = targets.into_iter();
         let mut attempts = FuturesUnordered::new();
         let mut refusal = None;
         loop {

@@ -17,8 +17,8 @@ use crate::front::runtime::lifetime::Signal;
 
 /// The upper half of every member's address.
 const PREFIX: u128 = 0x0100 << 112;
-/// Unsent bytes from which on connections wait.
-const UNSENT_BYTES: usize = 64 << 10;
+/// Unsent bytes from which on connections wait. The kernel may hold as many again.
+pub(super) const UNSENT_BYTES: usize = 64 << 10;
 /// Received datagrams that may wait for quinn. Beyond that the TCP connection is not read.
 const RECEIVED_DATAGRAMS: usize = 64;
 /// Datagrams that quinn may hand over at once.

@@ -1,4 +1,5 @@
 //! The TCP connection of a tunnel. Its TLS is that of a QUIC connection but for the ALPN: both sides show their certificates.
+//! The server name is only for proxies that route by it. A relay is known by its certificate.
 
 use std::io;
 use std::net::SocketAddr;
@@ -8,7 +9,7 @@ use std::time::Duration;
 
 use generation_proto::close_code;
 use generation_proto::tunnel::{ALPN, MAX_FRAME_LEN, TunnelFrame};
-use rustls::pki_types::ServerName;
+use rustls::pki_types::{DnsName, ServerName};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -50,17 +51,17 @@ impl Stream {
     /// Connects, without a timeout. The error is `None` if no node that runs was found, and otherwise says why it relays nothing.
     pub(crate) async fn open(
         addr: SocketAddr,
+        host: Option<DnsName<'static>>,
         identity: &Identity,
         revocations: &Revocations,
     ) -> Result<Self, Option<ConnectError>> {
         let refused = Refused::default();
         let failed = |error: io::Error| explain(addr, &error, &refused);
-        let tcp = TcpStream::connect(addr).await.map_err(failed)?;
-        tcp.set_nodelay(true).map_err(failed)?;
+        let tcp = connect(addr).await.map_err(failed)?;
         let mut config = identity.tls(None, refused.clone())?;
         config.alpn_protocols = vec![ALPN.to_vec()];
-        let name = ServerName::try_from(SERVER_NAME).expect("invariant: it is a valid name");
-        let connecting = TlsConnector::from(Arc::new(config)).connect(name, tcp);
+        let host = host.unwrap_or_else(|| DnsName::try_from(SERVER_NAME).expect("invariant: it is a valid name"));
+        let connecting = TlsConnector::from(Arc::new(config)).connect(ServerName::DnsName(host), tcp);
         let mut tls = connecting.await.map_err(failed)?;
         if tls.get_ref().1.alpn_protocol() != Some(ALPN) {
             return Err(Some(not_offered(addr)));
@@ -116,6 +117,16 @@ impl Stream {
             () = self.revocations.revoked(&self.certificate) => REVOKED.to_owned(),
         }
     }
+}
+
+/// Opens a TCP connection in which little waits, so that a short request does not queue behind megabytes of another connection.
+async fn connect(addr: SocketAddr) -> io::Result<TcpStream> {
+    let tcp = TcpStream::connect(addr).await?;
+    tcp.set_nodelay(true)?;
+    // A sandbox's kernel may lack the option. It does not limit the bytes in flight.
+    #[cfg(target_os = "linux")]
+    let _ = socket2::SockRef::from(&tcp).set_tcp_notsent_lowat(super::socket::UNSENT_BYTES as u32);
+    Ok(tcp)
 }
 
 /// Delivers datagrams until the connection ends. `is_owed`: something was sent since the relay was last heard.
@@ -193,5 +204,22 @@ fn no_tunnel(addr: SocketAddr, reason: &str) -> ConnectError {
     ConnectError::Unreachable {
         peer: addr.to_string(),
         reason: format!("no connection over UDP, and no tunnel over TCP ({reason})"),
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_kernel_queues_little_for_a_relay_that_does_not_read() {
+        let relay = tokio::net::TcpSocket::new_v4().unwrap();
+        relay.set_recv_buffer_size(32 << 10).unwrap();
+        relay.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let relay = relay.listen(1).unwrap();
+        let tcp = connect(relay.local_addr().unwrap()).await.unwrap();
+        tcp.writable().await.unwrap();
+        let queued_bytes: usize = std::iter::from_fn(|| tcp.try_write(&[7; 1 << 14]).ok()).sum();
+        assert!((1..512 << 10).contains(&queued_bytes), "{queued_bytes}");
     }
 }
