@@ -21,6 +21,9 @@ use super::starting::{self, notify};
 /// requests in flight, and for the acknowledgement of their replies.
 const GRACE: Duration = Duration::from_millis(1_500);
 
+/// The time that systemd is asked for beyond the longest stop, for the log and the exit of a large process.
+const EXIT_TIME: Duration = Duration::from_secs(30);
+
 /// How often a second signal is looked for meanwhile.
 const STEP: Duration = Duration::from_millis(20);
 
@@ -115,6 +118,8 @@ pub(super) fn run(
     ready(&node)?;
     notify(&[NotifyState::Ready]);
     let shared = node.shared();
+    let evacuation = config.is_cache().then_some(config.limits.evacuation);
+    let timeout = evacuation.unwrap_or_default() + config.limits.drain * 3 + GRACE;
     loop {
         files.remind(&node.certificates);
         match happened.recv_timeout(reload::INTERVAL) {
@@ -125,7 +130,7 @@ pub(super) fn run(
             Err(mpsc::RecvTimeoutError::Timeout) => files.poll(|| node.reload_certificates()),
             Ok(Happened::Signal(signal)) => {
                 tracing::info!(signal, "stopping");
-                notify(&[NotifyState::Stopping]);
+                notify_stop(config.limits.stop_delay + timeout);
                 node.announce_stop();
                 delay(&happened, config.limits.stop_delay);
                 shared.stop();
@@ -140,8 +145,6 @@ pub(super) fn run(
         let _ = done.send(node.join());
     });
     ending.map_err(|error| Failure::new(Exit::Rejected, format!("cannot start a thread: {error}")))?;
-    let evacuation = config.is_cache().then_some(config.limits.evacuation);
-    let timeout = evacuation.unwrap_or_default() + config.limits.drain * 3 + GRACE;
     match wait(&joined, &happened, timeout) {
         Some(result) => result.map(|()| Exit::Ok).map_err(|error| failure(&error)),
         None => Err(Failure::new(
@@ -149,6 +152,13 @@ pub(super) fn run(
             format!("exiting before graceful shutdown finished; shutdown can take up to {timeout:?}"),
         )),
     }
+}
+
+/// Notifies systemd of a stop that may take `time`. That raises the unit's `TimeoutStopSec`, and never lowers it.
+fn notify_stop(time: Duration) {
+    // `NotifyState::ExtendTimeoutUsec` holds only 71 minutes.
+    let extension = format!("EXTEND_TIMEOUT_USEC={}", (time + EXIT_TIME).as_micros());
+    notify(&[NotifyState::Stopping, NotifyState::Custom(&extension)]);
 }
 
 /// Waits for `time`, and at most until another signal to stop or the end of a core.

@@ -29,6 +29,14 @@ pub(super) fn response(mut stream: TcpStream) -> String {
     response
 }
 
+/// The next message of a node to systemd.
+fn notification(socket: &UnixDatagram) -> String {
+    socket.set_read_timeout(Some(HANG)).unwrap();
+    let mut message = [0; 512];
+    let len = socket.recv(&mut message).unwrap();
+    String::from_utf8_lossy(&message[..len]).into_owned()
+}
+
 /// Takes a write lease on a file. Another process that opens it waits until the result is dropped, or for the kernel's `lease-break-time`.
 fn hold(path: &Path) -> File {
     let file = File::open(path).unwrap();
@@ -54,12 +62,6 @@ fn a_long_start_reports_its_progress_and_is_alive_but_not_ready() {
 
     let notifications = UnixDatagram::bind(site.path("notify")).unwrap();
     let port = free_port();
-    notifications.set_read_timeout(Some(HANG)).unwrap();
-    let notification = || {
-        let mut message = [0; 512];
-        let len = notifications.recv(&mut message).unwrap();
-        String::from_utf8_lossy(&message[..len]).into_owned()
-    };
     let mut snapshots = fs::read_dir(site.path("prod/node-1/data/core-0/snapshots")).unwrap();
     let held = hold(&snapshots.next().unwrap().unwrap().path());
     let mut serve = site.command(SERVE);
@@ -68,10 +70,10 @@ fn a_long_start_reports_its_progress_and_is_alive_but_not_ready() {
         .env("GENERATION_HTTP_METRICS_TLS", "false")
         .env("NOTIFY_SOCKET", site.path("notify"));
     let _node = Process::start_with_log(&mut serve, &site.path("second.log"));
-    let mut report = notification();
+    let mut report = notification(&notifications);
     while !report.contains("MiB of the journal checked") {
         assert!(report.starts_with("STATUS=starting: "), "{report}");
-        report = notification();
+        report = notification(&notifications);
     }
     assert!(report.contains("\nEXTEND_TIMEOUT_USEC="), "{report}");
     let live = response(ask(port, "/livez"));
@@ -87,9 +89,23 @@ fn a_long_start_reports_its_progress_and_is_alive_but_not_ready() {
     drop(held);
     let metrics = response(waiting);
     assert!(metrics.starts_with("HTTP/1.1 200"), "{metrics}");
-    while !notification().starts_with("READY=1") {}
+    while !notification(&notifications).starts_with("READY=1") {}
     let log = fs::read_to_string(site.path("second.log")).unwrap();
     assert!(log.contains("MiB of the journal checked"), "{log}");
+}
+
+#[test]
+fn a_cache_asks_systemd_for_the_time_that_its_stop_may_take() {
+    let site = Site::new(1, "--as-cache --set limits.evacuation=2h");
+    let notifications = UnixDatagram::bind(site.path("notify")).unwrap();
+    let mut serve = site.command(SERVE);
+    let mut node = site.launch(serve.env("NOTIFY_SOCKET", site.path("notify")), "node.log");
+    while !notification(&notifications).starts_with("READY=1") {}
+    node.signal(Signal::TERM);
+    let report = notification(&notifications);
+    let extension = report.strip_prefix("STOPPING=1\nEXTEND_TIMEOUT_USEC=").expect(&report);
+    let seconds = extension.trim_end().parse::<u64>().unwrap() / 1_000_000;
+    assert!((7_201..7_300).contains(&seconds), "{report}");
 }
 
 #[test]

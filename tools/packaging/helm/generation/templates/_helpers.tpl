@@ -59,6 +59,18 @@ app.kubernetes.io/component: node
 {{- end }}
 {{- end }}
 
+{{/*
+The seconds that a stop allows for a cache's `limits.evacuation`: at least its default. `dateModify` reads a time in hours, minutes and
+seconds once their names are cut to one letter, and takes anything else for zero.
+*/}}
+{{- define "generation.evacuationSeconds" -}}
+{{- if .Values.asCache }}
+{{- $text := get (.Values.config | default dict) "limits.evacuation" | toString | nospace }}
+{{- $start := toDate "2006" "2000" }}
+{{- sub (dateModify (regexReplaceAll "(h)(?:ou)?rs?|(m)in[a-z]*|(s)ec[a-z]*" $text "${1}${2}${3}") $start | unixEpoch) (unixEpoch $start) | max 60 }}
+{{- else }}0{{ end }}
+{{- end }}
+
 {{- define "generation.clientConfig" -}}
 cluster = {{ .Values.cluster | default .Release.Name | quote }}
 seeds = {{ include "generation.addresses" (list . 7400) }}

@@ -24,7 +24,7 @@ spec:
     spec:
       serviceAccountName: {{ include "generation.serviceAccount" . | quote }}
       {{- include "generation.pod" . | nindent 6 }}
-      terminationGracePeriodSeconds: {{ add (int .Values.stopWaitSeconds) (empty .Values.asCache | ternary 60 120) }}
+      terminationGracePeriodSeconds: {{ add (int .Values.stopWaitSeconds) (include "generation.evacuationSeconds" .) 60 }}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: topology.kubernetes.io/zone
@@ -109,7 +109,7 @@ spec:
                   - -c
                   - |
                     cluster={{ .Values.cluster | default .Release.Name }} domain={{ include "generation.domain" . }}
-                    wait_s={{ int .Values.stopWaitSeconds }} reserve={{ if .Values.asCache }}3m{{ else }}2m{{ end }}
+                    wait_s={{ int .Values.stopWaitSeconds }} reserve={{ add (include "generation.evacuationSeconds" .) 120 | min 86400 }}s
                     {{- .Files.Get "scripts/stop.sh" | trim | nindent 20 }}
           # A start loads all data, and /livez passes for as long as that makes progress.
           startupProbe:
