@@ -8,6 +8,7 @@ mod directory;
 mod envelope;
 pub(crate) mod farewell;
 mod feeds;
+mod guests;
 mod handshakes;
 mod listener;
 mod load;

@@ -8,7 +8,7 @@
 //! # Invariant
 //! A node that may have missed messages closes its subscribers before it delivers later ones of the same sender. It does so when the sender
 //! says that it has, and when it loses a node without a [farewell](super::farewell), unless that one has promised to be
-//! silent.
+//! silent, or is a [guest](super::guests) that cannot have published.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +19,7 @@ use bytes::{Buf as _, Bytes};
 use generation_env::CoreId;
 use generation_env::types::ids::PeerId;
 use generation_env::types::mesh::{BroadcastMail, MeshMessage};
-use generation_env::types::view::CONTROLLER;
+use generation_env::types::view::{CONTROLLER, View};
 use generation_mutants::mutants::{Mutant, active};
 use generation_peers::{Answer, Kind, Liveness, Peers};
 use generation_raft::runtime::Runtime;
@@ -28,6 +28,7 @@ use openraft_rt::AsyncRuntime as _;
 
 use super::envelope::Envelope;
 use super::farewell::Departures;
+use super::guests::SilentGuests;
 use crate::service::Service;
 use crate::shard::group::GroupContext;
 
@@ -42,6 +43,12 @@ pub(crate) fn answer_without_listener(mut payload: Bytes, node: u64) -> Bytes {
     let is_request = Envelope::take(&mut payload).is_some_and(|envelope| !envelope.is_farewell);
     let answer = is_request.then(|| Broadcast::answer_without_listener(&payload, node));
     answer.unwrap_or_default().into()
+}
+
+/// Whether this node has records, and they do not list a peer.
+fn is_guest(service: &Service, node: u64) -> bool {
+    let is_unlisted = |view: &View| !view.members.is_empty() && !view.members.contains_key(&node);
+    service.groups().is_some_and(|context| context.views.with(is_unlisted))
 }
 
 /// What has arrived from other nodes and from this core's shards, for the core's next turn.
@@ -103,6 +110,7 @@ pub(super) struct Broadcasts {
     /// The nodes for whose loss the subscribers have been closed.
     lost: BTreeSet<u64>,
     departures: Departures,
+    silent_guests: SilentGuests,
     /// By ticket: the core and the round of a request that the gateway has yet to answer.
     tickets: BTreeMap<u64, (CoreId, u64)>,
     last_ticket: u64,
@@ -133,6 +141,7 @@ impl Broadcasts {
             behind: BTreeSet::new(),
             lost: BTreeSet::new(),
             departures: Departures::default(),
+            silent_guests: SilentGuests::default(),
             tickets: BTreeMap::new(),
             last_ticket: 0,
             deferred: Vec::new(),
@@ -185,11 +194,13 @@ impl Broadcasts {
                 Arrival::Move(shard, true) => gateway.hold_for_move(shard),
                 Arrival::Liveness(node, Liveness::Up) => {
                     self.departures.note(node, Liveness::Up, now);
+                    self.silent_guests.note(node, Liveness::Up, is_guest(service, node));
                     self.lost.remove(&node);
                 }
                 Arrival::Liveness(node, change) => {
                     let has_departed = self.departures.note(node, change, now);
-                    if self.lost.insert(node) && !has_departed {
+                    let is_silent = self.silent_guests.note(node, change, is_guest(service, node));
+                    if self.lost.insert(node) && !has_departed && !is_silent {
                         gateway.node_lost(node);
                     }
                     if change == Liveness::Restarted {
@@ -272,13 +283,13 @@ impl Broadcasts {
             return Some(vec![1; service.kill_scripts(identity)]);
         }
         if has_gap {
-            gateway.messages_missed();
+            self.messages_missed(gateway);
         }
         if let Some(nodes) = Broadcast::unreached(request) {
             let own = service.groups().map(|context| context.node);
             for node in nodes {
                 if Some(node) == own {
-                    gateway.messages_missed();
+                    self.messages_missed(gateway);
                 } else {
                     self.behind.insert(node);
                 }
@@ -304,6 +315,11 @@ impl Broadcasts {
             self.tickets.insert(self.last_ticket, asker);
         }
         answer
+    }
+
+    fn messages_missed(&mut self, gateway: &mut Gateway) {
+        self.silent_guests.note_gap();
+        gateway.messages_missed();
     }
 
     /// Takes one core's answer to the round that has asked for it.
@@ -434,9 +450,12 @@ impl Broadcasts {
         let Some(envelope @ Envelope { run, batch, .. }) = Envelope::take(&mut payload) else {
             return;
         };
-        if envelope.is_farewell
-            && let Ok(cores) = payload.try_get_u16_le()
-        {
+        let farewell_cores = envelope.is_farewell.then(|| payload.try_get_u16_le().unwrap_or(1));
+        if Broadcast::is_withdrawal(&payload) && self.silent_guests.contains(from.node) {
+            return;
+        }
+        // The other cores do not see a guest restart, so its farewell would excuse its next process there.
+        if let Some(cores) = farewell_cores.filter(|_| !is_guest(service, from.node)) {
             self.departures.add(from, cores, now);
             for other in (0..self.cores).filter(|other| *other != self.core) {
                 let PeerId { node, core } = from;
@@ -447,6 +466,7 @@ impl Broadcasts {
             }
         }
         if batch != 0 {
+            self.silent_guests.note_messages(from.node);
             let last = self.batches.entry(from).or_insert((run, 0));
             if last.0 == run && last.1 >= batch {
                 return;

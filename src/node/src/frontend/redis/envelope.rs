@@ -6,6 +6,7 @@
 //! u8 flags, u64 random number of the sending core's run, u64 number of the batch (0: no messages), the request
 //! flags  1 messages were missed, 2 it is for every core, 4 it is a farewell, whose request is the u16 number of cores
 //! ```
+//! The farewell of a node without records has an empty request, and holds for all its cores. Release 0.8.0 ignores it.
 
 use bytes::{Buf as _, Bytes};
 

@@ -1,5 +1,8 @@
 //! Each core of a node that stops in order tells the other nodes that it has no messages left to send. A node that has heard so from all
 //! cores keeps its subscribers when that node goes down.
+//!
+//! A node without records, such as one that restarts to take its cache's shard count, has published nothing. Only its core 0 has peers,
+//! and speaks for all cores.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,22 +61,29 @@ impl Farewell {
             return;
         };
         let view = context.views.get();
-        for (&node, member) in view
-            .members
-            .iter()
-            .filter(|(node, _)| **node != context.node && peers.is_alive(**node))
-        {
+        let (receivers, request): (Vec<PeerId>, &[u8]) = if view.members.is_empty() {
+            let contacts = peers.contacts().into_iter();
+            let first_cores = contacts.map(|contact| PeerId {
+                node: contact.node,
+                core: 0,
+            });
+            (first_cores.collect(), &[])
+        } else {
+            let counterparts = view.members.iter().map(|(&node, member)| PeerId {
+                node,
+                core: core % member.cores,
+            });
+            let is_reached = |to: &PeerId| to.node != context.node && peers.is_alive(to.node);
+            (counterparts.filter(is_reached).collect(), &cores.to_le_bytes())
+        };
+        for to in receivers {
             let envelope = Envelope {
-                has_missed: behind.contains(&node),
+                has_missed: behind.contains(&to.node),
                 is_for_all_cores: true,
                 is_farewell: true,
                 ..Envelope::default()
             };
-            let to = PeerId {
-                node,
-                core: core % member.cores,
-            };
-            let payload = envelope.wrap(&cores.to_le_bytes());
+            let payload = envelope.wrap(request);
             let call = peers.call(to, CONTROLLER, Kind::Broadcast.code(), payload, now + self.timeout);
             let unconfirmed = Rc::clone(unconfirmed);
             let ready = Rc::clone(&context.ready);
