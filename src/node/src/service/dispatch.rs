@@ -366,7 +366,7 @@ impl<'t> Dispatcher<'_, 't> {
 
     /// Whether this core should execute a request for `shard`. If not, the request has been refused or sent to the shard's core.
     fn claim(&mut self, admitted: &Admitted<'_>, shard: u16) -> bool {
-        if !self.exists(shard, admitted.origin) {
+        if !self.exists(shard, admitted) {
             return false;
         }
         if self.moment.is_past(admitted.deadline) {
@@ -410,7 +410,7 @@ impl<'t> Dispatcher<'_, 't> {
         {
             return;
         }
-        if self.exists(shard, admitted.origin) {
+        if self.exists(shard, admitted) {
             self.forward_to_leader(admitted, shard);
         }
     }
@@ -734,7 +734,7 @@ impl<'t> Dispatcher<'_, 't> {
         let last = watch.places.iter().last().map_or(0, |place| place.shard);
         let frame = admitted.incoming.request.as_frame();
         let is_routed = watch.is_key || frame.is_some_and(prefix::is_routed);
-        if !self.exists(last, origin) || (is_routed && !self.is_watch_routed(admitted, watch)) {
+        if !self.exists(last, admitted) || (is_routed && !self.is_watch_routed(admitted, watch)) {
             return;
         }
         let account = self.replies.account_of(origin).cloned().unwrap_or_default();
@@ -921,16 +921,13 @@ impl<'t> Dispatcher<'_, 't> {
     }
 
     /// Whether a shard exists. If not, the request has been rejected.
-    fn exists(&mut self, shard: u16, origin: Origin) -> bool {
-        let shards = self.router.shards();
-        if usize::from(shard) >= shards && self.may_be_new(shard) {
-            self.replies
-                .not_executed(shard, origin, crate::shard::group::Refused::Splitting);
-        } else if usize::from(shard) >= shards {
-            let message = format!("there is no shard {shard}; shards are 0 to {}", shards - 1);
-            self.reject(origin, Status::InvalidArgument, &message);
+    #[inline]
+    fn exists(&mut self, shard: u16, admitted: &Admitted<'_>) -> bool {
+        let exists = usize::from(shard) < self.router.shards();
+        if !exists {
+            self.refuse_unknown_shard(shard, admitted);
         }
-        usize::from(shard) < shards
+        exists
     }
 
     fn reject(&mut self, origin: Origin, status: Status, message: &str) {

@@ -1,14 +1,20 @@
-//! Refuses a request that was routed otherwise than its database is placed on this node.
+//! Refuses a request that was routed otherwise than its database is placed on this node, or to a shard that this node does not know.
+
+use std::time::Duration;
 
 use generation_env::types::view::View;
-use generation_proto::Status;
+use generation_proto::limits::MAX_SHARDS;
 use generation_proto::request::Scope;
 use generation_proto::watch::Watch;
+use generation_proto::{Operation, Status};
 
 use super::{Admitted, Dispatcher};
 use crate::service::clients::Frontend;
 use crate::service::inbox::Source;
 use crate::service::parts::Parts;
+
+/// How long a client waits for this node to learn of a split.
+const RECORDS_RETRY: Duration = Duration::from_millis(10);
 
 impl Dispatcher<'_, '_> {
     /// Whether a request for keys may go on. If not, it has been refused.
@@ -63,9 +69,38 @@ impl Dispatcher<'_, '_> {
                 .is_some_and(|channel| channel.frontend() == Frontend::Quic)
     }
 
-    /// Whether a shard that this core does not route to may be one that a split is adding.
-    pub(super) fn may_be_new(&self, shard: u16) -> bool {
-        let may_be_new = |view: &View| view.splits.attempts > 0 && usize::from(shard) <= view.targets.len();
+    /// Refuses a request for a shard that this core does not route to.
+    #[cold]
+    pub(super) fn refuse_unknown_shard(&mut self, shard: u16, admitted: &Admitted<'_>) {
+        let last = self.router.shards() - 1;
+        if self.may_be_new(shard, admitted) {
+            let message = format!("this node has not learnt of shard {shard}; it knows shards 0 to {last}");
+            self.replies
+                .retry_after(shard, admitted.origin, RECORDS_RETRY, &message);
+        } else {
+            let message = format!("there is no shard {shard}; shards are 0 to {last}");
+            self.reject(admitted.origin, Status::InvalidArgument, &message);
+        }
+    }
+
+    /// Whether such a shard may exist all the same.
+    ///
+    /// Clients and other nodes take a shard's number from their maps, which may be any number of splits ahead of this node's records. An
+    /// administrator's number may be a mistake, and so may that of an HTTP cursor, whose request has waited for this node's records.
+    fn may_be_new(&self, shard: u16, admitted: &Admitted<'_>) -> bool {
+        let is_of_http = matches!(admitted.incoming.source, Source::Channel(channel)
+            if self.replies.channels().get(channel).is_some_and(|channel| channel.frontend() == Frontend::Bridge));
+        let is_of_administrator = matches!(
+            admitted.request.operation,
+            Operation::TakeSnapshot { .. } | Operation::MoveShard { .. }
+        );
+        let may_be_new = |view: &View| {
+            if is_of_http || is_of_administrator {
+                view.splits.attempts > 0 && usize::from(shard) <= view.targets.len()
+            } else {
+                view.managed && usize::from(shard) < MAX_SHARDS
+            }
+        };
         self.shards
             .context()
             .is_some_and(|context| context.views.with(may_be_new))
