@@ -43,6 +43,7 @@ mod exemption;
 mod founding;
 mod gossiping;
 mod group;
+mod join_warnings;
 mod leasing;
 mod lost_vote;
 mod memory;

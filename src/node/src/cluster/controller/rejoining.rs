@@ -23,6 +23,7 @@ use generation_raft::runtime::{CoreInstant, Runtime};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::gossiping::Contact;
+use super::join_warnings::JoinWarnings;
 use super::lost_vote::VoteInUse;
 use super::presence::State;
 use super::{Controller, PEER_TIMEOUT, Question, TICK_INTERVAL};
@@ -45,7 +46,7 @@ impl Controller {
     pub(super) async fn rejoin(&self) {
         let group = &self.group;
         let mut members = Vec::<PeerNode>::new();
-        let mut last_error = String::new();
+        let mut warnings = JoinWarnings::default();
         let mut emptiness = None;
         group.peers.note_strangers(true);
         while self.awaits_records() {
@@ -67,9 +68,8 @@ impl Controller {
                     .map_err(Obstacle::Other),
             };
             let error = outcome.as_ref().err().map(Obstacle::to_string);
-            if let Some(error) = error.filter(|error| *error != last_error) {
+            if let Some(error) = warnings.note(error, CoreInstant::now().get()) {
                 tracing::warn!(error, "cannot join or start the cache yet; retrying");
-                last_error = error;
             }
             if let Err(Obstacle::Predecessor(vote)) = outcome
                 && self.awaits_records()
