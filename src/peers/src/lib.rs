@@ -400,7 +400,7 @@ impl Peers {
 
     /// Takes in what others say of a node: whether it lives. On core 0, which tells the others; it counts for nodes that are not near.
     pub fn report_liveness(&self, node: u64, alive: bool) {
-        self.with(|exchange| exchange.monitor.report_liveness(&exchange.connector, node, alive));
+        self.with(|exchange| exchange.monitor.report_liveness(&mut exchange.connector, node, alive));
         self.wake();
     }
 

@@ -18,6 +18,13 @@ const DIAL_ROUND_TRIPS: u32 = 6;
 /// The dial timeout grows to at most this multiple of the configured one.
 const MAX_DIAL_FACTOR: u32 = 5;
 
+/// Failed dials after which a node that has stopped in order is not taken to be restarting.
+const RESTART_DIALS: u32 = 4;
+
+/// The pause between dials of such a node while gossip reports it dead. A failed dial costs a handshake's keys and about fifteen
+/// wake-ups. A node that returns dials by itself, or is dialled as soon as gossip reports it.
+const DEPARTED_PAUSE: Duration = Duration::from_secs(20);
+
 impl Connector {
     pub(super) fn dial(&mut self, driver: &mut Driver, link_index: usize) {
         let link = &self.links[link_index];
@@ -200,7 +207,9 @@ impl Connector {
         }
         let link = &mut self.links[link_index];
         let grace = self.config.limits.ping_interval * 2;
-        let wait = if self.local.id.node < link.peer.node {
+        let wait = if self.nodes[link.node].has_departed() && link.failures() >= RESTART_DIALS {
+            DEPARTED_PAUSE
+        } else if self.local.id.node < link.peer.node {
             Duration::ZERO
         } else {
             grace

@@ -51,6 +51,8 @@ pub(super) struct Node {
     pub(super) incarnation: u64,
     /// The process that has announced its end. Its other cores may be heard for a while after that.
     pub(super) ended_incarnation: Option<u64>,
+    /// Gossip's last report was that it is dead. Only core 0 knows.
+    pub(super) is_reported_dead: bool,
     /// The address of its process's last hello on core 0. Other cores know it only for a monitored node.
     pub(super) answers_at: Option<SocketAddr>,
     /// The data directory that its hello named, and the one that it must name.
@@ -76,6 +78,11 @@ impl Node {
     /// Whether its last known process has announced its end.
     pub(super) fn is_ending(&self) -> bool {
         self.ended_incarnation == Some(self.incarnation)
+    }
+
+    /// Whether it has stopped in order, and gossip knows of no successor.
+    pub(super) fn has_departed(&self) -> bool {
+        self.is_reported_dead && self.is_ending()
     }
 
     /// Whether it has left the cluster, or was listed again with another number of cores.
@@ -163,6 +170,7 @@ impl NodeTable {
             is_relayed: false,
             incarnation: 0,
             ended_incarnation: None,
+            is_reported_dead: false,
             answers_at: None,
             directory: None,
             expected: node.directory,

@@ -16,14 +16,19 @@ use crate::exchange::nodes::Node;
 use crate::{Contact, Liveness};
 
 impl Monitor {
-    /// Queues what gossip reports of a node. It is ignored for a node that is monitored directly.
-    pub(crate) fn report_liveness(&mut self, connector: &Connector, node: u64, alive: bool) {
-        if let Some(index) = connector
-            .nodes
-            .index_of(node)
-            .filter(|index| !connector.nodes[*index].is_near())
-        {
+    /// Queues what gossip reports of a node. For a node that is monitored directly, it only decides how often that is dialled.
+    pub(crate) fn report_liveness(&mut self, connector: &mut Connector, node: u64, alive: bool) {
+        let Some(index) = connector.nodes.index_of(node) else {
+            return;
+        };
+        let node = &mut connector.nodes[index];
+        let has_returned = alive && node.has_departed();
+        node.is_reported_dead = !alive;
+        if !node.is_near() {
             self.push_gossip(index, alive);
+        } else if has_returned {
+            let link = node.first_link;
+            connector.schedule_keepalive_dial(link);
         }
     }
 
@@ -271,7 +276,11 @@ impl Monitor {
         if alive {
             tracing::info!(node = id, "a peer is up");
         } else {
-            tracing::warn!(node = id, confirmed, "a peer is down");
+            if connector.nodes[index].is_ending() {
+                tracing::info!(node = id, confirmed, "a peer is down");
+            } else {
+                tracing::warn!(node = id, confirmed, "a peer is down");
+            }
             connector.nodes[index].stats.suspicions += 1;
             connector.close_all(driver, index, close_code::TIMEOUT, "peer heartbeat timed out", |_| true);
         }
