@@ -93,8 +93,9 @@ pub(super) fn check(history: &History, report: &mut Report) {
     }
 }
 
-/// The refusals with which a shard that works ends a Redis script over its limits, or a block whose watched key has changed.
-const VERDICTS: [&str; 3] = ["ERR", "EXECABORT", "watched_key_changed"];
+/// The refusals with which a shard that works ends a Redis script over its limits, or a block whose watched key has changed. A script
+/// that was loaded through a process which has ended may be unknown.
+const VERDICTS: [&str; 4] = ["ERR", "EXECABORT", "watched_key_changed", "script_lost"];
 
 /// The time within which an operation must succeed, in nanoseconds, if it must.
 fn promised(periods: &[Period<'_>], operation: &Operation, attachment: Attachment) -> Option<u64> {

@@ -5,6 +5,7 @@
 
 mod commands;
 mod discovery;
+mod loads;
 mod replies;
 
 use std::collections::VecDeque;
@@ -15,6 +16,7 @@ use generation_proto::limits::SLOTS;
 
 pub(super) use self::commands::Author;
 use self::commands::{Command, Failure, Role};
+use self::loads::Process;
 use super::endpoint::Endpoint;
 use super::{Log, WorkloadSetup};
 use crate::dice::Dice;
@@ -51,6 +53,7 @@ pub struct RedisClients {
 #[derive(Debug)]
 struct Link {
     connection: RespConnection,
+    process: Process,
     port: Port,
     /// The epoch of the node's shards.
     epoch: u32,
@@ -167,6 +170,7 @@ impl RedisAgent {
         }
         self.link = Some(Link {
             connection,
+            process: Process::of(sim, node),
             port,
             epoch: 0,
             awaited,
@@ -215,7 +219,8 @@ impl RedisAgent {
                 is_turned_away = true;
                 break;
             }
-            let outcomes = replies::outcomes(&command, &reply, routes, (link.port, link.epoch));
+            let mut outcomes = replies::outcomes(&command, &reply, routes, (link.port, link.epoch));
+            author.loads.excuse(sim, &command.words, &mut outcomes);
             if let Some(listener) = discovery::moved(&reply) {
                 (self.moves, self.sent_to) = (true, Some(listener));
             }
@@ -227,7 +232,7 @@ impl RedisAgent {
                     let slot = self.dice.below(SLOTS.into()) as u16;
                     (self.moves, self.sent_to) = (true, discovery::answer(&reply, slot));
                 }
-                (Role::Load, Resp::BulkString(hash)) => author.loaded(hash),
+                (Role::Load, Resp::BulkString(hash)) => author.loads.add(hash, link.process),
                 (Role::Watch, Resp::SimpleString(_)) => link.watched = Some(Vec::new()),
                 // What was read of a watched key still holds when the block runs.
                 (Role::Exec, _) => {

@@ -7,7 +7,7 @@ use generation_env::types::config::Timing;
 use generation_proto::format;
 use generation_sim::runner::{Omission, replay_line, run};
 use generation_sim::scenario::Scenario;
-use generation_sim::{Kill, NodeSetup, OldRelease, Resp, RespConnection, Sim, Weather};
+use generation_sim::{Host, Kill, NodeSetup, OldRelease, Resp, RespConnection, Sim, Weather};
 
 use crate::common::{Cluster, replication};
 
@@ -323,6 +323,39 @@ fn a_script_that_was_loaded_through_one_node_runs_through_the_others() {
             assert_eq!(call(&mut sim, other, &["EVALSHA", &hash, "1", key]), ok());
         }
     }
+}
+
+#[test]
+fn a_script_that_one_node_has_is_fetched_through_a_relay_and_ends_with_that_node() {
+    let mut sim = cluster(&NodeSetup { cores: 2, ..setup() });
+    let loader = connect(&mut sim, 0);
+    sim.partition(&[Host::Node(0)], &[Host::Node(1), Host::Node(2)]);
+    let [used, unused] = ["return 1", "return 2"].map(|script| {
+        let Resp::BulkString(hash) = call(&mut sim, loader, &["SCRIPT", "LOAD", script]) else {
+            panic!("it was not loaded");
+        };
+        String::from_utf8(hash).unwrap()
+    });
+    sim.heal();
+    sim.cut(&[Host::Node(1)], &[Host::Node(0)]);
+    sim.run_for(Duration::from_secs(4));
+    let other = RespConnection::open(&mut sim, 0, 1, 1);
+    assert_eq!(sim.until(|sim| other.reply(sim)), ok());
+    assert_eq!(call(&mut sim, other, &["EVALSHA", &used, "1", "a"]), Resp::Integer(1));
+
+    sim.kill(0, Kill::Process);
+    sim.start(0);
+    sim.run_for(Duration::from_secs(4));
+    let restarted = connect(&mut sim, 0);
+    assert_eq!(
+        call(&mut sim, restarted, &["EVALSHA", &used, "1", "a"]),
+        Resp::Integer(1)
+    );
+    let reply = call(&mut sim, other, &["EVALSHA", &unused, "1", "a"]);
+    assert!(
+        matches!(&reply, Resp::Error(error) if error.starts_with("NOSCRIPT")),
+        "{reply:?}"
+    );
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //!
 //! No two writes have the same value and no two increments the same delta, so a watch event names the command that caused it.
 
+use super::loads::Loads;
 use crate::dice::Dice;
 use crate::history::txn::{Action, Txn};
 use crate::history::{Op, in_database};
@@ -195,8 +196,7 @@ fn steps(op: &Op) -> Vec<[String; 3]> {
 pub(in crate::workload) struct Author {
     dice: Dice,
     serial: u64,
-    /// The hash of the copy of the script that was loaded last, through any node.
-    hash: Option<String>,
+    pub(super) loads: Loads,
 }
 
 impl Author {
@@ -204,12 +204,8 @@ impl Author {
         Self {
             dice: Dice::new(seed),
             serial: FIRST_SERIAL,
-            hash: None,
+            loads: Loads::default(),
         }
-    }
-
-    pub(super) fn loaded(&mut self, hash: &[u8]) {
-        self.hash = Some(String::from_utf8_lossy(hash).into_owned());
     }
 
     /// A random pipeline, mostly on one slot.
@@ -329,9 +325,9 @@ impl Author {
             return Command::script(ops, false).failing(Failure::Possible);
         }
         let mut script = Command::script(ops, true);
-        match (kind, &self.hash) {
+        match (kind, self.loads.last()) {
             (30..60, Some(hash)) => {
-                script.words.splice(..2, ["EVALSHA".to_owned(), hash.clone()]);
+                script.words.splice(..2, ["EVALSHA".to_owned(), hash.to_owned()]);
                 script.failing(Failure::Possible)
             }
             (60..68, _) => script.interrupted("spin", self.dice.below(LONG_SPIN), Failure::Possible),
