@@ -4,6 +4,7 @@ mod declared;
 mod forgetting;
 mod joining;
 mod members;
+mod neighbours;
 mod outages;
 mod precopy;
 mod recreation;

@@ -27,7 +27,7 @@ fn files(settings: &[(&str, &str)], policy: &AccessPolicy) -> NodeSetup {
     }
 }
 
-fn usual() -> NodeSetup {
+pub(super) fn usual() -> NodeSetup {
     files(&[("moves_total", "7")], &AccessPolicy::default())
 }
 
@@ -46,7 +46,7 @@ fn records_of(sim: &mut Sim, node: usize) -> Records {
 }
 
 /// Waits until these nodes are the same cache, and each leads its part of the shards. Returns lanes to them.
-fn started(sim: &mut Sim, nodes: usize) -> Vec<Lane> {
+pub(super) fn started(sim: &mut Sim, nodes: usize) -> Vec<Lane> {
     for _ in 0..60 {
         pass(sim, Duration::from_secs(1));
         let histories: Vec<u64> = (0..nodes)
