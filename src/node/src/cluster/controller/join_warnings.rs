@@ -16,13 +16,15 @@ pub(super) struct JoinWarnings {
 }
 
 impl JoinWarnings {
-    /// Takes the error of an attempt, if it has failed. Returns that if it is to be logged.
-    pub(super) fn note(&mut self, error: Option<String>, now: Instant) -> Option<&str> {
+    /// Takes the error of an attempt, if it has failed. Returns that if it is to be logged. One that `is_lasting` gets no grace,
+    /// because the next attempt may be a long time away.
+    pub(super) fn note(&mut self, error: Option<String>, is_lasting: bool, now: Instant) -> Option<&str> {
         let Some(error) = error else {
             self.failing_since = None;
             return None;
         };
-        if now < *self.failing_since.get_or_insert(now) + GRACE || error == self.last_warning {
+        let is_early = now < *self.failing_since.get_or_insert(now) + GRACE && !is_lasting;
+        if is_early || error == self.last_warning {
             return None;
         }
         self.last_warning = error;
@@ -41,7 +43,11 @@ mod tests {
         let start = test_origin();
         let mut warnings = JoinWarnings::default();
         let mut fail = |error: Option<&str>, seconds| {
-            let warning = warnings.note(error.map(str::to_owned), start + Duration::from_secs(seconds));
+            let warning = warnings.note(
+                error.map(str::to_owned),
+                error == Some("in use"),
+                start + Duration::from_secs(seconds),
+            );
             warning.map(str::to_owned)
         };
         for (error, seconds) in [
@@ -55,5 +61,7 @@ mod tests {
         assert_eq!(fail(Some("no leader"), 8).as_deref(), Some("no leader"));
         assert_eq!(fail(Some("no leader"), 9), None);
         assert_eq!(fail(Some("old"), 9).as_deref(), Some("old"));
+        assert_eq!(fail(None, 10), None);
+        assert_eq!(fail(Some("in use"), 11).as_deref(), Some("in use"));
     }
 }

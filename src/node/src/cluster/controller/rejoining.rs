@@ -68,7 +68,8 @@ impl Controller {
                     .map_err(Obstacle::Other),
             };
             let error = outcome.as_ref().err().map(Obstacle::to_string);
-            if let Some(error) = warnings.note(error, CoreInstant::now().get()) {
+            let is_lasting = matches!(outcome, Err(Obstacle::Predecessor(_)));
+            if let Some(error) = warnings.note(error, is_lasting, CoreInstant::now().get()) {
                 tracing::warn!(error, "cannot join or start the cache yet; retrying");
             }
             if let Err(Obstacle::Predecessor(vote)) = outcome
