@@ -19,9 +19,12 @@ pub(crate) fn clock() -> fn() -> [Duration; 2] {
     }
 }
 
-/// The resident size of this process; 0 if the system does not say. It takes one system call, also when no more files can be opened.
+/// The resident size of this process with its page tables, which a control group counts too; 0 if the system does not say. It takes one
+/// system call, also when no more files can be opened.
 pub fn resident_bytes() -> u64 {
-    statm_bytes(1)
+    // Each page has an entry of eight bytes. The kernel sets a table of them aside for each huge page too.
+    let pages_bytes = statm_bytes(1);
+    pages_bytes + pages_bytes / (page_size() as u64 / 8)
 }
 
 /// The resident size of mapped files, which are the program and its libraries; 0 if the system does not say.
