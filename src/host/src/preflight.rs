@@ -295,6 +295,15 @@ fn ring() -> Result<(), PreflightError> {
 
 /// Memory of the machine, or of the control group where that is less.
 pub fn memory_bytes() -> u64 {
+    machine_bytes().min(cgroup::memory_limit().unwrap_or(u64::MAX))
+}
+
+/// The memory that the process and the buffers of its sockets can take together before the kernel ends it.
+pub fn memory_with_sockets_bytes() -> u64 {
+    machine_bytes().min(cgroup::socket_memory_limit().unwrap_or(u64::MAX))
+}
+
+fn machine_bytes() -> u64 {
     let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let kib = text
         .lines()
@@ -302,5 +311,4 @@ pub fn memory_bytes() -> u64 {
         .and_then(|rest| rest.split_whitespace().next())
         .and_then(|number| number.parse::<u64>().ok());
     kib.map_or(u64::MAX, |kib| kib << 10)
-        .min(cgroup::memory_limit().unwrap_or(u64::MAX))
 }

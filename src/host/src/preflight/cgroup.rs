@@ -10,8 +10,19 @@ use procfs_core::{FromRead as _, ProcessCGroups};
 
 /// The lowest limit of the process's group and of those above it, in bytes.
 pub(super) fn memory_limit() -> Option<u64> {
+    limit_within(|_| true)
+}
+
+/// The same for the groups that count the buffers of sockets, which are those of version 2.
+pub(super) fn socket_memory_limit() -> Option<u64> {
+    limit_within(|mount| mount.fs_type == "cgroup2")
+}
+
+fn limit_within(counts: impl Fn(&MountInfo) -> bool) -> Option<u64> {
     let groups = ProcessCGroups::from_file("/proc/self/cgroup").ok()?;
-    lowest_limit(&groups, &MountInfos::from_file("/proc/self/mountinfo").ok()?)
+    let mut mounts = MountInfos::from_file("/proc/self/mountinfo").ok()?;
+    mounts.0.retain(counts);
+    lowest_limit(&groups, &mounts)
 }
 
 fn lowest_limit(groups: &ProcessCGroups, mounts: &MountInfos) -> Option<u64> {

@@ -7,6 +7,9 @@
 //! | They hold more than the cap, and the process exceeds its limit with them. | The largest connections are reset, stalled or not. |
 //!
 //! A receive buffer is limited by its size and not by its content, because a connection that is paused fills it within one round trip.
+//!
+//! No size keeps a client from filling its first receive buffer, and that input goes away as fast as the node serves it. So a burst of it
+//! counts only as far as it exceeds the *slack*: the memory beyond the limit that the process could take without being killed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,6 +23,9 @@ use super::{Handle, INPUT, LEAST_PAUSE, OUTPUT};
 
 /// The size of a new connection's receive buffer (`net.ipv4.tcp_rmem`), which no connection is limited below.
 pub(super) const FIRST_CAPACITY_BYTES: u64 = 128 << 10;
+
+/// The most that one segment takes, with the kernel's overhead.
+const SEGMENT_BYTES: u64 = 66 << 10;
 
 /// For how long output makes no progress before it has stalled, and for how long a socket is busy after long input.
 pub(super) const QUIET: Duration = Duration::from_secs(1);
@@ -35,23 +41,25 @@ const WARNING_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The limits of all sockets of a process.
 #[derive(Debug, Clone, Copy)]
+#[expect(clippy::struct_field_names, reason = "the unit is part of a name")]
 pub(super) struct Limits {
     /// What they may hold together.
     pub(super) cap_bytes: u64,
     /// What the process may take with them, whatever its budget becomes.
     pub(super) process_bytes: u64,
+    /// What a burst of input may take beyond that.
+    pub(super) slack_bytes: u64,
 }
 
 impl Limits {
     pub(super) fn of(bound: &MemoryBound) -> Self {
+        let limits = bound.configured_bytes.into_iter().chain(bound.machine_bytes);
+        let process_bytes = limits.min().unwrap_or(u64::MAX);
         Self {
             cap_bytes: bound.socket_cap_bytes(),
-            process_bytes: bound
-                .configured_bytes
-                .into_iter()
-                .chain(bound.machine_bytes)
-                .min()
-                .unwrap_or(u64::MAX),
+            process_bytes,
+            // Other processes need memory too.
+            slack_bytes: generation_host::preflight::memory_with_sockets_bytes().saturating_sub(process_bytes) / 2,
         }
     }
 }
@@ -100,6 +108,13 @@ impl Watched {
 
     fn is_busy(&self, now: Instant) -> bool {
         self.usage.input_bytes > 0 || self.last_input.is_some_and(|at| now < at + QUIET)
+    }
+
+    /// The input that a connection holds within its first receive buffer.
+    fn burst_bytes(&self) -> u64 {
+        // The kernel lets the last segment exceed the size of the buffer.
+        let most_bytes = self.round_trip_us.map_or(0, |_| FIRST_CAPACITY_BYTES + SEGMENT_BYTES);
+        self.usage.input_bytes.min(most_bytes)
     }
 
     fn grown_bytes(&self) -> u64 {
@@ -163,8 +178,14 @@ impl Monitor {
         self.sockets.values().filter_map(|socket| socket.due).min()
     }
 
+    /// The bytes that count against the limits.
     pub(super) fn held_bytes(&self) -> u64 {
-        self.sockets.values().map(|socket| socket.usage.held_bytes()).sum()
+        let held_bytes: u64 = self.sockets.values().map(|socket| socket.usage.held_bytes()).sum();
+        held_bytes - self.burst_bytes().min(self.limits.slack_bytes)
+    }
+
+    fn burst_bytes(&self) -> u64 {
+        self.sockets.values().map(Watched::burst_bytes).sum()
     }
 
     /// Measures the sockets that were reported or are due. Returns how many those were.
@@ -241,14 +262,17 @@ impl Monitor {
     fn reset_largest(&mut self, mut held_bytes: u64, most_bytes: u64, now: Instant) {
         let has_stalled =
             |socket: &Watched| socket.last_progress + QUIET <= now && socket.usage.output_bytes >= LEAST_STALLED_BYTES;
+        let counts_bursts = self.burst_bytes() > self.limits.slack_bytes;
+        let counted =
+            |socket: &Watched| socket.usage.held_bytes() - if counts_bursts { 0 } else { socket.burst_bytes() };
         let mut connections: Vec<_> = self
             .sockets
             .values_mut()
             .filter(|socket| socket.round_trip_us.is_some())
             .collect();
-        connections.sort_by_key(|socket| (has_stalled(socket), socket.usage.held_bytes()));
+        connections.sort_by_key(|socket| (has_stalled(socket), counted(socket)));
         let mut count = 0;
-        while let Some(socket) = connections.pop().filter(|socket| socket.usage.held_bytes() > 0)
+        while let Some(socket) = connections.pop().filter(|socket| counted(socket) > 0)
             && held_bytes
                 > if has_stalled(socket) {
                     self.limits.cap_bytes
@@ -258,7 +282,7 @@ impl Monitor {
         {
             // Its last measurement may be half a second old.
             let was_stalled = has_stalled(socket);
-            held_bytes -= socket.usage.held_bytes();
+            held_bytes = held_bytes.saturating_sub(counted(socket));
             socket.measure(0, now);
             if was_stalled && !has_stalled(socket) {
                 continue;

@@ -12,6 +12,7 @@ fn monitor(cap_bytes: u64) -> Monitor {
     Monitor::new(Limits {
         cap_bytes,
         process_bytes: 1 << 30,
+        slack_bytes: 0,
     })
 }
 
@@ -100,6 +101,26 @@ fn beyond_the_cap_stalled_connections_are_reset_and_others_only_beyond_the_limit
     round(&mut monitor, &[&stalled, &slow], now + QUIET, 1 << 30);
     assert!(is_reset(&slow));
     assert_eq!(monitor.held_bytes(), 0);
+}
+
+#[test]
+fn a_burst_of_input_counts_and_is_reset_only_if_the_process_has_no_slack() {
+    for slack_bytes in [0, 1 << 20] {
+        let (own, mut client) = connection();
+        client.write_all(&[7; 10_000]).unwrap();
+        own.set_nonblocking(false).unwrap();
+        own.peek(&mut [0]).unwrap();
+        own.report_input();
+        let mut monitor = Monitor::new(Limits {
+            cap_bytes: KIB,
+            process_bytes: 1 << 30,
+            slack_bytes,
+        });
+        round(&mut monitor, &[&own], Instant::now(), 0);
+        assert_eq!(monitor.held_bytes() >= 10_000, slack_bytes == 0);
+        round(&mut monitor, &[&own], Instant::now(), 1 << 30);
+        assert_eq!(is_reset(&own), slack_bytes == 0);
+    }
 }
 
 #[test]
