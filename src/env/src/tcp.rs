@@ -6,6 +6,26 @@ use std::net::SocketAddr;
 /// Identifies an open socket. It may be reused after the socket is closed.
 pub type SocketId = usize;
 
+/// The most bytes of one receive.
+pub const MAX_RECEIVE_BYTES: usize = 64 << 10;
+
+/// The memory that each socket may take.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Ration {
+    /// The most bytes that [`Tcp::receive`] reports, from 2 KiB to [`MAX_RECEIVE_BYTES`].
+    pub receive_bytes: usize,
+    /// The memory that is kept between two sends, in bytes.
+    pub kept_bytes: usize,
+}
+
+impl Ration {
+    /// The ration while memory is ample.
+    pub const FULL: Self = Self {
+        receive_bytes: MAX_RECEIVE_BYTES,
+        kept_bytes: 32 << 10,
+    };
+}
+
 /// What has happened on a socket.
 #[derive(Debug)]
 pub enum Event<'a> {
@@ -13,6 +33,8 @@ pub enum Event<'a> {
     Accepted(SocketAddr, usize),
     /// Bytes have arrived.
     Received(&'a [u8]),
+    /// Whether more bytes are likely to wait. It follows a receive that a [`Ration`] has cut short, and each [`Tcp::receive_more`].
+    Backlog(bool),
     /// Some of a send is done, and this many bytes are left.
     Sent(usize),
     /// The peer sends no more.
@@ -32,8 +54,16 @@ pub trait Tcp {
     /// Reports the events so far. `handle` must not call this object.
     fn poll(&self, handle: &mut dyn FnMut(SocketId, Event<'_>));
 
-    /// Asks for the next bytes, at most 64 KiB, unless they are asked for already. They may come as several [`Event::Received`].
+    /// Asks for the next bytes, at most the ration, unless they are asked for already. They may come as several [`Event::Received`].
     fn receive(&self, socket: SocketId);
+
+    /// Asks likewise for up to [`MAX_RECEIVE_BYTES`] of a [backlog](Event::Backlog). If none waits, it goes on as an ordinary receive.
+    fn receive_more(&self, socket: SocketId) {
+        self.receive(socket);
+    }
+
+    /// Sets the ration of all sockets, also for the receives that are asked for already. Sockets that take no memory ignore it.
+    fn set_ration(&self, _ration: Ration) {}
 
     /// Takes `bytes` to send them, and leaves an empty buffer. The socket's previous send must be complete.
     fn send(&self, socket: SocketId, bytes: &mut Vec<u8>);

@@ -4,5 +4,4 @@ pub(crate) mod bridge;
 pub(crate) mod quic;
 pub(crate) mod recovery;
 pub(crate) mod redis;
-mod stalls;
 mod unacknowledged;

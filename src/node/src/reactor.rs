@@ -191,6 +191,7 @@ impl Core {
                 .listen(move |shard| arrivals.planned_move(shard));
         }
         let frontend = RedisFrontend::new(listener, &self.env, config, self.peers.clone(), Rc::clone(arrivals));
+        frontend.share_arbiter(&self.service);
         self.redis = Some(Box::new(frontend));
     }
 

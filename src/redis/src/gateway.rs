@@ -10,6 +10,7 @@
 //! - A connection is released only when no request is in flight on its behalf.
 //! - Neither a turn nor a tick visits an idle connection.
 
+mod arbitration;
 mod barrier;
 mod blocked;
 mod broadcasts;
@@ -46,6 +47,7 @@ mod queries;
 mod read_ahead;
 mod render;
 mod requests;
+mod room;
 mod route;
 mod settings;
 mod shared;
@@ -56,8 +58,6 @@ mod tasks;
 mod tests;
 mod timeouts;
 mod transfer;
-mod uploads;
-mod waiters;
 mod write_order;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -66,6 +66,7 @@ use std::time::Instant;
 
 use generation_commands::procedure::program::Asks;
 use generation_lua::Clock;
+use generation_proto::arbiter::Class;
 use generation_proto::placement::Routing;
 use generation_proto::{Limits, Reply};
 use slab::Slab;
@@ -84,6 +85,7 @@ pub use self::moves::MovedClient;
 pub use self::native::{Refusal, Standing, Terms};
 pub use self::pressure::Memory;
 pub use self::requests::{Wait, WaitedKey};
+pub use self::room::Portion;
 pub use self::shared::Counters;
 use self::shared::Shared;
 use generation_proto::submission::Submission;
@@ -126,6 +128,8 @@ pub struct Moment {
 pub enum State {
     /// More input is welcome.
     Reading,
+    /// The same, and it may take more than its [portion](Gateway::portion) of the [backlog](Gateway::note_backlog).
+    ReadingBacklog,
     /// It has enough input for now.
     Full,
     /// The socket is to be closed. Requests are still in flight.
@@ -192,7 +196,7 @@ impl Gateway {
     /// Starts a turn.
     #[inline]
     pub fn begin(&mut self, moment: Moment) {
-        self.commands = 0;
+        self.commands = self.shared.pressure.forgone_commands;
         (self.shared.context.limits, self.shared.context.unix_ms) = (moment.limits, moment.unix_ms);
         self.shared.format = moment.format;
         (self.shared.context.routing, self.shared.frames.routing) = (moment.routing, moment.routing);
@@ -537,7 +541,7 @@ impl Gateway {
     /// The next connection that may have output or another [state](Self::state).
     #[inline]
     pub fn poll_changed(&mut self) -> Option<ConnectionId> {
-        if self.changed.is_empty() && self.buffered <= self.shared.pressure.closing_bytes {
+        if self.changed.is_empty() && self.buffered < self.shared.pressure.review_bytes {
             return None;
         }
         self.settle_next()
@@ -545,8 +549,8 @@ impl Gateway {
 
     fn settle_next(&mut self) -> Option<ConnectionId> {
         loop {
-            if self.changed.is_empty() && self.buffered > self.shared.pressure.closing_bytes {
-                self.bound_buffers();
+            if self.changed.is_empty() && self.buffered >= self.shared.pressure.review_bytes {
+                self.review_buffers();
             }
             let id = self.changed.pop()?;
             let Some(connection) = self.connections.get_mut(id) else {
@@ -573,8 +577,9 @@ impl Gateway {
         match (connection.is_over(), connection.pending) {
             (true, 0) => State::Closed,
             (true, _) => State::Closing,
-            _ if connection.wants_input() => State::Reading,
-            _ => State::Full,
+            _ if !connection.wants_input() => State::Full,
+            _ if connection.takes_backlog() => State::ReadingBacklog,
+            _ => State::Reading,
         }
     }
 
@@ -586,7 +591,8 @@ impl Gateway {
         self.ticked.remove(&id);
         self.shared.long_turn.take_if(|holder| *holder == id);
         self.numbers.remove(&connection.client.number);
-        self.shared.pressure.forget(id, connection.awaits_memory);
+        self.shared.pressure.release(id, Class::Input);
+        self.shared.pressure.release(id, Class::Output);
         self.shared.messages.release(id);
         self.shared
             .introspection
@@ -608,6 +614,7 @@ impl Gateway {
             || !messages.registry().subscribers().is_empty()
             || !messages.tracking().is_empty()
             || self.shared.introspection.is_recording()
+            || self.shared.pressure.has_claims
             || self.holds_writes()
     }
 
@@ -624,7 +631,8 @@ impl Gateway {
             self.follow_recorder();
         }
         self.shared.scripts.refresh();
-        self.tick_uploads();
+        self.survey();
+        self.shared.pressure.follow_arbiter();
         self.shared.config.shared_state.resume_session_reads(self.shared.now);
         let granted: usize = self.ticked.iter().map(|id| self.connections[*id].granted_bytes()).sum();
         self.shared.pressure.renew_spare(self.buffered + granted);
@@ -751,18 +759,5 @@ impl Gateway {
         if connection.can_run(&self.shared) && !std::mem::replace(&mut connection.is_scheduled, true) {
             self.runnable.push_back(id);
         }
-    }
-
-    #[cold]
-    fn heaviest(&self) -> Option<ConnectionId> {
-        let mut identities = BTreeMap::<_, (usize, (bool, bool, usize, ConnectionId))>::new();
-        for (id, connection) in &self.connections {
-            let (total, heaviest) = identities.entry(connection.client.identity.as_deref()).or_default();
-            *total += connection.accounted;
-            let goes_first = connection.accounted > 0 && !connection.client.preferences.is_spared;
-            let is_stalled = connection.accounted > 0 && connection.is_stalled(self.shared.now);
-            *heaviest = (*heaviest).max((goes_first, is_stalled, connection.accounted, id));
-        }
-        identities.into_values().max().map(|(_, (.., id))| id)
     }
 }

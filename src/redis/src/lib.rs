@@ -35,7 +35,7 @@ use generation_commands::{
 pub use config::{Config, Node};
 pub use gateway::{
     Authority, Broadcast, Counters, Feed, FeedOrigin, Gateway, Host, MAX_CLIENTS_REACHED, Memory, Moment,
-    NO_POLICY_YET, Preparation, Scope, State,
+    NO_POLICY_YET, Portion, Preparation, Scope, State,
 };
 pub use gateway::{Direct, MovedClient, Refusal, Standing, Terms, Wait, WaitedKey, Wake};
 pub use scheduler::{Carrier, ConnectionId, Sender};

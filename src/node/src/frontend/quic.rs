@@ -7,9 +7,9 @@
 //!
 //! - A client must send `Hello`, use a stream that it has opened, and make progress on an incomplete frame, each within a timeout.
 //! - Connections are limited per core, per identity and per address.
-//! - The bytes of incomplete requests and of unread replies are limited. The identity that holds the most is the first to have a request
-//!   answered `Busy` or a connection closed.
-//! - While memory is short, a connection whose replies [make no progress](super::stalls) is closed.
+//! - The bytes of incomplete requests and of unread replies are limited. The core's [arbiter](generation_proto::arbiter) chooses the
+//!   identity that has a request answered `Busy` or a connection closed.
+//! - While memory is short, a connection whose replies make no progress is closed.
 //!
 //! A connection is closed gracefully: its streams end after the replies that are ready, and it stays open until the client has acknowledged
 //! them or a deadline has passed.
@@ -24,10 +24,10 @@ use generation_env::types::config::{CoreConfig, NodeLimits};
 use generation_env::types::identity::Credentials;
 use generation_env::types::memory::{Charge, Room};
 use generation_env::types::origin::ChannelRef;
+use generation_proto::arbiter::{Holder, Identity, Usage};
 use generation_proto::{ALPN_CLIENT, Decoder, FrameError, Side, close_code, shares};
 use generation_quic::{ConnectionKey, Driver, Event, Read, StreamError, StreamId, host_of};
 
-use super::stalls::Stalls;
 use super::unacknowledged::Unacknowledged;
 use crate::service::{Account, Channel, ClientId, Closing, Frontend, Intake, Service};
 
@@ -36,6 +36,9 @@ const LEAST_PROGRESS: u64 = 1024;
 
 /// An incomplete request may be answered `Busy` once it holds this many bytes.
 const LONG_BYTES: usize = 64 << 10;
+
+/// The number by which the arbiter knows this front end.
+const FRONTEND: u8 = Frontend::Quic as u8;
 
 /// How long unread replies may exceed their limit.
 const UNREAD_TIMEOUT: Duration = Duration::from_secs(1);
@@ -69,11 +72,20 @@ struct Connection {
     is_closing: bool,
 }
 
-/// The buffered bytes of one identity, in total and by connection.
-#[derive(Default)]
-struct Holder<'a> {
-    total: usize,
-    connections: Vec<(usize, &'a Connection)>,
+impl Connection {
+    /// What the arbiter is told about it, if it holds so many bytes.
+    fn usage(&self, held_bytes: usize) -> Usage {
+        Usage {
+            holder: Holder {
+                frontend: FRONTEND,
+                number: self.key.index() as u64,
+            },
+            identity: Identity::of(&*self.account.name),
+            held_bytes,
+            progress: None,
+            is_spared: false,
+        }
+    }
 }
 
 /// The transport's side of a channel.
@@ -128,7 +140,6 @@ pub(crate) struct Connections {
     /// Since when unread replies have exceeded their limit.
     unread_since: Option<Instant>,
     unacknowledged: Unacknowledged,
-    stalls: Stalls<ClientId>,
     limits: NodeLimits,
     frame_limits: generation_proto::Limits,
     /// The most client connections that the configuration allows. `capacity` is lower while memory is short.
@@ -155,7 +166,6 @@ impl Connections {
                 config.node_limits.unacknowledged_bytes,
                 config.quic_limits.send_window_bytes,
             ),
-            stalls: Stalls::new(),
             limits: config.node_limits.clone(),
             frame_limits: config.limits,
             configured_capacity: most - most / FOR_NODES,
@@ -321,34 +331,41 @@ impl Connections {
         );
         // Memory is short if the replies hold more than the pool would admit in addition.
         let reply_bytes = self.unacknowledged.bytes() + cx.service.channels().unread();
-        if room.admits(0, 0, usize::MAX) < reply_bytes && self.stalls.is_due(cx.now) {
-            self.close_stalled(cx);
-        }
+        self.survey(cx, room.admits(0, 0, usize::MAX) < reply_bytes);
     }
 
-    /// Closes the connections that hold long replies and make no progress.
-    #[cold]
-    fn close_stalled(&mut self, cx: &mut Context<'_>) {
-        let channels = &*cx.service.channels();
-        let open = self.table.iter().flatten().filter(|connection| !connection.is_closing);
-        let holders = open.filter_map(|connection| {
-            let outputs = connection.streams.iter().filter_map(|channel| channels.get(*channel));
-            let unread_bytes: usize = outputs.map(|channel| channel.output().len()).sum();
+    /// Reports to the arbiter while memory `is_short` or clients of another front end wait, and closes the connections that have stalled.
+    fn survey(&mut self, cx: &mut Context<'_>, is_short: bool) {
+        let arbiter = cx.service.arbiter();
+        let mut arbiter = arbiter.borrow_mut();
+        if !(is_short || arbiter.has_waiters()) || !arbiter.is_report_due(FRONTEND, cx.now) {
+            return;
+        }
+        let usages = self.open().filter_map(|connection| {
+            let unread_bytes = cx.service.output_bytes(&connection.streams);
             let unacknowledged_bytes = self.unacknowledged.bytes_of(connection.key);
-            let is_long = unread_bytes + unacknowledged_bytes >= LONG_BYTES;
-            let (acknowledgements, frames) = is_long.then(|| cx.driver.progress(connection.key))??;
+            let reply_bytes = unread_bytes + unacknowledged_bytes;
+            let progress = (reply_bytes >= LONG_BYTES).then(|| cx.driver.progress(connection.key));
             // Frames are repeated for a client that is gone, and a client that does not read still acknowledges pings.
-            let progress = if unacknowledged_bytes > 0 {
-                acknowledgements
-            } else {
-                frames
-            };
-            Some((connection.client, progress))
+            let progress = progress.flatten().map(|(acknowledgements, frames)| {
+                if unacknowledged_bytes > 0 {
+                    acknowledgements
+                } else {
+                    frames
+                }
+            });
+            let held_bytes = reply_bytes + self.unfinished_of(connection);
+            (held_bytes > 0).then(|| Usage {
+                progress,
+                ..connection.usage(held_bytes)
+            })
         });
-        for client in self.stalls.check(cx.now, holders) {
-            cx.service.stats().connections_overloading += 1;
+        arbiter.report(FRONTEND, usages, cx.now);
+        if is_short || arbiter.is_overdue(cx.now) {
             let reason = "it takes no replies, and the node is short of memory";
-            self.close(self.by_client[&client], close_code::UNREAD, reason);
+            for holder in arbiter.stalled(FRONTEND) {
+                self.close_for_memory(cx, holder, close_code::UNREAD, reason);
+            }
         }
     }
 
@@ -524,16 +541,12 @@ impl Connections {
             return;
         };
         let key = own.connection;
-        let unfinished = |channel: &ChannelRef| {
-            self.streams[channel.index as usize]
-                .as_ref()
-                .map_or(0, |stream| stream.unfinished)
-        };
-        let holders = self.holders(unfinished);
-        let Some(heaviest) = holders.iter().max_by_key(|holder| holder.total) else {
+        let unfinished = |channel: &ChannelRef| self.unfinished_in(*channel);
+        let victims = self.victims(cx, 1, |connection| self.unfinished_of(connection));
+        let Some(heaviest) = victims.first().and_then(|victim| self.connection_of(victim.holder)) else {
             return;
         };
-        let connections = || heaviest.connections.iter().map(|(_, connection)| connection);
+        let connections = || self.open().filter(|other| other.account.name == heaviest.account.name);
         let longest_other = connections()
             .flat_map(|connection| connection.streams.iter().copied())
             .filter(|other| *other != channel && unfinished(other) >= LONG_BYTES)
@@ -550,17 +563,38 @@ impl Connections {
         }
     }
 
-    /// The identities whose open connections hold any bytes.
-    fn holders(&self, held: impl Fn(&ChannelRef) -> usize) -> Vec<Holder<'_>> {
-        let mut holders: BTreeMap<&str, Holder<'_>> = BTreeMap::new();
-        for connection in self.table.iter().flatten().filter(|connection| !connection.is_closing) {
-            if let bytes @ 1.. = connection.streams.iter().map(&held).sum::<usize>() {
-                let holder = holders.entry(&connection.account.name).or_default();
-                holder.total += bytes;
-                holder.connections.push((bytes, connection));
-            }
-        }
-        holders.into_values().collect()
+    /// The connections that are not being closed.
+    fn open(&self) -> impl Iterator<Item = &Connection> {
+        self.table.iter().flatten().filter(|connection| !connection.is_closing)
+    }
+
+    fn connection_of(&self, holder: Holder) -> Option<&Connection> {
+        self.table.get(holder.number as usize)?.as_ref()
+    }
+
+    /// The bytes of a stream's incomplete request.
+    fn unfinished_in(&self, channel: ChannelRef) -> usize {
+        let stream = self.streams[channel.index as usize].as_ref();
+        stream.map_or(0, |stream| stream.unfinished)
+    }
+
+    /// The same for all streams of a connection.
+    fn unfinished_of(&self, connection: &Connection) -> usize {
+        connection
+            .streams
+            .iter()
+            .map(|channel| self.unfinished_in(*channel))
+            .sum()
+    }
+
+    /// The connections to close in order to free `bytes` of what `held` counts. The excess may be another front end's, so none of them
+    /// holds nothing.
+    fn victims(&self, cx: &Context<'_>, bytes: usize, held: impl Fn(&Connection) -> usize) -> Vec<Usage> {
+        let usages = self.open().filter_map(|connection| {
+            let held_bytes = held(connection);
+            (held_bytes > 0).then(|| connection.usage(held_bytes))
+        });
+        cx.service.arbiter().borrow().victims(usages, bytes, cx.now)
     }
 
     /// Counts a stream's unfinished frame, and times its progress.
@@ -668,55 +702,28 @@ impl Connections {
     /// Closes the worst offenders while unfinished requests exceed their limit, or unread replies have exceeded theirs for a while.
     fn bound_buffers(&mut self, cx: &mut Context<'_>) {
         let excess = self.unfinished.saturating_sub(self.limits.unfinished_bytes);
-        let reason = "too many bytes buffered for incomplete requests";
-        self.close_heaviest(cx, excess, close_code::UNFINISHED, reason, |stream, _| {
-            stream.decoder.buffered_len()
-        });
+        if excess > 0 {
+            let reason = "too many bytes buffered for incomplete requests";
+            for victim in self.victims(cx, excess, |connection| self.unfinished_of(connection)) {
+                self.close_for_memory(cx, victim.holder, close_code::UNFINISHED, reason);
+            }
+        }
         let excess = cx.service.channels().unread().saturating_sub(self.limits.unread_bytes);
         if excess == 0 {
             self.unread_since = None;
         } else if cx.now >= *self.unread_since.get_or_insert(cx.now) + UNREAD_TIMEOUT {
             self.unread_since = None;
             let reason = "too many bytes of unread replies";
-            self.close_heaviest(cx, excess, close_code::UNREAD, reason, |_, channel| {
-                channel.output().len()
-            });
+            for victim in self.victims(cx, excess, |connection| cx.service.output_bytes(&connection.streams)) {
+                self.close_for_memory(cx, victim.holder, close_code::UNREAD, reason);
+            }
         }
     }
 
-    /// Closes the heaviest connections of the identities that hold the most bytes, until `excess` bytes are freed.
-    fn close_heaviest(
-        &mut self,
-        cx: &mut Context<'_>,
-        mut excess: usize,
-        code: u32,
-        reason: &str,
-        held: impl Fn(&Stream, &Channel) -> usize,
-    ) {
-        if excess == 0 {
-            return;
-        }
-        let channels = cx.service.channels();
-        let of_stream = |channel: &ChannelRef| {
-            let stream = self.streams[channel.index as usize].as_ref()?;
-            Some(held(stream, channels.get(*channel)?))
-        };
-        // The excess may be another front end's, which is no reason to close a connection that holds nothing.
-        let mut holders = self.holders(|channel| of_stream(channel).unwrap_or(0));
-        for holder in &mut holders {
-            holder.connections.sort_by_key(|(held, _)| *held);
-        }
-        let mut closed = Vec::new();
-        while excess > 0
-            && let Some(heaviest) = holders.iter_mut().max_by_key(|holder| holder.total)
-            && let Some((held, connection)) = heaviest.connections.pop()
-        {
-            (heaviest.total, excess) = (heaviest.total - held, excess.saturating_sub(held));
-            closed.push(connection.key);
-        }
-        for key in closed {
+    fn close_for_memory(&mut self, cx: &mut Context<'_>, holder: Holder, code: u32, reason: &str) {
+        if let Some(connection) = self.connection_of(holder) {
             cx.service.stats().connections_overloading += 1;
-            self.close(key, code, reason);
+            self.close(connection.key, code, reason);
         }
     }
 

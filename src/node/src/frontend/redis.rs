@@ -27,7 +27,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use generation_commands::script::Sharing;
-use generation_env::tcp::{Event, SocketId, Tcp};
+use generation_env::tcp::{Event, Ration, SocketId, Tcp};
 use generation_env::types::config::{CoreConfig, Durability, Membership};
 use generation_env::types::identity::Credentials;
 use generation_env::types::memory::{Pool, Room};
@@ -284,6 +284,12 @@ impl RedisFrontend {
         }
     }
 
+    /// Puts its connections under the arbiter of the core.
+    pub(crate) fn share_arbiter(&self, service: &Service) {
+        let mut gateway = self.gateway.borrow_mut();
+        gateway.share_arbiter(service.arbiter(), Frontend::Redis as u8);
+    }
+
     /// The bytes that its connections hold.
     pub(crate) fn buffered_bytes(&self) -> usize {
         self.gateway.borrow().buffered_bytes()
@@ -299,6 +305,11 @@ impl RedisFrontend {
             tolerated_bytes: room.tolerates(held, 0, usize::MAX),
             node_free_bytes: room.node_bytes,
             node_possible_bytes: room.possible_bytes,
+        });
+        let portion = gateway.portion();
+        self.tcp.set_ration(Ration {
+            receive_bytes: portion.receive_bytes,
+            kept_bytes: portion.kept_bytes,
         });
         if gateway.take_shortage() {
             pool.note_shortage();
@@ -541,6 +552,7 @@ impl RedisFrontend {
                 gateway.revisit(connection);
             }
             Event::Received(bytes) => self.decrypt(gateway, service, connection, bytes),
+            Event::Backlog(has_backlog) => gateway.note_backlog(connection, has_backlog),
             Event::Sent(left) => {
                 socket.is_sending = left > 0;
                 gateway.sent(connection, left);
@@ -632,10 +644,12 @@ impl RedisFrontend {
                 socket.send(connection, gateway, &*self.tcp);
             }
             let state = gateway.state(connection);
-            if let (Some(socket), State::Reading) = (&open, state)
-                && !self.handshakes.is_full(connection)
-            {
-                self.tcp.receive(socket.id);
+            match (&open, state) {
+                (Some(socket), State::Reading) if !self.handshakes.is_full(connection) => self.tcp.receive(socket.id),
+                (Some(socket), State::ReadingBacklog) if !self.handshakes.is_full(connection) => {
+                    self.tcp.receive_more(socket.id);
+                }
+                _ => {}
             }
             if let Some(socket) = open.take_if(|_| matches!(state, State::Closing | State::Closed)) {
                 self.peers.by_socket[socket.id] = None;

@@ -5,12 +5,16 @@
 //! module turns each measurement into new limits. A component may keep what it holds and take a share of what is free, up to its cap. Even
 //! the lowest limits let one request with a value of the maximum length through.
 //!
-//! This module only sets the limits. Each component enforces its own, and chooses the client identity that must give up memory.
+//! This module only sets the limits. Each component enforces its own, and the core's [`Arbiter`] chooses who waits or must give up memory.
 
+use std::cell::RefCell;
+use std::rc::Rc;
 use std::time::Instant;
 
 use generation_env::types::config::NodeLimits;
 use generation_env::types::memory::{Holdings, Pool, Room};
+use generation_env::types::origin::ChannelRef;
+use generation_proto::arbiter::Arbiter;
 
 use super::Service;
 
@@ -42,6 +46,19 @@ fn available_bytes(room: &Room, held: usize, cores: usize) -> usize {
 }
 
 impl Service {
+    /// The arbiter of the buffers of this core's clients.
+    pub(crate) fn arbiter(&self) -> Rc<RefCell<Arbiter>> {
+        Rc::clone(self.replies.arbiter())
+    }
+
+    /// The bytes of replies that wait in some channels.
+    pub(crate) fn output_bytes(&self, channels: &[ChannelRef]) -> usize {
+        let found = channels
+            .iter()
+            .filter_map(|channel| self.replies.channels().get(*channel));
+        found.map(|channel| channel.output().len()).sum()
+    }
+
     /// Measures the pool, sets the limits of the service's components from the result, and returns the measurement.
     ///
     /// No limit exceeds its value in `caps`. `frontend_bytes` is the memory that the front ends hold, which the service cannot count

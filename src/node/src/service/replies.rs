@@ -15,9 +15,9 @@
 //! - A ticket exists from when a request is sent to another core until its last reply arrives. The other core always sends that reply.
 //! - A multi-key request is answered when its last result has arrived, with the results in the order of its keys.
 
-mod overdraft;
 mod paged;
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Instant;
@@ -29,6 +29,7 @@ use generation_env::types::mesh::{ForwardedReplies, ForwardedReply, ForwardedReq
 use generation_env::types::origin::{ChannelRef, Origin, is_procedure};
 use generation_env::types::stats::{self, NodeStats};
 use generation_env::{CoreId, Env};
+use generation_proto::arbiter::{Arbiter, Class, Holder};
 use generation_proto::frame::HEADER_LEN;
 use generation_proto::limits::FRAME_OVERHEAD;
 use generation_proto::reply::{META_LEN, MultiResult, ReplyTemplate, ReplyWriter, status_of};
@@ -37,7 +38,6 @@ use generation_proto::txn::TxnList;
 use generation_proto::{Frame, Opcode, Reply, ReplyMeta, ReplyOptions, Status, shares};
 use slab::Slab;
 
-use self::overdraft::Overdraft;
 use super::accounts::{Account, Claim, Load};
 use super::channels::{Channels, Destination, Size};
 use super::delivery::Delivery;
@@ -90,6 +90,9 @@ enum Ticket {
 /// The length from which a value counts as unread immediately. A shorter one counts only after its channel has been written.
 pub(super) const LONG: usize = 64 << 10;
 
+/// The number by which the arbiter knows the channels, whichever front end they belong to.
+const CHANNELS: u8 = u8::MAX;
+
 const UNREAD: &str = "too many bytes of unread replies on this core";
 
 /// The output for one other core.
@@ -122,7 +125,10 @@ pub(super) struct Replies {
     /// The limit on unread replies, which all identities share. Below `uncontended_bytes`, no read is refused.
     waiting_bytes: usize,
     uncontended_bytes: usize,
-    overdraft: Overdraft,
+    /// The core's arbiter, which the front ends share.
+    arbiter: Rc<RefCell<Arbiter>>,
+    /// The time of the last reading of the pool, if that allows an overdraft.
+    may_overdraw_at: Option<Instant>,
     retry_after_ms: u32,
     /// Requests that one other core may be executing for this one.
     forward_limit: usize,
@@ -166,8 +172,41 @@ impl Replies {
         self.uncontended_bytes = shares::uncontended(self.waiting_bytes);
         // Above two frames, the front end closes the connections that do not read.
         let is_open = held <= 2 * (self.reply_bytes + FRAME_OVERHEAD) && self.waiting_bytes < cap;
-        self.overdraft.renew(is_open, &self.channels, now);
+        self.may_overdraw_at = is_open.then_some(now);
+        self.review_overdraft(now);
         self.forward_limit_bytes = room.admits(self.forwarded_bytes, LEAST_BYTES, caps.forwarded_bytes);
+    }
+
+    /// Ends the overdraft of a channel whose reply has been taken.
+    fn review_overdraft(&self, now: Instant) {
+        let mut arbiter = self.arbiter.borrow_mut();
+        arbiter.expire(now);
+        if let Some(holder) = arbiter.overdrawn().filter(|holder| holder.frontend == CHANNELS) {
+            let channel = ChannelRef {
+                index: (holder.number >> 32) as u32,
+                serial: holder.number as u32,
+            };
+            if self.channels.get(channel).is_none() || self.channels.is_drained(channel) {
+                arbiter.release(holder, Class::Output);
+            }
+        }
+    }
+
+    /// Lets a long reply exceed its identity's share, if the overdraft is free and its channel has no unread replies. Otherwise a client
+    /// that does not read could keep the others of its identity from all long values.
+    fn overdraw(&self, channel: ChannelRef) -> bool {
+        let holder = Holder {
+            frontend: CHANNELS,
+            number: u64::from(channel.index) << 32 | u64::from(channel.serial),
+        };
+        self.channels.is_drained(channel)
+            && self
+                .may_overdraw_at
+                .is_some_and(|now| self.arbiter.borrow_mut().overdraw(holder, Class::Output, now))
+    }
+
+    pub(super) const fn arbiter(&self) -> &Rc<RefCell<Arbiter>> {
+        &self.arbiter
     }
 
     pub(super) fn new(cores: CoreId, config: &CoreConfig) -> Self {
@@ -184,7 +223,8 @@ impl Replies {
             forwarded_reply_bytes: limits.forwarded_reply_bytes,
             waiting_bytes: limits.unread_bytes * 2,
             uncontended_bytes: shares::uncontended(limits.unread_bytes * 2),
-            overdraft: Overdraft::default(),
+            arbiter: Rc::default(),
+            may_overdraw_at: None,
             retry_after_ms: u32::try_from(limits.retry_after.as_millis()).unwrap_or(u32::MAX),
             ticket_bytes: Vec::new(),
             forwarded_bytes: 0,
@@ -360,7 +400,7 @@ impl Replies {
             0 => held == 0 || shares::admits(limit + limit / 8, used, held, 0),
             _ => {
                 shares::admits(limit, used, held, long)
-                    || (gathered == 0 && channel.is_some_and(|channel| self.overdraft.take(channel, &self.channels)))
+                    || (gathered == 0 && channel.is_some_and(|channel| self.overdraw(channel)))
             }
         }
     }

@@ -23,6 +23,7 @@ use generation_proto::Reply;
 use generation_proto::diagnostics::NODE_REMOVED;
 use generation_proto::submission::Submission;
 
+use self::memory::Upload;
 use super::barrier::Barrier;
 use super::chain;
 use super::dispatch::{Client, Dispatcher, Progress};
@@ -41,7 +42,6 @@ use super::render::{Render, transaction};
 use super::requests::overtakers::Overtakers;
 use super::shared::Shared;
 use super::tasks::Advance;
-use super::waiters::Need;
 use crate::parser::{ParseLimits, Parser, Remainder};
 use crate::scheduler::{Call, Carrier, ConnectionId, Ending, Numbering, Owner, Target};
 use crate::value::{Error, Value};
@@ -114,10 +114,13 @@ pub(super) struct Connection {
     phase: Phase,
     /// Its socket takes no output.
     is_broken: bool,
-    /// It is in line for room in the pool, for a reply or for the rest of a command.
-    pub(super) awaits_memory: bool,
-    /// Its long command waits in a [queue](super::uploads).
+    /// It waits for the room of a reply.
+    awaits_memory: bool,
+    /// Its input waits for a grant.
     awaits_grant: bool,
+    upload: Upload,
+    /// Its socket is likely to hold more than its portion has let through.
+    pub(super) has_backlog: bool,
     /// Bytes that the socket has taken and not sent.
     sending: usize,
     /// How often its output has been [deferred](Self::defers_output) since it was last taken.
@@ -153,6 +156,8 @@ impl Connection {
             is_broken: false,
             awaits_memory: false,
             awaits_grant: false,
+            upload: Upload::None,
+            has_backlog: false,
             sending: 0,
             deferrals: 0,
             received_at: now,
@@ -493,8 +498,8 @@ impl Connection {
             }
             _ => {}
         }
-        if shared.pressure.paces_uploads {
-            self.pace_upload(shared);
+        if shared.pressure.is_pacing {
+            self.pace(shared);
         }
         if self.is_ended() {
             self.unblock(shared);
@@ -528,7 +533,9 @@ impl Connection {
             }
         }
         let had_read_ahead = self.reads_ahead();
-        let has_other_limit = self.review_read_ahead(shared) || had_read_ahead != self.reads_ahead();
+        let limit_before = self.input_limit;
+        let has_other_limit =
+            self.review_read_ahead(shared) || had_read_ahead != self.reads_ahead() || limit_before < self.input_limit;
         let is_overdue = |since: Instant| since + shared.config.io_timeout <= shared.now;
         // A client that is still sending its pipeline is not expected to read.
         let is_sending = (self.reads_ahead() || self.owes_errors()) && !is_overdue(self.received_at);
@@ -760,7 +767,7 @@ impl Connection {
             }
             let len = reply.body.len();
             if len >= LONG_REPLY_BYTES && !self.admits_reply(len, shared) {
-                self.await_memory(Need::Reply, len, shared);
+                self.await_memory();
                 return self.repeat(seq, request, false, shared);
             }
             if self.pipeline.blocker(entry).is_some() {

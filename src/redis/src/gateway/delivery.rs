@@ -1,15 +1,15 @@
 //! Gives messages and keyspace events to the subscribers of one core, in slices, so that no burst holds up the core's other work.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::rc::Rc;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 
 use super::Gateway;
+use super::connection::Connection;
 use super::messages::backlog::Chunk;
 use super::messages::registry::{Match, Offer, Reach, Source};
 use crate::message::Message;
-use crate::scheduler::ConnectionId;
 use crate::value::{Protocol, put_bulk, put_length};
 
 /// The work after which a turn offers no further message, in steps of matching. Events have as much again.
@@ -131,30 +131,16 @@ impl Gateway {
     /// Closes the subscribers that are furthest behind, of the identity that is furthest behind, while all backlogs together hold too much.
     pub(super) fn bound_backlogs(&mut self) {
         let limit = self.shared.pressure.tolerated_bytes / 2;
-        if self.shared.messages.registry().held().get() <= limit {
+        let is_over = |gateway: &Self| gateway.shared.messages.registry().held().get() > limit;
+        if !is_over(self) {
             return;
         }
-        let mut identities = BTreeMap::<Option<Rc<str>>, (usize, Vec<(usize, ConnectionId)>)>::new();
-        for (id, connection) in self
-            .connections
-            .iter()
-            .filter(|(_, connection)| connection.message_bytes() > 0)
+        // Subscribers share their messages, so it is not known what closing one frees.
+        let mut victims = self.victims(usize::MAX, Connection::message_bytes).into_iter();
+        while is_over(self)
+            && let Some(id) = victims.next()
         {
-            let (total, behind) = identities.entry(connection.client.identity.clone()).or_default();
-            *total += connection.message_bytes();
-            behind.push((connection.message_bytes(), id));
-        }
-        for (_, behind) in identities.values_mut() {
-            behind.sort_unstable();
-        }
-        while self.shared.messages.registry().held().get() > limit
-            && let Some((total, behind)) = identities.values_mut().max_by_key(|(total, _)| *total)
-            && let Some((len, id)) = behind.pop()
-        {
-            *total -= len;
-            self.connections[id].abort();
-            self.shared.counters.overloading += 1;
-            self.touch(id);
+            self.close_for_memory(id);
         }
     }
 

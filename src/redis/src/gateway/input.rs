@@ -105,6 +105,17 @@ impl Input {
         Self { bytes, parsed: 0 }
     }
 
+    /// Frees the memory that it does not use, if that is more than it uses and than `kept_bytes`.
+    #[inline]
+    pub(super) fn trim(&mut self, kept_bytes: usize) {
+        if self.bytes.capacity() > kept_bytes.max(2 * self.rest().len()) && self.rest().len() <= BACKLOG_BYTES {
+            *self = Self {
+                bytes: self.rest().to_vec(),
+                parsed: 0,
+            };
+        }
+    }
+
     /// Frees the memory that an idle connection does not need.
     pub(super) fn shrink(&mut self) {
         self.bytes.shrink_to_fit();

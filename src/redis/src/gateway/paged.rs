@@ -14,7 +14,7 @@ impl Gateway {
         if self.take_value(head, len, |out| put_long_bulk(out, value)) {
             return true;
         }
-        if self.drop_value(head, len) {
+        if self.drop_value(head) {
             return false;
         }
         let mut body = Vec::new();
@@ -22,14 +22,14 @@ impl Gateway {
         self.keeps(&Reply { body: &body, ..*head })
     }
 
-    /// Has a read repeated later without copying its string of `len` bytes, if there is no room for that. Returns whether it has.
-    fn drop_value(&mut self, head: &Reply<'_>, len: usize) -> bool {
+    /// Has a read repeated later without copying its string, if there is no room for that. Returns whether it has.
+    fn drop_value(&mut self, head: &Reply<'_>) -> bool {
         if (head.opcode, head.meta.status) == (Opcode::Get.code(), Status::Ok.code())
             && let (Carrier::Redis(id), Owner::Entry(seq)) = self.shared.scheduler.owner_of(head)
             && self.connections[id].drops_value(seq, head, &self.shared)
         {
             let call = self.shared.scheduler.end_read(head);
-            self.connections[id].drop_value(seq, call.request, len, &mut self.shared);
+            self.connections[id].drop_value(seq, call.request, &mut self.shared);
             self.touch(id);
             return true;
         }

@@ -31,6 +31,9 @@ const BUCKETS: usize = 128;
 /// Memory for replies that is kept when it is not used, in bytes.
 pub(super) const KEPT_BYTES: usize = 32 << 10;
 
+/// The memory of a command on its way beside its bytes: its entry in a list that doubles, and the records of the scheduler and the node.
+const ENTRY_BYTES: usize = 2 * size_of::<Entry>() + 128;
+
 /// Gives up a buffer's capacity beyond `kept_bytes`. An empty one is replaced, because the allocator would copy its unused bytes.
 #[inline]
 pub(super) fn trim(buffer: &mut Vec<u8>, kept_bytes: usize) {
@@ -221,6 +224,7 @@ impl Pipeline {
         self.first..self.first + self.entries.len() as u64
     }
 
+    /// The memory of its entries and their requests, in bytes.
     pub(super) fn request_bytes(&self) -> usize {
         self.request_bytes
     }
@@ -258,7 +262,7 @@ impl Pipeline {
             }
             candidate = earlier.in_bucket;
         }
-        self.request_bytes += entry.size as usize;
+        self.request_bytes += entry.size as usize + ENTRY_BYTES;
         self.entries.push_back(entry);
     }
 
@@ -347,8 +351,8 @@ impl Pipeline {
     /// Removes a mark that is the first entry. Returns whether the first entries are the parts of a gather.
     pub(super) fn begin_gathering(&mut self) -> bool {
         if !self.is_gathering && matches!(self.entries.front(), Some(Entry { state: State::Mark, .. })) {
-            self.entries.pop_front();
-            (self.first, self.is_gathering) = (self.first + 1, true);
+            self.pop();
+            self.is_gathering = true;
         }
         self.is_gathering
     }
@@ -375,8 +379,8 @@ impl Pipeline {
             return None;
         };
         let reply = reply.clone();
-        self.entries.pop_front();
-        (self.first, self.parked_live) = (self.first + 1, self.parked_live - reply.len());
+        self.pop();
+        self.parked_live -= reply.len();
         Some(&self.parked[reply])
     }
 
@@ -470,8 +474,7 @@ impl Pipeline {
         {
             take(&mut self.output, &self.parked[reply.clone()]);
             self.parked_live -= reply.len();
-            self.entries.pop_front();
-            self.first += 1;
+            self.pop();
         }
     }
 
@@ -511,12 +514,17 @@ impl Pipeline {
         (self.parked_live, self.request_bytes) = (0, 0);
     }
 
-    /// Frees the buffers that hold no reply.
-    pub(super) fn free_empty_buffers(&mut self) {
+    /// Frees the buffers that are empty and larger than `kept_bytes`.
+    #[inline]
+    pub(super) fn free_empty_buffers(&mut self, kept_bytes: usize) {
         for buffer in [&mut self.parked, &mut self.output] {
-            if buffer.is_empty() {
+            if buffer.capacity() > kept_bytes && buffer.is_empty() {
                 *buffer = Vec::new();
             }
+        }
+        if self.entries.capacity() * size_of::<Entry>() > kept_bytes && self.entries.is_empty() {
+            self.entries = VecDeque::new();
+            self.order.shrink();
         }
     }
 
@@ -528,9 +536,18 @@ impl Pipeline {
         self.output.shrink_to_fit();
     }
 
+    /// Removes the first entry, whose request counts no more.
+    #[inline]
+    fn pop(&mut self) {
+        self.entries.pop_front();
+        self.first += 1;
+        self.request_bytes -= ENTRY_BYTES;
+    }
+
     /// Adds an entry that is in no slot's list.
     fn push_unlisted(&mut self, state: State) {
         let render = Render::Command(Shape::Ok);
+        self.request_bytes += ENTRY_BYTES;
         self.entries
             .push_back(Entry::new(state, Class::Write, render, Place::new(NO_SLOT, 0)));
     }

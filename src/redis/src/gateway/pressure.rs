@@ -1,30 +1,32 @@
-//! Keeps a core's Redis connections within its share of the node's memory.
+//! The limits that keep a core's Redis connections within its share of the node's memory.
 //!
 //! | the pool | what happens |
 //! |---|---|
-//! | shrinks | Each connection's limits for unread replies and unanswered commands shrink with it, so those that hold the most wait. |
-//! | is empty | Long replies [wait](super::waiters), and the identity that holds the most sends one long command at a time. |
+//! | shrinks | The [portion](Portion) that a connection receives and keeps without a grant shrinks with it, and so do its limits for unread replies and unanswered commands. |
+//! | is empty | Long replies and input beyond the portion [wait for their turn](super::arbitration). |
 //! | keeps one waiting | Connections that hold memory and make no progress are closed. |
-//! | is overdrawn | That identity loses its largest connections. |
+//! | is overdrawn | The identity that holds the most loses its largest connections. |
 //!
-//! The connections also have a cap. From half of it, or of what the pool admits, long commands [wait for their turn](super::uploads). Commands that make progress
-//! may exceed it as far as the pool allows, because each connection is read from once before its command is known.
+//! The connections also have a cap, from half of which long commands need a grant. Commands that make progress may exceed it as far as
+//! the pool allows.
 
-use std::collections::BTreeSet;
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use super::Gateway;
-use super::uploads::Uploads;
-use super::waiters::{Need, ReplyRoom, STALL_TIMEOUT, Waiters};
+use generation_proto::arbiter::{Arbiter, Class, Decision, Holder, Identity, Request};
+
+use super::room::{LEAST_BYTES, Portion, Room};
+use super::{COMMANDS_PER_TURN, Gateway};
 use crate::rows::{COPIES, LEAST_ROOM_BYTES};
 use crate::scheduler::ConnectionId;
 
-/// What all connections together may hold however empty the pool is.
-const LEAST_BYTES: usize = 4 << 20;
+/// What one connection may hold before its commands wait, however empty the pool is, and the same while many hold that much.
+pub(super) const LEAST_CONNECTION_BYTES: usize = 16 << 10;
+const LEAST_SHARED_BYTES: usize = 512;
 
-/// What one connection may hold before its commands wait, however empty the pool is.
-const LEAST_CONNECTION_BYTES: usize = 16 << 10;
+/// The commands that a turn may start however empty the pool is.
+const LEAST_COMMANDS_PER_TURN: usize = 256;
 
 /// Bytes of unanswered commands at which a connection's next ones wait.
 const REQUEST_BYTES: usize = 4 << 20;
@@ -42,12 +44,11 @@ pub(super) const ARGUMENT_BYTES: usize = 128;
 /// A reply from this length on needs room in the pool.
 pub(super) const LONG_REPLY_BYTES: usize = 4 << 10;
 
-/// A connection with this many bytes of an incomplete command waits while the pool is empty.
-pub(super) const LONG_COMMAND_BYTES: usize = 32 << 10;
+/// A connection with this many bytes of an incomplete command needs a grant while all together hold half of what they may.
+const LONG_COMMAND_BYTES: usize = 32 << 10;
 
-/// How soon waiting connections want another reading, and how often the connections are ranked.
+/// How soon waiting connections want another reading.
 const RETRY: Duration = Duration::from_millis(5);
-const RANKING_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What a core's connections may hold, by a reading of its pool.
 #[derive(Debug, Clone, Copy)]
@@ -64,6 +65,7 @@ pub struct Memory {
 
 /// The memory limits of a core's connections, and their shared pool.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(super) struct Pressure {
     /// Bytes of unread replies, and of unanswered commands, at which a connection waits.
     pub(super) output_bytes: usize,
@@ -72,6 +74,9 @@ pub(super) struct Pressure {
     pooled_output_bytes: usize,
     /// The arguments that one command may have.
     pub(super) arguments: usize,
+    pub(super) portion: Portion,
+    /// The commands that a turn starts fewer, because short replies ask for no room.
+    pub(super) forgone_commands: usize,
     /// Bytes of all connections up to which they take more, by the last reading.
     admitted_bytes: usize,
     /// Bytes that may be [read ahead](super::read_ahead) until the next tick.
@@ -79,14 +84,15 @@ pub(super) struct Pressure {
     /// Bytes of all connections that their cap and the pool allow.
     pub(super) tolerated_bytes: usize,
     /// Bytes of all connections that the pool alone allows.
-    pool_bytes: usize,
-    /// Bytes of all connections above which they are examined, and the largest may be closed.
+    pub(super) pool_bytes: usize,
+    /// Bytes of all connections above which the largest may be closed.
     pub(super) closing_bytes: usize,
+    /// Bytes of all connections from which they are reviewed after each turn. It is 0 while one has a claim.
+    pub(super) review_bytes: usize,
     /// The connections hold more than half of what they may.
     pub(super) is_congested: bool,
-    /// Long commands may have to wait, or some have a grant.
-    pub(super) paces_uploads: bool,
-    pub(super) uploads: Uploads,
+    /// Connections may have to ask for their input and to free their buffers, or some have a claim.
+    pub(super) is_pacing: bool,
     /// What the whole node had free at the last reading.
     pub(super) node_free_bytes: usize,
     /// The most that it could free.
@@ -97,18 +103,15 @@ pub(super) struct Pressure {
     demand_bytes: usize,
     /// Bytes of all connections from which they are congested.
     congested_bytes: usize,
-    /// While the pool is empty: a ranking of the identities.
-    shortage: Option<Shortage>,
-    /// The connection that goes on with its long command meanwhile.
-    uploader: Option<ConnectionId>,
-    pub(super) waiters: Waiters,
-    next_ranking: Option<Instant>,
-}
-
-#[derive(Debug)]
-struct Shortage {
-    /// The identity that holds the most. `None` stands for the clients without one.
-    heaviest: Option<Rc<str>>,
+    /// The pool was empty at the last reading.
+    is_short: bool,
+    pub(super) room: Room,
+    pub(super) arbiter: Rc<RefCell<Arbiter>>,
+    /// The number by which the arbiter knows this gateway.
+    pub(super) frontend: u8,
+    /// A connection may wait, or have a grant or the overdraft.
+    pub(super) has_claims: bool,
+    has_waiters: bool,
 }
 
 impl Pressure {
@@ -118,23 +121,27 @@ impl Pressure {
             request_bytes: REQUEST_BYTES,
             pooled_output_bytes: max_output_bytes,
             arguments: MAX_ARGUMENTS,
+            portion: Portion::FULL,
+            forgone_commands: 0,
             admitted_bytes: usize::MAX,
             spare_bytes: 0,
             tolerated_bytes: buffer_bytes,
             pool_bytes: buffer_bytes,
             closing_bytes: buffer_bytes,
+            review_bytes: buffer_bytes,
             is_congested: false,
-            paces_uploads: false,
-            uploads: Uploads::default(),
+            is_pacing: false,
             node_free_bytes: usize::MAX,
             node_possible_bytes: 0,
             has_refused: false,
             demand_bytes: 0,
-            congested_bytes: usize::MAX,
-            shortage: None,
-            uploader: None,
-            waiters: Waiters::default(),
-            next_ranking: None,
+            congested_bytes: buffer_bytes / 2,
+            is_short: false,
+            room: Room::new(buffer_bytes),
+            arbiter: Rc::default(),
+            frontend: 0,
+            has_claims: false,
+            has_waiters: false,
         }
     }
 
@@ -142,17 +149,37 @@ impl Pressure {
     /// is closed.
     #[inline]
     pub(super) fn follow_buffers(&mut self, buffered_bytes: usize) {
+        self.room.held_bytes = buffered_bytes;
         self.output_bytes = self.pooled_output_bytes;
-        self.is_congested = buffered_bytes > self.congested_bytes.min(self.tolerated_bytes / 2);
+        self.is_congested = buffered_bytes > self.congested_bytes;
         if self.is_congested {
-            (self.output_bytes, self.paces_uploads) = (self.output_bytes.min(CONGESTED_OUTPUT_BYTES), true);
+            self.output_bytes = self.output_bytes.min(CONGESTED_OUTPUT_BYTES);
+            self.is_pacing = true;
         }
     }
 
-    /// Grants the long commands whose turn has come, and sets timers that wake their connections.
-    pub(super) fn grant_uploads(&mut self, now: Instant, timers: &mut BTreeSet<(Instant, ConnectionId)>) {
-        self.uploads
-            .grant(self.tolerated_bytes / 8, now, |id| _ = timers.insert((now, id)));
+    /// Derives what the paths of short requests compare with.
+    pub(super) fn follow_arbiter(&mut self) {
+        let arbiter = self.arbiter.borrow();
+        self.has_claims = arbiter.has_claims(self.frontend);
+        self.has_waiters = arbiter.has_waiters();
+        self.review_bytes = if self.has_claims { 0 } else { self.closing_bytes };
+        self.is_pacing = self.has_claims || self.is_congested || self.is_rationed();
+    }
+
+    /// Whether the pool lacks the room for a full portion of each connection.
+    #[inline]
+    pub(super) const fn is_rationed(&self) -> bool {
+        self.portion.receive_bytes < Portion::FULL.receive_bytes
+    }
+
+    /// The bytes of an incomplete command from which its rest needs a grant.
+    pub(super) fn upload_bytes(&self) -> usize {
+        if self.is_congested || self.is_rationed() {
+            self.portion.receive_bytes.min(LONG_COMMAND_BYTES)
+        } else {
+            usize::MAX
+        }
     }
 
     /// The longest reply that the node has memory to put together, of which `held_bytes` have come.
@@ -173,54 +200,56 @@ impl Pressure {
         taken
     }
 
-    /// Whether long commands may have to wait.
+    /// Whether the pool is empty.
     #[inline]
     pub(super) const fn is_short(&self) -> bool {
-        self.shortage.is_some()
+        self.is_short
     }
 
-    /// Takes room for a long reply, if there is any.
-    pub(super) fn admits_reply(&mut self, identity: Option<&str>, id: ConnectionId, len: usize) -> bool {
-        let is_light = self.is_light(identity);
-        self.waiters.admits(id, len, is_light)
+    pub(super) const fn holder(&self, id: ConnectionId) -> Holder {
+        Holder {
+            frontend: self.frontend,
+            number: id as u64,
+        }
     }
 
-    /// Whether a connection may go on with a long command.
-    pub(super) fn admits_upload(&mut self, identity: Option<&str>, id: ConnectionId) -> bool {
-        !self.is_heaviest(identity) || *self.uploader.get_or_insert(id) == id
+    /// Asks the arbiter for room. Returns whether the connection goes on. Otherwise it waits until it is resumed.
+    #[cold]
+    pub(super) fn request(
+        &mut self,
+        id: ConnectionId,
+        identity: Identity,
+        class: Class,
+        bytes: usize,
+        now: Instant,
+    ) -> bool {
+        let request = Request {
+            holder: self.holder(id),
+            identity,
+            class,
+            bytes,
+        };
+        let decision = self.arbiter.borrow_mut().request(request, &mut self.room, now);
+        self.follow_arbiter();
+        decision != Decision::Wait
     }
 
-    /// Notes that a connection is in no long command.
-    pub(super) fn end_upload(&mut self, id: ConnectionId) {
-        self.uploader.take_if(|uploader| *uploader == id);
-    }
-
-    /// Forgets a connection that was `waiting` or not.
-    pub(super) fn forget(&mut self, id: ConnectionId, is_waiting: bool) {
-        self.end_upload(id);
-        self.uploads.remove(id);
-        self.waiters.remove(id, is_waiting);
+    /// Ends a connection's claim. What it was granted counts as held until the connections are counted again.
+    pub(super) fn release(&mut self, id: ConnectionId, class: Class) {
+        if self.has_claims {
+            self.room.held_bytes += self.arbiter.borrow_mut().release(self.holder(id), class);
+        }
     }
 
     /// When the core should read its pool again, at the latest.
     #[inline]
     pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
-        self.waiters.oldest().map(|_| now + RETRY)
+        self.has_waiters.then(|| now + RETRY)
     }
 
     /// Notes that a command waits for so many bytes of free memory.
     pub(super) fn note_demand(&mut self, bytes: usize) {
         self.demand_bytes = self.demand_bytes.max(bytes);
-    }
-
-    /// Whether the pool is short because of another identity.
-    fn is_light(&self, identity: Option<&str>) -> bool {
-        self.is_short() && !self.is_heaviest(identity)
-    }
-
-    fn is_heaviest(&self, identity: Option<&str>) -> bool {
-        let shortage = self.shortage.as_ref();
-        shortage.is_some_and(|shortage| shortage.heaviest.as_deref() == identity)
     }
 }
 
@@ -228,6 +257,17 @@ impl Gateway {
     /// The bytes that all connections hold.
     pub const fn buffered_bytes(&self) -> usize {
         self.buffered
+    }
+
+    /// The memory that each socket may take without a grant.
+    pub const fn portion(&self) -> Portion {
+        self.shared.pressure.portion
+    }
+
+    /// Whether that is less than usual.
+    #[inline]
+    pub const fn is_rationed(&self) -> bool {
+        self.shared.pressure.is_rationed()
     }
 
     /// The most free memory that a command has waited for since the last call, in bytes.
@@ -242,140 +282,38 @@ impl Gateway {
 
     /// Follows a reading of the core's pool. A gateway that gets none has only its configured limits.
     pub fn follow_pool(&mut self, memory: Memory) {
-        let now = self.shared.now;
+        let cap = self.shared.node.buffer_bytes;
         let pressure = &mut self.shared.pressure;
         let admitted = memory.admitted_bytes.max(LEAST_BYTES);
         let room = admitted.saturating_sub(self.buffered);
-        let each = (room / 2).max(LEAST_CONNECTION_BYTES);
+        let active = self.ticked.len().max(1);
+        let each = if room == 0 && self.buffered > LEAST_BYTES + active * Portion::LEAST.receive_bytes {
+            (LEAST_BYTES / 2 / active).clamp(LEAST_SHARED_BYTES, LEAST_CONNECTION_BYTES)
+        } else {
+            (room / 2).max(LEAST_CONNECTION_BYTES)
+        };
         pressure.pooled_output_bytes = each.min(self.shared.config.max_output_bytes);
-        pressure.arguments = (memory.node_free_bytes / ARGUMENT_BYTES).clamp(LEAST_ARGUMENTS, MAX_ARGUMENTS);
-        pressure.admitted_bytes = memory.admitted_bytes;
         pressure.request_bytes = each.min(REQUEST_BYTES);
+        pressure.arguments = (memory.node_free_bytes / ARGUMENT_BYTES).clamp(LEAST_ARGUMENTS, MAX_ARGUMENTS);
+        pressure.portion = Portion::of(room, self.connections.len() - self.natives);
+        pressure.forgone_commands = if pressure.is_rationed() {
+            COMMANDS_PER_TURN.saturating_sub((room / 2 / LONG_REPLY_BYTES).max(LEAST_COMMANDS_PER_TURN))
+        } else {
+            0
+        };
+        pressure.admitted_bytes = memory.admitted_bytes;
         // One client may always send and read the longest value.
         let least = LEAST_BYTES + 2 * self.shared.context.limits.max_value_len;
         pressure.pool_bytes = memory.tolerated_bytes.max(least);
-        pressure.tolerated_bytes = pressure.pool_bytes.min(self.shared.node.buffer_bytes);
+        pressure.tolerated_bytes = pressure.pool_bytes.min(cap);
         pressure.closing_bytes = pressure.tolerated_bytes;
-        (pressure.congested_bytes, pressure.node_free_bytes) = (admitted / 2, memory.node_free_bytes);
+        pressure.congested_bytes = admitted.min(pressure.tolerated_bytes) / 2;
+        pressure.node_free_bytes = memory.node_free_bytes;
         pressure.node_possible_bytes = memory.node_possible_bytes;
+        pressure.is_short = room == 0 || (pressure.has_waiters && room < LEAST_BYTES);
+        pressure.room = Room::within(cap, admitted, memory.tolerated_bytes);
         pressure.follow_buffers(self.buffered);
-
-        let is_ranking_due = pressure.next_ranking.is_none_or(|next| next <= now);
-        let oldest = pressure.waiters.oldest();
-        let is_overdue = oldest.is_some_and(|oldest| oldest.since + STALL_TIMEOUT <= now);
-        if room >= oldest.map_or(1, |oldest| oldest.len_bytes) {
-            (pressure.shortage, pressure.uploader) = (None, None);
-        } else if is_ranking_due || !pressure.is_short() {
-            let heaviest = self
-                .heaviest()
-                .and_then(|id| self.connections[id].client.identity.clone());
-            self.shared.pressure.shortage = Some(Shortage { heaviest });
-            self.shared.pressure.paces_uploads = true;
-        }
-        if is_ranking_due {
-            self.shared.pressure.next_ranking = Some(now + RANKING_INTERVAL);
-            if is_overdue {
-                self.close_stalled();
-            }
-        }
-        let tolerated = memory.tolerated_bytes.max(admitted + LEAST_BYTES / 2);
-        self.resume_waiters(ReplyRoom {
-            common: room,
-            // Replies take up to twice what they count.
-            preferred: (admitted + (tolerated - admitted) / 4).saturating_sub(self.buffered),
-            overdraft: if self.buffered <= LEAST_BYTES {
-                usize::MAX
-            } else {
-                tolerated.saturating_sub(self.buffered)
-            },
-        });
-    }
-
-    /// Gives the grants of long commands that make no progress to the next ones.
-    pub(super) fn tick_uploads(&mut self) {
-        let now = self.shared.now;
-        let pressure = &mut self.shared.pressure;
-        pressure.uploads.expire(now, |id| self.connections[id].silent_since());
-        pressure.grant_uploads(now, &mut self.shared.timers);
-        // A connection whose grant has expired unseen still has to notice that.
-        let is_waking = self.shared.timers.first().is_some_and(|(at, _)| *at <= now);
-        pressure.paces_uploads &=
-            pressure.is_congested || pressure.is_short() || !pressure.uploads.is_empty() || is_waking;
-    }
-
-    /// Closes a connection of the identity that holds the most, if all together hold too much. A stalled one goes first.
-    #[cold]
-    pub(super) fn bound_buffers(&mut self) {
-        let now = self.shared.now;
-        let pressure = &mut self.shared.pressure;
-        let passing: usize = self
-            .connections
-            .iter()
-            .map(|(_, connection)| connection.passing_bytes(now))
-            .sum();
-        pressure.closing_bytes = pressure.pool_bytes.min(pressure.tolerated_bytes + passing);
-        if self.buffered > pressure.closing_bytes
-            && let Some(id) = self.heaviest()
-        {
-            // Each connection is read from once before its command is known, so these commands could not be made to wait.
-            if passing > self.shared.pressure.pool_bytes / 2 {
-                self.shared.pressure.note_demand(passing);
-            }
-            self.connections[id].abort();
-            self.shared.counters.overloading += 1;
-            self.touch(id);
-        }
-    }
-
-    /// Lets the oldest waiters go on as far as the room lasts, and those whom the shortage does not concern.
-    fn resume_waiters(&mut self, room: ReplyRoom) {
-        let now = self.shared.now;
-        let mut upload_bytes = room.common;
-        let mut is_upload_taken = self.shared.pressure.uploader.is_some();
-        let has_unsent = |id: ConnectionId| {
-            let connection = &self.connections[id];
-            connection.unsent() > 0 || !connection.client.gathers.is_empty()
-        };
-        for waiter in self.shared.pressure.waiters.renew(room, now, has_unsent) {
-            let connection = &mut self.connections[waiter.id];
-            let pressure = &mut self.shared.pressure;
-            let is_light = pressure.is_light(connection.client.identity.as_deref());
-            let goes_on = if connection.is_ended() {
-                true
-            } else if waiter.need == Need::Upload {
-                let fits = waiter.len_bytes <= upload_bytes;
-                upload_bytes = upload_bytes.saturating_sub(waiter.len_bytes);
-                fits || is_light || !std::mem::replace(&mut is_upload_taken, true)
-            } else {
-                // A connection with unread replies waits for its client, and could not use a grant.
-                connection.unsent() > pressure.output_bytes || pressure.waiters.grant(waiter, is_light, now)
-            };
-            if goes_on {
-                connection.resume(now);
-                self.touch(waiter.id);
-            } else {
-                pressure.waiters.push(waiter);
-            }
-        }
-    }
-
-    /// Closes the largest connections that make no progress, until a quarter of all buffers is free.
-    #[cold]
-    fn close_stalled(&mut self) {
-        let stalled = self
-            .connections
-            .iter()
-            .filter(|(_, connection)| connection.is_stalled(self.shared.now));
-        let mut stalled: Vec<_> = stalled.map(|(id, connection)| (connection.accounted, id)).collect();
-        stalled.sort_unstable();
-        let mut wanted = self.buffered / 4;
-        while wanted > 0
-            && let Some((held, id)) = stalled.pop().filter(|(held, _)| *held > LEAST_CONNECTION_BYTES)
-        {
-            wanted = wanted.saturating_sub(held);
-            self.connections[id].abort();
-            self.shared.counters.overloading += 1;
-            self.touch(id);
-        }
+        self.survey();
+        self.resume_waiters();
     }
 }

@@ -19,12 +19,6 @@ use self::ring::TcpRing;
 use crate::backend::Backend;
 use crate::net::buffers;
 
-/// Most bytes of one receive.
-const MAX_BUFFER_BYTES: usize = 64 << 10;
-
-/// Memory for sends that a socket keeps between them, in bytes.
-const KEPT_BYTES: usize = 32 << 10;
-
 /// The silence after which a peer is probed, so that the connections of dead hosts end.
 const KEEPALIVE: Duration = Duration::from_mins(5);
 

@@ -96,6 +96,7 @@ impl Socket {
         let Some(session) = tls.accept(&mut bytes)? else {
             return Ok(false);
         };
+        let mut has_decrypted = false;
         while !bytes.is_empty() && session.read_tls(&mut bytes)? > 0 {
             let state = match session.process_new_packets() {
                 Ok(state) => state,
@@ -106,10 +107,14 @@ impl Socket {
                 let len = plain.len();
                 gateway.received(connection, plain);
                 reader.consume(len);
+                has_decrypted = true;
             }
             if state.peer_has_closed() {
                 gateway.ended(connection, false);
             }
+        }
+        if has_decrypted && gateway.is_rationed() {
+            tls.shrink();
         }
         Ok(was_handshaking && !tls.is_handshaking())
     }

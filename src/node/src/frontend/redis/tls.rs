@@ -79,6 +79,19 @@ impl Tls {
         Ok(())
     }
 
+    /// Frees the memory that a long record has left. rustls does so only at the start of a read.
+    pub(super) fn shrink(&mut self) {
+        struct Blocked;
+        impl io::Read for Blocked {
+            fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+                Err(io::ErrorKind::WouldBlock.into())
+            }
+        }
+        if let Self::Session(session) = self {
+            let _ = session.read_tls(&mut Blocked);
+        }
+    }
+
     /// Encrypts plaintext. Without a session that can only be the reason for closing the connection, which cannot reach the client.
     pub(super) fn write(&mut self, plaintext: &[u8]) {
         if let Self::Session(session) = self {

@@ -15,7 +15,6 @@ use crate::gateway::chain;
 use crate::gateway::oversized::unit_of;
 use crate::gateway::pipeline::{Class, Entry, State};
 use crate::gateway::shared::Shared;
-use crate::gateway::waiters::Need;
 use crate::plan::{Place, is_too_large};
 use crate::scheduler::{Ending, Invocation, MAX_MEMBER_BYTES, Numbering, ReplyTo, UnitOutcome, outcomes};
 use crate::value::Error;
@@ -236,7 +235,7 @@ impl Connection {
             if self.admits_reply(bytes.len(), shared) {
                 return outcome;
             }
-            self.await_memory(Need::Reply, bytes.len(), shared);
+            self.await_memory();
         }
         UnitOutcome::NotRun
     }

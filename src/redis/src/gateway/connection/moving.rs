@@ -1,6 +1,7 @@
 //! A connection as a move to another core sees it.
 
 use super::Connection;
+use super::memory::Upload;
 use crate::value::Protocol;
 
 impl Connection {
@@ -11,7 +12,11 @@ impl Connection {
     }
 
     pub(in crate::gateway) fn is_movable(&self) -> bool {
-        self.is_at_rest() && self.input.is_empty() && !self.awaits_memory && self.client.has_only_settings()
+        self.is_at_rest()
+            && self.input.is_empty()
+            && !self.is_paused()
+            && self.upload == Upload::None
+            && self.client.has_only_settings()
     }
 
     pub(in crate::gateway) const fn set_protocol(&mut self, protocol: Protocol) {

@@ -8,7 +8,6 @@ use crate::gateway::pipeline::{Class, State};
 use crate::gateway::pressure::LONG_REPLY_BYTES;
 use crate::gateway::render::Render;
 use crate::gateway::shared::Shared;
-use crate::gateway::waiters::Need;
 use crate::plan::Shape;
 use crate::scheduler::{Ending, Owner};
 
@@ -56,11 +55,11 @@ impl Connection {
             && (!self.has_room_for_read(seq, shared) || self.awaits_memory || self.is_answered_by_value(seq, head))
     }
 
-    /// Ends the call of an entry whose string of `len` bytes it [drops](Self::drops_value).
-    pub(in crate::gateway) fn drop_value(&mut self, seq: u64, request: Submission, len: usize, shared: &mut Shared) {
+    /// Ends the call of an entry whose string it [drops](Self::drops_value).
+    pub(in crate::gateway) fn drop_value(&mut self, seq: u64, request: Submission, shared: &mut Shared) {
         self.pending -= 1;
         if self.has_room_for_read(seq, shared) {
-            self.await_memory(Need::Reply, len, shared);
+            self.await_memory();
         }
         self.repeat(seq, request, false, shared);
     }

@@ -27,7 +27,7 @@ impl Connection {
             self.input_limit = if is_held {
                 shared.pressure.request_bytes.max(BACKLOG_BYTES)
             } else {
-                BACKLOG_BYTES
+                self.backlog_limit(shared)
             };
             return false;
         }

@@ -20,6 +20,7 @@ use crate::gateway::barrier::Barrier;
 use crate::gateway::introspection::clients::Interruption;
 use crate::gateway::parts::{self, Parts, Source};
 use crate::gateway::pipeline::{NO_SLOT, State};
+use crate::gateway::pressure::LEAST_CONNECTION_BYTES;
 use crate::gateway::shared::Shared;
 use crate::gateway::{queries, transfer};
 use crate::scheduler::{Ending, Owner};
@@ -116,7 +117,7 @@ impl Connection {
             self.intake.take_turn(self.client.id, shared);
             (parts.take_whole(), usize::MAX)
         } else {
-            let max_bytes = shared.pressure.output_bytes;
+            let max_bytes = shared.pressure.output_bytes.max(LEAST_CONNECTION_BYTES);
             (has_room.then(|| parts.take(max_bytes)).flatten(), max_bytes)
         };
         if let Some(request) = parts.request((entry.slot != NO_SLOT).then_some(entry.slot), max_bytes, shared) {

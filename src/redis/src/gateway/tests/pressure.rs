@@ -1,5 +1,6 @@
 //! Connections of two identities on a core whose pool is empty.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use generation_proto::Status;
@@ -64,12 +65,12 @@ fn wait_for_long_replies(mut core: Core) {
     let hogs: Vec<_> = (0..8).map(|_| open(&mut core, "greedy", b"GET k\n")).collect();
     serve_without_sending(&mut core);
     read_pool(&mut core, 0);
+    // The first one gets the overdraft, and stalls too.
     let late = open(&mut core, "greedy", b"GET k\n");
     let other = open(&mut core, "modest", b"GET k\n");
-    // The first waiter gets the overdraft, and stalls too.
     let later = open(&mut core, "greedy", b"GET k\n");
     serve_without_sending(&mut core);
-    assert_eq!((&*core.outputs[late], &*core.outputs[other]), ("", "#"));
+    assert_eq!((&*core.outputs[later], &*core.outputs[other]), ("", "#"));
     core.gateway.sent(other, 0);
     assert!(core.gateway.next_deadline().is_some());
     assert!(hogs.iter().all(|id| core.gateway.state(*id) == State::Reading));
@@ -117,6 +118,8 @@ fn a_client_that_has_gone_waits_no_longer() {
     }
     serve_without_sending(&mut core);
     read_pool(&mut core, 0);
+    // This one gets the overdraft.
+    open(&mut core, "readers", b"GET k\n");
     let gone = open(&mut core, "readers", b"GET k\n");
     serve_without_sending(&mut core);
     assert_eq!(core.gateway.state(gone), State::Full);
@@ -191,6 +194,49 @@ fn a_burst_of_long_commands_waits_and_keeps_its_connections() {
     assert!(burst(24, MIB, 2) <= 8 * MIB);
     // Their first pieces alone exceed the cap.
     assert!(burst(150, 300 << 10, 0) <= 24 * MIB);
+}
+
+/// Has 1,000 clients of a core with an empty pool send `input` at once, of which their sockets pass on what each may take. The shard
+/// answers a few requests in each turn. Returns the most that the connections have held, and their outputs.
+fn crowd(input: &[u8]) -> (usize, Vec<String>) {
+    let mut core = core();
+    let mut unsent: Vec<_> = (0..1_000).map(|_| (open(&mut core, "crowd", b""), input)).collect();
+    let mut requests = VecDeque::new();
+    let mut peak = 0;
+    while !unsent.is_empty() || core.gateway.buffered_bytes() > 0 {
+        read_pool(&mut core, 0);
+        unsent.retain_mut(|(id, rest)| {
+            let most_bytes = match core.gateway.state(*id) {
+                State::Reading => core.gateway.portion().receive_bytes,
+                State::ReadingBacklog => 64 << 10,
+                _ => return true,
+            };
+            let piece = rest.split_off(..most_bytes.min(rest.len())).unwrap();
+            core.gateway.received(*id, piece);
+            core.gateway.note_backlog(*id, !rest.is_empty());
+            !rest.is_empty()
+        });
+        requests.extend(core.turn());
+        peak = peak.max(core.gateway.buffered_bytes());
+        for frame in requests.drain(..requests.len().min(200)) {
+            core.reply(&answer(&frame, Status::NotFound, 1, b""));
+        }
+        assert_eq!(core.gateway.counters().overloading, 0);
+    }
+    (peak, core.outputs)
+}
+
+#[test]
+fn a_crowd_holds_little_whether_its_commands_are_long_wide_or_pipelined() {
+    let bulk = |len: usize| format!("${len}\r\n{}\r\n", "v".repeat(len));
+    let long = format!("*2\r\n$6\r\nSELECT\r\n{}", bulk(40_000));
+    let wide = format!("*101\r\n$6\r\nSELECT\r\n{}", bulk(1_000).repeat(100));
+    let pipelined = format!("*2\r\n$3\r\nGET\r\n{}", bulk(30)).repeat(50);
+    for (input, replies) in [(long, 1), (wide, 1), (pipelined, 50)] {
+        let (peak, outputs) = crowd(input.as_bytes());
+        assert!(peak <= 10 * MIB, "{peak}");
+        assert!(outputs.iter().all(|output| output.lines().count() == replies));
+    }
 }
 
 #[test]

@@ -13,7 +13,7 @@ use std::io::{self, ErrorKind};
 use std::net::TcpListener;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 
-use generation_env::tcp::{Detached, Event, SocketId, Tcp};
+use generation_env::tcp::{Detached, Event, MAX_RECEIVE_BYTES, Ration, SocketId, Tcp};
 use rustix::buffer::spare_capacity;
 use rustix::event::Timespec;
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
@@ -22,7 +22,7 @@ use rustix::net::{RecvFlags, recv};
 use slab::Slab;
 use socket2::Socket;
 
-use super::{KEPT_BYTES, MAX_BUFFER_BYTES, prepare, send_now, shut_down};
+use super::{prepare, send_now, shut_down};
 use crate::net::buffers::Metered;
 
 /// Events that one system call takes. The kernel keeps further ones for the next.
@@ -77,6 +77,8 @@ struct Connection {
     input: Input,
     /// An [`Event::Received`] is asked for.
     is_asked: bool,
+    /// It is asked for more than the ration.
+    wants_more: bool,
     output: Vec<u8>,
     sent: usize,
     sending: Sending,
@@ -105,6 +107,7 @@ struct Inner {
     asking: Asking,
     events: Vec<epoll::Event>,
     buffer: Box<[u8]>,
+    ration: Ration,
 }
 
 /// See the module.
@@ -124,7 +127,8 @@ impl TcpEpoll {
                 unsent: Vec::new(),
                 asking: Asking::Must,
                 events: Vec::with_capacity(EVENTS),
-                buffer: vec![0; MAX_BUFFER_BYTES].into(),
+                buffer: vec![0; MAX_RECEIVE_BYTES].into(),
+                ration: Ration::FULL,
             }),
         })
     }
@@ -175,9 +179,13 @@ impl Tcp for TcpEpoll {
         };
         for id in inner.due.drain(..) {
             if let Some(connection) = inner.connections.get_mut(id) {
-                let sent = connection.unreported.take();
-                for event in sent.into_iter().chain(connection.receive(&mut inner.buffer)) {
-                    handle(id, event);
+                if let Some(sent) = connection.unreported.take() {
+                    handle(id, sent);
+                }
+                if connection.wants_more || inner.ration.receive_bytes < MAX_RECEIVE_BYTES {
+                    connection.receive_rationed(&mut inner.buffer, inner.ration, &mut |event| handle(id, event));
+                } else if let Some(received) = connection.receive(&mut inner.buffer) {
+                    handle(id, received);
                 }
             }
         }
@@ -192,6 +200,19 @@ impl Tcp for TcpEpoll {
         if !std::mem::replace(&mut connection.is_asked, true) && connection.input != Input::Empty {
             inner.due.push(socket);
         }
+    }
+
+    fn receive_more(&self, socket: SocketId) {
+        let inner = &mut *self.inner.borrow_mut();
+        let connection = &mut inner.connections[socket];
+        connection.is_asked = true;
+        if !std::mem::replace(&mut connection.wants_more, true) {
+            inner.due.push(socket);
+        }
+    }
+
+    fn set_ration(&self, ration: Ration) {
+        self.inner.borrow_mut().ration = ration;
     }
 
     fn send(&self, socket: SocketId, bytes: &mut Vec<u8>) {
@@ -233,7 +254,7 @@ impl Tcp for TcpEpoll {
             let Some(connection) = inner.connections.get_mut(id) else {
                 return false;
             };
-            if let Some(event) = connection.send() {
+            if let Some(event) = connection.send(inner.ration.kept_bytes) {
                 connection.unreported = Some(event);
                 inner.due.push(id);
             }
@@ -323,10 +344,25 @@ impl Connection {
             socket,
             input: Input::Empty,
             is_asked: false,
+            wants_more: false,
             output: Vec::new(),
             sent: 0,
             sending: Sending::No,
             unreported: None,
+        }
+    }
+
+    /// Receives likewise within the ration, or beyond it if that is asked for, and reports the backlog.
+    fn receive_rationed(&mut self, buffer: &mut [u8], ration: Ration, handle: &mut dyn FnMut(Event<'_>)) {
+        let wants_more = std::mem::take(&mut self.wants_more);
+        let most_bytes = if wants_more { buffer.len() } else { ration.receive_bytes };
+        let received = self.receive(&mut buffer[..most_bytes]);
+        let is_full = matches!(received, Some(Event::Received(bytes)) if bytes.len() == most_bytes);
+        if let Some(received) = received {
+            handle(received);
+        }
+        if is_full || wants_more {
+            handle(Event::Backlog(is_full));
         }
     }
 
@@ -356,7 +392,7 @@ impl Connection {
     }
 
     /// Sends once, if a send is queued. It stays queued if some of it is left.
-    fn send(&mut self) -> Option<Event<'static>> {
+    fn send(&mut self, kept_bytes: usize) -> Option<Event<'static>> {
         if self.sending != Sending::Queued {
             return None;
         }
@@ -376,7 +412,7 @@ impl Connection {
                 let left = self.output.len() - self.sent;
                 if left == 0 {
                     self.sending = Sending::No;
-                    if self.output.capacity() > KEPT_BYTES {
+                    if self.output.capacity() > kept_bytes {
                         self.output = Vec::new();
                     }
                 }

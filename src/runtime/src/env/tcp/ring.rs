@@ -2,13 +2,15 @@
 //!
 //! A connection with short requests has a *multishot* receive, which stays armed and fills the core's [`provided`] buffers. One that
 //! fills such a buffer, or finds none free, receives into a buffer of its own, one operation at a time, until its requests are short
-//! again. So do all before Linux 6.0.
+//! again. So do all before Linux 6.0. That buffer grows only up to the [`Ration`]. A backlog beyond the ration is received by a system
+//! call into one buffer of the core, so a connection that turns out to have none takes no memory for it.
 //!
 //! # Invariants
 //! - A socket has at most one receive and one send in flight. Its descriptor and their buffers stay in the slab, untouched, until both
 //!   completions are seen. If the ring is dropped before that, the buffers are leaked.
 //! - What arrives before it is asked for is held in provided buffers, in order, and from [`MAX_HELD`] of them on the receive is
 //!   cancelled. So a paused connection takes no memory beyond those.
+//! - A connection's own buffer is neither replaced nor received into while it holds bytes that are not reported.
 
 mod provided;
 #[cfg(test)]
@@ -18,15 +20,18 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io;
 use std::net::{Shutdown, TcpListener};
+use std::ops::Range;
 use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, FromRawFd as _, OwnedFd};
 
-use generation_env::tcp::{Detached, Event, SocketId, Tcp};
+use generation_env::tcp::{Detached, Event, MAX_RECEIVE_BYTES, Ration, SocketId, Tcp};
 use io_uring::{IoUring, cqueue, opcode, squeue, types};
+use rustix::io::Errno;
+use rustix::net::{RecvFlags, recv};
 use slab::Slab;
 use socket2::Socket;
 
 use self::provided::{Filled, ProvidedBuffers};
-use super::{KEPT_BYTES, MAX_BUFFER_BYTES, prepare, shut_down};
+use super::{prepare, shut_down};
 use crate::net::buffers::Metered;
 
 /// Operations that one system call starts, and completions that the ring holds. The kernel keeps further ones aside.
@@ -38,6 +43,11 @@ const MIN_BUFFER_BYTES: usize = provided::BUFFER_BYTES;
 
 /// Arrivals that a connection may hold before its receive is cancelled.
 const MAX_HELD: usize = 2;
+
+/// The flags of a multishot receive (Linux, `uapi/linux/io_uring.h`). It waits for bytes before it looks for a buffer, so an idle
+/// connection does not get one of its own while the provided ones are taken.
+const RECVSEND_POLL_FIRST: u16 = 1 << 0;
+const RECV_MULTISHOT: u16 = 1 << 1;
 
 /// The low bits of an operation's user data. The others are its socket, or the index of its listener.
 const ACCEPT: u64 = 0;
@@ -56,9 +66,11 @@ enum Receiving {
     Cancelled,
 }
 
-/// What a multishot receive has reported.
+/// What a receive has brought.
 enum Arrival {
     Bytes(Filled),
+    /// A part of the connection's own buffer, which was allocated under a larger ration.
+    Own(Range<usize>),
     Ended,
     Broken,
 }
@@ -73,6 +85,8 @@ struct Connection {
     receiving: Receiving,
     /// An [`Event::Received`] is asked for.
     is_asked: bool,
+    /// It is asked for more than the ration.
+    wants_more: bool,
     /// Its receive is being ended so that it can be detached, and is not to be started again.
     is_pausing: bool,
     held: VecDeque<Arrival>,
@@ -90,8 +104,11 @@ struct Inner {
     completed: Vec<cqueue::Entry>,
     /// `None`: the kernel has no multishot receives.
     provided: Option<ProvidedBuffers>,
-    /// Connections that have asked for what they hold.
+    /// Connections that have asked for what they hold, or for their backlog.
     due: Vec<SocketId>,
+    ration: Ration,
+    /// Receives backlogs. It is empty until the first.
+    buffer: Vec<u8>,
 }
 
 /// See the module.
@@ -115,6 +132,8 @@ impl TcpRing {
                 .then(|| ProvidedBuffers::register(&ring).ok())
                 .flatten(),
             due: Vec::new(),
+            ration: Ration::FULL,
+            buffer: Vec::new(),
             ring,
             listeners: Vec::new(),
             connections: Slab::new(),
@@ -159,7 +178,11 @@ impl Tcp for TcpRing {
             return;
         }
         while let Some(id) = inner.due.pop() {
-            inner.report_held(id, handle);
+            if inner.connections[id].held.is_empty() {
+                inner.receive_backlog(id, handle);
+            } else {
+                inner.report_held(id, handle);
+            }
         }
         let mut completed = std::mem::take(&mut inner.completed);
         completed.extend(inner.ring.completion());
@@ -195,6 +218,15 @@ impl Tcp for TcpRing {
         }
     }
 
+    fn receive_more(&self, socket: SocketId) {
+        self.inner.borrow_mut().connections[socket].wants_more = true;
+        self.receive(socket);
+    }
+
+    fn set_ration(&self, ration: Ration) {
+        self.inner.borrow_mut().ration = ration;
+    }
+
     fn send(&self, socket: SocketId, bytes: &mut Vec<u8>) {
         let inner = &mut *self.inner.borrow_mut();
         let connection = &mut inner.connections[socket];
@@ -211,12 +243,10 @@ impl Tcp for TcpRing {
         // This completes the operations in flight.
         shut_down(&connection.socket, last, connection.is_sending);
         connection.is_closed = true;
-        if !connection.held.is_empty() {
-            for arrival in std::mem::take(&mut connection.held) {
-                inner.report(socket, arrival, &mut |_, _| ());
-            }
-            inner.due.retain(|due| *due != socket);
+        for arrival in std::mem::take(&mut connection.held) {
+            inner.report(socket, arrival, &mut |_, _| ());
         }
+        inner.due.retain(|due| *due != socket);
         inner.remove_if_done(socket);
     }
 
@@ -229,6 +259,7 @@ impl Tcp for TcpRing {
         let connection = &mut inner.connections[socket];
         assert!(!connection.is_sending, "the kernel still reads the last send's buffer");
         if connection.receiving == Receiving::No {
+            inner.due.retain(|due| *due != socket);
             return Some(Detached(Box::new(inner.connections.remove(socket).socket)));
         }
         (connection.is_asked, connection.is_pausing) = (true, true);
@@ -311,11 +342,16 @@ impl Inner {
         if connection.receiving != Receiving::No || !connection.is_asked {
             return;
         }
+        if connection.wants_more {
+            return self.due.push(id);
+        }
         let socket = types::Fd(connection.socket.as_raw_fd());
         let input = &mut connection.input;
         let receive = if input.is_empty() && self.provided.is_some() {
             connection.receiving = Receiving::Multishot;
-            opcode::RecvMulti::new(socket, provided::GROUP).build()
+            let receive = opcode::Recv::new(socket, std::ptr::null_mut(), 0).buf_group(provided::GROUP);
+            let receive = receive.ioprio(RECV_MULTISHOT | RECVSEND_POLL_FIRST).build();
+            receive.flags(squeue::Flags::BUFFER_SELECT)
         } else {
             connection.receiving = Receiving::Once;
             if input.is_empty() {
@@ -359,7 +395,7 @@ impl Inner {
                 handle(id, Event::Sent(left));
                 if left > 0 {
                     self.send(id);
-                } else if connection.output.capacity() > KEPT_BYTES {
+                } else if connection.output.capacity() > self.ration.kept_bytes {
                     connection.output = Vec::new();
                 }
             }
@@ -381,20 +417,48 @@ impl Inner {
             Err(_) => handle(id, Event::Broken),
             Ok(0) => handle(id, Event::Ended),
             Ok(len) => {
-                handle(id, Event::Received(&connection.input[..len]));
                 let size = connection.input.len();
                 if len == size {
                     connection.socket.report_input();
                 }
-                if len == size && size < MAX_BUFFER_BYTES {
-                    connection.input = vec![0; size * 2];
-                } else if len < size && size == MIN_BUFFER_BYTES && self.provided.is_some() {
+                let most_bytes = self.ration.receive_bytes;
+                if connection.wants_more || (most_bytes < MAX_RECEIVE_BYTES && size >= most_bytes && len >= most_bytes)
+                {
+                    connection.held.push_back(Arrival::Own(0..len));
+                    return self.report_held(id, handle);
+                }
+                handle(id, Event::Received(&connection.input[..len]));
+                if len == size && size < most_bytes {
+                    connection.input = vec![0; (size * 2).min(most_bytes)];
+                } else if size > most_bytes || (len < size && size == MIN_BUFFER_BYTES && self.provided.is_some()) {
                     connection.input = Vec::new();
                 } else if len < size / 8 && size > MIN_BUFFER_BYTES {
-                    connection.input = vec![0; size / 2];
+                    connection.input = vec![0; (size / 2).max(MIN_BUFFER_BYTES)];
                 }
             }
         }
+    }
+
+    /// Receives what waits in the kernel for a connection that wants more than the ration.
+    fn receive_backlog(&mut self, id: SocketId, handle: &mut dyn FnMut(SocketId, Event<'_>)) {
+        let connection = &mut self.connections[id];
+        connection.wants_more = false;
+        connection.input = Vec::new();
+        self.buffer.resize(MAX_RECEIVE_BYTES, 0);
+        let buffer = &mut self.buffer[..];
+        let received = rustix::io::retry_on_intr(|| recv(&*connection.socket, &mut *buffer, RecvFlags::DONTWAIT));
+        let is_full = matches!(received, Ok((MAX_RECEIVE_BYTES, _)));
+        if is_full {
+            connection.socket.report_input();
+        }
+        connection.is_asked = matches!(received, Err(Errno::AGAIN));
+        match received {
+            Err(Errno::AGAIN) => self.receive_again(id, handle),
+            Err(_) => handle(id, Event::Broken),
+            Ok((0, _)) => handle(id, Event::Ended),
+            Ok((len, _)) => handle(id, Event::Received(&self.buffer[..len])),
+        }
+        handle(id, Event::Backlog(is_full));
     }
 
     /// Handles a completion of a multishot receive.
@@ -408,8 +472,10 @@ impl Inner {
         let is_long = filled
             .as_ref()
             .is_some_and(|filled| filled.len() == provided::BUFFER_BYTES);
-        if is_long || result == -libc::ENOBUFS {
-            let size = MIN_BUFFER_BYTES << usize::from(is_long);
+        // With the least ration it will be paused, and a buffer of its own would take no more than a provided one.
+        let is_cut = is_long && self.ration.receive_bytes <= provided::BUFFER_BYTES;
+        if (is_long && !is_cut) || result == -libc::ENOBUFS {
+            let size = (MIN_BUFFER_BYTES << usize::from(is_long)).min(self.ration.receive_bytes);
             connection.input.resize(size.max(connection.input.len()), 0);
         }
         let arrival = match filled {
@@ -433,8 +499,16 @@ impl Inner {
         match arrival {
             None => return self.receive_again(id, handle),
             // Nothing is held then, because the connections that were due have come first.
-            Some(arrival) if std::mem::take(&mut connection.is_asked) => self.report(id, arrival, handle),
-            Some(arrival) => connection.held.push_back(arrival),
+            Some(arrival) if connection.is_asked && !is_cut && !connection.wants_more => {
+                connection.is_asked = false;
+                self.report(id, arrival, handle);
+            }
+            Some(arrival) => {
+                connection.held.push_back(arrival);
+                if connection.is_asked {
+                    self.report_held(id, handle);
+                }
+            }
         }
         let connection = &mut self.connections[id];
         if connection.receiving == Receiving::Multishot && (is_long || connection.held.len() >= MAX_HELD) {
@@ -445,17 +519,52 @@ impl Inner {
         }
     }
 
-    /// Reports as much of what a connection holds as one receive into its own buffer could take.
+    /// Reports as much of what a connection holds as one receive may take, and then its backlog.
     fn report_held(&mut self, id: SocketId, handle: &mut dyn FnMut(SocketId, Event<'_>)) {
-        self.connections[id].is_asked = false;
-        for count in 0..MAX_BUFFER_BYTES / provided::BUFFER_BYTES {
+        let connection = &mut self.connections[id];
+        connection.is_asked = false;
+        let wants_more = std::mem::take(&mut connection.wants_more);
+        let most_bytes = if wants_more {
+            MAX_RECEIVE_BYTES
+        } else {
+            self.ration.receive_bytes
+        };
+        let mut reported_bytes = 0;
+        let mut was_filled = false;
+        while reported_bytes < most_bytes {
+            let connection = &mut self.connections[id];
             // An end is reported by itself, after the bytes before it were processed.
-            let is_next = |arrival: &Arrival| count == 0 || matches!(arrival, Arrival::Bytes(_));
-            let held = &mut self.connections[id].held;
-            let Some(arrival) = held.front().is_some_and(is_next).then(|| held.pop_front()).flatten() else {
-                return;
+            let is_next =
+                |arrival: &mut Arrival| reported_bytes == 0 || matches!(arrival, Arrival::Bytes(_) | Arrival::Own(_));
+            let Some(mut arrival) = connection.held.pop_front_if(is_next) else {
+                break;
             };
+            let mut frees_input = false;
+            match &mut arrival {
+                Arrival::Bytes(filled) => {
+                    reported_bytes += filled.len();
+                    was_filled = filled.len() == provided::BUFFER_BYTES;
+                }
+                Arrival::Own(range) => {
+                    let rest = range.end.min(range.start + most_bytes)..range.end;
+                    range.end = rest.start;
+                    reported_bytes += range.len();
+                    was_filled = rest.end == connection.input.len();
+                    frees_input = rest.is_empty();
+                    if !frees_input {
+                        connection.held.push_front(Arrival::Own(rest));
+                    }
+                }
+                Arrival::Ended | Arrival::Broken => return self.report(id, arrival, handle),
+            }
             self.report(id, arrival, handle);
+            if frees_input {
+                self.connections[id].input = Vec::new();
+            }
+        }
+        let has_backlog = was_filled || !self.connections[id].held.is_empty();
+        if wants_more || (has_backlog && reported_bytes >= most_bytes && most_bytes < MAX_RECEIVE_BYTES) {
+            handle(id, Event::Backlog(has_backlog));
         }
     }
 
@@ -467,6 +576,7 @@ impl Inner {
                 handle(id, Event::Received(provided.bytes(&filled)));
                 provided.give_back(filled);
             }
+            Arrival::Own(range) => handle(id, Event::Received(&self.connections[id].input[range])),
             Arrival::Ended => handle(id, Event::Ended),
             Arrival::Broken => handle(id, Event::Broken),
         }
@@ -514,6 +624,7 @@ impl Connection {
             sent: 0,
             receiving: Receiving::No,
             is_asked: false,
+            wants_more: false,
             is_pausing: false,
             held: VecDeque::new(),
             is_sending: false,

@@ -3,7 +3,7 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
-use generation_env::tcp::{Event, SocketId};
+use generation_env::tcp::{Event, MAX_RECEIVE_BYTES, Ration, SocketId};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::SockRef;
 
@@ -16,6 +16,7 @@ struct Server {
     address: SocketAddr,
     accepted: Vec<SocketId>,
     received: Vec<u8>,
+    backlog: Option<bool>,
     left: Option<usize>,
     is_ended: bool,
     is_broken: bool,
@@ -34,6 +35,7 @@ fn on_each_backend(test: impl Fn(Server)) {
             sockets,
             accepted: Vec::new(),
             received: Vec::new(),
+            backlog: None,
             left: None,
             is_ended: false,
             is_broken: false,
@@ -78,6 +80,7 @@ impl Server {
         self.tcp.poll(&mut |id, event| match event {
             Event::Accepted(..) => self.accepted.push(id),
             Event::Received(bytes) => self.received.extend_from_slice(bytes),
+            Event::Backlog(has_backlog) => self.backlog = Some(has_backlog),
             Event::Sent(left) => self.left = Some(left),
             Event::Ended => self.is_ended = true,
             Event::Broken => self.is_broken = true,
@@ -112,7 +115,7 @@ impl Server {
 
 #[test]
 fn bytes_and_an_end_that_arrive_unasked_wait_and_let_the_core_sleep() {
-    for len in [5, MAX_BUFFER_BYTES, MAX_BUFFER_BYTES + 5] {
+    for len in [5, MAX_RECEIVE_BYTES, MAX_RECEIVE_BYTES + 5] {
         on_each_backend(|mut server| {
             let (mut client, id) = server.connect();
             client.write_all(&pattern(len)).unwrap();
@@ -163,6 +166,39 @@ fn a_socket_that_is_detached_again_and_again_loses_no_byte_and_not_its_end() {
         writer.join().unwrap();
         assert!(server.received == pattern(LEN));
     });
+}
+
+#[test]
+fn a_ration_cuts_a_receive_that_is_asked_for_already_and_the_rest_comes_on_request() {
+    const RATION_BYTES: usize = 2 << 10;
+    for (earlier_len, len) in [(0, 40_000), (1 << 20, 40_000), (0, RATION_BYTES)] {
+        on_each_backend(|mut server| {
+            let (mut client, id) = server.connect();
+            // Long input lets the connection's own buffer grow.
+            for _ in 0..earlier_len / 32_000 {
+                client.write_all(&pattern(32_000)).unwrap();
+                server.until(Some(id), |server| server.received.len() == 32_000);
+                server.received.clear();
+            }
+            server.tcp.receive(id);
+            server.settle();
+            server.tcp.set_ration(Ration {
+                receive_bytes: RATION_BYTES,
+                kept_bytes: 0,
+            });
+            client.write_all(&pattern(len)).unwrap();
+            server.until(None, |server| server.backlog.is_some());
+            server.settle();
+            assert_eq!((server.received.len(), server.backlog), (RATION_BYTES, Some(true)));
+            while server.backlog.take() == Some(true) {
+                server.tcp.receive_more(id);
+                server.until(None, |server| server.backlog.is_some());
+            }
+            drop(client);
+            server.until(Some(id), |server| server.is_ended);
+            assert!(server.received == pattern(len));
+        });
+    }
 }
 
 #[test]

@@ -59,7 +59,7 @@ impl Server {
                 Event::Accepted(..) => self.accepted.push(id),
                 Event::Received(bytes) => self.received[id].extend_from_slice(bytes),
                 Event::Ended | Event::Broken => self.ended.push(id),
-                Event::Sent(_) | Event::Paused => {}
+                Event::Sent(_) | Event::Backlog(_) | Event::Paused => {}
             });
         }
     }
