@@ -665,7 +665,7 @@ impl Admission {
     /// Gives a learner its vote once it has caught up, and takes it from whatever else of the group lived on its node.
     async fn promote(&self, replica: &Replica, id: ReplicaId) {
         let end = CoreInstant::now() + CATCH_UP * if active(Mutant::LeftLearnerAwaited) { 60 } else { 1 };
-        let _change = loop {
+        let change = loop {
             if has_caught_up(replica, id)
                 && let Some(change) = self.shards.begin_change(self.shard, replica)
             {
@@ -703,10 +703,7 @@ impl Admission {
             return;
         }
         replica.sole_voter().end();
-        let changed = self
-            .shards
-            .change_members(self.shard, replica, ChangeMembers::ReplaceAllVoters(voters))
-            .await;
+        let changed = change.apply(replica, ChangeMembers::ReplaceAllVoters(voters)).await;
         pass(failpoints::LEARNER_VOTES);
         match changed {
             Ok(()) => tracing::info!(

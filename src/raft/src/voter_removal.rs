@@ -3,6 +3,8 @@
 //!
 //! # Invariants
 //! - **One change per group at a time** starts on this node, and only if none is in progress.
+//! - **A change applies only to the membership that it was planned for.** While it waits, another leader may come and go, and leave a joint
+//!   configuration behind. A change on top of that would have three sets of voters.
 //! - A voter is removed only when every target node has a voter. Even in exchange for another voter, it is removed only if a controller
 //!   member knows no newer placement record: this node's persisted one may date from when the shard had one replica.
 //! - **The new voters must be able to commit.** Just before a voter is added or removed, a majority of the new voters must append an entry
@@ -14,6 +16,7 @@
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,14 +26,14 @@ use generation_env::types::view::{CONTROLLER, View, record_key};
 use generation_mutants::mutants::{Mutant, active};
 use generation_peers::Kind;
 use generation_placement::cluster::Cluster;
-use openraft::ChangeMembers;
+use openraft::{ChangeMembers, Precondition};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::placement::{Placed, Placement};
 use super::replica::{Members, Replica};
 use super::runtime::{CoreInstant, Runtime};
 use super::shards::Shards;
-use super::types::ReplicaId;
+use super::types::{Place, ReplicaId, StoredMembership};
 
 /// How long a group may be in joint consensus before its leader assumes that the change was abandoned.
 const BETWEEN: Duration = Duration::from_secs(1);
@@ -45,6 +48,23 @@ const LOOK: Duration = Duration::from_millis(2);
 pub(crate) struct Change {
     shards: Shards,
     shard: u16,
+    /// The membership when it began.
+    base: Arc<StoredMembership>,
+}
+
+impl Change {
+    /// Changes the members of the group that `replica` leads, unless they have changed since this change began.
+    pub(crate) async fn apply(&self, replica: &Replica, change: ChangeMembers<ReplicaId, Place>) -> Result<(), String> {
+        let mut last_membership_log_id = *self.base.log_id();
+        if let ChangeMembers::ReplaceAllVoters(voters) = &change
+            && self.shards.is_cache_controller(self.shard)
+        {
+            last_membership_log_id = Some(Box::pin(replica.enter_joint_consensus(&self.base, voters)).await?);
+        }
+        let is_unchanged = Precondition::LastMembershipLogId { last_membership_log_id };
+        let changed = replica.raft().change_membership_if(change, false, [is_unchanged]).await;
+        changed.map(drop).map_err(|error| error.to_string())
+    }
 }
 
 impl Drop for Change {
@@ -57,7 +77,7 @@ impl Shards {
     /// Begins a membership change, unless one is in progress, which would invalidate the members that the new one is based on.
     pub(crate) fn begin_change(&self, shard: u16, replica: &Replica) -> Option<Change> {
         let free = !replica.members().changing;
-        if free { self.change(shard) } else { None }
+        if free { self.change(shard, replica) } else { None }
     }
 
     /// Whether this node is changing a shard's members, or checking whether it may.
@@ -65,11 +85,12 @@ impl Shards {
         self.0.changes.borrow().contains(&shard)
     }
 
-    fn change(&self, shard: u16) -> Option<Change> {
+    fn change(&self, shard: u16, replica: &Replica) -> Option<Change> {
         let free = self.0.changes.borrow_mut().insert(shard);
         free.then(|| Change {
             shards: self.clone(),
             shard,
+            base: replica.membership(),
         })
     }
 
@@ -187,7 +208,7 @@ impl Shards {
             placed.between.set(Some(since));
             if now >= since + BETWEEN
                 && !active(Mutant::JointLeft)
-                && let Some(change) = self.change(shard)
+                && let Some(change) = self.change(shard, replica)
             {
                 placed.between.set(None);
                 let nobody = ChangeMembers::AddVoterIds(BTreeSet::new());
@@ -242,42 +263,25 @@ impl Shards {
                 .is_some_and(|placement| placement.views.cache().is_some())
     }
 
-    /// Changes the members of a group that `replica` leads.
-    pub(crate) async fn change_members(
-        &self,
-        shard: u16,
-        replica: &Replica,
-        change: ChangeMembers<ReplicaId, super::types::Place>,
-    ) -> Result<(), String> {
-        if let ChangeMembers::ReplaceAllVoters(voters) = &change
-            && self.is_cache_controller(shard)
-        {
-            Box::pin(replica.enter_joint_consensus(voters)).await?;
-        }
-        let changed = replica.raft().change_membership(change, false).await;
-        changed.map(drop).map_err(|error| error.to_string())
-    }
-
     fn have_changed(
         &self,
         shard: u16,
         replica: &Replica,
         begun: Change,
-        change: ChangeMembers<ReplicaId, super::types::Place>,
+        change: ChangeMembers<ReplicaId, Place>,
         what: &'static str,
     ) {
         let shards = self.clone();
         let replica = replica.clone();
         let record = self.record_version(shard);
         self.spawn(async move {
-            let _begun = begun;
             if let ChangeMembers::ReplaceAllVoters(voters) = &change {
                 let may = shards.is_up_to_date(shard).await && shards.is_carried(&replica, voters).await;
                 if !may || shards.record_version(shard) != record {
                     return;
                 }
             }
-            match shards.change_members(shard, &replica, change).await {
+            match begun.apply(&replica, change).await {
                 Ok(()) => tracing::info!(shard, "{what}"),
                 // The next review retries it.
                 Err(error) => tracing::debug!(shard, %error, "membership change failed"),

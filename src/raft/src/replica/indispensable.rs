@@ -8,15 +8,13 @@
 //! So the log of an indispensable replica has every committed entry, although it may not know which those are.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use generation_mutants::mutants::{Mutant, active};
-use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{Precondition, RaftState};
 
 use super::Replica;
-use crate::types::{Commands, Membership, Payload, ReplicaId, StoredMembership, Types};
+use crate::types::{Commands, LogId, Membership, Payload, ReplicaId, StoredMembership, Types};
 
 /// Whether `membership`, and whatever completes it, has no majority without `voter`.
 pub(crate) fn needs(membership: &StoredMembership, voter: ReplicaId) -> bool {
@@ -34,10 +32,15 @@ pub struct LogTail {
 }
 
 impl Replica {
-    /// Commits the joint membership of the present voters and `voters`. openraft omits that step if all majorities of the two intersect. The
-    /// new voters alone then commit the change, so one of two could drop the other, or outvote it with a third, without its knowledge.
-    pub(crate) async fn enter_joint_consensus(&self, voters: &BTreeSet<ReplicaId>) -> Result<(), String> {
-        let present = Arc::clone(&self.0.metrics.borrow_watched().membership_config);
+    /// Commits the joint membership of the `present` voters and `voters`, and returns its log id.
+    ///
+    /// openraft omits that step if all majorities of the two intersect. The new voters alone then commit the change, so one of two could
+    /// drop the other, or outvote it with a third, without its knowledge.
+    pub(crate) async fn enter_joint_consensus(
+        &self,
+        present: &StoredMembership,
+        voters: &BTreeSet<ReplicaId>,
+    ) -> Result<LogId, String> {
         let places = present.membership().nodes().map(|(id, place)| (*id, *place));
         let joint = match &present.membership().get_joint_config()[..] {
             [old] => Membership::new(vec![old.clone(), voters.clone()], places.collect()),
@@ -48,7 +51,10 @@ impl Replica {
             last_membership_log_id: *present.log_id(),
         };
         let appended = self.0.raft.append_membership(joint, Payload::Blank, [is_unchanged]);
-        appended.await.map(drop).map_err(|error| error.to_string())
+        appended
+            .await
+            .map(|response| response.log_id)
+            .map_err(|error| error.to_string())
     }
 
     /// The end of the log, if this replica is indispensable. Each entry that was committed before the call is then applied or in the result.

@@ -187,6 +187,11 @@ impl Replica {
             .get(&metrics.membership_config, &metrics.committed_membership_config)
     }
 
+    /// The effective membership, from which [`Replica::members`] is derived.
+    pub(crate) fn membership(&self) -> Arc<StoredMembership> {
+        Arc::clone(&self.0.metrics.borrow_watched().membership_config)
+    }
+
     /// Whether it is a replica of a cache's shard.
     #[inline]
     pub fn is_in_cache(&self) -> bool {
