@@ -99,7 +99,7 @@ fn a_cache_asks_systemd_for_the_time_that_its_stop_may_take() {
     let site = Site::new(1, "--as-cache --set limits.evacuation=2h");
     let notifications = UnixDatagram::bind(site.path("notify")).unwrap();
     let mut serve = site.command(SERVE);
-    let mut node = site.launch(serve.env("NOTIFY_SOCKET", site.path("notify")), "node.log");
+    let node = site.launch(serve.env("NOTIFY_SOCKET", site.path("notify")), "node.log");
     while !notification(&notifications).starts_with("READY=1") {}
     node.signal(Signal::TERM);
     let report = notification(&notifications);
