@@ -79,3 +79,46 @@ jobs:
           name: logs-${{ matrix.part }}
           path: target/tests-run/*.log
         if: failure()
+
+  arm:
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 60
+    # The nodes use io_uring.
+    container:
+      image: rust:1.100-bookworm
+      options: --privileged --init --shm-size 4g --ulimit memlock=-1
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Let root use the checkout
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: Swatinem/rust-cache@v2
+        with:
+          save-if: ${{ github.ref == 'refs/heads/main' }}
+      - run: tests/run
+      - name: Test the other crates that call the kernel
+        run: tests/cargo/test -p allocator && tests/cargo/test -p runtime --lib
+      - uses: actions/upload-artifact@v4
+        with:
+          name: logs-arm
+          path: target/tests-run/*.log
+        if: failure()
+
+  client:
+    name: client on ${{ matrix.system }}
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [macos-15, windows-2025]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
+      - uses: Swatinem/rust-cache@v2
+        with:
+          save-if: ${{ github.ref == 'refs/heads/main' }}
+      - run: cargo build --locked -p generation-client -p generation-redis-rs --features generation-client/json,generation-client/zstd --lib --examples

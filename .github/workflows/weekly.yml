@@ -21,7 +21,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: [link-faults, load-over-ssh, memory, autoscale, miri, mutants, crates-alone, cargo-install, upgrade, deb, kubernetes, counts, soak, sim, fuzz random-faults, cargo-test http redis apps, setups, libraries]
+        stages: [link-faults, load-over-ssh, memory, autoscale, miri, mutants, crates-alone, aarch64, cargo-install, upgrade, deb, kubernetes, counts, soak, sim, fuzz random-faults, cargo-test http redis apps, setups, libraries]
     # The stages install Debian's packages as root, and use io_uring, namespaces and mounts.
     container:
       image: rust:1.100-bookworm

@@ -52,6 +52,15 @@ has_miri() {
         rustup component add --toolchain nightly miri rust-src >/dev/null 2>&1
 }
 
+# Installs a cross compiler, an emulator and Rust's standard library for aarch64.
+prepare_aarch64() {
+    local target=aarch64-unknown-linux-gnu
+    need aarch64-linux-gnu-gcc gcc-aarch64-linux-gnu && need qemu-aarch64 qemu-user
+    [ -e /usr/aarch64-linux-gnu/lib/crt1.o ] || missing+=(libc6-dev-arm64-cross)
+    install_missing || return 1
+    [ -d "$(rustc --print target-libdir --target "$target")" ] || rustup target add "$target" >"$logs/rustup.log" 2>&1
+}
+
 # The tests start servers of their own. Debian keeps the programs off the PATH.
 has_postgres() { compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || command -v initdb >/dev/null; }
 
