@@ -4,6 +4,7 @@ use generation_engine::slots::slot_of;
 use generation_env::types::failpoints::{
     COPY_WHOLE, REPLICA_GIVEN, SPLIT_COMMITTED, SPLIT_PREPARED, SPLIT_SAVED, SPLIT_STARTED,
 };
+use generation_env::types::memory::{MemoryBound, MemoryProbe};
 use generation_placement::cluster::growth::REQUEST_SETTING;
 use generation_placement::cluster::splits::Splits;
 use generation_proto::reply::{Page, Stat};
@@ -39,6 +40,22 @@ fn strike_at(sim: &mut Sim, node: usize, point: &str, strike: Strike) {
         point: Some(point.to_owned()),
         skip: 0,
         strike,
+    });
+}
+
+/// Gives the nodes a memory limit that they nearly fill. Their replicas then claim what they hold.
+fn limit_memory(setup: &mut NodeSetup) {
+    setup.node_limits.memory_bound = MemoryBound {
+        configured_bytes: Some(1 << 30),
+        ..MemoryBound::default()
+    };
+    setup.node_limits.memory_probe = Some(MemoryProbe {
+        program_bytes: || 0,
+        socket_bytes: || 0,
+        resident_bytes: || 900 << 20,
+        release: || (),
+        retain: || (),
+        unmap_program: || (),
     });
 }
 
@@ -184,7 +201,8 @@ fn a_sole_replica_loses_nothing_if_it_moves_between_cores_around_its_split() {
 /// A cache lends by what its replicas claim, so a gap in the claims would evict as much.
 #[test]
 fn the_entries_of_a_child_stay_claimed_until_it_starts() {
-    let setup = NodeSetup { shards: 1, ..setup(2) };
+    let mut setup = NodeSetup { shards: 1, ..setup(2) };
+    limit_memory(&mut setup);
     let (mut sim, lanes) = cluster_of(&setup, 53, 1, 1);
     write_all(&mut sim, &lanes, 0);
     sim.run_for(Duration::from_secs(2));
@@ -302,6 +320,7 @@ fn a_full_cluster_splits_without_an_eviction() {
     guards_against(Mutant::ChildUnreserved, || {
         let mut setup = NodeSetup { shards: 1, ..setup(1) };
         setup.shard.budget_bytes = BUDGET;
+        limit_memory(&mut setup);
         let (mut sim, lanes) = cluster_of(&setup, 53, 3, 3);
         let keys: Vec<String> = (0..12_000).map(|number| format!("key-{number}")).collect();
         let leader = map_of(&mut sim, lanes[0]).shards[0].leader as usize - 1;
