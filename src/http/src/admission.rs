@@ -1,9 +1,7 @@
 //! Admits long request bodies by the memory that the node has free, before they are read and again before they are parsed.
 
-use std::time::Duration;
-
 use http::StatusCode;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout_at};
 
 use crate::backend::FreeMemory;
 use crate::error::ApiError;
@@ -17,9 +15,6 @@ const SHORT_BYTES: usize = 1 << 20;
 
 /// What all uploads together may hold however little is free.
 const LEAST_UPLOAD_BYTES: usize = 4 << 20;
-
-/// How often a waiting request looks for room.
-const POLL: Duration = Duration::from_millis(20);
 
 /// The bytes of bodies in transit up to which uploads take more. Their copies then fit half of what is free.
 pub(crate) fn upload_limit(memory: FreeMemory) -> usize {
@@ -38,6 +33,7 @@ pub(crate) async fn admit(
     }
     let needed_bytes = size_bytes.saturating_mul(COPIES).saturating_sub(held_bytes);
     loop {
+        let reading = state.next_reading();
         let FreeMemory {
             free_bytes,
             possible_bytes,
@@ -61,6 +57,7 @@ pub(crate) async fn admit(
                 message("has", free_bytes, "retry later, split it"),
             ));
         }
-        sleep(POLL).await;
+        // The deadline leaves it one more look.
+        let _ = timeout_at(deadline, reading).await;
     }
 }

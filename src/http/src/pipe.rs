@@ -119,6 +119,11 @@ impl Mailbox {
         self.memory.set_limit(bytes);
     }
 
+    /// Tells the requests that want memory that the node has measured it again.
+    pub fn note_reading(&self) {
+        self.memory.note_reading();
+    }
+
     /// Delivers the messages of one turn. It never blocks.
     pub fn deliver(&self, messages: impl Iterator<Item = FromCore>) {
         let mut batches: Vec<Vec<FromCore>> = self.threads.iter().map(|_| Vec::new()).collect();

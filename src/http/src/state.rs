@@ -319,6 +319,17 @@ impl AppState {
         self.0.budget.of(caller.holder())
     }
 
+    /// Whether connections have to keep their buffers small.
+    pub(crate) fn is_crowded(&self) -> bool {
+        let connections = self.0.counters.connections.load(Ordering::Relaxed);
+        self.0.budget.is_crowded(connections as usize)
+    }
+
+    /// Completes when the node has next measured its free memory for a request that wants some.
+    pub(crate) fn next_reading(&self) -> impl Future<Output = ()> {
+        self.0.budget.next_reading()
+    }
+
     /// The budget of a route that needs no credentials, or else the API's.
     pub(crate) fn budget_of(&self, is_public: bool, holder: Holder) -> Budget {
         if is_public {

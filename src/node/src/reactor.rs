@@ -629,7 +629,7 @@ impl Core {
         if let Some(redis) = &mut self.redis {
             redis.follow_pool(&room, pool);
         }
-        if let Some(pipes) = &self.pipes {
+        if let Some(pipes) = &mut self.pipes {
             pipes.follow_pool(&room, pool);
         }
     }
@@ -661,7 +661,10 @@ impl Core {
         self.has_one_copy = self.is_cache && control.is_some_and(Control::has_one_copy);
         let pace = if !self.has_one_copy || !control.is_some_and(Control::is_calm) {
             Pace::Usual
-        } else if self.service.needs_ticks() || self.redis.as_deref().is_some_and(RedisFrontend::needs_ticks) {
+        } else if self.service.needs_ticks()
+            || self.redis.as_deref().is_some_and(RedisFrontend::needs_ticks)
+            || self.pipes.as_ref().is_some_and(Pipes::needs_ticks)
+        {
             Pace::Calm
         } else {
             Pace::Resting

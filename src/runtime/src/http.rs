@@ -267,7 +267,11 @@ impl Bridge for Queues {
     fn follow_pool(&self, free_bytes: usize, possible_bytes: usize) -> usize {
         self.free_bytes.store(free_bytes, Ordering::Relaxed);
         self.possible_bytes.store(possible_bytes, Ordering::Relaxed);
-        self.wanted_bytes.swap(0, Ordering::Relaxed)
+        let wanted_bytes = self.wanted_bytes.swap(0, Ordering::Relaxed);
+        if wanted_bytes > 0 {
+            self.mailbox.note_reading();
+        }
+        wanted_bytes
     }
 
     fn buffered_bytes(&self) -> usize {

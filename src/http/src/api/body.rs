@@ -20,6 +20,9 @@ pub(super) const MEMORY_WAIT: Duration = Duration::from_secs(2);
 /// The most by which a body's room grows at once, and so is ahead of the bytes that have arrived.
 const STEP_BYTES: usize = 1 << 20;
 
+/// The room that a body needs before it is read, while the node has many connections for its free memory.
+const FIRST_STEP_BYTES: usize = 64 << 10;
+
 /// A whole body. It counts against the budget until it is dropped.
 #[derive(Debug, Default)]
 pub(super) struct Received {
@@ -54,6 +57,12 @@ pub(super) async fn read(
     let longest = announced.unwrap_or(limit);
     check_length(longest, limit)?;
     admit(state, announced.unwrap_or(0), 0, Instant::now() + MEMORY_WAIT).await?;
+    if state.is_crowded() {
+        // A body that has not begun waits in the kernel.
+        let first_bytes = announced.unwrap_or(0).min(FIRST_STEP_BYTES);
+        received.make_room(state, &budget, first_bytes, 0).await?;
+        received.bytes.reserve_exact(first_bytes);
+    }
     let mut deadline = Instant::now() + io_timeout;
     let mut goal = MIN_PROGRESS_BYTES;
     while let Some(frame) = timeout_at(deadline, body.frame())

@@ -1,9 +1,10 @@
-//! A stream that counts what it writes, and closes gently.
+//! A stream that counts what it writes, reads little at a time while memory is short, and closes gently.
 //!
 //! Closing a socket with unread input resets it, and the client would lose the response that refused its upload. So input is discarded for a
 //! moment first (RFC 9112, section 9.6).
 
 use std::io::{self, IoSlice};
+use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,6 +14,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
 use super::{CLOSE_TIMEOUT, Connection};
+
+/// The most bytes of one read while memory is short. hyper doubles its buffer of 8 KiB after each read that fills it, and keeps it.
+const SHORT_READ_BYTES: usize = 7 << 10;
 
 /// See the module.
 pub(super) struct Socket<S> {
@@ -41,7 +45,14 @@ impl<S> Socket<S> {
 
 impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, buffer)
+        if buffer.remaining() <= SHORT_READ_BYTES || !self.connection.state.is_crowded() {
+            return Pin::new(&mut self.stream).poll_read(cx, buffer);
+        }
+        let mut bytes = [MaybeUninit::uninit(); SHORT_READ_BYTES];
+        let mut part = ReadBuf::uninit(&mut bytes);
+        ready!(Pin::new(&mut self.stream).poll_read(cx, &mut part))?;
+        buffer.put_slice(part.filled());
+        Poll::Ready(Ok(()))
     }
 }
 

@@ -51,6 +51,8 @@ pub(crate) struct Pipes {
     readable: VecDeque<u64>,
     /// The last turn left messages in the bridge.
     has_more: bool,
+    /// A request of the threads has lacked memory at the last reading of the pool.
+    has_demand: bool,
     /// The routing that was last published to the threads.
     routing: Routing,
     inbound: Vec<Inbound>,
@@ -67,6 +69,7 @@ impl Pipes {
             by_client: BTreeMap::new(),
             readable: VecDeque::new(),
             has_more: false,
+            has_demand: false,
             routing: Routing::default(),
             inbound: Vec::new(),
             outbound: Vec::new(),
@@ -119,8 +122,10 @@ impl Pipes {
     }
 
     /// Passes a reading of the pool on to the threads, and tells the pool if one of their requests lacks memory.
-    pub(crate) fn follow_pool(&self, room: &Room, pool: &mut Pool) {
-        pool.note_demand(self.bridge.follow_pool(room.node_bytes, room.possible_bytes) as u64);
+    pub(crate) fn follow_pool(&mut self, room: &Room, pool: &mut Pool) {
+        let wanted_bytes = self.bridge.follow_pool(room.node_bytes, room.possible_bytes);
+        self.has_demand = wanted_bytes > 0;
+        pool.note_demand(wanted_bytes as u64);
         if self.core == 0 {
             let held_bytes = self.bridge.buffered_bytes();
             let fitting = room.admits(held_bytes, LEAST_BUFFER_BYTES, usize::MAX);
@@ -128,6 +133,11 @@ impl Pipes {
             let of_node = (room.free_bytes > 0).then(|| held_bytes + room.node_bytes / 2);
             self.bridge.limit_buffers(fitting.max(of_node.unwrap_or(0)));
         }
+    }
+
+    /// Whether a request waits for the next reading of the pool, which a core that rests would take late.
+    pub(crate) const fn needs_ticks(&self) -> bool {
+        self.has_demand
     }
 
     /// Whether there is more to read at once.
