@@ -79,6 +79,16 @@ impl Cgroup {
     }
 }
 
+/// Puts each of the first `nodes` into a group with its limit, in which the kernel ends one that exceeds that. The groups can be removed
+/// only after the cluster has been dropped.
+fn confine(cluster: &Cluster, nodes: usize, limit_bytes: u64) -> Vec<Cgroup> {
+    let groups: Vec<_> = (1..=nodes)
+        .filter_map(|id| Cgroup::around(cluster.pid(id), limit_bytes))
+        .collect();
+    eprintln!("{} of {nodes} nodes have a control group", groups.len());
+    groups
+}
+
 impl Drop for Cgroup {
     fn drop(&mut self) {
         let _ = fs::remove_dir(&self.0);

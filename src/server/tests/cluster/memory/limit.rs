@@ -1,6 +1,7 @@
 //! The real peak of full nodes with nothing but `memory.limit`, under all kinds of pressure at once.
 
 mod bursts;
+mod crowds;
 mod sockets;
 
 use std::io::Write as _;
@@ -12,7 +13,7 @@ use std::{fs, thread};
 use redis::RedisResult;
 
 use super::lending::{LIMIT, cache_limited_to, client, stat};
-use super::{MIB, frozen_readers, number, overwrite, static_cluster, status_bytes};
+use super::{MIB, confine, frozen_readers, number, overwrite, static_cluster, status_bytes};
 use crate::processes::{Cluster, Serving, wait_until};
 
 const TOKEN: &str = "gen_5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a";
@@ -177,7 +178,9 @@ fn a_cache_of_256_mib_stays_within_its_limit_under_all_pressure_and_through_a_mo
 
 fn cache_stays_within(limit: u64) {
     let files = generation_host::preflight::raise_open_files();
+    let mut groups = Vec::new();
     let mut cluster = cache_limited_to(3, limit);
+    groups.extend(confine(&cluster, 3, limit));
     let written = AtomicUsize::new(0);
     let is_over = AtomicBool::new(false);
     let goes_on = || !is_over.load(Ordering::Relaxed);

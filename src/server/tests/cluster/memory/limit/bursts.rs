@@ -9,7 +9,7 @@ use redis::Commands as _;
 use crate::http::wire::Api;
 use crate::load::{block_on, connect};
 use crate::memory::lending::{LIMIT, cache_limited_to, client, limited_cache, stat};
-use crate::memory::{MIB, frozen_readers, overwrite, readers_frozen_after, status_bytes};
+use crate::memory::{MIB, confine, frozen_readers, overwrite, readers_frozen_after, status_bytes};
 use crate::processes::{Cluster, WAIT_TIMEOUT, wait_until};
 
 /// The number of long values, which [`overwrite`] names.
@@ -23,7 +23,7 @@ fn entries(cluster: &Cluster) -> u64 {
 }
 
 /// Fills a cache with short entries, and stores the long values.
-fn fill(cluster: &Cluster, limit: u64) {
+pub(super) fn fill(cluster: &Cluster, limit: u64) {
     let mut connection = client(cluster, 1).unwrap();
     let value = vec![7_u8; 4_000];
     for batch in 0..limit / ENTRY_BYTES / 200 {
@@ -120,7 +120,9 @@ fn native_clients_that_freeze_do_not_keep_the_buffers_of_a_full_cache() {
 #[test]
 #[ignore = "it fills 512 MiB; `tests/run memory` runs it"]
 fn bursts_wait_and_leave_a_full_cache_its_entries() {
+    let mut groups = Vec::new();
     let cluster = limited_cache(1);
+    groups.extend(confine(&cluster, 1, LIMIT));
     let native_writes =
         |writers, len_bytes: u64| overwrite(&cluster.config(), (writers, KEYS), 2 * KEYS, len_bytes as usize);
     fill(&cluster, LIMIT);

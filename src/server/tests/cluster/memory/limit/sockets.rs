@@ -8,7 +8,7 @@ use std::time::Duration;
 use redis::Commands as _;
 
 use super::super::lending::{LIMIT, client, limited_cache, stat};
-use super::super::{MIB, status_bytes};
+use super::super::{MIB, confine, status_bytes};
 use super::careless;
 use crate::processes::{Cluster, WAIT_TIMEOUT, wait_until};
 
@@ -100,7 +100,9 @@ fn a_command_of_many_words_is_refused_before_they_take_memory() {
 #[ignore = "it needs both cores; `tests/run memory` runs it"]
 fn a_full_cache_and_its_sockets_stay_within_the_limit_when_clients_stall() {
     let files = generation_host::preflight::raise_open_files();
+    let mut groups = Vec::new();
     let cluster = limited_cache(1);
+    groups.extend(confine(&cluster, 1, LIMIT));
     let mut connection = client(&cluster, 1).unwrap();
     let value = vec![7_u8; 100_000];
     for number in 0..LIMIT as usize / value.len() {
