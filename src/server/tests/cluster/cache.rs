@@ -178,7 +178,7 @@ fn one_of_two_nodes_rejoins_from_a_new_address_only_once_its_predecessor_has_end
          --set data_dir=data --seed {first} --spare 1 {first}"
     ));
     let nodes = vec![serve(&site, 1)];
-    site.run("cluster init --wait 2m --timeout 1m");
+    site.run("cluster init --join-seeds --wait 2m --timeout 1m");
     let cache = Cache { nodes, site };
     let site = &cache.site;
     let start_empty = |machine: usize, assumes_end: bool| {
