@@ -291,17 +291,15 @@ fn rule(revision: usize, choice: usize) -> Rule {
     }
 }
 
-/// Changes the order of eviction without a log entry, in one of three ways.
+/// Moves entries to other places than the new ends of their lists, by offering them or by importing an order.
 fn reorder(shard: &mut Shard, size: usize) {
-    match size % 3 {
-        0 => _ = shard.propose_expired(u64::MAX >> 20, size, &mut Vec::new()),
-        1 => shard.change_policy([Policy::Lru, Policy::S3Fifo][size % 2]),
-        _ => {
-            let mut page = shard.export_order(0, usize::MAX).unwrap();
-            page.entries.reverse();
-            page.entries.truncate(size);
-            shard.import_order(&page, true);
-        }
+    if size.is_multiple_of(2) {
+        let _: Progress = shard.propose_expired(u64::MAX >> 20, size, &mut Vec::new());
+    } else {
+        let mut page = shard.export_order(0, usize::MAX).unwrap();
+        page.entries.reverse();
+        page.entries.truncate(size);
+        shard.import_order(&page, true);
     }
 }
 
@@ -368,6 +366,9 @@ proptest! {
                     snapshot = (progress == Progress::More).then_some((head, bytes));
                 },
                 12 => (0..=size % 9).for_each(|_| _ = leader.shard_mut().abandon_child()),
+                13 if size.is_multiple_of(3) => for machine in [&mut leader, &mut follower] {
+                    machine.shard_mut().change_policy([Policy::Lru, Policy::S3Fifo][size % 2]);
+                },
                 13 => reorder(leader.shard_mut(), size),
                 _ => for _ in 0..=size % 12 {
                     leader.shard_mut().prepare_child(if kind == 15 { LOWER } else { given });

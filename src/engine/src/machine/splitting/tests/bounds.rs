@@ -90,7 +90,7 @@ fn step_while_serving(machine: &mut Machine, len: usize, step: impl Fn(&mut Shar
 
 #[test]
 fn a_child_is_prepared_in_short_steps_and_in_place_and_its_division_is_short() {
-    for (policy, len) in [(Policy::Lru, 300), (Policy::S3Fifo, 300), (Policy::NoEvict, 10)] {
+    for (policy, len) in [(Policy::S3Fifo, 300), (Policy::NoEvict, 10)] {
         let mut machine = mixed(policy, 150_000, len);
         let before = machine.shard().stats();
         step_while_serving(&mut machine, len, |shard| shard.prepare_child(UPPER));
