@@ -10,7 +10,8 @@
 //!   only cut off can connect again.
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
 
 use generation_env::types::ids::PeerId;
 use generation_env::types::view::CONTROLLER;
@@ -68,6 +69,21 @@ impl Controller {
             }
         }
         Ok(())
+    }
+
+    /// Runs [`Controller::reclaim_vote`] in the background, if that is due. Call it while the records lack this process.
+    pub(super) fn retry_lost_vote(self: &Rc<Self>, now: Instant) {
+        if self.leasing.is_none() || self.group.replica().is_some() || !self.lost_vote.begin(now) {
+            return;
+        }
+        let this = Rc::clone(self);
+        self.group.shards.spawn(async move {
+            let records = this.group.records.get().clone();
+            if let Err(error) = this.reclaim_vote(&records).await {
+                tracing::warn!(%error, "cannot vote in the controller yet; retrying");
+            }
+            this.lost_vote.end();
+        });
     }
 
     /// Drops all peers until the predecessor's port is closed, or until gossip says that the other member has restarted or has other

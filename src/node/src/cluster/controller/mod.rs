@@ -148,6 +148,8 @@ pub(crate) struct Controller {
     own_record: Retry,
     /// Attempts to fetch records from a node that this one does not list.
     stranger_pull: Retry,
+    /// Attempts to take over the vote of a lost replica.
+    lost_vote: Retry,
     names: Names,
     enforcement: Enforcement,
     loss: LossDetector,
@@ -313,6 +315,7 @@ impl Controller {
                 Retry::after(now)
             },
             stranger_pull: Retry::default(),
+            lost_vote: Retry::default(),
             names: Names::new(config.peers.addresses.clone()),
             enforcement: Enforcement::default(),
             loss: LossDetector::default(),
@@ -420,17 +423,17 @@ impl Controller {
             let is_registered = known.directory == info.directory || self.leasing.is_none();
             known.addr == info.addr && known.cores == info.cores && known.zone == info.zone && is_registered
         };
-        if is_known || !self.own_record.begin(now) {
+        if is_known {
+            return;
+        }
+        self.retry_lost_vote(now);
+        if !self.own_record.begin(now) {
             return;
         }
         let mut body = BytesMut::new();
         info.encode(&mut body);
         let this = Rc::clone(self);
         self.group.shards.spawn(async move {
-            let records = this.group.records.get().clone();
-            if let Err(error) = this.reclaim_vote(&records).await {
-                tracing::warn!(%error, "cannot vote in the controller yet; retrying");
-            }
             if let Err((_, message)) = this
                 .admin
                 .ask_controller(Question::Cluster(Verb::Join), body.freeze())
