@@ -9,7 +9,6 @@
 //! - A node that waits for that end has no peers. So it counts as down, reads of its shards are prompt misses, and a predecessor that was
 //!   only cut off can connect again.
 
-use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -22,22 +21,24 @@ use generation_raft::joining::Standing;
 use generation_raft::runtime::{CoreInstant, Runtime};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
+use super::predecessor::Process;
 use super::{Controller, PEER_TIMEOUT};
 
 /// The most nodes that are asked. The targets come first, and the others matter only during a change of the members.
 const MOST_ASKED: usize = 5;
 
 /// Interval between two probes of a predecessor's port.
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The controller needs this node's vote, but the process that had it may still run.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
 #[error(
-    "the process that had this node's id at {addr} may still serve, because it is one of the controller's two members; this \
-     node joins once that port is closed. If that machine is gone, start this node with `cluster.assume_predecessor_ended = true`"
+    "the process that had this node's id at {} may still serve, because it is one of the controller's two members; this \
+     node joins once that port is closed. If that machine is gone, start this node with `cluster.assume_predecessor_ended = true`",
+    .process.addr
 )]
 pub(super) struct VoteInUse {
-    addr: SocketAddr,
+    process: Process,
     /// The other member.
     witness: u64,
 }
@@ -59,8 +60,8 @@ impl Controller {
                 && let Some(newest) = self.puller.fetch_records(witness).await
                 && newest.node(own.node).is_some()
             {
-                if let Some(addr) = self.predecessor.may_run_at(group, self.names.own(), &newest).await {
-                    return Err(VoteInUse { addr, witness });
+                if let Some(process) = self.predecessor.unless_ended(group, self.names.own(), &newest).await {
+                    return Err(VoteInUse { process, witness });
                 }
                 if self.take_records(&newest).await {
                     group.shards.resume_lost_voter(CONTROLLER, witness);
@@ -88,13 +89,13 @@ impl Controller {
 
     /// Drops all peers until the predecessor's port is closed, or until gossip says that the other member has restarted or has other
     /// records. Only a node without records may call it.
-    pub(super) async fn await_predecessor(&self, VoteInUse { addr, witness }: VoteInUse) {
+    pub(super) async fn await_predecessor(&self, VoteInUse { process, witness }: VoteInUse) {
         let gossiping = &self.survey.gossiping;
         let before = gossiping.progress_of(witness);
         self.group.peers.set_nodes(&[]);
         while self.awaits_records()
             && gossiping.progress_of(witness) == before
-            && !self.predecessor.has_exited(addr).await
+            && !self.predecessor.has_exited(process).await
         {
             Runtime::sleep(PROBE_INTERVAL).await;
         }
