@@ -334,7 +334,7 @@ impl Connections {
         self.survey(cx, room.admits(0, 0, usize::MAX) < reply_bytes);
     }
 
-    /// Reports to the arbiter while memory `is_short` or clients of another front end wait, and closes the connections that have stalled.
+    /// Reports to the arbiter while memory `is_short` or clients of another front end wait. In the first case it closes stalled connections.
     fn survey(&mut self, cx: &mut Context<'_>, is_short: bool) {
         let arbiter = cx.service.arbiter();
         let mut arbiter = arbiter.borrow_mut();
@@ -361,7 +361,7 @@ impl Connections {
             })
         });
         arbiter.report(FRONTEND, usages, cx.now);
-        if is_short || arbiter.is_overdue(cx.now) {
+        if is_short {
             let reason = "it takes no replies, and the node is short of memory";
             for holder in arbiter.stalled(FRONTEND) {
                 self.close_for_memory(cx, holder, close_code::UNREAD, reason);

@@ -10,7 +10,7 @@ use generation_proto::arbiter::{Arbiter, Class, Holder, Usage};
 
 use super::Gateway;
 use super::connection::Connection;
-use super::room::Portion;
+use super::room::ACTIVE_BYTES;
 use crate::scheduler::ConnectionId;
 
 const fn id_of(holder: Holder) -> ConnectionId {
@@ -39,7 +39,7 @@ impl Gateway {
         self.resume_waiters();
     }
 
-    /// Reports to the arbiter while memory is short, and closes the stalled connections whose memory others wait for.
+    /// Reports to the arbiter while memory is short, and closes stalled connections while others wait for an empty pool.
     pub(super) fn survey(&mut self) {
         let now = self.shared.now;
         let pressure = &self.shared.pressure;
@@ -49,8 +49,8 @@ impl Gateway {
             return;
         }
         let lapsed = arbiter.report(pressure.frontend, self.usages(|connection| connection.accounted), now);
-        let is_overdue = arbiter.is_overdue(now);
-        let stalled = is_overdue.then(|| arbiter.stalled(pressure.frontend));
+        let is_wanted = pressure.is_short() && arbiter.is_overdue(now);
+        let stalled = is_wanted.then(|| arbiter.stalled(pressure.frontend));
         drop(arbiter);
         for (holder, class) in lapsed {
             if class == Class::Input && self.connections[id_of(holder)].lose_grant() {
@@ -107,7 +107,7 @@ impl Gateway {
         for (id, connection) in &self.connections {
             if connection.accounted > 0 && !arbiter.has_stalled(pressure.holder(id)) {
                 passing_bytes += connection.passing_bytes();
-                portion_bytes += connection.passing_bytes().min(2 * Portion::LEAST.receive_bytes);
+                portion_bytes += connection.passing_bytes().min(2 * ACTIVE_BYTES);
             }
         }
         let pool_bytes = pressure.pool_bytes.saturating_add(portion_bytes);

@@ -363,7 +363,10 @@ impl Connection {
         let first = self.pipeline.seqs().end;
         let (used, started) = self.start_commands(bytes, shared, host);
         if used < bytes.len() && self.phase < Phase::Halted {
-            self.input.push(&bytes[used..], self.parser.awaited());
+            // The rest of its command may have to wait, and all connections may begin one in this turn.
+            let is_rationed = shared.pressure.is_rationed();
+            let awaited = if is_rationed { 0 } else { self.parser.awaited() };
+            self.input.push(&bytes[used..], awaited);
         }
         self.end_run(first, shared);
         count + started

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use generation_proto::arbiter::{Arbiter, Class, Decision, Holder, Identity, Request};
 
-use super::room::{LEAST_BYTES, Portion, Room};
+use super::room::{ACTIVE_BYTES, LEAST_BYTES, Portion, Room};
 use super::{COMMANDS_PER_TURN, Gateway};
 use crate::rows::{COPIES, LEAST_ROOM_BYTES};
 use crate::scheduler::ConnectionId;
@@ -287,7 +287,7 @@ impl Gateway {
         let admitted = memory.admitted_bytes.max(LEAST_BYTES);
         let room = admitted.saturating_sub(self.buffered);
         let active = self.ticked.len().max(1);
-        let each = if room == 0 && self.buffered > LEAST_BYTES + active * Portion::LEAST.receive_bytes {
+        let each = if room == 0 && self.buffered > LEAST_BYTES + active * ACTIVE_BYTES {
             (LEAST_BYTES / 2 / active).clamp(LEAST_SHARED_BYTES, LEAST_CONNECTION_BYTES)
         } else {
             (room / 2).max(LEAST_CONNECTION_BYTES)

@@ -10,6 +10,9 @@ use super::pipeline::KEPT_BYTES;
 /// What all connections together may hold however empty the pool is.
 pub(super) const LEAST_BYTES: usize = 4 << 20;
 
+/// What each active connection may hold beside that. A socket may deliver so much although the portion is less.
+pub(super) const ACTIVE_BYTES: usize = 2 << 10;
+
 /// The grants for short input that need no room. Such input waits in the kernel otherwise, and frees its memory once it is executed.
 const SHORT_INPUT_BYTES: usize = LEAST_BYTES / 2;
 
@@ -27,8 +30,8 @@ impl Portion {
         receive_bytes: BACKLOG_BYTES,
         kept_bytes: KEPT_BYTES,
     };
-    pub(super) const LEAST: Self = Self {
-        receive_bytes: 2 << 10,
+    const LEAST: Self = Self {
+        receive_bytes: 512,
         kept_bytes: 256,
     };
 

@@ -69,6 +69,8 @@ fn wait_for_long_replies(mut core: Core) {
     let late = open(&mut core, "greedy", b"GET k\n");
     let other = open(&mut core, "modest", b"GET k\n");
     let later = open(&mut core, "greedy", b"GET k\n");
+    // This one still waits when the others have stalled.
+    open(&mut core, "greedy", b"GET k\n");
     serve_without_sending(&mut core);
     assert_eq!((&*core.outputs[later], &*core.outputs[other]), ("", "#"));
     core.gateway.sent(other, 0);
@@ -202,8 +204,10 @@ fn crowd(input: &[u8]) -> (usize, Vec<String>) {
     let mut core = core();
     let mut unsent: Vec<_> = (0..1_000).map(|_| (open(&mut core, "crowd", b""), input)).collect();
     let mut requests = VecDeque::new();
+    let start = core.moment.now;
     let mut peak = 0;
     while !unsent.is_empty() || core.gateway.buffered_bytes() > 0 {
+        assert!(core.moment.now < start + Duration::from_secs(30), "they all wait");
         read_pool(&mut core, 0);
         unsent.retain_mut(|(id, rest)| {
             let most_bytes = match core.gateway.state(*id) {

@@ -355,7 +355,7 @@ impl Inner {
         } else {
             connection.receiving = Receiving::Once;
             if input.is_empty() {
-                *input = vec![0; MIN_BUFFER_BYTES];
+                *input = vec![0; MIN_BUFFER_BYTES.min(self.ration.receive_bytes)];
             }
             opcode::Recv::new(socket, input.as_mut_ptr(), input.len() as u32).build()
         };
@@ -430,7 +430,7 @@ impl Inner {
                 handle(id, Event::Received(&connection.input[..len]));
                 if len == size && size < most_bytes {
                     connection.input = vec![0; (size * 2).min(most_bytes)];
-                } else if size > most_bytes || (len < size && size == MIN_BUFFER_BYTES && self.provided.is_some()) {
+                } else if size > most_bytes || (len < size && size <= MIN_BUFFER_BYTES && self.provided.is_some()) {
                     connection.input = Vec::new();
                 } else if len < size / 8 && size > MIN_BUFFER_BYTES {
                     connection.input = vec![0; (size / 2).max(MIN_BUFFER_BYTES)];
@@ -472,7 +472,7 @@ impl Inner {
         let is_long = filled
             .as_ref()
             .is_some_and(|filled| filled.len() == provided::BUFFER_BYTES);
-        // With the least ration it will be paused, and a buffer of its own would take no more than a provided one.
+        // With so small a ration it will be paused, and a buffer of its own would take no more than a provided one.
         let is_cut = is_long && self.ration.receive_bytes <= provided::BUFFER_BYTES;
         if (is_long && !is_cut) || result == -libc::ENOBUFS {
             let size = (MIN_BUFFER_BYTES << usize::from(is_long)).min(self.ration.receive_bytes);

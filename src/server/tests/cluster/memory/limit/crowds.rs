@@ -54,11 +54,11 @@ fn a_crowd_of_writers_is_served_within_the_limit_and_leaves_nine_tenths_of_the_e
     let full_bytes = entry_bytes(&cluster);
     assert!(full_bytes > LIMIT / 2, "{} MiB", full_bytes / MIB);
 
-    // Each has its number of clients, of keys, of commands for each client, and of bytes in a value.
+    // The numbers of clients, of keys, of commands for each client, and of bytes in a value. No load shortens the values of another.
     for (name, count, keys, commands, len) in [
         ("short pipelines", 3_000, 3_000, 100, 10),
-        ("values of 40 kB", 3_000, 3_000, 1, 40_000),
         ("pipelines of 40 kB", 3_000, 3_000, 20, 2_000),
+        ("values of 40 kB", 3_000, 3_000, 1, 40_000),
         ("values of 300 kB", 1_000, 100, 1, 300_000),
         ("overwrites of 1 MiB", 200, 24, 1, 1 << 20),
     ] {
@@ -67,7 +67,7 @@ fn a_crowd_of_writers_is_served_within_the_limit_and_leaves_nine_tenths_of_the_e
         send_all(&mut clients[..count], |number| {
             let mut pipeline = redis::pipe();
             for _ in 0..commands {
-                pipeline.set(format!("key-{}", number % keys), &value);
+                pipeline.set(format!("crowd-{}", number % keys), &value);
             }
             pipeline
         });
