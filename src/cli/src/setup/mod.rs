@@ -44,7 +44,8 @@ const RECORD: &str = "ca/cluster.toml";
 
 const CA_DAYS: u32 = 3650;
 
-const TWO_NODES_OF_CACHE: &str = "a cache of two nodes stops serving when the one with its controller fails; add a third node to survive any failure";
+const TWO_NODES_OF_CACHE: &str =
+    "when one of a cache's two nodes fails, its shards wait for its return; add a third node to survive any failure";
 
 /// Most gossip seeds in a node's configuration.
 const MAX_SEEDS: usize = 8;
