@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Writes docs/reference from the programs' --help, a node's COMMAND DOCS, and the alert rules.
+"""Writes docs/reference from a node's COMMAND DOCS and the alert rules.
 
-The programs are $GENERATION_BIN, or the debug build, and the two tools beside it. Nothing is built here.
+The server is $GENERATION_BIN, or else the debug build. Nothing is built here.
 """
 
 import argparse
@@ -12,10 +12,8 @@ from pathlib import Path
 
 import alerts
 import commands
-import options
+from programs import ROOT, find
 
-ROOT = Path(__file__).resolve().parents[2]
-TOOLS = {"generation-bench": "../../tools/bench/README.md", "generation-cluster-load": "../../tools/cluster/README.md"}
 NOTICE = "<!-- Written by tools/manual/references.py. Change the source, and run that again. -->\n\n"
 
 
@@ -34,8 +32,6 @@ def pages(server: Path) -> dict[str, str]:
     return {
         "alerts": alerts.page((ROOT / "tools/monitoring/alerts.yml").read_text()),
         "redis-commands": redis,
-        "generation": options.page(server, "../cli.md"),
-        **{name: options.page(server.with_name(name), guide) for name, guide in TOOLS.items()},
     }
 
 
@@ -43,16 +39,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--check", action="store_true", help="write nothing, and fail if a page is out of date")
     is_check = parser.parse_args().check
-    built = ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "debug/generation"
-    server = Path(os.environ.get("GENERATION_BIN", built)).resolve()
-    for program in (server, *map(server.with_name, TOOLS)):
-        if not program.is_file():
-            sys.exit(
-                f"{program} is missing: run `tests/cargo/build generation {' '.join(TOOLS)}`, or set GENERATION_BIN"
-            )
 
     differences: list[str] = []
-    for name, text in pages(server).items():
+    for name, text in pages(find("generation")).items():
         path, text = ROOT / f"docs/reference/{name}.md", f"{NOTICE}{text}\n"
         if is_check:
             stored = path.read_text() if path.exists() else ""
