@@ -102,6 +102,8 @@ fn held_acknowledgements_do_not_slow_a_large_reply() {
         // After a long pause the acknowledgement has a packet of its own.
         let packets = if pause < millis(400) { 40 } else { 60 };
         assert_eq!(talk.net.sent - before, packets);
+        // Jitter would reorder the packets of a burst, which counts as loss.
+        talk.net.jitter = Duration::ZERO;
         talk.request();
         let rtt = talk.net.nodes[NODE].driver.path(talk.server).unwrap().rtt;
         let took = talk.reply(500_000);
