@@ -21,7 +21,6 @@ use futures_util::StreamExt as _;
 use futures_util::future::{Either, join_all, select, select_ok};
 use futures_util::stream::FuturesUnordered;
 use quinn::VarInt;
-use rustls::pki_types::DnsName;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::{Connected, ConnectionManager, Key, Link, Path};
@@ -212,21 +211,29 @@ impl ConnectionManager {
         addresses
     }
 
-    /// Connects to the first relay that accepts the client. The next address or name is tried after a moment, or when one has failed.
+    /// Connects to a relay under each host name that its address has by now.
+    async fn open_stream_at(&self, addr: SocketAddr) -> Attempt<Stream> {
+        let mut refusal = None;
+        for host in self.seed_routes.hosts(addr) {
+            match Stream::open(addr, host, &self.identity, self.revocations()).await {
+                Ok(stream) => return Ok(stream),
+                Err(error) => refusal = refusal.or(error),
+            }
+        }
+        Err(refusal)
+    }
+
+    /// Connects to the first relay that accepts the client. The next address is tried after a moment, or when one has failed.
     async fn open_stream(&self, addresses: Vec<SocketAddr>, repeats: bool) -> Attempt<Stream> {
-        let open = |(addr, host): (SocketAddr, Option<DnsName<'static>>)| async move {
+        let open = |addr| async move {
             loop {
-                match Stream::open(addr, host.clone(), &self.identity, self.revocations()).await {
+                match self.open_stream_at(addr).await {
                     Err(None) if repeats => sleep(FALLBACK_DELAY).await,
                     result => return result,
                 }
             }
         };
-        let mut targets = Vec::new();
-        for addr in addresses {
-            targets.extend(self.seed_routes.hosts(addr).into_iter().map(|host| (addr, host)));
-        }
-        let mut left = targets.into_iter();
+        let mut left = addresses.into_iter();
         let mut attempts = FuturesUnordered::new();
         let mut refusal = None;
         loop {
