@@ -125,6 +125,11 @@ impl Ledger {
                 epoch: shard.epoch,
                 entries: held_entries * slots_of(shard.number) / held_slots.max(1),
             };
+            tracing::warn!(
+                shard = shard.number,
+                estimated_entries = loss.entries,
+                "a shard has lost its entries, and starts empty"
+            );
             self.shards_lost += 1;
             self.entries_lost += loss.entries;
             self.last.insert(shard.number, loss);
