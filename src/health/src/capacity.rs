@@ -11,13 +11,23 @@ pub(crate) fn of(survey: &Survey) -> Option<Capacity> {
     survey.nodes().find_map(|node| {
         let get = |name: &str| survey.get(node, &format!("node.capacity.{name}"));
         let advised = (u16::try_from(get("advised_shards")?).ok()?, get("advised_bytes")?);
-        Some(Capacity {
+        let recorded = Capacity {
             budget_bytes: get("budget_bytes")?,
             usable_bytes: get("usable_bytes")?,
             ideal_bytes: get("ideal_bytes")?,
             advised: Some(advised).filter(|(shards, _)| *shards > 0),
-        })
+        };
+        Some(as_surveyed(recorded, survey))
     })
+}
+
+/// The capacity by the records, without its advice while a node does not answer. That node may never return, and a split cannot be undone.
+#[must_use]
+pub fn as_surveyed(recorded: Capacity, survey: &Survey) -> Capacity {
+    Capacity {
+        advised: recorded.advised.filter(|_| survey.is_complete()),
+        ..recorded
+    }
 }
 
 /// The field `capacity` of a status.
@@ -71,4 +81,24 @@ pub fn advice(capacity: &Capacity) -> Option<String> {
 
 pub(crate) fn iec(bytes: u64) -> String {
     ByteSize::b(bytes).display().iec().to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_split_is_advised_for_a_node_that_does_not_answer() {
+        let counters = [
+            ("node.capacity.budget_bytes", 5),
+            ("node.capacity.usable_bytes", 3),
+            ("node.capacity.ideal_bytes", 5),
+            ("node.capacity.advised_shards", 24),
+            ("node.capacity.advised_bytes", 5),
+        ];
+        let survey = Survey::of_counters(1, counters);
+        assert_eq!(of(&survey).unwrap().advised, Some((24, 5)));
+        let survey = Survey::of_counters(1, counters).with_silent(2);
+        assert_eq!(of(&survey).unwrap().advised, None);
+    }
 }

@@ -263,6 +263,18 @@ impl Survey {
         self.counters.contains_key(&node)
     }
 
+    /// Whether every node of the map has answered.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.silent.is_empty()
+    }
+
+    /// The same survey of a map with one more node, which has not answered.
+    #[cfg(test)]
+    pub(crate) fn with_silent(mut self, node: u64) -> Self {
+        self.silent.insert(node);
+        self
+    }
+
     /// A counter of a node.
     pub fn get(&self, node: u64, counter: &str) -> Option<u64> {
         self.counters.get(&node)?.get(counter).copied()

@@ -255,7 +255,7 @@ impl View {
 
     /// What the cluster can hold, once all nodes' budgets are recorded.
     pub(super) fn capacity(&self) -> Option<Capacity> {
-        Capacity::of(&self.records)
+        Capacity::of(&self.records).map(|recorded| capacity::as_surveyed(recorded, &self.survey))
     }
 
     /// The records.
