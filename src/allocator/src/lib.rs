@@ -171,7 +171,12 @@ unsafe impl GlobalAlloc for Allocator {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Mutex;
+
     use super::*;
+
+    /// The tests share the process's heap, and a block of one would keep the freed pages of the other from a purge.
+    static HEAP: Mutex<()> = Mutex::new(());
 
     /// The value of a field of the mapping that holds an address.
     fn field_of_mapping(address: usize, name: &str) -> String {
@@ -194,6 +199,7 @@ mod tests {
     #[test]
     fn large_blocks_stay_resident_until_a_purge() {
         const MIB: usize = 128;
+        let _heap = HEAP.lock();
         defer_purges();
         let whole = Layout::array::<u8>(MIB << 20).unwrap();
         // One block has its size from the start, and one grows to it.
@@ -214,6 +220,7 @@ mod tests {
 
     #[test]
     fn the_heap_gets_no_huge_pages_and_the_process_may() {
+        let _heap = HEAP.lock();
         let has_huge_pages = std::path::Path::new("/sys/kernel/mm/transparent_hugepage").exists();
         let layout = Layout::array::<u8>(24 << 20).unwrap();
         let mut blocks = Vec::new();
