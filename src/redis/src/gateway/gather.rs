@@ -10,9 +10,10 @@ use generation_proto::limits::{DEFAULT_MAX_VALUE_LEN, FRAME_OVERHEAD};
 use generation_proto::submission::Submission;
 use generation_proto::txn::{Action, Expiry, Step};
 
-use super::pipeline::{Entry, KEPT_BYTES, MAX_DEPTH, Pipeline};
+use super::pipeline::{Entry, MAX_DEPTH, Pipeline};
 use super::queries;
 use super::render::Render;
+use super::room::KEPT_BYTES;
 use super::shared::Shared;
 use crate::command::Command;
 use crate::number::parse_i64;

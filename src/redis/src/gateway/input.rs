@@ -6,12 +6,9 @@
 use bytes::Bytes;
 
 use super::requests::frames::LONG_BYTES;
+use super::room::BACKLOG_BYTES;
 use crate::parser::Parser;
 use crate::rope::PIECE_BYTES;
-
-/// Unparsed input at which no more is read, unless the connection [reads ahead](super::read_ahead). It is also the
-/// memory that is kept between commands.
-pub(super) const BACKLOG_BYTES: usize = 64 << 10;
 
 /// How many times as much as has arrived of a long command is reserved. Memory that nothing is written to costs next to nothing, and a
 /// buffer that grows is copied.

@@ -15,6 +15,7 @@ use generation_proto::submission::Submission;
 
 use super::parts::Parts;
 use super::render::Render;
+use super::room::KEPT_BYTES;
 use super::write_order::WriteOrder;
 use crate::plan::{Place, Shape};
 use crate::value::{Protocol, Value};
@@ -27,9 +28,6 @@ pub(super) const NO_SLOT: u16 = u16::MAX;
 
 /// Lists by which an entry finds its predecessor. Slots share them.
 const BUCKETS: usize = 128;
-
-/// Memory for replies that is kept when it is not used, in bytes.
-pub(super) const KEPT_BYTES: usize = 32 << 10;
 
 /// The memory of a command on its way beside its bytes: its entry in a list that doubles, and the records of the scheduler and the node.
 const ENTRY_BYTES: usize = 2 * size_of::<Entry>() + 128;

@@ -12,8 +12,8 @@
 
 use std::time::Duration;
 
-use super::input::BACKLOG_BYTES;
 use super::intake::Intake;
+use super::room::BACKLOG_BYTES;
 use super::shared::Shared;
 use crate::scheduler::ConnectionId;
 use crate::value::Error;

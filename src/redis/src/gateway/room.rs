@@ -4,8 +4,12 @@ use std::time::Duration;
 
 use generation_proto::arbiter::{self, Candidate, Class, PATIENCE, Request};
 
-use super::input::BACKLOG_BYTES;
-use super::pipeline::KEPT_BYTES;
+/// Unparsed input at which no more is read, unless the connection [reads ahead](super::read_ahead). It is also the
+/// memory that is kept between commands.
+pub(super) const BACKLOG_BYTES: usize = 64 << 10;
+
+/// Memory for replies that is kept when it is not used, in bytes.
+pub(super) const KEPT_BYTES: usize = 32 << 10;
 
 /// What all connections together may hold however empty the pool is.
 pub(super) const LEAST_BYTES: usize = 4 << 20;

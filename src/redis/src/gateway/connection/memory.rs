@@ -9,8 +9,9 @@ use std::time::Instant;
 use generation_proto::arbiter::{Class, Holder, Identity, Usage};
 
 use super::{Connection, Phase};
-use crate::gateway::input::{BACKLOG_BYTES, TAIL_BYTES};
+use crate::gateway::input::TAIL_BYTES;
 use crate::gateway::intake::Intake;
+use crate::gateway::room::BACKLOG_BYTES;
 use crate::gateway::shared::Shared;
 
 /// The input that a grant is for: the rest of one command, or one receive of a pipeline.

@@ -2,9 +2,9 @@
 
 use super::{Connection, Phase, Refusal};
 use crate::command::Command;
-use crate::gateway::input::BACKLOG_BYTES;
 use crate::gateway::intake::Intake;
 use crate::gateway::read_ahead::{self, Lack, REFUSE_AFTER, REFUSED, START_AFTER};
+use crate::gateway::room::BACKLOG_BYTES;
 use crate::gateway::shared::Shared;
 use crate::parser::{ParseLimits, Remainder};
 use crate::rope::PIECE_BYTES;
