@@ -46,15 +46,7 @@ fn entry_bytes(cluster: &Cluster) -> u64 {
 #[ignore = "it needs both cores; `tests/run memory` runs it"]
 fn a_crowd_of_writers_is_served_within_the_limit_and_leaves_nine_tenths_of_the_entries() {
     let files = generation_host::preflight::raise_open_files();
-    let mut groups = Vec::new();
-    let cluster = cache_limited_to(1, LIMIT);
-    groups.extend(confine(&cluster, 1, LIMIT));
-    let mut clients: Vec<_> = (0..3_000.min(files / 4)).map(|_| connect(&cluster)).collect();
-    fill(&cluster, LIMIT);
-    let full_bytes = entry_bytes(&cluster);
-    assert!(full_bytes > LIMIT / 2, "{} MiB", full_bytes / MIB);
-
-    // The numbers of clients, of keys, of commands for each client, and of bytes in a value. No load shortens the values of another.
+    // The numbers of clients, of keys, of commands for each client, and of bytes in a value.
     for (name, count, keys, commands, len) in [
         ("short pipelines", 3_000, 3_000, 100, 10),
         ("pipelines of 40 kB", 3_000, 3_000, 20, 2_000),
@@ -62,6 +54,15 @@ fn a_crowd_of_writers_is_served_within_the_limit_and_leaves_nine_tenths_of_the_e
         ("values of 300 kB", 1_000, 100, 1, 300_000),
         ("overwrites of 1 MiB", 200, 24, 1, 1 << 20),
     ] {
+        // Each burst meets a full cache, because nothing would write again what an earlier one has evicted.
+        let mut groups = Vec::new();
+        let cluster = cache_limited_to(1, LIMIT);
+        groups.extend(confine(&cluster, 1, LIMIT));
+        let mut clients: Vec<_> = (0..3_000.min(files / 4)).map(|_| connect(&cluster)).collect();
+        fill(&cluster, LIMIT);
+        let full_bytes = entry_bytes(&cluster);
+        assert!(full_bytes > LIMIT / 2, "{} MiB", full_bytes / MIB);
+
         let value = vec![7_u8; len];
         let count = clients.len().min(count);
         send_all(&mut clients[..count], |number| {
