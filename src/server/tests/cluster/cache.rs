@@ -485,6 +485,15 @@ fn near_caches_watches_tracking_clients_and_loads_learn_of_a_loss() {
     });
 }
 
+#[test]
+fn the_log_warns_of_a_lost_shard() {
+    let (cluster, owner) = one_shard(&[]);
+    let has_warned = || cluster.errors().contains("a shard has lost its entries");
+    assert!(!has_warned());
+    cluster.kill(&[owner]);
+    wait_until("the warning", has_warned);
+}
+
 /// A cache of three nodes and one shard, and the node that has the shard, once the cluster can spare that node.
 fn one_shard(options: &[&str]) -> (Cluster, usize) {
     let cluster = Cluster::start(&[&["--as-cache", "--nodes", "3", "--shards", "1"], options].concat());
